@@ -45,7 +45,7 @@ pub use text::{
     Unanswered,
 };
 pub use tls::LoginField;
-pub(crate) use tls::TlsOptions;
+pub(crate) use tls::{NameField, TlsOptions};
 pub use topics::{Access, TopicRule};
 pub use transport::{LoginFrom, Network, SanType};
 pub use vhost_defaults::{DefaultLimits, DefaultPolicy, DefaultUser};
@@ -57,7 +57,7 @@ pub(crate) use transport::TLS_VERSIONS;
 
 use crate::password::{PasswordHash, ScramKeys};
 
-/// As `mqtt_versions` has them, the oldest first.
+/// The valid values of `mqtt_versions`, oldest first.
 pub const MQTT_VERSIONS: [&str; 3] = ["3.1", "3.1.1", "5.0"];
 
 /// All settings, with their defaults. `menzil server --print-config` prints them.
@@ -676,8 +676,8 @@ pub fn users_to_toml(users: &BTreeMap<String, User>) -> String {
 pub const ANONYMOUS: &str = "anonymous";
 
 impl Settings {
-    /// Unlike `Table::try_into`, this compiles the derived code once instead of three times. That
-    /// code grows with the square of the number of settings.
+    /// Deserialises the settings. Unlike `Table::try_into`, this compiles the derived code once
+    /// instead of three times. That code grows with the square of the number of settings.
     fn from_table(table: toml::Table) -> Result<Self, toml::de::Error> {
         Self::deserialize(MapDeserializer::new(table.into_iter()))
     }
@@ -708,11 +708,26 @@ impl Settings {
         toml::to_string(&printable).unwrap_or_default()
     }
 
-    /// What is wrong with the values together, if anything: the setting and a text that names it.
+    /// Checks the constraints between settings. An error is the setting's name and a message.
     fn check(&self) -> Result<(), (&'static str, String)> {
         self.memory_high_watermark
             .check_of_memory()
             .map_err(|what| ("memory_high_watermark", what))?;
+        self.check_assembly_limits()?;
+        self.check_names()?;
+        self.check_default_user()?;
+        self.check_cluster()?;
+        self.check_backup()?;
+        self.check_options()?;
+        self.check_transport()?;
+        self.check_tls()?;
+        self.all_ingest_rules()?;
+        self.listeners().map_err(|what| ("mqtt_listeners", what))?;
+        Ok(())
+    }
+
+    /// Checks that the limits on partly received messages leave room for the largest message.
+    fn check_assembly_limits(&self) -> Result<(), (&'static str, String)> {
         let connection = self.assembling_bytes_per_connection;
         let node = self.assembling_bytes_per_node;
         if connection < self.message_bytes_max {
@@ -735,26 +750,31 @@ impl Settings {
                 ),
             ));
         }
-        let of_mqtt = &self.mqtt_virtual_host;
-        if !of_mqtt.is_empty() && !self.virtual_hosts.contains(of_mqtt) {
+        Ok(())
+    }
+
+    /// Checks the names of virtual hosts, exchanges and the anonymous user.
+    fn check_names(&self) -> Result<(), (&'static str, String)> {
+        let mqtt_vhost = &self.mqtt_virtual_host;
+        if !mqtt_vhost.is_empty() && !self.virtual_hosts.contains(mqtt_vhost) {
             return Err((
                 "mqtt_virtual_host",
                 format!(
-                    "mqtt_virtual_host is {of_mqtt:?}, which is not in virtual_hosts: add it \
+                    "mqtt_virtual_host is {mqtt_vhost:?}, which is not in virtual_hosts: add it \
                      there, or omit mqtt_virtual_host to use the first virtual host"
                 ),
             ));
         }
-        for (key, name, least) in [
+        for (key, name, bytes_min) in [
             ("mqtt_exchange", &self.mqtt_exchange, 1),
             ("stomp_exchange", &self.stomp_exchange, 1),
             ("stomp_virtual_host", &self.stomp_virtual_host, 0),
             ("mqtt_anonymous_user", &self.mqtt_anonymous_user, 0),
         ] {
-            if !(least..=menzil_model::Name::BYTES_MAX).contains(&name.len()) {
+            if !(bytes_min..=menzil_model::Name::BYTES_MAX).contains(&name.len()) {
                 return Err((
                     key,
-                    format!("{key} is {name:?}: it must be {least} to 255 bytes long"),
+                    format!("{key} is {name:?}: it must be {bytes_min} to 255 bytes long"),
                 ));
             }
         }
@@ -772,16 +792,7 @@ impl Settings {
                 "virtual_hosts is empty: name at least one, such as [\"/\"]".to_owned(),
             ));
         }
-        self.check_default_user()?;
-        self.check_cluster()?;
-        self.check_backup()?;
-        self.check_options()?;
-        self.check_transport()?;
-        self.check_tls()?;
-        self.all_ingest_rules()?;
-        self.listeners()
-            .map(drop)
-            .map_err(|what| ("mqtt_listeners", what))
+        Ok(())
     }
 }
 

@@ -40,15 +40,19 @@ pub use records::Records;
 use crate::config::{LoginField, Settings};
 use crate::log;
 
-/// What handshakes are made with now; nothing where no listener has TLS.
+/// The current TLS configuration of the listeners. It is empty if no listener uses TLS.
 pub struct Tls(Mutex<Option<Arc<Material>>>);
 
 impl Tls {
     /// Reads the files, if some listener needs them, and applies `tls_allow_expired_ca`.
     pub fn new(settings: &Settings) -> Result<Self, String> {
         allow_expired_ca(settings.tls_allow_expired_ca);
-        let material = settings.has_tls().then(|| Material::load(settings));
-        Ok(Self(Mutex::new(material.transpose()?.map(Arc::new))))
+        let material = if settings.has_tls() {
+            Some(Arc::new(Material::load(settings)?))
+        } else {
+            None
+        };
+        Ok(Self(Mutex::new(material)))
     }
 
     fn material(&self) -> Option<Arc<Material>> {
@@ -60,7 +64,7 @@ impl Tls {
         self.material()?.acceptor(listener)
     }
 
-    /// The server's chains and the clients' CAs, each once.
+    /// The certificates of the server's chains and of the clients' CAs, without duplicates.
     pub fn certificates(&self) -> Vec<Certificate> {
         self.material()
             .map_or_else(Vec::new, |material| material.certificates())
@@ -79,19 +83,20 @@ impl Tls {
             .is_some_and(|material| material.allows_expiry_of(certificate))
     }
 
-    /// The half of a reload that can fail; it changes nothing.
+    /// Loads the configuration for new settings without applying it. This is the step of a reload
+    /// that can fail.
     pub fn prepare(&self, settings: &Settings) -> Result<Option<Material>, String> {
         self.material()
             .map(|material| material.reloaded(settings))
             .transpose()
     }
 
-    /// The other half.
+    /// Applies the configuration that [`Tls::prepare`] has loaded.
     pub fn replace(&self, prepared: Option<Material>) {
         *self.0.lock() = prepared.map(Arc::new);
     }
 
-    /// Takes the files anew if they are not what they were.
+    /// Reloads the certificates, keys and revocation lists if one of their files has changed.
     pub fn refresh(&self) -> Result<(), String> {
         let Some(old) = self.material() else {
             return Ok(());
@@ -99,8 +104,11 @@ impl Tls {
         let Some(new) = old.renewed()? else {
             return Ok(());
         };
-        // A reload in between had newer settings.
-        if let Some(current) = self.0.lock().as_mut().filter(|one| Arc::ptr_eq(one, &old)) {
+        // If a reload has replaced the configuration meanwhile, keep that one: its settings are
+        // newer.
+        if let Some(current) = self.0.lock().as_mut()
+            && Arc::ptr_eq(current, &old)
+        {
             *current = Arc::new(new);
         }
         log::info("TLS certificates reloaded", &[]);
@@ -108,5 +116,5 @@ impl Tls {
     }
 }
 
-/// The most that one read takes from a socket, with or without TLS.
+/// The maximum number of bytes in one read from a socket, with or without TLS.
 pub const READ_BYTES: usize = 64 * 1024;

@@ -85,15 +85,15 @@ impl OAuth2Settings {
     #[doc(hidden)]
     pub fn each(&self) -> impl Iterator<Item = Self> {
         let is_server = self.resource_server_id.is_some() || self.resource_servers.is_empty();
-        let own = is_server.then(|| Self {
+        let root = is_server.then(|| Self {
             resource_servers: BTreeMap::new(),
             ..self.clone()
         });
-        let others = self.resource_servers.iter().map(|(name, one)| Self {
-            resource_server_id: Some(one.resource_server_id.as_ref().unwrap_or(name).clone()),
-            ..one.clone()
+        let others = self.resource_servers.iter().map(|(name, server)| Self {
+            resource_server_id: Some(server.resource_server_id.as_ref().unwrap_or(name).clone()),
+            ..server.clone()
         });
-        own.into_iter().chain(others)
+        root.into_iter().chain(others)
     }
 }
 

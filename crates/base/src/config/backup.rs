@@ -22,8 +22,8 @@ impl Settings {
             return Err(("restore_if_empty", format!("restore_if_empty {conflict}")));
         }
         if self.standby.is_empty() && !self.standby_from.is_empty() {
-            let what = "standby_from needs standby: set that to the backup's URL or directory";
-            return Err(("standby_from", what.to_owned()));
+            let message = "standby_from needs standby: set that to the backup's URL or directory";
+            return Err(("standby_from", message.to_owned()));
         }
         Ok(())
     }

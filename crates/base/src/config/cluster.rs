@@ -16,6 +16,7 @@ impl Settings {
             let secret = self.cluster_secret.trim();
             return Ok((!secret.is_empty()).then(|| secret.to_owned()));
         }
+
         let mut text = String::new();
         let read = File::open(path)
             .and_then(|file| file.take(SECRET_BYTES_MAX + 1).read_to_string(&mut text));
@@ -33,19 +34,19 @@ impl Settings {
         ))
     }
 
-    /// As [`Settings::check`].
+    /// Checks the node's name, and that the secret has only one source.
     pub(super) fn check_cluster(&self) -> Result<(), (&'static str, String)> {
-        let is_unprintable = |one: char| one.is_control() || one.is_whitespace();
+        let is_unprintable = |c: char| c.is_control() || c.is_whitespace();
         if self.node_name.len() > NAME_BYTES_MAX || self.node_name.contains(is_unprintable) {
-            let what = format!(
+            let message = format!(
                 "node_name must be at most {NAME_BYTES_MAX} bytes, without spaces or control \
                  characters, such as menzil@node1"
             );
-            return Err(("node_name", what));
+            return Err(("node_name", message));
         }
         if !self.cluster_secret.is_empty() && !self.cluster_secret_file.as_os_str().is_empty() {
-            let what = "cluster_secret and cluster_secret_file are both set: remove one of them";
-            return Err(("cluster_secret_file", what.to_owned()));
+            let message = "cluster_secret and cluster_secret_file are both set: remove one of them";
+            return Err(("cluster_secret_file", message.to_owned()));
         }
         Ok(())
     }

@@ -7,15 +7,15 @@ use crate::password::{PasswordHash, StoredPassword};
 impl Settings {
     /// Whether the `default_` settings ask for anything but the built-in `guest`.
     pub fn has_default_user(&self) -> bool {
-        let usual = Self::default();
-        self.default_user != usual.default_user
-            || self.default_pass != usual.default_pass
-            || self.default_vhost != usual.default_vhost
-            || self.default_user_tags != usual.default_user_tags
-            || self.default_permissions != usual.default_permissions
+        let defaults = Self::default();
+        self.default_user != defaults.default_user
+            || self.default_pass != defaults.default_pass
+            || self.default_vhost != defaults.default_vhost
+            || self.default_user_tags != defaults.default_user_tags
+            || self.default_permissions != defaults.default_permissions
     }
 
-    /// The hash of `default_pass`, which may be one already. It is slow.
+    /// Hashes `default_pass`, unless it is already a hash. Hashing is slow.
     pub fn default_password(&self) -> Result<StoredPassword, String> {
         match PasswordHash::try_from(self.default_pass.clone()) {
             Ok(hash) => Ok(StoredPassword::Argon2id(hash)),
@@ -33,20 +33,21 @@ impl Settings {
         hash.map(String::from).unwrap_or_default()
     }
 
-    /// As [`Settings::check`].
+    /// Checks the default user's name, virtual host and number of permission patterns.
     pub(super) fn check_default_user(&self) -> Result<(), (&'static str, String)> {
         for (key, name) in [
             ("default_user", &self.default_user),
             ("default_vhost", &self.default_vhost),
         ] {
             if name.len() > menzil_model::Name::BYTES_MAX || name.contains(char::is_control) {
-                let what = format!("{key} must be at most 255 bytes, without control characters");
-                return Err((key, what));
+                let message =
+                    format!("{key} must be at most 255 bytes, without control characters");
+                return Err((key, message));
             }
         }
         if self.default_permissions.len() != 3 {
-            let what = "default_permissions must be three patterns: configure, write and read";
-            return Err(("default_permissions", what.to_owned()));
+            let message = "default_permissions must be three patterns: configure, write and read";
+            return Err(("default_permissions", message.to_owned()));
         }
         Ok(())
     }

@@ -5,54 +5,52 @@
 use toml::de::{DeTable, DeValue};
 use toml::{Table, Value};
 
-use super::file::{Complaint, Key, keys_of, line_of, placed};
+use super::file::{FileError, Key, keys_of, line_of, locate_key};
 use super::rules::{Rule, rule};
 use super::text::boolean;
 use super::{Settings, ingest, listeners, tls, topics};
 
-/// One of them, and where it and its keys stand.
+/// One table of a setting, such as `[users.ada]`, with its position in the file.
 struct Entry<'a> {
-    /// With the setting before it.
+    /// The full name, such as `users.ada`. An item of a list has only the setting's name.
     name: String,
     line: usize,
     keys: Vec<Key>,
+    /// `None` if the file has another kind of value in place of the table.
     values: Option<&'a Table>,
 }
 
-/// Looks at all of them; `file` is what `text` reads as.
-pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
-    let Ok(placed) = DeTable::parse(text) else {
+/// Validates every table. `file` is the parsed form of `text`.
+pub(super) fn check(text: &str, file: &Table) -> Result<(), FileError> {
+    let Ok(spanned) = DeTable::parse(text) else {
         return Ok(());
     };
-    let entries = |setting: &str| {
-        placed
-            .get_ref()
-            .get(setting)
-            .zip(file.get(setting))
-            .map_or_else(Vec::new, |(written, read)| {
-                entries(setting, written.get_ref(), read, text)
-            })
+    let entries = |setting: &str| match (spanned.get_ref().get(setting), file.get(setting)) {
+        (Some(spanned), Some(value)) => entries_of(setting, spanned.get_ref(), value, text),
+        _ => Vec::new(),
     };
+
     for entry in entries("users") {
-        if entry.own_name().contains(char::is_control) {
-            return Err(at(
+        if entry.short_name().contains(char::is_control) {
+            return Err(error_at(
                 entry.line,
                 "users: a user name must not contain control characters".to_owned(),
             ));
         }
-        let way_out = format!(
+        let advice = format!(
             "`menzil hash-password {}` prints the whole entry",
-            entry.own_name()
+            entry.short_name()
         );
-        entry.check(rule_of_user, &["password_hash"], &way_out)?;
+        entry.check(rule_of_user, &["password_hash"], &advice)?;
     }
+
     for entry in entries("mqtt_listeners") {
-        // It is a word of the line that says where the server listens.
+        // The name must be a single word in the ready line, which lists the listeners.
         if entry
-            .own_name()
-            .contains(|one: char| !one.is_ascii_alphanumeric() && one != '_')
+            .short_name()
+            .contains(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         {
-            return Err(at(
+            return Err(error_at(
                 entry.line,
                 format!(
                     "{}: a listener name may contain only letters, digits and _",
@@ -66,11 +64,12 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
             "a minimal entry is address = \"HOST:PORT\"",
         )?;
     }
+
     for mut entry in entries("tls_listeners") {
         // An empty string clears a setting of any type.
         let values = entry.values;
         entry.keys.retain(|Key { name, .. }| {
-            let text = values.and_then(|all| all.get(name)?.as_str());
+            let text = values.and_then(|table| table.get(name)?.as_str());
             text != Some("") || tls::rule_of(name).is_err()
         });
         entry.check(
@@ -79,6 +78,7 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
             "write [tls_listeners.NAME] above its keys",
         )?;
     }
+
     for entry in entries("ingest_rules") {
         entry.check(
             ingest::rule_of,
@@ -86,6 +86,7 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
             "a minimal entry is topic = \"sensors/#\" and collection = \"readings\"",
         )?;
     }
+
     for entry in entries("mqtt_topics") {
         entry.check(
             topics::rule_of,
@@ -104,7 +105,7 @@ pub(super) fn read_booleans(file: &mut Table) {
 }
 
 fn read_booleans_at(path: &[&str], value: &mut Value) {
-    let spelt = match &mut *value {
+    let parsed = match &mut *value {
         Value::Table(table) => {
             for (key, inner) in table {
                 read_booleans_at(&[path, &[key.as_str()]].concat(), inner);
@@ -121,8 +122,10 @@ fn read_booleans_at(path: &[&str], value: &mut Value) {
         Value::Integer(number) => boolean(&number.to_string()),
         Value::Boolean(_) | Value::Float(_) | Value::Datetime(_) => None,
     };
-    if let Some(spelt) = spelt.filter(|_| takes_boolean(path)) {
-        *value = spelt.into();
+    if let Some(parsed) = parsed
+        && takes_boolean(path)
+    {
+        *value = parsed.into();
     }
 }
 
@@ -136,18 +139,19 @@ fn takes_boolean(path: &[&str]) -> bool {
         [_, _] => return try_value(path, true.into()).is_ok(),
         _ => None,
     };
-    matches!(found, Some(Rule::Truth))
+    matches!(found, Some(Rule::Boolean))
 }
 
-/// Reads a file that has only this value.
-fn try_value(path: &[&str], value: Value) -> Result<(), String> {
-    let nest = |inner, key: &&str| Value::Table(Table::from_iter([((*key).to_owned(), inner)]));
-    let Value::Table(table) = path.iter().rev().fold(value, nest) else {
+/// Tries to deserialise settings that consist only of `value` at the key `path`.
+fn try_value(path: &[&str], mut value: Value) -> Result<(), String> {
+    for &key in path.iter().rev() {
+        value = Value::Table(Table::from_iter([(key.to_owned(), value)]));
+    }
+    let Value::Table(table) = value else {
         return Err("the value has no key".to_owned());
     };
-    Settings::from_table(table)
-        .map(drop)
-        .map_err(|error| error.message().to_owned())
+    Settings::from_table(table).map_err(|error| error.message().to_owned())?;
+    Ok(())
 }
 
 /// The innermost key whose value does not fit its type, and the error. The error does not show the
@@ -157,19 +161,24 @@ pub(super) fn find_mistake<'a>(
     value: &'a Value,
 ) -> Option<(Vec<&'a str>, String)> {
     let message = try_value(path, value.clone()).err()?;
-    let is_table = try_value(path, Table::new().into()).is_ok();
-    let mut inner = value.as_table().filter(|_| is_table).into_iter().flatten();
-    let of_inner =
-        |(key, one): (&'a String, &'a Value)| find_mistake(&[path, &[key.as_str()]].concat(), one);
-    inner.find_map(of_inner).or_else(|| {
-        let is_list = value.is_array() && try_value(path, Value::Array(Vec::new())).is_ok();
-        let what = in_plain_words(&path.join("."), is_list, &message);
-        Some((path.to_vec(), what))
-    })
+
+    let expects_table = try_value(path, Table::new().into()).is_ok();
+    if expects_table && let Some(table) = value.as_table() {
+        for (key, inner) in table {
+            let inner_path = [path, &[key.as_str()]].concat();
+            if let Some(mistake) = find_mistake(&inner_path, inner) {
+                return Some(mistake);
+            }
+        }
+    }
+
+    let is_list = value.is_array() && try_value(path, Value::Array(Vec::new())).is_ok();
+    let explanation = reword_serde_error(&path.join("."), is_list, &message);
+    Some((path.to_vec(), explanation))
 }
 
-/// Rewrites a message of `serde`.
-fn in_plain_words(key: &str, is_list: bool, message: &str) -> String {
+/// Rewrites an error message of `serde` without the names of Rust types.
+fn reword_serde_error(key: &str, is_list: bool, message: &str) -> String {
     let Some((found, expected)) = message.rsplit_once(", expected ") else {
         return format!("{key}: {message}");
     };
@@ -191,76 +200,86 @@ fn in_plain_words(key: &str, is_list: bool, message: &str) -> String {
     format!("{each}{key} must be {expected}")
 }
 
-/// Those of one setting, a table or a list of them, from the top down.
-fn entries<'a>(
+/// The entries of a setting that is a table or a list of tables, in file order. `spanned` is
+/// `value` with its positions in `text`.
+fn entries_of<'a>(
     setting: &str,
-    written: &DeValue<'_>,
-    read: &'a Value,
+    spanned: &DeValue<'_>,
+    value: &'a Value,
     text: &str,
 ) -> Vec<Entry<'a>> {
-    let entry = |name, line, written: &DeValue<'_>, read: Option<&'a Value>| Entry {
+    let entry = |name, line, spanned: &DeValue<'_>, value: Option<&'a Value>| Entry {
         name,
         line,
-        keys: written
+        keys: spanned
             .as_table()
             .map_or_else(Vec::new, |keys| keys_of(keys, text)),
-        values: read.and_then(Value::as_table),
+        values: value.and_then(Value::as_table),
     };
-    let mut all = Vec::new();
-    for (key, one) in written.as_table().into_iter().flatten() {
-        let Key { line, name } = placed(key, text);
-        all.push(entry(
+
+    let mut entries = Vec::new();
+    for (key, item) in spanned.as_table().into_iter().flatten() {
+        let Key { line, name } = locate_key(key, text);
+        entries.push(entry(
             format!("{setting}.{name}"),
             line,
-            one.get_ref(),
-            read.get(&name),
+            item.get_ref(),
+            value.get(&name),
         ));
     }
-    for (index, one) in written.as_array().into_iter().flatten().enumerate() {
-        let line = line_of(text, one.span().start);
-        all.push(entry(
+    for (index, item) in spanned.as_array().into_iter().flatten().enumerate() {
+        let line = line_of(text, item.span().start);
+        entries.push(entry(
             setting.to_owned(),
             line,
-            one.get_ref(),
-            read.get(index),
+            item.get_ref(),
+            value.get(index),
         ));
     }
-    all.sort_by_key(|entry| entry.line);
-    all
+    entries.sort_by_key(|entry| entry.line);
+    entries
 }
 
 impl Entry<'_> {
-    fn own_name(&self) -> &str {
+    fn short_name(&self) -> &str {
         self.name.split_once('.').map_or("", |(_, name)| name)
     }
 
+    /// Checks that each key follows its rule, and that the `required` keys are present.
     fn check(
         &self,
         rule_of: fn(&str) -> Result<Rule, String>,
-        needed: &[&str],
-        way_out: &str,
-    ) -> Result<(), Complaint> {
+        required: &[&str],
+        advice: &str,
+    ) -> Result<(), FileError> {
         let entry = &self.name;
         let Some(values) = self.values else {
-            return Err(at(self.line, format!("{entry} is not a table; {way_out}")));
+            return Err(error_at(
+                self.line,
+                format!("{entry} is not a table; {advice}"),
+            ));
         };
         for Key { line, name } in &self.keys {
-            let own = rule_of(name).map_err(|mut hint| {
+            let key_rule = rule_of(name).map_err(|mut hint| {
                 if rule(name).is_some() {
                     hint += "; if you mean the top-level setting, move it above the first table";
                 }
-                at(
+                error_at(
                     *line,
                     format!("unknown setting `{name}` of {entry}: {hint}"),
                 )
             })?;
             if let Some(value) = values.get(name) {
-                own.check(&format!("{entry}.{name}"), value)
-                    .map_err(|what| at(*line, what))?;
+                key_rule
+                    .check(&format!("{entry}.{name}"), value)
+                    .map_err(|what| error_at(*line, what))?;
             }
         }
-        match needed.iter().find(|key| !values.contains_key(**key)) {
-            Some(key) => Err(at(self.line, format!("{entry} has no {key}; {way_out}"))),
+        match required.iter().find(|key| !values.contains_key(**key)) {
+            Some(key) => Err(error_at(
+                self.line,
+                format!("{entry} has no {key}; {advice}"),
+            )),
             None => Ok(()),
         }
     }
@@ -270,7 +289,7 @@ fn rule_of_user(key: &str) -> Result<Rule, String> {
     match key {
         "password_hash" => Ok(Rule::Hash),
         "scram_sha_256" => Ok(Rule::Scram),
-        "mqtt_only" => Ok(Rule::Truth),
+        "mqtt_only" => Ok(Rule::Boolean),
         "tags" => Ok(Rule::Names),
         _ => Err(
             "valid user settings are password_hash, scram_sha_256, mqtt_only and tags; `menzil \
@@ -280,8 +299,8 @@ fn rule_of_user(key: &str) -> Result<Rule, String> {
     }
 }
 
-fn at(line: usize, what: String) -> Complaint {
-    Complaint {
+fn error_at(line: usize, what: String) -> FileError {
+    FileError {
         line: Some(line),
         what,
     }

@@ -22,31 +22,42 @@ const NOT_SETTINGS: [&str; 8] = [
 pub(super) struct Environment<'a>(pub(super) &'a [(String, String)]);
 
 impl<'a> Environment<'a> {
-    /// An empty variable counts as unset.
+    /// Returns the value of a variable. An empty variable counts as unset.
     pub(super) fn get(self, name: &str) -> Option<&'a str> {
         let (_, value) = self.0.iter().rfind(|(key, _)| key == name)?;
         Some(value.as_str()).filter(|value| !value.is_empty())
     }
 
-    /// Each variable that is meant as a setting: its name, the setting and the value.
-    pub(super) fn settings(self) -> impl Iterator<Item = (&'a str, String, &'a str)> {
+    /// The variables that are meant as settings, whether or not those settings exist.
+    pub(super) fn settings(self) -> impl Iterator<Item = Variable<'a>> {
         self.0.iter().filter_map(|(name, value)| {
             let key = name.strip_prefix(PREFIX)?.to_ascii_lowercase();
             let is_other = NOT_SETTINGS.contains(&name.as_str())
                 || name.starts_with(TEST_PREFIX)
-                || rule(&key).is_none() && is_service_link(name, value);
-            (!is_other).then_some((name.as_str(), key, value.as_str()))
+                || (rule(&key).is_none() && is_service_link(name, value));
+            if is_other {
+                return None;
+            }
+            Some(Variable { name, key, value })
         })
     }
+}
+
+/// A variable that is meant as a setting.
+pub(super) struct Variable<'a> {
+    pub(super) name: &'a str,
+    /// The name of the setting: the variable's name in lower case, without the prefix.
+    pub(super) key: String,
+    pub(super) value: &'a str,
 }
 
 /// Whether Kubernetes or Docker sets the variable for a service named `menzil` or `menzil-…`.
 /// `MENZIL_AMQP_PORT=5673` is not one: it is a user's guess at a setting, and an error helps.
 fn is_service_link(name: &str, value: &str) -> bool {
     let is_numbered_port = name.split("_PORT_").skip(1).any(|rest| {
-        let protocol = rest.trim_start_matches(|one: char| one.is_ascii_digit());
+        let protocol = rest.trim_start_matches(|c: char| c.is_ascii_digit());
         let known = ["_TCP", "_UDP", "_SCTP"];
-        protocol != rest && known.iter().any(|one| protocol.starts_with(one))
+        protocol != rest && known.iter().any(|suffix| protocol.starts_with(suffix))
     });
     name.ends_with("_SERVICE_HOST")
         || name.contains("_SERVICE_PORT")

@@ -13,70 +13,78 @@ use super::rules::rule;
 use super::{ConfigError, Settings, entries};
 use crate::text_file::{NotText, Text};
 
-/// What is wrong in a file, and in which line.
+/// An error in the settings file, with its line number if that is known.
 #[derive(Debug)]
-pub(super) struct Complaint {
+pub(super) struct FileError {
     pub(super) line: Option<usize>,
     pub(super) what: String,
 }
 
-/// A key of the file, and where it stands.
+/// A key of the file, with its line number.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     pub(super) line: usize,
     pub(super) name: String,
 }
 
-/// The settings that a TOML file has. Only its comments may be in another encoding.
+/// Reads a TOML file as a layer of settings. Undecodable bytes are allowed only in comments.
 pub(super) fn translate(path: &Path, decoded: &Text<'_>) -> Result<Translation, ConfigError> {
     let text = decoded.lossy();
-    let at = |line: usize| format!("{}:{line}", path.display());
+    let place_of = |line: usize| format!("{}:{line}", path.display());
     let mut layer = Translation::default();
     layer.table = toml::from_str(text).unwrap_or_default();
     entries::read_booleans(&mut layer.table);
+
     if text.contains('\0') || !decoded.is_intact(&layer.table.to_string()) {
         let error = decoded
             .entries()
             .find_map(Result::err)
             .unwrap_or(NotText { line: 1 });
-        let place = at(error.line);
-        let what = error.to_string();
-        return Err(ConfigError { place, what });
+        return Err(ConfigError {
+            place: place_of(error.line),
+            what: error.to_string(),
+        });
     }
-    parse(text).map_err(|complaint| ConfigError {
-        place: complaint
+
+    parse(text).map_err(|error| ConfigError {
+        place: error
             .line
-            .map_or_else(|| path.display().to_string(), at),
-        what: complaint.what,
+            .map_or_else(|| path.display().to_string(), place_of),
+        what: error.what,
     })?;
-    let places = keys(text).into_iter();
-    layer.places = places.map(|key| (key.name, at(key.line))).collect();
+    layer.places = keys(text)
+        .into_iter()
+        .map(|key| (key.name, place_of(key.line)))
+        .collect();
     Ok(layer)
 }
 
-/// Looks at each setting as it stands there, from the top down, before it becomes a field.
-pub(super) fn parse(text: &str) -> Result<Settings, Complaint> {
-    let mut table: Table = toml::from_str(text).map_err(|error| no_toml(&error, text))?;
+/// Validates each setting as it is written, in file order, and then deserialises the file.
+pub(super) fn parse(text: &str) -> Result<Settings, FileError> {
+    let mut table: Table = toml::from_str(text).map_err(|error| syntax_error(&error, text))?;
     entries::read_booleans(&mut table);
+
     for Key { line, name } in keys(text) {
-        let complain = |what| Complaint {
+        let error_here = |what| FileError {
             line: Some(line),
             what,
         };
         let (Some(rule), Some(value)) = (rule(&name), table.get(&name)) else {
             let known = Table::try_from(Settings::default()).unwrap_or_default();
-            return Err(complain(unknown(&name, &known)));
+            return Err(error_here(unknown(&name, &known)));
         };
-        rule.check(&name, value).map_err(complain)?;
+        rule.check(&name, value).map_err(error_here)?;
     }
+
     entries::check(text, &table)?;
     for (setting, value) in &table {
         if let Some((path, what)) = entries::find_mistake(&[setting.as_str()], value) {
             let line = line_of_path(text, &path);
-            return Err(Complaint { line, what });
+            return Err(FileError { line, what });
         }
     }
-    Settings::from_table(table).map_err(|error| Complaint {
+
+    Settings::from_table(table).map_err(|error| FileError {
         line: None,
         what: error.message().to_owned(),
     })
@@ -104,12 +112,12 @@ pub(super) fn keys(text: &str) -> Vec<Key> {
 }
 
 pub(super) fn keys_of(table: &DeTable<'_>, text: &str) -> Vec<Key> {
-    let mut keys: Vec<Key> = table.keys().map(|key| placed(key, text)).collect();
+    let mut keys: Vec<Key> = table.keys().map(|key| locate_key(key, text)).collect();
     keys.sort_unstable();
     keys
 }
 
-pub(super) fn placed(key: &Spanned<DeString<'_>>, text: &str) -> Key {
+pub(super) fn locate_key(key: &Spanned<DeString<'_>>, text: &str) -> Key {
     Key {
         line: line_of(text, key.span().start),
         name: key.get_ref().to_string(),
@@ -121,17 +129,19 @@ pub(super) fn line_of(text: &str, offset: usize) -> usize {
     before.matches('\n').count() + 1
 }
 
-fn no_toml(error: &toml::de::Error, text: &str) -> Complaint {
-    let place = error.span().map_or(text.len(), |span| span.start);
-    if let Some((line, key)) = unclosed_list(text, place) {
-        return Complaint {
+/// Explains an error of the TOML parser.
+fn syntax_error(error: &toml::de::Error, text: &str) -> FileError {
+    let error_offset = error.span().map_or(text.len(), |span| span.start);
+    if let Some((line, key)) = unclosed_list(text, error_offset) {
+        return FileError {
             line: Some(line),
             what: format!("{key}: the list that begins here has no closing ]"),
         };
     }
+
     let line = error.span().map(|span| line_of(text, span.start));
-    let written = line.and_then(|line| text.lines().nth(line - 1));
-    let key = written
+    let line_text = line.and_then(|line| text.lines().nth(line - 1));
+    let key = line_text
         .and_then(|line| line.split_once('='))
         .map(|(key, _)| key.trim());
     let what = if error.message() == "duplicate key" {
@@ -145,33 +155,36 @@ fn no_toml(error: &toml::de::Error, text: &str) -> Complaint {
             error.message()
         )
     };
-    Complaint { line, what }
+    FileError { line, what }
 }
 
-/// The line and the key of a list that is open where the next setting begins, or the file ends:
-/// there its reader stumbles, whatever the next setting is.
-fn unclosed_list(text: &str, place: usize) -> Option<(usize, &str)> {
+/// Finds a list without a closing bracket, and returns its first line and its key.
+///
+/// The parser reports such a list at the next setting or at the end of the file, so `error_offset`
+/// alone would point to the wrong line.
+fn unclosed_list(text: &str, error_offset: usize) -> Option<(usize, &str)> {
     let mut open = None;
     let mut offset = 0;
     for (number, line) in text.split_inclusive('\n').enumerate() {
-        let key = line.split_once('=').map(|(key, _)| key.trim());
-        let key = key.filter(|key| {
-            key.bytes()
-                .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
-        });
-        let is_reached = offset > place || (offset + line.len() > place && open.is_some());
+        let key = line
+            .split_once('=')
+            .map(|(key, _)| key.trim())
+            .filter(|key| {
+                key.bytes()
+                    .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+            });
+        let is_reached =
+            offset > error_offset || (offset + line.len() > error_offset && open.is_some());
         if is_reached && (key.is_some() || line.starts_with('[')) {
             break;
         }
+
         if let Some(key) = key {
             let value = line.split_once('=').map_or("", |(_, value)| value.trim());
             open = value.starts_with('[').then_some((number + 1, key));
         }
-        if line
-            .split('#')
-            .next()
-            .is_some_and(|line| line.contains(']'))
-        {
+        let before_comment = line.split('#').next().unwrap_or_default();
+        if before_comment.contains(']') {
             open = None;
         }
         offset += line.len();
@@ -183,8 +196,8 @@ fn unclosed_list(text: &str, place: usize) -> Option<(usize, &str)> {
 mod tests {
     use super::*;
 
-    /// What serde and the reader of TOML call things, which say nothing to who writes a file.
-    const FOREIGN: &[&str] = &[
+    /// Terms of `serde` and the TOML parser that mean nothing to the author of a settings file.
+    const JARGON: &[&str] = &[
         "u8",
         "u16",
         "u32",
@@ -205,7 +218,7 @@ mod tests {
     ];
 
     #[test]
-    fn every_complaint_has_line_setting_and_way_out_and_no_word_of_a_programmers() {
+    fn errors_give_the_line_the_setting_and_a_fix_without_jargon() {
         for (lines, line, parts) in [
             (
                 "heartbeat_seconds = \"soon\"",
@@ -374,13 +387,13 @@ mod tests {
                 &["users.ada.tags is \"x\"", "list of names"],
             ),
         ] {
-            let complaint = parse(&format!("# a comment\n{lines}\n")).unwrap_err();
-            assert_eq!(complaint.line, Some(line), "{lines}: {complaint:?}");
+            let error = parse(&format!("# a comment\n{lines}\n")).unwrap_err();
+            assert_eq!(error.line, Some(line), "{lines}: {error:?}");
             for part in parts {
-                assert!(complaint.what.contains(part), "{lines}: {complaint:?}");
+                assert!(error.what.contains(part), "{lines}: {error:?}");
             }
-            for word in FOREIGN {
-                assert!(!complaint.what.contains(word), "{lines}: {complaint:?}");
+            for word in JARGON {
+                assert!(!error.what.contains(word), "{lines}: {error:?}");
             }
         }
     }

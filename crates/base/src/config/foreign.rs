@@ -28,47 +28,78 @@ pub(super) enum Format {
 }
 
 impl Format {
-    /// Decides by the keys. The name matters only if they fit several formats.
+    /// Detects a file's format from its keys. The file name matters only if they fit several
+    /// formats.
     pub(super) fn of(path: &Path, text: &str) -> Self {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_toml = text.parse::<Table>().is_ok();
         let is_named_toml = name.ends_with(".toml");
-        let lines = text.lines().map(str::trim);
-        let keys: Vec<_> = lines
-            .filter(|line| !line.starts_with('#'))
-            .filter_map(|line| {
-                let key = line.split([' ', '\t', '=']).next()?;
-                let rest = line.strip_prefix(key)?.trim_start();
-                (!key.is_empty()).then(|| (key, rest.starts_with('=')))
-            })
-            .collect();
-        let assigned = || keys.iter().filter(|(_, is_assigned)| *is_assigned);
-        let is_setting = |key| rule(key).is_some();
-        let is_only_ours = |key| is_setting(key) && !rabbitmq::is_key(key);
-        let is_only_rabbitmqs = |key| rabbitmq::is_key(key) && !is_setting(key);
-        if is_toml && is_named_toml || assigned().any(|(key, _)| is_only_ours(key)) {
-            Self::Toml
-        } else if assigned().any(|(key, _)| is_only_rabbitmqs(key))
-            || !is_toml && text.contains("{rabbit")
-        {
-            Self::RabbitMq
-        } else if keys
+        let keys = Keys::scan(text);
+
+        // Look for content that only one format has.
+        let has_menzil_key = keys
+            .assigned
             .iter()
-            .any(|(key, is_assigned)| !is_assigned && mosquitto::is_key(key))
-        {
-            Self::Mosquitto
-        } else if is_named_toml {
-            Self::Toml
-        } else if name.contains("mosquitto") && !(is_toml && assigned().next().is_some()) {
-            Self::Mosquitto
-        } else if !is_toml && assigned().any(|(key, _)| rabbitmq::is_key(key))
-            || name.contains("rabbitmq")
-                && (!is_toml || !text.contains(['"', '[']) || text.contains("default_"))
-        {
-            Self::RabbitMq
-        } else {
-            Self::Toml
+            .any(|key| rule(key).is_some() && !rabbitmq::is_key(key));
+        if has_menzil_key || (is_toml && is_named_toml) {
+            return Self::Toml;
         }
+        let has_rabbitmq_key = keys
+            .assigned
+            .iter()
+            .any(|key| rabbitmq::is_key(key) && rule(key).is_none());
+        let has_erlang_terms = !is_toml && text.contains("{rabbit");
+        if has_rabbitmq_key || has_erlang_terms {
+            return Self::RabbitMq;
+        }
+        if keys.bare.iter().any(|key| mosquitto::is_key(key)) {
+            return Self::Mosquitto;
+        }
+
+        // The keys are ambiguous, so the file name and the syntax decide.
+        if is_named_toml {
+            return Self::Toml;
+        }
+        let has_toml_settings = is_toml && !keys.assigned.is_empty();
+        if name.contains("mosquitto") && !has_toml_settings {
+            return Self::Mosquitto;
+        }
+        if !is_toml && keys.assigned.iter().any(|key| rabbitmq::is_key(key)) {
+            return Self::RabbitMq;
+        }
+        let fits_rabbitmq = !is_toml || !text.contains(['"', '[']) || text.contains("default_");
+        if name.contains("rabbitmq") && fits_rabbitmq {
+            return Self::RabbitMq;
+        }
+        Self::Toml
+    }
+}
+
+/// The first word of each line that is not a comment.
+#[derive(Default)]
+struct Keys<'a> {
+    /// The keys that are followed by `=`, as in TOML and `rabbitmq.conf`.
+    assigned: Vec<&'a str>,
+    /// The keys without `=`, as in `mosquitto.conf`.
+    bare: Vec<&'a str>,
+}
+
+impl<'a> Keys<'a> {
+    fn scan(text: &'a str) -> Self {
+        let mut keys = Self::default();
+        for line in text.lines().map(str::trim) {
+            let key_end = line.find([' ', '\t', '=']).unwrap_or(line.len());
+            let (key, rest) = line.split_at(key_end);
+            if key.is_empty() || key.starts_with('#') {
+                continue;
+            }
+            if rest.trim_start().starts_with('=') {
+                keys.assigned.push(key);
+            } else {
+                keys.bare.push(key);
+            }
+        }
+        keys
     }
 }
 

@@ -97,35 +97,40 @@ pub enum IngestOverflow {
     Drop,
 }
 
-fn number<'de, D: Deserializer<'de>>(given: D) -> Result<Option<u64>, D::Error> {
-    read(given, "a whole number above 0", |text| text.parse().ok())
+fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    read(deserializer, "a whole number above 0", |text| {
+        text.parse().ok()
+    })
 }
 
-fn size<'de, D: Deserializer<'de>>(given: D) -> Result<Option<u64>, D::Error> {
-    read(given, super::size::FORMS, |text| {
+fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    read(deserializer, super::size::FORMS, |text| {
         text.parse().ok().map(|Size(bytes)| bytes)
     })
 }
 
-fn flag<'de, D: Deserializer<'de>>(given: D) -> Result<Option<bool>, D::Error> {
-    read(given, "true or false", boolean)
+fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {
+    read(deserializer, "true or false", boolean)
 }
 
 /// Reads an optional value, with or without quotes.
 fn read<'de, D: Deserializer<'de>, T>(
-    given: D,
+    deserializer: D,
     expected: &str,
     parse: fn(&str) -> Option<T>,
 ) -> Result<Option<T>, D::Error> {
-    let value = Value::deserialize(given)?;
+    let value = Value::deserialize(deserializer)?;
     if value.is_null() {
         return Ok(None);
     }
-    let found = value
-        .as_str()
-        .map_or_else(|| parse(&value.to_string()), parse);
-    let error = || de::Error::custom(format_args!("it must be {expected}"));
-    found.map(Some).ok_or_else(error)
+    let parsed = match value.as_str() {
+        Some(text) => parse(text),
+        None => parse(&value.to_string()),
+    };
+    if parsed.is_none() {
+        return Err(de::Error::custom(format_args!("it must be {expected}")));
+    }
+    Ok(parsed)
 }
 
 const RULES_MAX: usize = 1000;
@@ -166,7 +171,9 @@ impl IngestRule {
         }
         self.collection.parse::<CollectionName>()?;
         match (&self.topic, &self.exchange, &self.binding_key) {
-            (Some(topic), None, None) => drop(Pattern::plain(topic)?),
+            (Some(topic), None, None) => {
+                Pattern::plain(topic)?;
+            }
             (None, Some(exchange), _) => {
                 if exchange.len().max(self.binding_key().len()) > Name::BYTES_MAX {
                     return Err("exchange and binding_key must not exceed 255 bytes".to_owned());
@@ -174,6 +181,11 @@ impl IngestRule {
             }
             _ => return Err("specify either topic, or exchange and binding_key".to_owned()),
         }
+        self.check_limits()?;
+        self.check_document_fields()
+    }
+
+    fn check_limits(&self) -> Result<(), String> {
         if self
             .series_max
             .is_some_and(|max| !(1..=SERIES_MAX).contains(&max))
@@ -187,18 +199,25 @@ impl IngestRule {
                 return Err(format!("{key} must be from 1 to {LIMIT_MAX}, or omitted"));
             }
         }
+        Ok(())
+    }
+
+    /// Checks `time_field` and `topic_levels`.
+    fn check_document_fields(&self) -> Result<(), String> {
         let is_path = |path: &String| {
             (1..=Name::BYTES_MAX).contains(&path.len())
                 && !path.contains(char::is_control)
                 && !path.starts_with('$')
         };
-        if !self.time_field.iter().all(is_path) {
+        if let Some(field) = &self.time_field
+            && !is_path(field)
+        {
             return Err("time_field must be the name or dotted path of a field, without `$`, of 1 to 255 bytes".to_owned());
         }
         if let Some(levels) = &self.topic_levels {
             let parsed: TopicLevels = levels
                 .parse()
-                .map_err(|why| format!("topic_levels: {why}"))?;
+                .map_err(|error| format!("topic_levels: {error}"))?;
             if let Some(topic) = self.topic.as_ref().filter(|topic| !parsed.can_name(topic)) {
                 return Err(format!(
                     "topic_levels {levels:?} names no level of the topic {topic:?}: write the same \
@@ -213,9 +232,11 @@ impl IngestRule {
     /// rules must not contradict each other.
     pub fn check_together<'a>(rules: impl IntoIterator<Item = &'a Self>) -> Result<(), String> {
         let rules: Vec<_> = rules.into_iter().collect();
-        let mut numbered = rules.iter().enumerate();
-        numbered
-            .try_for_each(|(number, rule)| rule.check_beside(rules.iter().take(number).copied()))
+        for (index, rule) in rules.iter().enumerate() {
+            let earlier = rules.iter().take(index).copied();
+            rule.check_beside(earlier)?;
+        }
+        Ok(())
     }
 
     /// Checks one rule against the others of its virtual host.
@@ -253,26 +274,36 @@ impl IngestRule {
                  delete the other rule and set it again with the same value"
             ));
         }
-        let limit = self
-            .limits()
-            .zip(other.limits())
-            .find(|((_, own), (_, other))| differ(*own, *other));
-        let overflow = differ(self.overflow, other.overflow).then_some("overflow");
-        let series = differ(self.series, other.series).then_some("series");
-        let key = limit.map(|((key, _), _)| key).or(overflow).or(series)?;
+        let key = self.conflicting_key(other)?;
         Some(format!(
             "give collection {collection} different values of {key}: set it in only one of them"
         ))
     }
 
+    /// The first option of the collection to which the two rules give different values.
+    fn conflicting_key(&self, other: &Self) -> Option<&'static str> {
+        for ((key, limit), (_, other_limit)) in self.limits().zip(other.limits()) {
+            if differ(limit, other_limit) {
+                return Some(key);
+            }
+        }
+        if differ(self.overflow, other.overflow) {
+            Some("overflow")
+        } else if differ(self.series, other.series) {
+            Some("series")
+        } else {
+            None
+        }
+    }
+
     fn limits(&self) -> impl Iterator<Item = (&'static str, Option<u64>)> {
-        let own = [
+        let collection_limits = [
             ("max_age_seconds", self.max_age_seconds),
             ("max_documents", self.max_documents),
             ("max_bytes", self.max_bytes),
             ("backlog_max", self.backlog_max),
         ];
-        own.into_iter().chain(self.series_limits())
+        collection_limits.into_iter().chain(self.series_limits())
     }
 
     fn series_limits(&self) -> [(&'static str, Option<u64>); 4] {
@@ -288,8 +319,9 @@ impl IngestRule {
     }
 }
 
-fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
-    one.zip(other).is_some_and(|(one, other)| one != other)
+/// Whether both values are set, and are not equal.
+fn differ<T: PartialEq>(left: Option<T>, right: Option<T>) -> bool {
+    matches!((left, right), (Some(left), Some(right)) if left != right)
 }
 
 impl Settings {
@@ -298,47 +330,45 @@ impl Settings {
     pub fn all_ingest_rules(
         &self,
     ) -> Result<BTreeMap<String, Vec<IngestRule>>, (&'static str, String)> {
-        let mut all = BTreeMap::new();
+        let mut by_vhost = BTreeMap::new();
         for (number, rule) in (1..).zip(&self.ingest_rules) {
             let name = rule.name.as_ref().unwrap_or(&rule.collection);
-            self.add_ingest_rule(&mut all, rule.clone())
-                .map_err(|why| {
+            self.add_ingest_rule(&mut by_vhost, rule.clone())
+                .map_err(|error| {
                     (
                         "ingest_rules",
-                        format!("ingest rule {number} ({name:?}): {why}"),
+                        format!("ingest rule {number} ({name:?}): {error}"),
                     )
                 })?;
         }
         let texts = self.ingest.split(',').map(str::trim);
         for text in texts.filter(|text| !text.is_empty()) {
             parse_short(text)
-                .and_then(|rule| self.add_ingest_rule(&mut all, rule))
-                .map_err(|why| ("ingest", format!("ingest rule {text:?}: {why}")))?;
+                .and_then(|rule| self.add_ingest_rule(&mut by_vhost, rule))
+                .map_err(|error| ("ingest", format!("ingest rule {text:?}: {error}")))?;
         }
-        for rules in all.values() {
-            IngestRule::check_together(rules).map_err(|why| ("ingest_rules", why))?;
+        for rules in by_vhost.values() {
+            IngestRule::check_together(rules).map_err(|error| ("ingest_rules", error))?;
         }
-        Ok(all)
+        Ok(by_vhost)
     }
 
     fn add_ingest_rule(
         &self,
-        all: &mut BTreeMap<String, Vec<IngestRule>>,
+        by_vhost: &mut BTreeMap<String, Vec<IngestRule>>,
         mut rule: IngestRule,
     ) -> Result<(), String> {
         rule.collection.parse::<CollectionName>()?;
-        let named = Some(&self.mqtt_virtual_host).filter(|name| !name.is_empty());
-        let vhost = rule.vhost.take();
-        let vhost = vhost
-            .as_ref()
-            .or(named)
-            .or_else(|| self.virtual_hosts.first())
-            .cloned()
-            .unwrap_or_default();
+        let vhost = match rule.vhost.take() {
+            Some(vhost) => vhost,
+            None if !self.mqtt_virtual_host.is_empty() => self.mqtt_virtual_host.clone(),
+            None => self.virtual_hosts.first().cloned().unwrap_or_default(),
+        };
         if !self.virtual_hosts.contains(&vhost) {
             return Err(format!("add its vhost {vhost:?} to virtual_hosts"));
         }
-        let rules = all.entry(vhost).or_default();
+
+        let rules = by_vhost.entry(vhost).or_default();
         if rule.name.is_none() {
             let numbered = (2..=RULES_MAX + 1).map(|n| format!("{}-{n}", rule.collection));
             let mut names = std::iter::once(rule.collection.clone()).chain(numbered);
@@ -350,7 +380,8 @@ impl Settings {
     }
 }
 
-/// A topic level may contain a colon, and a collection name may not.
+/// Parses `FILTER:COLLECTION`. The last colon separates them, because a topic level may contain a
+/// colon, and a collection name may not.
 fn parse_short(text: &str) -> Result<IngestRule, String> {
     let (topic, collection) = text
         .rsplit_once(':')
@@ -367,7 +398,7 @@ pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
     match key {
         "vhost" | "name" | "collection" | "topic" | "exchange" | "binding_key" | "time_field"
         | "topic_levels" => Ok(Rule::Text),
-        "keep_headers" | "split" | "series" => Ok(Rule::Truth),
+        "keep_headers" | "split" | "series" => Ok(Rule::Boolean),
         "max_bytes" => Ok(Rule::Bytes(1, LIMIT_MAX)),
         "series_max" => Ok(Rule::Number(1, SERIES_MAX)),
         "max_age_seconds"

@@ -83,18 +83,19 @@ pub fn load_with_notices(sources: &Sources) -> Result<(Settings, Vec<Notice>), C
     let mut layers = Layers::default();
     if let Some(path) = environment.get("MENZIL_DEFAULTS").map(Path::new) {
         layers.add(file::translate(path, &Text::decode(&read(path)?))?)?;
-        // They count as defaults.
+        // This file's values count as defaults, so their source is not recorded.
         layers.places.clear();
     }
     if layers.add_file(sources, environment)? != Format::RabbitMq {
         layers.add(rabbitmq::of_variables(environment)?)?;
     }
-    for (variable, key, text) in environment.settings() {
-        layers.set(&key, text, variable)?;
+    for variable in environment.settings() {
+        layers.set(&variable.key, variable.value, variable.name)?;
     }
     for flag in &sources.flags {
         layers.set(&flag.key, &flag.text, &flag.place)?;
     }
+
     let Layers {
         settings,
         mut places,
@@ -107,33 +108,38 @@ pub fn load_with_notices(sources: &Sources) -> Result<(Settings, Vec<Notice>), C
     Ok((settings, notices))
 }
 
-/// The settings so far, always valid one by one.
+/// The layers that are merged so far. Each value is valid, but their combination is not checked
+/// yet.
 #[derive(Default)]
 struct Layers {
     settings: Settings,
-    /// Where each setting that is not the default was last set, for complaints about values that
-    /// do not go together.
+    /// Where each setting that is not the default was last set, for errors about conflicting
+    /// values.
     places: BTreeMap<String, String>,
     notices: Vec<Notice>,
 }
 
 impl Layers {
-    /// Adds the settings file, if there is one. That of RabbitMQ includes its variables.
+    /// Adds the settings file, if there is one, and returns its format. For `rabbitmq.conf`, this
+    /// also adds the `RABBITMQ_*` variables.
     fn add_file(
         &mut self,
         sources: &Sources,
         environment: Environment<'_>,
     ) -> Result<Format, ConfigError> {
-        let named = environment.get("MENZIL_CONFIG").map(PathBuf::from);
-        let named = sources.file.clone().or(named);
-        let is_rabbitmqs = named.is_none();
-        let Some(path) = named.or_else(|| rabbitmq::config_file(environment)) else {
+        let explicit_path = sources
+            .file
+            .clone()
+            .or_else(|| environment.get("MENZIL_CONFIG").map(PathBuf::from));
+        let uses_rabbitmq_path = explicit_path.is_none();
+        let Some(path) = explicit_path.or_else(|| rabbitmq::config_file(environment)) else {
             return Ok(Format::Toml);
         };
-        let is_missing = is_rabbitmqs && !path.exists();
+
+        let is_missing = uses_rabbitmq_path && !path.exists();
         let bytes = if is_missing { Vec::new() } else { read(&path)? };
         let text = Text::decode(&bytes);
-        let format = if is_rabbitmqs {
+        let format = if uses_rabbitmq_path {
             Format::RabbitMq
         } else {
             Format::of(&path, text.lossy())
@@ -143,6 +149,7 @@ impl Layers {
             Format::RabbitMq => rabbitmq::translate(&path, &text, environment)?,
             Format::Mosquitto => mosquitto::translate(&path, &text)?,
         })?;
+
         let is_local = |address: &str| address.starts_with("127.");
         if format == Format::RabbitMq
             && !self.places.contains_key("amqp")
@@ -166,25 +173,30 @@ impl Layers {
             what,
         };
         let mut table = Table::try_from(&self.settings).map_err(|e| error(e.to_string()))?;
+
         for (key, value) in layer.fallback {
             // A variable must not take a server away from the data that it already has.
             let has_data = |directory: &Path| directory.join("format").exists();
-            let leaves_data = key == "data_dir"
+            let abandons_data = key == "data_dir"
                 && has_data(&self.settings.data_dir)
                 && !has_data(Path::new(value.as_str().unwrap_or_default()));
-            if !self.places.contains_key(&key) && !leaves_data {
+            if !self.places.contains_key(&key) && !abandons_data {
                 self.places.insert(key.clone(), "RABBITMQ_*".to_owned());
                 table.insert(key, value);
             }
         }
+
         for (setting, port) in layer.plugin_ports {
             let mqtt = self.settings.mqtt.each().next();
-            let host = mqtt.and_then(|address| Some(address.rsplit_once(':')?.0));
-            let address = Address::on(&format!("{}:{port}", host.unwrap_or("127.0.0.1")));
+            let host = mqtt
+                .and_then(|address| address.rsplit_once(':'))
+                .map_or("127.0.0.1", |(host, _)| host);
+            let address = Address::on(&format!("{host}:{port}"));
             if !self.places.contains_key(setting) {
                 table.insert(setting.to_owned(), address.to_string().into());
             }
         }
+
         table.extend(layer.table);
         self.settings = Settings::from_table(table).map_err(|e| error(e.message().to_owned()))?;
         self.places.extend(layer.places);
@@ -203,8 +215,9 @@ impl Layers {
             what,
         };
         let mut table = Table::try_from(&self.settings).map_err(|e| error(e.to_string()))?;
-        let Some(old) = table.get(key).filter(|_| !TABLES.contains(&key)) else {
-            return Err(error(unknown(key, &table)));
+        let old = match table.get(key) {
+            Some(old) if !TABLES.contains(&key) => old,
+            Some(_) | None => return Err(error(unknown(key, &table))),
         };
         let value = parse_like(old, text).map_err(error)?;
         if let Some(rule) = rule(key) {
@@ -217,7 +230,8 @@ impl Layers {
     }
 }
 
-/// Text as a value of the same type as the one it replaces, or as text where it is none.
+/// Parses `text` as a value of the same type as `old`. An invalid number or boolean stays a string,
+/// which the setting's rule then rejects.
 fn parse_like(old: &Value, text: &str) -> Result<Value, String> {
     let plain = || Value::String(text.to_owned());
     Ok(match old {
@@ -255,6 +269,7 @@ fn parse_list(text: &str) -> Result<Vec<Value>, String> {
         .collect()
 }
 
+/// The error for a key that cannot be set here. It suggests a similar setting if there is one.
 pub(super) fn unknown(key: &str, known: &Table) -> String {
     if key == "users" {
         return "users can be set only in the settings file: `menzil hash-password` prints an entry"
@@ -272,21 +287,29 @@ pub(super) fn unknown(key: &str, known: &Table) -> String {
     format!("unknown setting {key}{nearest}; all are listed by `menzil server --print-config`")
 }
 
-/// Letters to add, drop or change to get from one to the other; a name cut short is close too.
+/// The Levenshtein distance between two names. If `key` has at least three bytes and one name is a
+/// prefix of the other, the result is 1.
 pub fn distance(candidate: &str, key: &str) -> usize {
     if key.len() > 2 && (candidate.starts_with(key) || key.starts_with(candidate)) {
         return 1;
     }
+
+    // `row[n]` is the distance between the part of `candidate` read so far and `key[..n]`.
     let mut row: Vec<usize> = (0..=key.len()).collect();
-    for (at, wanted) in candidate.bytes().enumerate() {
-        let mut next = vec![at + 1];
-        for ((found, pair), left) in key.bytes().zip(row.windows(2)).zip(1..) {
+    for (index, expected) in candidate.bytes().enumerate() {
+        let mut left = index + 1;
+        let mut next_row = vec![left];
+        for (actual, pair) in key.bytes().zip(row.windows(2)) {
             let &[diagonal, above] = pair else { continue };
-            let changed = diagonal + usize::from(wanted != found);
-            let before: usize = next.get(left - 1).copied().unwrap_or(usize::MAX - 1);
-            next.push(changed.min(above + 1).min(before + 1));
+            let substitution = if expected == actual {
+                diagonal
+            } else {
+                diagonal + 1
+            };
+            left = substitution.min(above + 1).min(left + 1);
+            next_row.push(left);
         }
-        row = next;
+        row = next_row;
     }
     row.last().copied().unwrap_or(usize::MAX)
 }

@@ -20,7 +20,8 @@ pub struct Listener {
     pub address: Address,
     pub protocol: Protocol,
     pub is_tls: bool,
-    /// Without `users` and `mqtt_topics`, which all listeners share.
+    /// The settings for this listener. They omit `users` and `mqtt_topics`, which all listeners
+    /// share.
     pub settings: Settings,
     /// The name of its table, if that has a mount point or files of its own. Otherwise it is empty,
     /// and the top-level files apply.
@@ -60,30 +61,30 @@ impl Settings {
             tls_listeners: BTreeMap::new(),
             ..self.clone()
         };
-        let usual = LISTENERS.iter().map(|one| {
+        let standard = LISTENERS.iter().map(|listener| {
             Ok(Listener {
-                name: one.setting.to_owned(),
-                address: (one.address)(self).clone(),
-                protocol: one.protocol,
-                is_tls: one.is_tls,
+                name: listener.setting.to_owned(),
+                address: (listener.address)(self).clone(),
+                protocol: listener.protocol,
+                is_tls: listener.is_tls,
                 settings: common.clone(),
                 scope: String::new(),
                 mount_point: String::new(),
             })
         });
-        let further = self.mqtt_listeners.iter().map(|(name, own)| {
+        let additional = self.mqtt_listeners.iter().map(|(name, table)| {
             let name = format!("mqtt_listeners.{name}");
-            overlay(&common, &name, own).map_err(|what| format!("{name}: {what}"))
+            overlay(&common, &name, table).map_err(|what| format!("{name}: {what}"))
         });
-        usual.chain(further).collect()
+        standard.chain(additional).collect()
     }
 
     /// The listeners that have a mount point or files of their own.
     #[doc(hidden)]
     pub fn scoped_listeners(&self) -> Result<Vec<Listener>, String> {
-        let mut all = self.listeners()?;
-        all.retain(|one| !one.scope.is_empty());
-        Ok(all)
+        let mut listeners = self.listeners()?;
+        listeners.retain(|listener| !listener.scope.is_empty());
+        Ok(listeners)
     }
 
     /// Whether `mqtt_anonymous_user` names that user, on any listener.
@@ -91,33 +92,39 @@ impl Settings {
         let mut named = self
             .mqtt_listeners
             .values()
-            .filter_map(|own| own.get("anonymous_user")?.as_str())
+            .filter_map(|table| table.get("anonymous_user")?.as_str())
             .chain([self.mqtt_anonymous_user.as_str()]);
         !name.is_empty() && named.any(|user| user.as_bytes() == name)
     }
 
     /// Whether `mqtt_certificate_any_user` is set, on any listener.
     pub fn has_certificate_any_user(&self) -> bool {
-        let is_set = |own: &Table| own.get("certificate_any_user") == Some(&Value::Boolean(true));
+        let is_set =
+            |table: &Table| table.get("certificate_any_user") == Some(&Value::Boolean(true));
         self.mqtt_certificate_any_user || self.mqtt_listeners.values().any(is_set)
     }
 }
 
-fn overlay(common: &Settings, name: &str, own: &Table) -> Result<Listener, String> {
-    let mut all = Table::try_from(common).map_err(|error| error.to_string())?;
-    all.extend(
-        own.iter()
+/// Builds the listener of an `[mqtt_listeners.NAME]` table, whose keys override `common`.
+fn overlay(common: &Settings, name: &str, table: &Table) -> Result<Listener, String> {
+    let mut merged = Table::try_from(common).map_err(|error| error.to_string())?;
+    merged.extend(
+        table
+            .iter()
             .filter_map(|(key, value)| Some((setting_of(key)?, value.clone()))),
     );
-    let settings = Settings::from_table(all).map_err(|error| error.message().to_owned())?;
+    let settings = Settings::from_table(merged).map_err(|error| error.message().to_owned())?;
     settings.check().map_err(|(_, what)| what)?;
-    let text = |key| own.get(key).and_then(Value::as_str).unwrap_or_default();
+
+    let text = |key| table.get(key).and_then(Value::as_str).unwrap_or_default();
     check_mount_point(text("mount_point")).map_err(|what| format!("mount_point: {what}"))?;
-    let is_scoped = FILES
-        .iter()
-        .chain(&["mount_point"])
-        .any(|key| own.contains_key(*key));
-    let scope = name.strip_prefix("mqtt_listeners.").filter(|_| is_scoped);
+    let is_scoped =
+        table.contains_key("mount_point") || FILES.iter().any(|key| table.contains_key(*key));
+    let scope = if is_scoped {
+        name.strip_prefix("mqtt_listeners.")
+    } else {
+        None
+    };
     Ok(Listener {
         name: name.to_owned(),
         scope: scope.unwrap_or_default().to_owned(),
@@ -128,12 +135,13 @@ fn overlay(common: &Settings, name: &str, own: &Table) -> Result<Listener, Strin
         } else {
             Protocol::Mqtt
         },
-        is_tls: has_tls(own),
+        is_tls: has_tls(table),
         settings,
     })
 }
 
-/// A mount point must not turn topics into filters, `$SYS` topics or shared subscriptions.
+/// Checks that a mount point does not turn topics into filters, `$SYS` topics or shared
+/// subscriptions.
 pub(super) fn check_mount_point(text: &str) -> Result<(), &'static str> {
     if text.starts_with('$') || text.contains(['+', '#']) {
         return Err("write the start of a topic, such as tenant/, without +, # or a leading $");
@@ -142,8 +150,8 @@ pub(super) fn check_mount_point(text: &str) -> Result<(), &'static str> {
 }
 
 /// Whether an `[mqtt_listeners.NAME]` table turns TLS on.
-pub(super) fn has_tls(own: &Table) -> bool {
-    own.get("tls").and_then(Value::as_bool) == Some(true)
+pub(super) fn has_tls(table: &Table) -> bool {
+    table.get("tls").and_then(Value::as_bool) == Some(true)
 }
 
 /// The setting that a key of a listener overrides.
@@ -151,14 +159,14 @@ fn setting_of(key: &str) -> Option<String> {
     if key == "connections_max" {
         return Some(key.to_owned());
     }
-    (OWN.contains(&key) || FILES.contains(&key)).then(|| format!("mqtt_{key}"))
+    (OVERRIDABLE.contains(&key) || FILES.contains(&key)).then(|| format!("mqtt_{key}"))
 }
 
 /// The rule for a key of a listener, or why there is no such key.
 pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
     match key {
         "address" => Ok(Rule::Listener),
-        "tls" => Ok(Rule::Truth),
+        "tls" => Ok(Rule::Boolean),
         "mount_point" => Ok(Rule::PacketText),
         "transport" => Ok(Rule::OneOf(&["tcp", "websocket"])),
         _ => setting_of(key)
@@ -169,7 +177,7 @@ pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
 
 fn unknown(key: &str) -> String {
     let bare = key.strip_prefix("mqtt_").unwrap_or(key);
-    if OWN.contains(&bare) || FILES.contains(&bare) {
+    if OVERRIDABLE.contains(&bare) || FILES.contains(&bare) {
         format!("in a listener table, this setting is named {bare}")
     } else if rule(&format!("mqtt_{bare}")).is_some() {
         format!("mqtt_{bare} applies to all listeners: set it above the first table")
@@ -177,7 +185,7 @@ fn unknown(key: &str) -> String {
         format!(
             "valid listener settings are address, transport, connections_max, tls, {}, \
              mount_point, {}",
-            OWN.join(", "),
+            OVERRIDABLE.join(", "),
             FILES.join(", ")
         )
     }
@@ -187,7 +195,7 @@ fn unknown(key: &str) -> String {
 const FILES: [&str; 3] = ["password_file", "acl_file", "dynamic_security_file"];
 
 /// Other settings that a listener may override, without the prefix `mqtt_`.
-const OWN: &[&str] = &[
+const OVERRIDABLE: &[&str] = &[
     "virtual_host",
     "exchange",
     "anonymous",
@@ -236,10 +244,10 @@ mod tests {
             .split("\n## ")
             .find(|section| section.starts_with("MQTT listener settings\n"))
             .unwrap();
-        for key in OWN {
+        for key in OVERRIDABLE {
             assert!(rule_of(key).is_ok(), "{key}");
             assert!(section.contains(&format!("\n| `mqtt_{key}` |")), "{key}");
         }
-        assert_eq!(section.matches("\n| `").count(), OWN.len());
+        assert_eq!(section.matches("\n| `").count(), OVERRIDABLE.len());
     }
 }

@@ -38,7 +38,7 @@ const LIMITED_PROTOCOLS: &[&str] = &["mqtt", "mqtt_ws", "resp", "stomp", "stomp_
 /// The names and values of a list of `NAME=VALUE`.
 pub fn pairs(list: &[String]) -> impl Iterator<Item = (&str, &str)> {
     list.iter()
-        .filter_map(|one| one.split_once('='))
+        .filter_map(|item| item.split_once('='))
         .map(|(name, value)| (name.trim(), value.trim()))
 }
 
@@ -54,10 +54,10 @@ impl Settings {
     /// Whether `disabled_features` lists the feature.
     #[doc(hidden)]
     pub fn disables(&self, feature: &str) -> bool {
-        self.disabled_features.iter().any(|one| one == feature)
+        self.disabled_features.iter().any(|item| item == feature)
     }
 
-    /// As [`Settings::check`].
+    /// Checks the syntax of the settings that hold words, paths or `NAME=VALUE` items.
     pub(super) fn check_options(&self) -> Result<(), (&'static str, String)> {
         for (key, list, known) in [
             ("disabled_features", &self.disabled_features, FEATURES),
@@ -68,31 +68,37 @@ impl Settings {
                 return Err((key, format!("{key} has {word:?}: valid values are {known}")));
             }
         }
+
         for (key, path) in [
             ("http_path_prefix", &self.http_path_prefix),
             ("metrics_path", &self.metrics_path),
         ] {
             if !path
                 .bytes()
-                .all(|one| one.is_ascii_alphanumeric() || b"/-._~%".contains(&one))
+                .all(|byte| byte.is_ascii_alphanumeric() || b"/-._~%".contains(&byte))
             {
-                let what = format!("{key} is {path:?}: it must be a path such as /rabbitmq");
-                return Err((key, what));
+                let message = format!("{key} is {path:?}: it must be a path such as /rabbitmq");
+                return Err((key, message));
             }
         }
         if url_path(&self.http_path_prefix) == "/api" {
-            let what = "http_path_prefix is /api, which would hide the API: choose another path";
-            return Err(("http_path_prefix", what.to_owned()));
+            let message = "http_path_prefix is /api, which would hide the API: choose another path";
+            return Err(("http_path_prefix", message.to_owned()));
         }
+
         if self.cluster_name.len() > Name::BYTES_MAX {
-            let what = "cluster_name must be at most 255 bytes long";
-            return Err(("cluster_name", what.to_owned()));
+            let message = "cluster_name must be at most 255 bytes long";
+            return Err(("cluster_name", message.to_owned()));
         }
         if self.log_virtual_host.len() > Name::BYTES_MAX {
-            let what = "log_virtual_host must be at most 255 bytes long";
-            return Err(("log_virtual_host", what.to_owned()));
+            let message = "log_virtual_host must be at most 255 bytes long";
+            return Err(("log_virtual_host", message.to_owned()));
         }
         self.check_logging()?;
+        self.check_pair_lists()
+    }
+
+    fn check_pair_lists(&self) -> Result<(), (&'static str, String)> {
         check_pairs("node_tags", &self.node_tags, "NAME=VALUE", |_, _| true)?;
         check_pairs("cluster_tags", &self.cluster_tags, "NAME=VALUE", |_, _| {
             true
@@ -120,7 +126,8 @@ impl Settings {
     }
 }
 
-/// The error gives the item's number and not its text, which may be secret.
+/// Checks that each item is a `NAME=VALUE` that passes `is_valid`. The error gives the item's
+/// number and not its text, which may be secret.
 fn check_pairs(
     key: &'static str,
     list: &[String],

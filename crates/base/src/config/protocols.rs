@@ -31,14 +31,15 @@ pub enum Protocol {
     StompWs,
 }
 
-/// A protocol's row: its names in each interface, and its rules. Pairs are without and with TLS.
+/// A protocol's names in each interface, and its rules. In each array of two, the first element
+/// applies without TLS and the second with TLS.
 pub struct ProtocolNames {
     pub log: &'static str,
     /// The value of the `protocol` label in metrics and login counters.
     pub label: &'static str,
     /// The field of the statistics that counts its open connections.
     pub stats: Option<&'static str>,
-    /// As in RabbitMQ's list of listeners.
+    /// The names in the management API, as in RabbitMQ's list of listeners.
     api: [&'static str; 2],
     /// Other names that the `protocol-listener` health check accepts.
     aliases: [&'static [&'static str]; 2],
@@ -58,7 +59,7 @@ pub(super) struct BuiltIn {
     pub(super) address: fn(&Settings) -> &Address,
 }
 
-/// In the order in which they start to accept connections.
+/// The built-in listeners, in the order in which they start to accept connections.
 #[rustfmt::skip]
 pub(super) const LISTENERS: &[BuiltIn] = &[
     BuiltIn { setting: "amqp", protocol: Amqp, is_tls: false, has_flag: true, address: |s| &s.amqp },
@@ -138,12 +139,12 @@ impl Protocol {
         }
     }
 
-    /// The protocol of every kind of listener, once.
+    /// The protocols that have listeners, without duplicates.
     pub fn all() -> impl Iterator<Item = Self> {
         LISTENERS
             .iter()
-            .filter(|one| !one.is_tls)
-            .map(|one| one.protocol)
+            .filter(|listener| !listener.is_tls)
+            .map(|listener| listener.protocol)
     }
 
     /// Whether its connections use MQTT sessions rather than channels.
@@ -164,9 +165,10 @@ impl Protocol {
 
     /// The [`Self::api_name`] that an alias stands for.
     pub fn resolve_alias(alias: &str) -> Option<&'static str> {
-        let is_meant =
-            |one: &&BuiltIn| pick(one.protocol.names().aliases, one.is_tls).contains(&alias);
-        let listener = LISTENERS.iter().find(is_meant)?;
+        let has_alias = |listener: &&BuiltIn| {
+            pick(listener.protocol.names().aliases, listener.is_tls).contains(&alias)
+        };
+        let listener = LISTENERS.iter().find(has_alias)?;
         Some(listener.protocol.api_name(listener.is_tls))
     }
 }
@@ -176,7 +178,9 @@ fn pick<T>([plain, tls]: [T; 2], is_tls: bool) -> T {
 }
 
 pub(super) fn built_in(setting: &str) -> Option<&'static BuiltIn> {
-    LISTENERS.iter().find(|one| one.setting == setting)
+    LISTENERS
+        .iter()
+        .find(|listener| listener.setting == setting)
 }
 
 #[cfg(test)]

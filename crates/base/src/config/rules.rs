@@ -21,12 +21,12 @@ const PACKET_TEXT_BYTES_MAX: usize = 1024;
 /// The kind and the range of a setting.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Rule {
-    /// A whole number from one to the other.
+    /// A whole number, with its minimum and maximum.
     Number(u64, u64),
-    /// Bytes, likewise.
+    /// A size, with its minimum and maximum in bytes.
     Bytes(u64, u64),
     Watermark,
-    Truth,
+    Boolean,
     Text,
     Names,
     /// A list of HTTP headers. They may hold keys, so errors do not show them.
@@ -37,13 +37,13 @@ pub(super) enum Rule {
     Scram,
     /// Text that an error must not show.
     Passphrase,
-    /// A list of these, not empty.
+    /// A non-empty list of the given words.
     SomeOf(&'static [&'static str]),
     /// A text that goes into a packet of MQTT.
     PacketText,
-    /// A topic filter with blanks.
+    /// A topic filter, which may contain placeholders.
     Filter,
-    /// An error that SUBACK has for a denial.
+    /// A SUBACK reason code for a denied subscription.
     SubAckCode,
     /// A table for each listener.
     Listeners,
@@ -51,7 +51,7 @@ pub(super) enum Rule {
     Rules(&'static str),
     /// A table for each user.
     Users,
-    /// One table, whose type knows its keys.
+    /// A table whose keys are checked when it is deserialised.
     Table,
 }
 
@@ -68,8 +68,8 @@ const RULES: &[(&str, Rule)] = &[
     ("stream_partitions_max", Rule::Number(0, 10_000)),
     ("amqp1_sessions_max", Rule::Number(1, 2047)),
     ("amqp1_links_max", Rule::Number(1, 65_535)),
-    ("amqp1_address_v1", Rule::Truth),
-    ("amqp1_bare_filters", Rule::Truth),
+    ("amqp1_address_v1", Rule::Boolean),
+    ("amqp1_bare_filters", Rule::Boolean),
     ("http_session_seconds", Rule::Number(1, 2_592_000)),
     ("http_path_prefix", Rule::Text),
     ("http_headers", Rule::Headers),
@@ -77,15 +77,15 @@ const RULES: &[(&str, Rule)] = &[
     ("http_auth_backends", Rule::Names),
     ("http_body_bytes_max", Rule::Bytes(KIB, 256 * MIB)),
     ("metrics_path", Rule::Text),
-    ("metrics_per_object", Rule::Truth),
-    ("metrics_login", Rule::Truth),
+    ("metrics_per_object", Rule::Boolean),
+    ("metrics_login", Rule::Boolean),
     ("history_bytes_max", Rule::Bytes(0, 4096 * MIB)),
     ("definitions", Rule::Text),
     ("virtual_hosts", Rule::Names),
     ("product", Rule::OneOf(&["Menzil", "RabbitMQ"])),
     ("product_name", Rule::Text),
     ("product_version", Rule::Text),
-    ("definitions_skip_unchanged", Rule::Truth),
+    ("definitions_skip_unchanged", Rule::Boolean),
     ("disabled_features", Rule::Names),
     ("message_stamps", Rule::Names),
     (
@@ -96,7 +96,7 @@ const RULES: &[(&str, Rule)] = &[
     ("queues_max", Rule::Number(0, 4_294_967_295)),
     ("exchanges_max", Rule::Number(0, 4_294_967_295)),
     ("parameters_max", Rule::Headers),
-    ("guest", Rule::Truth),
+    ("guest", Rule::Boolean),
     ("default_user", Rule::Text),
     ("default_pass", Rule::Passphrase),
     ("default_vhost", Rule::Text),
@@ -108,7 +108,7 @@ const RULES: &[(&str, Rule)] = &[
         "password_hashing",
         Rule::OneOf(&["argon2id", "sha256", "sha512"]),
     ),
-    ("password_rehash", Rule::Truth),
+    ("password_rehash", Rule::Boolean),
     ("password_bytes_min", Rule::Number(0, 1024)),
     ("password_pattern", Rule::Text),
     ("login_failures_max", Rule::Number(0, 1000)),
@@ -126,7 +126,7 @@ const RULES: &[(&str, Rule)] = &[
     // One transaction is one record of the journal.
     ("tx_bytes_max", Rule::Bytes(64 * KIB, 256 * MIB)),
     ("tx_messages_max", Rule::Number(1, 1 << 32)),
-    ("dead_letter_counts_client_headers", Rule::Truth),
+    ("dead_letter_counts_client_headers", Rule::Boolean),
     (
         "assembling_bytes_per_connection",
         Rule::Bytes(64 * KIB, 1024 * GIB),
@@ -137,25 +137,25 @@ const RULES: &[(&str, Rule)] = &[
     ),
     ("delivery_credit_bytes", Rule::Bytes(4 * KIB, GIB)),
     ("outbox_bytes_max", Rule::Bytes(4 * KIB, GIB)),
-    ("gather_small_writes", Rule::Truth),
-    ("reverse_dns_lookups", Rule::Truth),
+    ("gather_small_writes", Rule::Boolean),
+    ("reverse_dns_lookups", Rule::Boolean),
     ("mqtt_virtual_host", Rule::Text),
     ("mqtt_exchange", Rule::Text),
     ("mqtt_translation", Rule::OneOf(&["reversible", "plain"])),
-    ("mqtt_sparkplug", Rule::Truth),
-    ("mqtt_sender_headers", Rule::Truth),
+    ("mqtt_sparkplug", Rule::Boolean),
+    ("mqtt_sender_headers", Rule::Boolean),
     (
         "mqtt_anonymous",
         Rule::OneOf(&["never", "loopback", "always"]),
     ),
     ("mqtt_anonymous_user", Rule::Text),
-    ("mqtt_unknown_as_anonymous", Rule::Truth),
-    ("mqtt_unverified_users", Rule::Truth),
+    ("mqtt_unknown_as_anonymous", Rule::Boolean),
+    ("mqtt_unverified_users", Rule::Boolean),
     ("mqtt_password_file", Rule::Text),
     ("mqtt_acl_file", Rule::Text),
     ("mqtt_dynamic_security_file", Rule::Text),
     ("mqtt_denied_before_5", Rule::OneOf(&["close", "silent"])),
-    ("mqtt_acknowledges_denied", Rule::Truth),
+    ("mqtt_acknowledges_denied", Rule::Boolean),
     ("mqtt_refused_before_5", Rule::OneOf(&["close", "silent"])),
     // The remaining length has 28 bits.
     ("mqtt_packet_bytes_max", Rule::Bytes(256, 256 * MIB)),
@@ -165,17 +165,17 @@ const RULES: &[(&str, Rule)] = &[
     ("mqtt_keep_alive_max", Rule::Number(0, 65_535)),
     ("mqtt_versions", Rule::SomeOf(&MQTT_VERSIONS)),
     ("mqtt_qos_max", Rule::Number(0, 2)),
-    ("mqtt_retain", Rule::Truth),
-    ("mqtt_wildcards", Rule::Truth),
-    ("mqtt_shared_subscriptions", Rule::Truth),
-    ("mqtt_subscription_ids", Rule::Truth),
-    ("mqtt_assigns_client_ids", Rule::Truth),
+    ("mqtt_retain", Rule::Boolean),
+    ("mqtt_wildcards", Rule::Boolean),
+    ("mqtt_shared_subscriptions", Rule::Boolean),
+    ("mqtt_subscription_ids", Rule::Boolean),
+    ("mqtt_assigns_client_ids", Rule::Boolean),
     ("mqtt_connect_bytes_max", Rule::Bytes(256, 256 * MIB)),
     ("mqtt_topic_levels_max", Rule::Number(1, 1000)),
-    ("mqtt_control_characters", Rule::Truth),
-    ("mqtt_checks_payload_format", Rule::Truth),
-    ("mqtt_optional_codes", Rule::Truth),
-    ("mqtt_ignores_published_ids", Rule::Truth),
+    ("mqtt_control_characters", Rule::Boolean),
+    ("mqtt_checks_payload_format", Rule::Boolean),
+    ("mqtt_optional_codes", Rule::Boolean),
+    ("mqtt_ignores_published_ids", Rule::Boolean),
     ("mqtt_response_information", Rule::PacketText),
     ("mqtt_server_reference", Rule::PacketText),
     (
@@ -199,11 +199,11 @@ const RULES: &[(&str, Rule)] = &[
     ("mqtt_publishes_per_second", Rule::Number(0, 1_000_000)),
     ("mqtt_bytes_per_second", Rule::Bytes(0, GIB)),
     ("mqtt_sessions_max", Rule::Number(0, 1 << 32)),
-    ("mqtt_queue_qos0", Rule::Truth),
+    ("mqtt_queue_qos0", Rule::Boolean),
     ("mqtt_retained_max", Rule::Number(0, 1 << 32)),
     ("mqtt_retained_bytes_max", Rule::Bytes(0, 1024 * GIB)),
-    ("mqtt_reason_strings", Rule::Truth),
-    ("mqtt_dollar_topics", Rule::Truth),
+    ("mqtt_reason_strings", Rule::Boolean),
+    ("mqtt_dollar_topics", Rule::Boolean),
     ("mqtt_login_timeout_seconds", Rule::Number(0, 3600)),
     ("mqtt_ws_path", Rule::Text),
     ("mqtt_ws_origins", Rule::Names),
@@ -214,16 +214,16 @@ const RULES: &[(&str, Rule)] = &[
         Rule::OneOf(&["never", "loopback", "always"]),
     ),
     ("stomp_default_user", Rule::Text),
-    ("stomp_certificate_login", Rule::Truth),
-    ("stomp_implicit_connect", Rule::Truth),
-    ("stomp_nack_requeue", Rule::Truth),
-    ("stomp_hide_server", Rule::Truth),
+    ("stomp_certificate_login", Rule::Boolean),
+    ("stomp_implicit_connect", Rule::Boolean),
+    ("stomp_nack_requeue", Rule::Boolean),
+    ("stomp_hide_server", Rule::Boolean),
     ("stomp_frame_max", Rule::Bytes(64, 512 * MIB)),
     ("stomp_initial_frame_max", Rule::Bytes(64, 4 * MIB)),
     ("stomp_login_timeout_seconds", Rule::Number(1, 3600)),
     ("stomp_ws_path", Rule::Text),
     ("stomp_ws_frame", Rule::OneOf(&["text", "binary"])),
-    ("stomp_ws_http_auth", Rule::Truth),
+    ("stomp_ws_http_auth", Rule::Boolean),
     ("stomp_ws_origins", Rule::Names),
     ("tls_certificate", Rule::Text),
     ("tls_key", Rule::Text),
@@ -233,7 +233,7 @@ const RULES: &[(&str, Rule)] = &[
     ("tls_client_crl", Rule::Text),
     ("tls_client_certificates", Rule::Text),
     ("tls_client_depth", Rule::Number(0, 255)),
-    ("tls_allow_expired_ca", Rule::Truth),
+    ("tls_allow_expired_ca", Rule::Boolean),
     ("tls_client_id_from", Rule::Text),
     ("tls_handshake_timeout_seconds", Rule::Number(0, 3600)),
     ("tls_client_optional", Rule::Names),
@@ -253,8 +253,8 @@ const RULES: &[(&str, Rule)] = &[
         Rule::OneOf(&["dns", "ip", "email", "uri", "other_name"]),
     ),
     ("tls_login_san_index", Rule::Number(0, 255)),
-    ("mqtt_certificate_login", Rule::Truth),
-    ("mqtt_certificate_any_user", Rule::Truth),
+    ("mqtt_certificate_login", Rule::Boolean),
+    ("mqtt_certificate_any_user", Rule::Boolean),
     (
         "amqp_mechanisms",
         Rule::SomeOf(&["AMQPLAIN", "PLAIN", "ANONYMOUS", "EXTERNAL"]),
@@ -281,7 +281,7 @@ const RULES: &[(&str, Rule)] = &[
     ("cluster_size_hint", Rule::Number(1, 1000)),
     ("cluster_log_bytes", Rule::Bytes(0, 1024 * GIB)),
     ("cluster_node_timeout_ms", Rule::Number(500, 5000)),
-    ("cluster_keep_connections", Rule::Truth),
+    ("cluster_keep_connections", Rule::Boolean),
     ("cluster_leader_wait_seconds", Rule::Number(1, 3600)),
     ("cluster_move_bytes_max", Rule::Bytes(0, 2 * GIB)),
     ("body_cache_bytes", Rule::Bytes(0, 1024 * GIB)),
@@ -325,14 +325,14 @@ const RULES: &[(&str, Rule)] = &[
     ("backup_url", Rule::Text),
     ("backup_key_file", Rule::Text),
     ("backup_retention_seconds", Rule::Number(1, 1 << 32)),
-    ("restore_if_empty", Rule::Truth),
+    ("restore_if_empty", Rule::Boolean),
     ("standby", Rule::Text),
     ("standby_from", Rule::Text),
     ("ingest_wait_seconds", Rule::Number(1, 600)),
     ("ingest_rules", Rule::Rules("ingest_rules")),
     ("shovels", Rule::Rules("shovels")),
     ("mqtt_bridges", Rule::Rules("mqtt_bridges")),
-    ("shovel_predeclared", Rule::Truth),
+    ("shovel_predeclared", Rule::Boolean),
     ("link_file_directories", Rule::Names),
     ("default_users", Rule::Table),
     ("default_limits", Rule::Table),
@@ -342,45 +342,46 @@ const RULES: &[(&str, Rule)] = &[
 
 /// The rule of a setting; `None` where there is no such setting.
 pub(super) fn rule(key: &str) -> Option<Rule> {
-    let found = RULES.iter().find(|(name, _)| *name == key);
-    let listener = || built_in(key).map(|_| Rule::Listener);
-    found.map(|(_, rule)| *rule).or_else(listener)
+    match RULES.iter().find(|(name, _)| *name == key) {
+        Some((_, rule)) => Some(*rule),
+        None => built_in(key).map(|_| Rule::Listener),
+    }
 }
 
 impl Rule {
-    /// What is wrong with `value` as the setting `key`, if anything.
+    /// Checks `value` against this rule. The error names the setting `key` and its valid values.
     pub(super) fn check(self, key: &str, value: &Value) -> Result<(), String> {
         let shown = Shown(value);
-        let kind = || Err(format!("{key} is {shown}: it must be {self}"));
+        let invalid = || Err(format!("{key} is {shown}: it must be {self}"));
         let out_of_range = |value: &dyn fmt::Display, range: &dyn fmt::Display| {
             Err(format!("{key} is {value}: it must be {range}"))
         };
         match (self, value) {
-            (Self::Number(least, most), Value::Integer(number)) => {
-                let inside = u64::try_from(*number).is_ok_and(|n| (least..=most).contains(&n));
-                if inside {
+            (Self::Number(min, max), Value::Integer(number)) => {
+                let is_in_range = u64::try_from(*number).is_ok_and(|n| (min..=max).contains(&n));
+                if is_in_range {
                     return Ok(());
                 }
-                out_of_range(number, &format_args!("from {least} to {most}"))
+                out_of_range(number, &format_args!("from {min} to {max}"))
             }
-            (Self::Bytes(least, most), Value::Integer(_) | Value::String(_)) => {
+            (Self::Bytes(min, max), Value::Integer(_) | Value::String(_)) => {
                 let Some(size) = size(value) else {
-                    return kind();
+                    return invalid();
                 };
-                let least = Size(least);
-                let most = Size(most);
-                if (least..=most).contains(&size) {
+                let min = Size(min);
+                let max = Size(max);
+                if (min..=max).contains(&size) {
                     return Ok(());
                 }
-                out_of_range(&size, &format_args!("from {least} to {most}"))
+                out_of_range(&size, &format_args!("from {min} to {max}"))
             }
             (Self::Watermark, _) => value
                 .clone()
                 .try_into::<Watermark>()
                 .map(drop)
-                .or_else(|_| kind()),
+                .or_else(|_| invalid()),
             (Self::Listener, Value::String(text)) => {
-                text.parse::<Address>().map(drop).or_else(|_| kind())
+                text.parse::<Address>().map(drop).or_else(|_| invalid())
             }
             (Self::Hash, Value::String(text)) => PasswordHash::try_from(text.clone())
                 .map(drop)
@@ -391,10 +392,10 @@ impl Rule {
             (Self::Filter, Value::String(text)) => Pattern::of_settings(text)
                 .map(drop)
                 .map_err(|error| format!("{key}: {error}")),
-            (Self::SomeOf(words), Value::Array(some)) if !some.is_empty() => some
+            (Self::SomeOf(words), Value::Array(items)) if !items.is_empty() => items
                 .iter()
-                .try_for_each(|one| Self::OneOf(words).check(key, one))
-                .or_else(|_| kind()),
+                .try_for_each(|item| Self::OneOf(words).check(key, item))
+                .or_else(|_| invalid()),
             (Self::PacketText, Value::String(text))
                 if text.len() <= PACKET_TEXT_BYTES_MAX && !text.contains(char::is_control) =>
             {
@@ -406,13 +407,13 @@ impl Rule {
             {
                 Ok(())
             }
-            (Self::Truth, Value::Boolean(_))
+            (Self::Boolean, Value::Boolean(_))
             | (Self::Text | Self::Passphrase, Value::String(_))
             | (Self::SubAckCode, Value::Integer(0x80 | 0x83 | 0x87 | 0x8F))
             | (Self::Rules(_), Value::Array(_))
             | (Self::Users | Self::Listeners | Self::Table, Value::Table(_)) => Ok(()),
             (Self::Headers | Self::Passphrase, _) => Err(format!("{key} must be {self}")),
-            _ => kind(),
+            _ => invalid(),
         }
     }
 }
@@ -432,16 +433,16 @@ fn size(value: &Value) -> Option<Size> {
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Number(least, most) => write!(f, "a whole number from {least} to {most}"),
-            Self::Bytes(least, most) => write!(
+            Self::Number(min, max) => write!(f, "a whole number from {min} to {max}"),
+            Self::Bytes(min, max) => write!(
                 f,
                 "a size from {} to {}: a number of bytes, or text with KiB, MiB or GiB such \
                  as \"128 KiB\"",
-                Size(*least),
-                Size(*most)
+                Size(*min),
+                Size(*max)
             ),
             Self::Watermark => f.write_str(FORMS),
-            Self::Truth => f.write_str("true or false, without quotes"),
+            Self::Boolean => f.write_str("true or false, without quotes"),
             Self::Text | Self::Passphrase => f.write_str("text in quotes"),
             Self::Names => f.write_str("a list of names, such as [\"a\", \"b\"]"),
             Self::Headers => f.write_str("a list such as [\"NAME=VALUE\"]"),
@@ -469,7 +470,7 @@ impl fmt::Display for Rule {
     }
 }
 
-/// A value as it stands in a file; a table is too long for a line.
+/// Displays a value in TOML syntax, except for a table, which would not fit in a line.
 struct Shown<'a>(&'a Value);
 
 impl fmt::Display for Shown<'_> {

@@ -38,7 +38,10 @@ impl Address {
 
     /// Every `HOST:PORT`.
     pub fn each(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().flat_map(|all| all.split(',')).map(str::trim)
+        self.0
+            .iter()
+            .flat_map(|list| list.split(','))
+            .map(str::trim)
     }
 }
 
@@ -49,8 +52,8 @@ impl FromStr for Address {
         if text == "off" {
             return Ok(Self(None));
         }
-        let is_valid = |one: &str| {
-            let parts = one.trim().rsplit_once(':');
+        let is_valid = |address: &str| {
+            let parts = address.trim().rsplit_once(':');
             parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         };
         if text.split(',').all(is_valid) {

@@ -38,9 +38,9 @@ pub(crate) struct TlsOptions {
     pub(crate) client_depth: u8,
     pub(crate) is_client_optional: bool,
     pub(crate) allows_expired_ca: bool,
-    /// Empty means all.
+    /// The enabled TLS versions. An empty list enables all.
     pub(crate) versions: Vec<String>,
-    /// Empty means all.
+    /// The enabled cipher suites. An empty list enables all.
     pub(crate) ciphers: Vec<String>,
     pub(crate) login_field: LoginField,
     /// The listener's name and table, if it has a table.
@@ -55,23 +55,34 @@ pub struct LoginField {
 }
 
 /// A field of a certificate, and the type and index that select among alternative names.
-type NameField = (LoginFrom, SanType, usize);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NameField {
+    pub(crate) source: LoginFrom,
+    pub(crate) san_type: SanType,
+    pub(crate) san_index: usize,
+}
 
 /// Reads `distinguished_name` or `TYPE:INDEX`.
 fn name_field(text: &str) -> Option<NameField> {
     if text == "distinguished_name" {
-        return Some((LoginFrom::DistinguishedName, SanType::default(), 0));
+        return Some(NameField {
+            source: LoginFrom::DistinguishedName,
+            ..NameField::default()
+        });
     }
     let (kind, index) = text.split_once(':')?;
-    let kind = toml::Value::from(kind).try_into().ok()?;
-    Some((LoginFrom::SubjectAlternativeName, kind, index.parse().ok()?))
+    Some(NameField {
+        source: LoginFrom::SubjectAlternativeName,
+        san_type: toml::Value::from(kind).try_into().ok()?,
+        san_index: index.parse().ok()?,
+    })
 }
 
 impl TlsOptions {
     /// The name of the setting that gives `key` its value, for error messages.
     pub(crate) fn setting(&self, key: &str) -> String {
         match &self.overrides {
-            Some((listener, own)) if own.contains_key(key) => {
+            Some((listener, table)) if table.contains_key(key) => {
                 format!("tls_listeners.{listener}.{key}")
             }
             Some(_) | None => format!("tls_{key}"),
@@ -84,82 +95,94 @@ impl Settings {
     pub(crate) fn tls_listener_names(&self) -> Vec<String> {
         let built_in = LISTENERS
             .iter()
-            .filter(|one| one.is_tls && (one.address)(self).host_and_port().is_some())
-            .map(|one| one.setting.to_owned());
+            .filter(|listener| {
+                listener.is_tls && (listener.address)(self).host_and_port().is_some()
+            })
+            .map(|listener| listener.setting.to_owned());
         let additional = self
             .mqtt_listeners
             .iter()
-            .filter(|(_, own)| listeners::has_tls(own))
+            .filter(|(_, table)| listeners::has_tls(table))
             .map(|(name, _)| format!("mqtt_listeners.{name}"));
         built_in.chain(additional).collect()
     }
 
     pub(crate) fn tls_options(&self, listener: &str) -> Result<TlsOptions, String> {
-        let own = self.tls_listeners.get(listener);
+        let table = self.tls_listeners.get(listener);
         Ok(TlsOptions {
-            certificate: value(own, "certificate", &self.tls_certificate)?,
-            key: value(own, "key", &self.tls_key)?,
-            key_password: value(own, "key_password", &self.tls_key_password)?,
-            client_ca: value(own, "client_ca", &self.tls_client_ca)?,
-            client_certificates: value(own, "client_certificates", &self.tls_client_certificates)?,
-            client_crl: value(own, "client_crl", &self.tls_client_crl)?,
-            client_depth: value(own, "client_depth", &Some(self.tls_client_depth))?
+            certificate: resolve(table, "certificate", &self.tls_certificate)?,
+            key: resolve(table, "key", &self.tls_key)?,
+            key_password: resolve(table, "key_password", &self.tls_key_password)?,
+            client_ca: resolve(table, "client_ca", &self.tls_client_ca)?,
+            client_certificates: resolve(
+                table,
+                "client_certificates",
+                &self.tls_client_certificates,
+            )?,
+            client_crl: resolve(table, "client_crl", &self.tls_client_crl)?,
+            client_depth: resolve(table, "client_depth", &Some(self.tls_client_depth))?
                 .unwrap_or(u8::MAX),
-            is_client_optional: self.tls_client_optional.iter().any(|one| one == listener),
-            allows_expired_ca: value(own, "allow_expired_ca", &self.tls_allow_expired_ca)?,
-            versions: value(own, "versions", &self.tls_versions)?,
-            ciphers: value(own, "ciphers", &self.tls_ciphers)?,
+            is_client_optional: self.tls_client_optional.iter().any(|name| name == listener),
+            allows_expired_ca: resolve(table, "allow_expired_ca", &self.tls_allow_expired_ca)?,
+            versions: resolve(table, "versions", &self.tls_versions)?,
+            ciphers: resolve(table, "ciphers", &self.tls_ciphers)?,
             login_field: LoginField {
-                user: (
-                    value(own, "login_from", &self.tls_login_from)?,
-                    self.tls_login_san_type,
-                    self.tls_login_san_index,
-                ),
+                user: NameField {
+                    source: resolve(table, "login_from", &self.tls_login_from)?,
+                    san_type: self.tls_login_san_type,
+                    san_index: self.tls_login_san_index,
+                },
                 client_id: name_field(&self.tls_client_id_from),
             },
-            overrides: own.map(|own| (listener.to_owned(), own.clone())),
+            overrides: table.map(|table| (listener.to_owned(), table.clone())),
         })
     }
 
-    /// As [`Settings::check`]: rejects tables and revocation lists that would have no effect.
+    /// Checks the TLS settings, and rejects tables and revocation lists that would have no effect.
     pub(super) fn check_tls(&self) -> Result<(), (&'static str, String)> {
         const NO_CA: &str = "without it, client certificates are not requested";
         let field = &self.tls_client_id_from;
         if !field.is_empty() && name_field(field).is_none() {
-            let what = format!(
+            let message = format!(
                 "tls_client_id_from is {field:?}: it must be distinguished_name, or TYPE:INDEX \
                  with the type dns, ip, email, uri or other_name"
             );
-            return Err(("tls_client_id_from", what));
+            return Err(("tls_client_id_from", message));
         }
+
         let mut has_ca = !self.tls_client_ca.as_os_str().is_empty();
-        for (name, own) in &self.tls_listeners {
-            let wrong = |what: &str| ("tls_listeners", format!("tls_listeners.{name}: {what}"));
+        for (name, table) in &self.tls_listeners {
+            let invalid =
+                |message: &str| ("tls_listeners", format!("tls_listeners.{name}: {message}"));
             if !self.is_tls(name) {
-                return Err(wrong(
+                return Err(invalid(
                     "use the name of a TLS listener, such as http_tls or \"mqtt_listeners.NAME\"",
                 ));
             }
-            let options = self.tls_options(name).map_err(|what| wrong(&what))?;
+            let options = self
+                .tls_options(name)
+                .map_err(|message| invalid(&message))?;
             if !options.client_ca.as_os_str().is_empty() {
                 has_ca = true;
-            } else if own.contains_key("client_crl") && !options.client_crl.as_os_str().is_empty() {
-                return Err(wrong(&format!("client_crl needs client_ca: {NO_CA}")));
+            } else if table.contains_key("client_crl") && !options.client_crl.as_os_str().is_empty()
+            {
+                return Err(invalid(&format!("client_crl needs client_ca: {NO_CA}")));
             }
         }
         if !has_ca && !self.tls_client_crl.as_os_str().is_empty() {
-            let what = format!("tls_client_crl needs tls_client_ca: {NO_CA}");
-            return Err(("tls_client_crl", what));
+            let message = format!("tls_client_crl needs tls_client_ca: {NO_CA}");
+            return Err(("tls_client_crl", message));
         }
         Ok(())
     }
 }
 
-fn value<T>(own: Option<&Table>, key: &str, inherited: &T) -> Result<T, String>
+/// The value of `key` in a listener's table, or `inherited` if the table does not set it.
+fn resolve<T>(table: Option<&Table>, key: &str, inherited: &T) -> Result<T, String>
 where
     T: Clone + Default + DeserializeOwned,
 {
-    match own.and_then(|own| own.get(key)) {
+    match table.and_then(|table| table.get(key)) {
         None => Ok(inherited.clone()),
         Some(value) if value.as_str() == Some("") => Ok(T::default()),
         Some(value) => value
@@ -171,13 +194,14 @@ where
 
 /// The rule for a key of a table, or why there is no such key.
 pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
-    rule(&format!("tls_{key}"))
-        .filter(|_| KEYS.contains(&key))
-        .ok_or_else(|| {
-            format!(
-                "valid keys are {}; a listener name with a dot needs quotes, as in \
+    if KEYS.contains(&key)
+        && let Some(rule) = rule(&format!("tls_{key}"))
+    {
+        return Ok(rule);
+    }
+    Err(format!(
+        "valid keys are {}; a listener name with a dot needs quotes, as in \
              [tls_listeners.\"mqtt_listeners.NAME\"]",
-                KEYS.join(", ")
-            )
-        })
+        KEYS.join(", ")
+    ))
 }

@@ -26,13 +26,13 @@ pub enum Access {
     Read,
     /// Clients may publish.
     Write,
-    /// Both.
+    /// Clients may publish and receive messages.
     ReadWrite,
-    /// Neither; overrides other rules.
+    /// Clients may neither publish nor receive messages. This overrides other rules.
     Deny,
 }
 
-/// What a key of such a table may be, or why there is no such key.
+/// The rule for a key of `[[mqtt_topics]]`. The error lists the valid keys.
 pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
     match key {
         "filter" => Ok(Rule::Filter),

@@ -11,7 +11,7 @@ use super::Settings;
 use super::listeners::has_tls;
 use super::protocols::built_in;
 
-/// As `tls_versions` has them, the oldest first.
+/// The valid values of `tls_versions`, oldest first.
 pub(crate) const TLS_VERSIONS: [&str; 2] = ["1.2", "1.3"];
 
 /// The field of a client certificate that gives the user name.
@@ -77,9 +77,9 @@ impl From<Network> for String {
 impl Settings {
     /// Whether the listener of that setting has TLS.
     pub fn is_tls(&self, listener: &str) -> bool {
-        match self.further_listener(listener) {
-            Some(own) => has_tls(own),
-            None => built_in(listener).is_some_and(|one| one.is_tls),
+        match self.listener_table(listener) {
+            Some(table) => has_tls(table),
+            None => built_in(listener).is_some_and(|listener| listener.is_tls),
         }
     }
 
@@ -88,32 +88,33 @@ impl Settings {
         !self.tls_listener_names().is_empty()
     }
 
-    fn further_listener(&self, listener: &str) -> Option<&toml::Table> {
+    fn listener_table(&self, listener: &str) -> Option<&toml::Table> {
         self.mqtt_listeners
             .get(listener.strip_prefix("mqtt_listeners.")?)
     }
 
-    /// As [`Settings::check`]. What would silently protect nothing is an error.
+    /// Checks that the lists of listeners name suitable ones, and that the PROXY protocol has
+    /// trusted proxies.
     pub(super) fn check_transport(&self) -> Result<(), (&'static str, String)> {
-        let wrong = |key, what: &str| Err((key, format!("{key} {what}")));
+        let invalid = |key, message: &str| Err((key, format!("{key} {message}")));
         let is_listener =
-            |name: &str| built_in(name).is_some() || self.further_listener(name).is_some();
+            |name: &str| built_in(name).is_some() || self.listener_table(name).is_some();
         if let Some(name) = self.proxy_listeners.iter().find(|name| !is_listener(name)) {
-            let what =
+            let message =
                 format!("has {name:?}: use the name of a listener setting, such as \"amqp\"");
-            return wrong("proxy_listeners", &what);
+            return invalid("proxy_listeners", &message);
         }
         if let Some(name) = self
             .tls_client_optional
             .iter()
             .find(|name| !self.is_tls(name))
         {
-            let what =
+            let message =
                 format!("has {name:?}: use the name of a TLS listener, such as \"http_tls\"");
-            return wrong("tls_client_optional", &what);
+            return invalid("tls_client_optional", &message);
         }
         if !self.proxy_listeners.is_empty() && self.proxy_trusted.is_empty() {
-            return wrong(
+            return invalid(
                 "proxy_listeners",
                 "needs proxy_trusted: list the addresses of the proxies",
             );

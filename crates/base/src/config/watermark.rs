@@ -24,11 +24,11 @@ impl Watermark {
         clippy::cast_possible_truncation,
         clippy::cast_precision_loss,
         clippy::cast_sign_loss,
-        reason = "a share is not negative, and no byte matters"
+        reason = "the fraction is not negative, and rounding is harmless"
     )]
     pub fn bytes(self, memory_bytes: u64) -> u64 {
         match self {
-            Self::Relative(share) => (memory_bytes as f64 * share) as u64,
+            Self::Relative(fraction) => (memory_bytes as f64 * fraction) as u64,
             Self::Absolute(bytes) => bytes,
         }
     }
@@ -36,7 +36,7 @@ impl Watermark {
     /// Checks that it is valid as a memory watermark: a fraction must not exceed 1.
     pub fn check_of_memory(self) -> Result<(), String> {
         match self {
-            Self::Relative(share) if share > 1.0 => Err(format!(
+            Self::Relative(fraction) if fraction > 1.0 => Err(format!(
                 "memory_high_watermark is {self}: a fraction must be from 0.0 to 1.0"
             )),
             Self::Relative(_) | Self::Absolute(_) => Ok(()),
@@ -48,16 +48,16 @@ impl FromStr for Watermark {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        // Nobody means one byte.
-        let read = if text.contains('.') || text == "1" {
+        // `1` is the fraction 1.0, because a threshold of one byte would be useless.
+        let parsed = if text.contains('.') || text == "1" {
             text.parse()
                 .ok()
-                .filter(|share| (0.0..=SHARE_MAX).contains(share))
+                .filter(|fraction| (0.0..=FRACTION_MAX).contains(fraction))
                 .map(Self::Relative)
         } else {
             text.parse().ok().map(|Size(bytes)| Self::Absolute(bytes))
         };
-        read.ok_or_else(|| format!("{text:?} is not {FORMS}"))
+        parsed.ok_or_else(|| format!("{text:?} is not {FORMS}"))
     }
 }
 
@@ -65,14 +65,17 @@ impl TryFrom<Value> for Watermark {
     type Error = String;
 
     fn try_from(value: Value) -> Result<Self, String> {
-        if let Some(share) = value.get("mem_relative").and_then(Value::as_f64) {
-            return format!("{share:.12}").parse();
+        if let Some(fraction) = value.get("mem_relative").and_then(Value::as_f64) {
+            return format!("{fraction:.12}").parse();
         }
-        match value.as_f64().filter(|_| value.is_f64()) {
-            Some(share) => format!("{share:.12}").parse(),
-            None => value
-                .as_str()
-                .map_or_else(|| value.to_string().parse(), str::parse),
+        if value.is_f64()
+            && let Some(fraction) = value.as_f64()
+        {
+            return format!("{fraction:.12}").parse();
+        }
+        match value.as_str() {
+            Some(text) => text.parse(),
+            None => value.to_string().parse(),
         }
     }
 }
@@ -80,8 +83,8 @@ impl TryFrom<Value> for Watermark {
 impl fmt::Display for Watermark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Relative(share) if share.fract() == 0.0 => write!(f, "{share:.1}"),
-            Self::Relative(share) => write!(f, "{share}"),
+            Self::Relative(fraction) if fraction.fract() == 0.0 => write!(f, "{fraction:.1}"),
+            Self::Relative(fraction) => write!(f, "{fraction}"),
             Self::Absolute(bytes) => Size(*bytes).fmt(f),
         }
     }
@@ -95,7 +98,7 @@ impl From<Watermark> for String {
 
 pub(super) const FORMS: &str =
     "a size such as \"50 MB\" or \"2 GiB\", or a fraction of total memory such as 0.6";
-const SHARE_MAX: f64 = 1000.0;
+const FRACTION_MAX: f64 = 1000.0;
 
 #[cfg(test)]
 mod tests {
@@ -111,9 +114,9 @@ mod tests {
             ("50MB", 50_000_000),
             ("2 GiB", 2 << 30),
         ] {
-            let read: Watermark = text.parse().unwrap();
-            assert_eq!(read.bytes(1000), bytes, "{text}");
-            assert_eq!(read.to_string().parse(), Ok(read));
+            let parsed: Watermark = text.parse().unwrap();
+            assert_eq!(parsed.bytes(1000), bytes, "{text}");
+            assert_eq!(parsed.to_string().parse(), Ok(parsed));
         }
         for text in ["", "-0.1", "NaN", "1.5 GB", "3 miles", "99999999999 TiB"] {
             assert!(text.parse::<Watermark>().is_err(), "{text}");

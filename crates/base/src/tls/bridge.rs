@@ -19,7 +19,7 @@ use super::failure::describe_bridge_failure;
 use super::key::certified_key;
 use super::{PemFile, provider};
 
-/// The TLS keys of a bridge. An empty path or text is not set.
+/// The TLS settings of a bridge. An empty path or string means that the setting is absent.
 #[derive(Clone, PartialEq, Eq)]
 pub struct BridgeTls {
     /// `bridge_cafile`.
@@ -45,7 +45,8 @@ pub struct BridgeTls {
 }
 
 impl BridgeTls {
-    /// Reads the files, awaits the socket and makes the handshake. An error names the key to change.
+    /// Reads the files, awaits the socket and performs the handshake. An error names the setting to
+    /// change.
     pub async fn connect(
         &self,
         host: &str,
@@ -100,11 +101,17 @@ impl BridgeTls {
         if !self.alpn.is_empty() {
             config.alpn_protocols = vec![self.alpn.clone().into_bytes()];
         }
+
         if let Some(chain) = PemFile::read("bridge_certfile", &self.certificate)? {
-            let key = PemFile::read("bridge_keyfile", &self.key)?;
+            let key_file = PemFile::read("bridge_keyfile", &self.key)?;
             let setting = |key: &str| format!("bridge_{}", key.replace("certificate", "certfile"));
-            let files = (&chain, key.as_ref().unwrap_or(&chain));
-            let key = certified_key(files, &self.key_password, &setting, &provider())?;
+            let key = certified_key(
+                &chain,
+                key_file.as_ref().unwrap_or(&chain),
+                &self.key_password,
+                &setting,
+                &provider(),
+            )?;
             config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
         }
         Ok(config)

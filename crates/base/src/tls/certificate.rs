@@ -11,18 +11,18 @@ use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 
 use super::subject::{rabbitmq_form, rfc_4514_form};
-use crate::config::{LoginField, LoginFrom, SanType};
+use crate::config::{LoginField, LoginFrom, NameField, SanType};
 
-/// See the module.
+/// The names and the validity period of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// As RFC 4514 writes it, the last part first.
+    /// The subject's distinguished name in the form of RFC 4514, which puts the last part first.
     pub subject: String,
-    /// Likewise.
+    /// The issuer's distinguished name, in the same form.
     pub issuer: String,
-    /// Seconds since 1970.
+    /// The start of the validity period, in seconds since 1970.
     pub not_before: u64,
-    /// Likewise.
+    /// The end of the validity period, in seconds since 1970.
     pub not_after: u64,
     /// The names to log its owner in with, in the order in which they are tried. A name that is
     /// too long is omitted, because its truncated form could be another user's.
@@ -34,19 +34,22 @@ pub struct Certificate {
 
 impl Certificate {
     pub(super) fn read(der: &[u8], login_field: LoginField) -> der::Result<Self> {
-        let whole = x509_cert::Certificate::from_der(der)?;
-        let signed = whole.tbs_certificate();
-        let client_ids = login_field.client_id.map(|field| names(signed, field));
-        let mut names = names(signed, login_field.user)?;
-        names.dedup();
-        names.retain(|name| !name.is_empty());
+        let certificate = x509_cert::Certificate::from_der(der)?;
+        let content = certificate.tbs_certificate();
+        let mut user_names = names(content, login_field.user)?;
+        user_names.dedup();
+        user_names.retain(|name| !name.is_empty());
+        let client_ids = match login_field.client_id {
+            Some(field) => names(content, field)?,
+            None => Vec::new(),
+        };
         Ok(Self {
-            subject: rfc_4514_form(signed.subject()),
-            issuer: rfc_4514_form(signed.issuer()),
-            not_before: signed.validity().not_before.to_unix_duration().as_secs(),
-            not_after: signed.validity().not_after.to_unix_duration().as_secs(),
-            client_ids: client_ids.transpose()?.unwrap_or_default(),
-            user_names: names
+            subject: rfc_4514_form(content.subject()),
+            issuer: rfc_4514_form(content.issuer()),
+            not_before: content.validity().not_before.to_unix_duration().as_secs(),
+            not_after: content.validity().not_after.to_unix_duration().as_secs(),
+            client_ids,
+            user_names: user_names
                 .iter()
                 .filter_map(|name| Name::new(name.as_bytes()))
                 .collect(),
@@ -54,41 +57,45 @@ impl Certificate {
     }
 }
 
-fn names(
-    signed: &TbsCertificate,
-    (from, san_type, san_index): (LoginFrom, SanType, usize),
-) -> der::Result<Vec<String>> {
-    let subject = signed.subject();
-    Ok(match from {
-        LoginFrom::DistinguishedName => rabbitmq_form(subject)
-            .into_iter()
-            .chain([rfc_4514_form(subject)])
-            .collect(),
+/// The names in one field of a certificate. A distinguished name has up to two spellings.
+fn names(certificate: &TbsCertificate, field: NameField) -> der::Result<Vec<String>> {
+    let subject = certificate.subject();
+    let mut names = Vec::new();
+    match field.source {
+        LoginFrom::DistinguishedName => {
+            names.extend(rabbitmq_form(subject));
+            names.push(rfc_4514_form(subject));
+        }
         LoginFrom::CommonName => {
-            let common: Option<Vec<_>> = subject
+            let common_names: Option<Vec<_>> = subject
                 .iter()
-                .filter(|one| one.oid == COMMON_NAME)
-                .map(|one| attribute_text(&one.value))
+                .filter(|attribute| attribute.oid == COMMON_NAME)
+                .map(|attribute| attribute_text(&attribute.value))
                 .collect();
-            common.iter().map(|all| all.join(",")).collect()
+            if let Some(common_names) = common_names {
+                names.push(common_names.join(","));
+            }
         }
         LoginFrom::SubjectAlternativeName => {
-            let extension = signed.get_extension::<SubjectAltName>()?;
-            let name = extension
+            let Some((_, SubjectAltName(alternatives))) = certificate.get_extension()? else {
+                return Ok(names);
+            };
+            let selected = alternatives
                 .iter()
-                .flat_map(|(_, names)| &names.0)
                 .filter_map(alternative)
-                .filter(|(kind, _)| *kind == san_type)
-                .nth(san_index);
-            // An unreadable name is empty, which matches no user and no client.
-            name.map(|(_, name)| name.unwrap_or_default())
-                .into_iter()
-                .collect()
+                .filter(|(kind, _)| *kind == field.san_type)
+                .nth(field.san_index);
+            if let Some((_, text)) = selected {
+                // An unreadable name is empty, which matches no user and no client.
+                names.push(text.unwrap_or_default());
+            }
         }
-    })
+    }
+    Ok(names)
 }
 
-/// One that does not read keeps its place among those of its type.
+/// The type and text of an alternative name, or `None` for an unsupported type. An unreadable name
+/// has no text, but still counts for the index among the names of its type.
 fn alternative(name: &GeneralName) -> Option<(SanType, Option<String>)> {
     Some(match name {
         GeneralName::DnsName(name) => (SanType::Dns, Some(name.to_string())),

@@ -11,7 +11,7 @@ use super::key::certified_key;
 use super::{PemFile, provider};
 use crate::config::Settings;
 
-/// The TLS keys of a backend's table.
+/// The TLS settings in a backend's table.
 #[derive(Clone, Copy, Default)]
 pub struct ClientOptions<'a> {
     /// The name of the table, for error messages.
@@ -23,7 +23,7 @@ pub struct ClientOptions<'a> {
 }
 
 impl ClientOptions<'_> {
-    /// Trusts `ca`, or else `auth_ca`, or else the system's CAs.
+    /// Builds a configuration that trusts `ca`, or else `auth_ca`, or else the system's CAs.
     pub(crate) fn config(self, settings: &Settings) -> Result<ClientConfig, String> {
         let setting = |key: &str| format!("{}.{key}", self.table);
         let file = match self.ca {
@@ -31,8 +31,10 @@ impl ClientOptions<'_> {
             None => PemFile::read_file_or_directory("auth_ca", &settings.auth_ca)?,
         };
         let mut config = config(file.as_ref(), file.is_none())?;
-        let read = |key, path: Option<&Path>| {
-            path.map_or(Ok(None), |path| PemFile::read(&setting(key), path))
+
+        let read = |key, path: Option<&Path>| match path {
+            Some(path) => PemFile::read(&setting(key), path),
+            None => Ok(None),
         };
         match (
             read("certificate", self.certificate)?,
@@ -40,7 +42,7 @@ impl ClientOptions<'_> {
         ) {
             (Some(chain), Some(key)) => {
                 let password = self.key_password.unwrap_or_default();
-                let key = certified_key((&chain, &key), password, &setting, &provider())?;
+                let key = certified_key(&chain, &key, password, &setting, &provider())?;
                 config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
             }
             (None, None) => {}
@@ -55,14 +57,17 @@ impl ClientOptions<'_> {
     }
 }
 
-/// Trusts `log_otlp_ca`, or else both `auth_ca` and the system's CAs.
+/// Builds the configuration for a collector. It trusts `log_otlp_ca`, or else both `auth_ca` and
+/// the system's CAs.
 #[cfg(feature = "otlp")]
 pub(crate) fn collector_config(settings: &Settings) -> Result<ClientConfig, String> {
-    if let Some(own) = PemFile::read_file_or_directory("log_otlp_ca", &settings.log_otlp_ca)? {
-        return config(Some(&own), false);
+    if let Some(collector_ca) =
+        PemFile::read_file_or_directory("log_otlp_ca", &settings.log_otlp_ca)?
+    {
+        return config(Some(&collector_ca), false);
     }
-    let common = PemFile::read_file_or_directory("auth_ca", &settings.auth_ca)?;
-    config(common.as_ref(), true)
+    let auth_ca = PemFile::read_file_or_directory("auth_ca", &settings.auth_ca)?;
+    config(auth_ca.as_ref(), true)
 }
 
 fn config(file: Option<&PemFile>, trusts_system: bool) -> Result<ClientConfig, String> {

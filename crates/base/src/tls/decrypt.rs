@@ -24,7 +24,7 @@ pub(super) enum Failure {
 }
 
 struct Cipher {
-    /// As `DEK-Info` has it.
+    /// The cipher's name in a `DEK-Info` header.
     name: &'static str,
     oid: &'static str,
     key_bytes: usize,
@@ -66,7 +66,7 @@ struct Encrypted<'a> {
     data: &'a [u8],
 }
 
-/// The DER of the key in an encrypted section.
+/// Decrypts an encrypted section, and returns the key in DER.
 pub(super) fn decrypt(section: &Section, password: &[u8]) -> Result<Secret, Failure> {
     let der = section.der.reveal();
     let encrypted = match &section.dek_info {
@@ -85,29 +85,40 @@ pub(super) fn fields(der: &[u8]) -> Option<Vec<AnyRef<'_>>> {
     Vec::from_der(der).ok()
 }
 
+/// Parses a PKCS#8 `EncryptedPrivateKeyInfo`, and derives its key. Returns `None` if it is
+/// malformed or uses an unsupported algorithm.
 fn pbes2<'a>(der: &'a [u8], password: &[u8]) -> Option<Encrypted<'a>> {
     let [scheme, data] = <[AnyRef<'a>; 2]>::try_from(fields(der)?).ok()?;
-    let (_, parameters) = algorithm(scheme).filter(|(oid, _)| oid == PBES2)?;
-    let parameters: Vec<AnyRef<'_>> = parameters?.decode_as().ok()?;
-    let (_, derivation) = algorithm(*parameters.first()?).filter(|(oid, _)| oid == PBKDF2)?;
-    let (oid, iv) = algorithm(*parameters.get(1)?)?;
-    let cipher = CIPHERS.iter().find(|cipher| cipher.oid == oid)?;
+    let scheme = algorithm(scheme)?;
+    if scheme.oid != PBES2 {
+        return None;
+    }
+
+    let parameters: Vec<AnyRef<'_>> = scheme.parameters?.decode_as().ok()?;
+    let derivation = algorithm(*parameters.first()?)?;
+    if derivation.oid != PBKDF2 {
+        return None;
+    }
+
+    let encryption = algorithm(*parameters.get(1)?)?;
+    let cipher = CIPHERS.iter().find(|cipher| cipher.oid == encryption.oid)?;
     Some(Encrypted {
         cipher,
-        key: derive(derivation?, password, cipher.key_bytes)?,
-        iv: iv?.value().to_vec(),
+        key: derive(derivation.parameters?, password, cipher.key_bytes)?,
+        iv: encryption.parameters?.value().to_vec(),
         data: data.value(),
     })
 }
 
-/// `parameters` are the salt, the iteration count, and optionally a length and a hash function.
+/// Derives a key with PBKDF2. `parameters` are the salt, the iteration count, and optionally a
+/// length and a hash function.
 fn derive(parameters: AnyRef<'_>, password: &[u8], key_bytes: usize) -> Option<Secret> {
     let parameters: Vec<AnyRef<'_>> = parameters.decode_as().ok()?;
     let iterations: u32 = parameters.get(1)?.decode_as().ok()?;
     let iterations = NonZeroU32::new(iterations).filter(|count| count.get() <= ITERATIONS_MAX)?;
     let hash = match parameters.last().filter(|last| last.tag() == Tag::Sequence) {
         None => pbkdf2::PBKDF2_HMAC_SHA1,
-        Some(function) => match algorithm(*function)?.0.as_str() {
+        Some(function) => match algorithm(*function)?.oid.as_str() {
             "1.2.840.113549.2.7" => pbkdf2::PBKDF2_HMAC_SHA1,
             "1.2.840.113549.2.9" => pbkdf2::PBKDF2_HMAC_SHA256,
             "1.2.840.113549.2.10" => pbkdf2::PBKDF2_HMAC_SHA384,
@@ -115,6 +126,7 @@ fn derive(parameters: AnyRef<'_>, password: &[u8], key_bytes: usize) -> Option<S
             _ => return None,
         },
     };
+
     let mut key = vec![0; key_bytes];
     pbkdf2::derive(
         hash,
@@ -126,29 +138,39 @@ fn derive(parameters: AnyRef<'_>, password: &[u8], key_bytes: usize) -> Option<S
     Some(Secret::new(key))
 }
 
-/// The dotted OID and the parameters of an `AlgorithmIdentifier`.
-fn algorithm(identifier: AnyRef<'_>) -> Option<(String, Option<AnyRef<'_>>)> {
-    let fields: Vec<AnyRef<'_>> = identifier.decode_as().ok()?;
-    let oid: ObjectIdentifier = fields.first()?.decode_as().ok()?;
-    Some((oid.to_string(), fields.get(1).copied()))
+/// A decoded `AlgorithmIdentifier`.
+struct Algorithm<'a> {
+    /// The OID in dotted form.
+    oid: String,
+    parameters: Option<AnyRef<'a>>,
 }
 
-/// The key is a chain of MD5 digests, each over the previous one, the password and 8 bytes of IV.
+fn algorithm(identifier: AnyRef<'_>) -> Option<Algorithm<'_>> {
+    let fields: Vec<AnyRef<'_>> = identifier.decode_as().ok()?;
+    let oid: ObjectIdentifier = fields.first()?.decode_as().ok()?;
+    Some(Algorithm {
+        oid: oid.to_string(),
+        parameters: fields.get(1).copied(),
+    })
+}
+
+/// Parses a `DEK-Info` header, and derives its key. The key is a chain of MD5 digests, each over
+/// the previous one, the password and the first 8 bytes of the IV.
 fn traditional<'a>(dek_info: &str, data: &'a [u8], password: &[u8]) -> Option<Encrypted<'a>> {
     let (name, hex) = dek_info.split_once(',')?;
     let cipher = CIPHERS.iter().find(|cipher| cipher.name == name)?;
-    let byte = |at: usize| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
+    let byte = |offset: usize| u8::from_str_radix(hex.get(offset..offset + 2)?, 16).ok();
     let iv: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect::<Option<_>>()?;
+
     let salt = iv.get(..8)?;
     let digest = |previous: &[u8]| Md5::digest([previous, password, salt].concat()).to_vec();
     let mut key = digest(&[]);
     let second = digest(&key);
     key.extend(second);
     key.truncate(cipher.key_bytes);
-    let key = Secret::new(key);
     Some(Encrypted {
         cipher,
-        key,
+        key: Secret::new(key),
         iv,
         data,
     })

@@ -6,18 +6,18 @@ use super::Certificate;
 use crate::ciphers::iana_name;
 use crate::config::LoginField;
 
-/// See the module.
+/// The protocol version, cipher suite and peer certificate of a connection.
 #[derive(Clone, Debug)]
 pub struct Details {
     /// `tlsv1.2` or `tlsv1.3`.
     pub protocol: &'static str,
-    /// Such as `ecdhe_rsa`; `any` in 1.3, whose suites do not say.
+    /// The key exchange, such as `ecdhe_rsa`. It is `any` in TLS 1.3, whose suites do not name one.
     pub key_exchange: String,
-    /// Such as `aes_256_gcm`.
+    /// The cipher, such as `aes_256_gcm`.
     pub cipher: String,
-    /// Such as `sha384`.
+    /// The hash function, such as `sha384`.
     pub hash: String,
-    /// The client's, which one of `tls_client_ca` vouches for.
+    /// The certificate that the peer has presented, if any.
     pub peer: Option<Certificate>,
 }
 
@@ -32,10 +32,13 @@ impl Details {
             .trim_start_matches("tls_")
             .rsplit_once('_')
             .unwrap_or_default();
-        let (protocol, (key_exchange, cipher)) = match rest.split_once("_with_") {
-            Some(both) => ("tlsv1.2", both),
-            None => ("tlsv1.3", ("any", rest)),
+        // Only the suites of TLS 1.2 have the form `KEY_EXCHANGE_with_CIPHER`.
+        let protocol = if rest.contains("_with_") {
+            "tlsv1.2"
+        } else {
+            "tlsv1.3"
         };
+        let (key_exchange, cipher) = rest.split_once("_with_").unwrap_or(("any", rest));
         let peer = connection.peer_certificates().and_then(<[_]>::first);
         Self {
             protocol,

@@ -11,7 +11,7 @@ use super::public_key::name_of;
 
 /// The cause of a failed handshake, and where possible the fix.
 pub fn describe_failure(error: &io::Error) -> String {
-    let what = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+    let message = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
             "this port requires TLS, but the client did not start a TLS handshake"
         }
@@ -22,20 +22,23 @@ pub fn describe_failure(error: &io::Error) -> String {
         Some(Error::PeerMisbehaved(PeerMisbehaved::ServerNameMustContainOneHostName)) => {
             "TLS: the server name (SNI) is not a host name; the client must send it without a port"
         }
-        Some(Error::InvalidCertificate(why)) => {
-            return format!("TLS: the client certificate is refused: {}", refusal(why));
+        Some(Error::InvalidCertificate(reason)) => {
+            return format!(
+                "TLS: the client certificate is refused: {}",
+                refusal(reason)
+            );
         }
         _ => return format!("TLS: {error}"),
     };
-    what.to_owned()
+    message.to_owned()
 }
 
-/// The same for a bridge's handshake with the other broker.
+/// Describes a bridge's failed handshake with the other broker, and suggests a fix.
 pub(super) fn describe_bridge_failure(error: &io::Error) -> String {
     let advice = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(Error::InvalidCertificate(why)) => {
-            let why = bridge_refusal(why);
-            return format!("TLS: the broker's certificate is refused: {why}");
+        Some(Error::InvalidCertificate(reason)) => {
+            let reason = bridge_refusal(reason);
+            return format!("TLS: the broker's certificate is refused: {reason}");
         }
         Some(Error::InvalidMessage(_)) | None => "check that the port uses TLS",
         Some(_) => {
@@ -78,7 +81,7 @@ fn bridge_refusal(error: &CertificateError) -> String {
     reason = "rustls describes the other variants well enough"
 )]
 fn refusal(error: &CertificateError) -> String {
-    let why = match error {
+    let reason = match error {
         CertificateError::UnknownIssuer => {
             "neither its issuer nor the certificate itself is in tls_client_ca; a version 1 \
              certificate needs its direct issuer there"
@@ -107,15 +110,16 @@ fn refusal(error: &CertificateError) -> String {
         CertificateError::Other(other) => match other.to_string().as_str() {
             "CaUsedAsEndEntity" => "it is self-signed or a CA, and is not in tls_client_ca",
             "UnsupportedCertVersion" => "an issuer is not X.509 version 3: add it to tls_client_ca",
-            why => return why.to_owned(),
+            reason => return reason.to_owned(),
         },
         other => return other.to_string(),
     };
-    why.to_owned()
+    reason.to_owned()
 }
 
 fn unsupported_signature(algorithm: &[u8]) -> String {
-    let oid = SliceReader::new(algorithm).and_then(|mut all| <ObjectIdentifier>::decode(&mut all));
+    let oid =
+        SliceReader::new(algorithm).and_then(|mut reader| <ObjectIdentifier>::decode(&mut reader));
     let oid = oid.map_or_else(|_| "unknown".to_owned(), |oid| oid.to_string());
     format!(
         "its signature algorithm, {}, is not supported: issue it again with SHA-256 or SHA-384",

@@ -18,9 +18,11 @@ use crate::Secret;
 const SUPPORTED: &str = "RSA with 2048, 3072 or 4096 bits and an exponent of at least 65537, ECDSA \
                          with P-256 or P-384, and Ed25519";
 
-/// A certificate chain with its private key. `setting` gives the full name of a setting.
+/// Loads a certificate chain and its private key, and checks that they match. `setting` returns the
+/// full name of a setting, for error messages.
 pub(super) fn certified_key(
-    (chain, key): (&PemFile, &PemFile),
+    chain: &PemFile,
+    key: &PemFile,
     password: &str,
     setting: &dyn Fn(&str) -> String,
     provider: &CryptoProvider,
@@ -28,17 +30,18 @@ pub(super) fn certified_key(
     let (parsed, certificates): (Vec<_>, Vec<_>) = chain.parsed_certificates()?.into_iter().unzip();
     let first = parsed
         .first()
-        .ok_or_else(|| chain.wrong("no certificate"))?;
+        .ok_or_else(|| chain.error("no certificate"))?;
     let public = first.subject_public_key_info();
-    let odd_size = public_key::rsa_bits(public)
+    let unsupported_size = public_key::rsa_bits(public)
         .filter(|bits| ![2048, 3072, 4096].contains(bits))
         .map(|bits| format!("RSA with {bits} bits"));
-    if let Some(kind) = odd_size.or_else(|| public_key::unsupported(public)) {
-        return Err(chain.wrong(format!(
+    if let Some(kind) = unsupported_size.or_else(|| public_key::unsupported(public)) {
+        return Err(chain.error(format!(
             "the certificate's key is {kind}, which is not supported: issue a certificate for a \
              new key; supported are {SUPPORTED}"
         )));
     }
+
     let der = private_key(key, password, &setting("key_password"))?;
     let signer = load(der.reveal(), provider)
         .or_else(|| load(with_public_key(der.reveal(), public)?.reveal(), provider));
@@ -47,13 +50,17 @@ pub(super) fn certified_key(
         setting("certificate")
     );
     let signer = signer.ok_or_else(|| {
-        key.wrong(format!(
+        key.error(format!(
             "{mismatch}, or is not supported; supported are {SUPPORTED}"
         ))
     })?;
-    let expected = public.to_der().map_err(|error| chain.wrong(error))?;
-    if signer.public_key().is_some_and(|own| *own != *expected) {
-        return Err(key.wrong(mismatch));
+
+    let expected = public.to_der().map_err(|error| chain.error(error))?;
+    if signer
+        .public_key()
+        .is_some_and(|actual| *actual != *expected)
+    {
+        return Err(key.error(mismatch));
     }
     Ok(CertifiedKey::new(certificates, signer))
 }
@@ -62,13 +69,13 @@ pub(super) fn certified_key(
 fn private_key(file: &PemFile, password: &str, setting: &str) -> Result<Secret, String> {
     let sections = file.sections(|label| label.ends_with("PRIVATE KEY"))?;
     let section = sections.into_iter().next().ok_or_else(|| {
-        file.wrong("found no private key in PEM format; convert a DER or PKCS#12 file with openssl")
+        file.error("found no private key in PEM format; convert a DER or PKCS#12 file with openssl")
     })?;
     if section.dek_info.is_none() && section.label != "ENCRYPTED PRIVATE KEY" {
         return Ok(section.der);
     }
     decrypt(&section, password.as_bytes()).map_err(|failure| {
-        let what = match failure {
+        let message = match failure {
             Failure::Unsupported => "the key's encryption is not supported: convert it with \
                                      `openssl pkey -aes256 -in OLD -out NEW`"
                 .to_owned(),
@@ -77,7 +84,7 @@ fn private_key(file: &PemFile, password: &str, setting: &str) -> Result<Secret, 
             }
             Failure::WrongPassword => format!("{setting} is not the passphrase of this key"),
         };
-        file.wrong_at(section.line, what)
+        file.error_at(section.line, message)
     })
 }
 
@@ -89,11 +96,14 @@ fn load(der: &[u8], provider: &CryptoProvider) -> Option<Arc<dyn SigningKey>> {
 /// An EC key (RFC 5915) with the certificate's public key added. Java omits that optional field,
 /// but ring requires it, and checks it against the private key.
 fn with_public_key(der: &[u8], public: &SubjectPublicKeyInfoOwned) -> Option<Secret> {
+    // PKCS#8 has the algorithm as its second field, and the EC key as its third.
     let mut key = fields(der)?;
     let is_pkcs8 = key.get(1)?.tag() == Tag::Sequence;
     if is_pkcs8 {
         key = fields(key.get(2)?.value())?;
     }
+
+    // Keep the version and the private key, and append the field `[1] publicKey`.
     key.truncate(2);
     let point = public.subject_public_key.to_der().ok()?;
     let tag = Tag::ContextSpecific {

@@ -34,27 +34,29 @@ pub struct LinkTls {
 }
 
 impl LinkTls {
-    /// `read` returns the content of a file.
+    /// Builds the client configuration. `read` returns the content of a file.
     pub fn config(
         &self,
         read: impl Fn(&str) -> Result<Vec<u8>, String>,
     ) -> Result<Arc<ClientConfig>, String> {
-        let file = |parameter: &str, path: &str| match read(path) {
+        let read_pem = |parameter: &str, path: &str| match read(path) {
             Ok(bytes) => Ok(PemFile::new(format!("{parameter} {path}"), bytes)),
-            Err(why) => Err(format!("cannot read {parameter} {path}: {why}")),
+            Err(error) => Err(format!("cannot read {parameter} {path}: {error}")),
         };
+
         let trust = match &self.ca {
             _ if self.is_unverified => Trust::Any,
             Some(path) => {
-                let all = file("cacertfile", path)?.certificates().map_err(|_| {
+                let certificates = read_pem("cacertfile", path)?.certificates().map_err(|_| {
                     format!(
                         "cannot read cacertfile {path}: it is not a valid PEM file of certificates"
                     )
                 })?;
-                Trust::Authorities(Authorities::listed(all))
+                Trust::Authorities(Authorities::listed(certificates))
             }
             None => Trust::Authorities(Authorities::system()),
         };
+
         let versions = match self.minor_version {
             Some(2) => vec![&TLS12],
             Some(_) => vec![&TLS13],
@@ -74,18 +76,27 @@ impl LinkTls {
             .into_config_for(&versions)
             .map_err(|error| error.to_string())?;
         config.enable_sni = !self.ignores_name;
+
         match (&self.certificate, &self.key) {
             (None, None) => {}
             (None, Some(_)) => return Err("keyfile needs certfile".to_owned()),
             (Some(path), key) => {
-                let chain = file("certfile", path)?;
-                let key = key.as_ref().map(|path| file("keyfile", path)).transpose()?;
+                let chain = read_pem("certfile", path)?;
+                let key_file = key
+                    .as_ref()
+                    .map(|path| read_pem("keyfile", path))
+                    .transpose()?;
                 let parameter = |key: &str| match key {
                     "certificate" => "certfile".to_owned(),
                     _ => "the parameter password".to_owned(),
                 };
-                let files = (&chain, key.as_ref().unwrap_or(&chain));
-                let key = certified_key(files, &self.key_password, &parameter, &provider())?;
+                let key = certified_key(
+                    &chain,
+                    key_file.as_ref().unwrap_or(&chain),
+                    &self.key_password,
+                    &parameter,
+                    &provider(),
+                )?;
                 config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use menzil_tls::{ClientPolicy, ClientVerifier, is_unusable_ca, may_issue};
+use menzil_tls::{Authorities, ClientPolicy, ClientVerifier, is_unusable_ca, may_issue};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -29,11 +29,13 @@ struct Profile {
     verifier: Option<Arc<ClientVerifier>>,
     /// The server's chain, followed by the clients' CAs.
     certificates: Vec<Certificate>,
+    /// The number of `certificates` that belong to the server's chain.
     chain_length: usize,
     /// The subjects of the clients' CAs that may not issue certificates.
     unusable_cas: Vec<String>,
 }
 
+/// The contents of a listener's files, which are kept to detect changes.
 #[derive(PartialEq)]
 struct Files {
     chain: PemFile,
@@ -44,7 +46,7 @@ struct Files {
 }
 
 impl Material {
-    /// An error names the setting, its file and what is wrong there.
+    /// Loads the files of every TLS listener. An error names the setting, its file and the problem.
     pub(super) fn load(settings: &Settings) -> Result<Self, String> {
         let mut material = Self(BTreeMap::new());
         for name in settings.tls_listener_names() {
@@ -53,8 +55,8 @@ impl Material {
         Ok(material)
     }
 
-    /// The same listeners with new settings. One that the settings no longer have stays open until
-    /// a restart, so it keeps its options.
+    /// Loads new settings for the running listeners. A listener that was removed from the settings
+    /// stays open until a restart, so it keeps its old configuration.
     pub(super) fn reloaded(&self, settings: &Settings) -> Result<Self, String> {
         let mut material = Self(BTreeMap::new());
         let configured = settings.tls_listener_names();
@@ -68,7 +70,7 @@ impl Material {
         Ok(material)
     }
 
-    /// With the same options, if one of the files has changed.
+    /// Reloads the listeners whose files have changed. Returns `None` if no file has changed.
     pub(super) fn renewed(&self) -> Result<Option<Self>, String> {
         let mut material = Self(BTreeMap::new());
         let mut has_changed = false;
@@ -92,27 +94,31 @@ impl Material {
     }
 
     pub(super) fn certificates(&self) -> Vec<Certificate> {
-        let mut all = Vec::new();
-        for one in self.0.values().flat_map(|profile| &profile.certificates) {
-            if !all.contains(one) {
-                all.push(one.clone());
+        let mut certificates = Vec::new();
+        for certificate in self.0.values().flat_map(|profile| &profile.certificates) {
+            if !certificates.contains(certificate) {
+                certificates.push(certificate.clone());
             }
         }
-        all
+        certificates
     }
 
     pub(super) fn unusable_cas(&self) -> Vec<String> {
-        let mut all: Vec<_> = self
+        let mut subjects: Vec<_> = self
             .0
             .values()
             .flat_map(|profile| profile.unusable_cas.clone())
             .collect();
-        for verifier in self.0.values().filter_map(|one| one.verifier.as_ref()) {
-            all.extend(verifier.refused_issuers());
+        for verifier in self
+            .0
+            .values()
+            .filter_map(|profile| profile.verifier.as_ref())
+        {
+            subjects.extend(verifier.refused_issuers());
         }
-        all.sort();
-        all.dedup();
-        all
+        subjects.sort();
+        subjects.dedup();
+        subjects
     }
 
     pub(super) fn allows_expiry_of(&self, certificate: &Certificate) -> bool {
@@ -120,9 +126,10 @@ impl Material {
             let position = profile
                 .certificates
                 .iter()
-                .position(|one| one == certificate);
-            position
-                .is_none_or(|at| at >= profile.chain_length && profile.options.allows_expired_ca)
+                .position(|listed| listed == certificate);
+            position.is_none_or(|index| {
+                index >= profile.chain_length && profile.options.allows_expired_ca
+            })
         })
     }
 
@@ -145,16 +152,21 @@ impl Profile {
         for file in std::iter::once(&files.chain).chain(&files.authorities) {
             for der in file.certificates()? {
                 let read = Certificate::read(&der, LoginField::default());
-                certificates.push(read.map_err(|error| file.wrong(error))?);
+                certificates.push(read.map_err(|error| file.error(error))?);
             }
         }
+
         let now = UnixTime::now().as_secs();
-        for one in certificates.iter().filter(|one| one.not_after < now) {
+        for certificate in certificates
+            .iter()
+            .filter(|certificate| certificate.not_after < now)
+        {
             log::warn(
                 "a certificate has expired: renew it",
-                &[("subject", &one.subject)],
+                &[("subject", &certificate.subject)],
             );
         }
+
         let unusable_cas = files.unusable_cas()?;
         for subject in &unusable_cas {
             log::warn(
@@ -177,7 +189,7 @@ impl Profile {
 
 impl Files {
     fn read(options: &TlsOptions) -> Result<Self, String> {
-        let needed = |key, path| {
+        let read_required = |key, path| {
             let setting = options.setting(key);
             PemFile::read(&setting, path)?.ok_or_else(|| {
                 format!(
@@ -188,8 +200,8 @@ impl Files {
         };
         let client_ca = options.setting("client_ca");
         Ok(Self {
-            chain: needed("certificate", &options.certificate)?,
-            key: needed("key", &options.key)?,
+            chain: read_required("certificate", &options.certificate)?,
+            key: read_required("key", &options.key)?,
             authorities: PemFile::read_file_or_directory(&client_ca, &options.client_ca)?,
             revocations: PemFile::read(&options.setting("client_crl"), &options.client_crl)?,
             clients: PemFile::read_each(
@@ -199,22 +211,25 @@ impl Files {
         })
     }
 
-    /// A CA that is also listed in a usable edition does not count.
+    /// The subjects of the listed CAs that may not issue certificates. A CA is left out if a usable
+    /// certificate with the same key is also listed.
     fn unusable_cas(&self) -> Result<Vec<String>, String> {
         let Some(file) = &self.authorities else {
             return Ok(Vec::new());
         };
-        let listed = file.parsed_certificates()?.into_iter().map(|(one, _)| one);
+        let listed = file
+            .parsed_certificates()?
+            .into_iter()
+            .map(|(certificate, _)| certificate);
         let (mut unusable, others): (Vec<_>, Vec<_>) = listed.partition(is_unusable_ca);
-        unusable.retain(|one| {
-            others
-                .iter()
-                .filter(|other| may_issue(other))
-                .all(|other| other.subject_public_key_info() != one.subject_public_key_info())
+        unusable.retain(|certificate| {
+            others.iter().filter(|other| may_issue(other)).all(|other| {
+                other.subject_public_key_info() != certificate.subject_public_key_info()
+            })
         });
         Ok(unusable
             .iter()
-            .map(|one| one.subject().to_string())
+            .map(|certificate| certificate.subject().to_string())
             .collect())
     }
 
@@ -233,16 +248,23 @@ impl Files {
         };
         let setting = options.setting("ciphers");
         let provider = Arc::new(ciphers::provider_with(&setting, &options.ciphers)?);
-        let wanted = &options.versions;
+        let enabled = &options.versions;
         let versions: Vec<_> = TLS_VERSIONS
             .into_iter()
             .zip([&TLS12, &TLS13])
-            .filter(|(name, _)| wanted.is_empty() || wanted.iter().any(|one| one == name))
+            .filter(|(name, _)| enabled.is_empty() || enabled.iter().any(|version| version == name))
             .map(|(_, version)| version)
             .collect();
-        let files = (&self.chain, &self.key);
+
         let name = |key: &str| options.setting(key);
-        let key = certified_key(files, &options.key_password, &name, &provider)?;
+        let key = certified_key(
+            &self.chain,
+            &self.key,
+            &options.key_password,
+            &name,
+            &provider,
+        )?;
+
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&versions)
             .map_err(|_| {
@@ -269,18 +291,22 @@ impl Files {
         let ca_file = self.authorities.as_ref();
         let crl_file = self.revocations.as_ref();
         let lists = crl_file.map(revocation::lists).transpose()?;
-        let authorities = ca_file.map(|file| revocation::authorities(file, lists.as_ref()));
+        let authorities = match ca_file {
+            Some(file) => revocation::authorities(file, lists.as_ref())?,
+            None => Authorities::default(),
+        };
         let verifier = ClientVerifier::new(ClientPolicy {
-            authorities: authorities.transpose()?.unwrap_or_default(),
+            authorities,
             clients: self.clients.clone(),
             revocations: lists.unwrap_or_default(),
             depth_max: options.client_depth.into(),
             is_optional: options.is_client_optional,
             allows_expired_ca: options.allows_expired_ca,
         });
-        let suspect = crl_file.or(ca_file).unwrap_or(&self.chain);
+        // The error does not name a file, so it is attributed to the most likely one.
+        let source_file = crl_file.or(ca_file).unwrap_or(&self.chain);
         Ok(Some(Arc::new(
-            verifier.map_err(|error| suspect.wrong(error))?,
+            verifier.map_err(|error| source_file.error(error))?,
         )))
     }
 }

@@ -21,7 +21,7 @@ const DIRECTORY_FILES_MAX: usize = 4096;
 /// The content of a file when it was read.
 #[derive(PartialEq)]
 pub(crate) struct PemFile {
-    /// Setting and path.
+    /// The setting and the path, for error messages.
     pub(super) place: String,
     bytes: Secret,
 }
@@ -37,13 +37,15 @@ pub(super) struct Section {
 }
 
 impl PemFile {
-    /// Content that the caller has read. `place` is its setting and path.
+    /// Wraps content that the caller has read. `place` is its setting and path.
     pub(super) fn new(place: String, bytes: Vec<u8>) -> Self {
-        let bytes = Secret::new(bytes);
-        Self { place, bytes }
+        Self {
+            place,
+            bytes: Secret::new(bytes),
+        }
     }
 
-    /// An empty path is no file.
+    /// Reads a file. Returns `None` if the path is empty.
     pub(crate) fn read(setting: &str, path: &Path) -> Result<Option<Self>, String> {
         if path.as_os_str().is_empty() {
             return Ok(None);
@@ -51,8 +53,7 @@ impl PemFile {
         let place = format!("{setting} {}", path.display());
         let bytes = std::fs::read(path)
             .map_err(|error| format!("{place}: cannot read the file: {error}"))?;
-        let bytes = Secret::new(bytes);
-        Ok(Some(Self { place, bytes }))
+        Ok(Some(Self::new(place, bytes)))
     }
 
     /// As [`Self::read`], but a directory counts as one file with the text of its certificates.
@@ -66,11 +67,12 @@ impl PemFile {
         let place = format!("{setting} {}", path.display());
         let paths = certificate_files(path)
             .map_err(|error| format!("{place}: cannot read the directory: {error}"))?;
+
         let mut text = String::new();
         for path in paths {
             if let Some(file) = Self::read(setting, &path)? {
-                // Checked here, so that an error names this file. A system's directory has old CAs
-                // that only rustls can parse.
+                // Each file is validated separately, so that an error can name it. rustls is tried
+                // first, because a system's directory has old CAs that only rustls can parse.
                 for section in file.sections(|label| label == "CERTIFICATE")? {
                     let der = CertificateDer::from(section.der.reveal());
                     if RootCertStore::empty().add(der).is_err() {
@@ -81,8 +83,7 @@ impl PemFile {
                 text.push('\n');
             }
         }
-        let bytes = Secret::new(text);
-        Ok(Some(Self { place, bytes }))
+        Ok(Some(Self::new(place, text.into_bytes())))
     }
 
     /// The certificates in all files of a directory, which may be empty or missing. A file without
@@ -101,21 +102,30 @@ impl PemFile {
                 format!("{setting} {directory}: cannot read the directory: {error}")
             })?,
         };
-        let read = paths
-            .iter()
-            .filter(|path| path.is_file())
-            .filter_map(|path| Self::read(setting, path).ok()??.certificates().ok());
-        Ok(Some(read.flatten().collect()))
+
+        let mut certificates = Vec::new();
+        for path in paths.iter().filter(|path| path.is_file()) {
+            if let Ok(Some(file)) = Self::read(setting, path)
+                && let Ok(found) = file.certificates()
+            {
+                certificates.extend(found);
+            }
+        }
+        Ok(Some(certificates))
     }
 
     pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let all = self.all("CERTIFICATE", "certificate")?.into_iter();
-        Ok(all.map(|one| one.der.reveal().to_vec().into()).collect())
+        let sections = self
+            .required_sections("CERTIFICATE", "certificate")?
+            .into_iter();
+        Ok(sections
+            .map(|section| section.der.reveal().to_vec().into())
+            .collect())
     }
 
     pub(super) fn add_to(&self, authorities: &mut Authorities) -> Result<(), String> {
         for der in self.certificates()? {
-            authorities.add(der).map_err(|error| self.wrong(error))?;
+            authorities.add(der).map_err(|error| self.error(error))?;
         }
         Ok(())
     }
@@ -123,29 +133,33 @@ impl PemFile {
     pub(super) fn parsed_certificates(
         &self,
     ) -> Result<Vec<(TbsCertificate, CertificateDer<'static>)>, String> {
-        self.all("CERTIFICATE", "certificate")?
+        self.required_sections("CERTIFICATE", "certificate")?
             .into_iter()
-            .map(|one| Ok((self.parse(&one)?, one.der.reveal().to_vec().into())))
+            .map(|section| Ok((self.parse(&section)?, section.der.reveal().to_vec().into())))
             .collect()
     }
 
     fn parse(&self, section: &Section) -> Result<TbsCertificate, String> {
-        let whole = Certificate::from_der(section.der.reveal()).map_err(|error| {
+        let certificate = Certificate::from_der(section.der.reveal()).map_err(|error| {
             let what = format!("the certificate is damaged ({error}): copy it again");
-            self.wrong_at(section.line, what)
+            self.error_at(section.line, what)
         })?;
-        Ok(whole.tbs_certificate().clone())
+        Ok(certificate.tbs_certificate().clone())
     }
 
     /// The sections with that label, of which there must be at least one.
-    pub(super) fn all(&self, label: &str, what: &str) -> Result<Vec<Section>, String> {
-        let all = self.sections(|found| found == label)?;
-        if all.is_empty() {
-            return Err(self.wrong(format!(
+    pub(super) fn required_sections(
+        &self,
+        label: &str,
+        what: &str,
+    ) -> Result<Vec<Section>, String> {
+        let sections = self.sections(|found| found == label)?;
+        if sections.is_empty() {
+            return Err(self.error(format!(
                 "found no {what} in PEM format; convert a DER or PKCS#12 file with openssl"
             )));
         }
-        Ok(all)
+        Ok(sections)
     }
 
     /// The sections with a wanted label. All other text is ignored.
@@ -154,19 +168,23 @@ impl PemFile {
         is_wanted: impl Fn(&str) -> bool,
     ) -> Result<Vec<Section>, String> {
         let bytes = self.bytes.reveal();
-        let has = |marker: &[u8]| bytes.windows(marker.len()).any(|one| one == marker);
+        let has = |marker: &[u8]| bytes.windows(marker.len()).any(|window| window == marker);
         if has(b"-BEGIN") && has(b"-\0B\0E\0G\0I\0N") {
-            return Err(self.wrong("the file mixes UTF-8 and UTF-16: save all of it as UTF-8"));
+            return Err(self.error("the file mixes UTF-8 and UTF-16: save all of it as UTF-8"));
         }
+
         let text = Text::decode(bytes);
         // Joining files that lack a final newline puts END and BEGIN on one line.
         let mut lines = (1_usize..)
             .zip(text.lossy().lines())
             .flat_map(|(number, line)| {
-                let at = line.find("----------BEGIN ").map_or(0, |at| at + 5);
-                let (end, rest) = line.split_at(at);
+                let offset = line
+                    .find("----------BEGIN ")
+                    .map_or(0, |offset| offset + "-----".len());
+                let (end, rest) = line.split_at(offset);
                 [(number, end.trim()), (number, rest.trim())]
             });
+
         let mut sections = Vec::new();
         while let Some((number, line)) = lines.next() {
             let label = line
@@ -174,28 +192,34 @@ impl PemFile {
                 .map(|label| label.trim_end_matches('-'));
             if let Some(label) = label.filter(|label| is_wanted(label)) {
                 let body = lines.by_ref().map(|(_, line)| line);
-                sections.push(section(number, label, body).ok_or_else(|| {
-                    self.wrong_at(
+                let Some(section) = parse_section(number, label, body) else {
+                    return Err(self.error_at(
                         number,
                         "the PEM section is truncated or damaged: copy it again",
-                    )
-                })?);
+                    ));
+                };
+                sections.push(section);
             }
         }
         Ok(sections)
     }
 
-    pub(super) fn wrong(&self, what: impl Display) -> String {
+    /// Formats an error message that names the setting and the file.
+    pub(super) fn error(&self, what: impl Display) -> String {
         format!("{}: {what}", self.place)
     }
 
-    pub(super) fn wrong_at(&self, line: usize, what: impl Display) -> String {
+    pub(super) fn error_at(&self, line: usize, what: impl Display) -> String {
         format!("{}:{line}: {what}", self.place)
     }
 }
 
-/// Reads `body` up to and including the `END` line.
-fn section<'a>(line: usize, label: &str, body: impl Iterator<Item = &'a str>) -> Option<Section> {
+/// Reads `body` up to and including the `END` line. Returns `None` if it is truncated or damaged.
+fn parse_section<'a>(
+    line: usize,
+    label: &str,
+    body: impl Iterator<Item = &'a str>,
+) -> Option<Section> {
     let mut base64 = String::new();
     let mut dek_info = None;
     for text in body {
@@ -230,26 +254,24 @@ fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// The links that `openssl rehash` made, which are all that OpenSSL trusts in a directory. Without
-/// such links, the `.pem` and `.crt` files.
+/// Lists the certificate files of a directory. These are the links that `openssl rehash` made,
+/// because OpenSSL trusts nothing else there. Without such links, they are the `.pem` and `.crt`
+/// files.
 fn certificate_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = entries(directory)?;
-    let has_links = paths.iter().any(|path| is_hash_link(path));
-    paths.retain(|path| {
-        let is_pem = path
-            .extension()
-            .is_some_and(|ending| ending == "pem" || ending == "crt");
-        path.is_file()
-            && if has_links {
-                is_hash_link(path)
-            } else {
-                is_pem
-            }
-    });
+    if paths.iter().any(|path| is_hash_link(path)) {
+        paths.retain(|path| is_hash_link(path));
+    } else {
+        paths.retain(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "pem" || extension == "crt")
+        });
+    }
+    paths.retain(|path| path.is_file());
     Ok(paths)
 }
 
-/// Such as `5ed36f99.0`.
+/// Whether the file is named like a link of `openssl rehash`, such as `5ed36f99.0`.
 fn is_hash_link(path: &Path) -> bool {
     let name = path
         .file_name()

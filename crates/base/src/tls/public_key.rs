@@ -19,7 +19,7 @@ pub(super) fn unsupported(key: &SubjectPublicKeyInfoOwned) -> Option<String> {
             .map(|bits| format!("RSA with {bits} bits")),
         EC => {
             let parameters = key.algorithm.parameters.as_ref();
-            let curve = parameters.and_then(|one| one.decode_as::<ObjectIdentifier>().ok());
+            let curve = parameters.and_then(|value| value.decode_as::<ObjectIdentifier>().ok());
             match curve.map(|curve| curve.to_string()).as_deref() {
                 Some(P_256 | P_384) => None,
                 Some(curve) => Some(format!("ECDSA with the curve {}", name_of(curve))),

@@ -19,7 +19,7 @@ use super::Details;
 use crate::config::LoginField;
 use crate::tls::READ_BYTES;
 
-/// See the module.
+/// Encrypts and decrypts the data of one connection.
 pub struct Records {
     pub details: Details,
     state: Mutex<State>,
@@ -27,13 +27,15 @@ pub struct Records {
 
 struct State {
     connection: Connection,
-    /// Bytes of the protocol in the records that the socket has not taken whole.
-    sealed_bytes: usize,
+    /// The number of plaintext bytes that are encrypted, but whose records the socket has not fully
+    /// accepted.
+    pending_bytes: usize,
 }
 
 thread_local! {
-    /// Records on their way from a socket; a thread that never sees TLS has no such buffer.
-    static SEALED: RefCell<Box<[u8]>> = RefCell::new(vec![0; SEALED_BYTES].into_boxed_slice());
+    /// The buffer for encrypted input. It is allocated only on threads that read from a TLS
+    /// connection.
+    static CIPHERTEXT: RefCell<Box<[u8]>> = RefCell::new(vec![0; CIPHERTEXT_BYTES].into_boxed_slice());
 }
 
 impl Records {
@@ -42,55 +44,62 @@ impl Records {
             details: Details::of(&connection, login_field),
             state: Mutex::new(State {
                 connection,
-                sealed_bytes: 0,
+                pending_bytes: 0,
             }),
         }
     }
 
-    /// As a socket's own: bytes count as written once their records have left, so that nothing
-    /// waits here that the caller does not know of. After an error it offers the same bytes again.
+    /// Encrypts and writes `slices` without blocking, and returns the number of plaintext bytes
+    /// written.
+    ///
+    /// Bytes count as written only when the socket has accepted their records, so the caller knows
+    /// of all pending output. After an error, the caller must offer the same bytes again.
     pub(crate) fn try_write(
         &self,
         socket: &TcpStream,
         slices: &[IoSlice<'_>],
     ) -> io::Result<usize> {
         let mut state = self.state.lock();
-        if state.sealed_bytes == 0 {
-            state.sealed_bytes = state.connection.writer().write_vectored(slices)?;
+        if state.pending_bytes == 0 {
+            state.pending_bytes = state.connection.writer().write_vectored(slices)?;
         }
         state.send(socket)?;
-        match std::mem::take(&mut state.sealed_bytes) {
+        match std::mem::take(&mut state.pending_bytes) {
             0 => Err(io::ErrorKind::WriteZero.into()),
             count => Ok(count),
         }
     }
 
-    /// Reads until there is something of the protocol, into a buffer of [`READ_BYTES`]; 0 is the end.
+    /// Reads from the socket until some data is decrypted into `plaintext`, which must have room
+    /// for [`READ_BYTES`]. Returns 0 at the end of the stream.
     pub fn poll_read(
         &self,
         cx: &mut Context<'_>,
         socket: &mut OwnedReadHalf,
         read_bytes_max: usize,
-        plain: &mut [u8],
+        plaintext: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        SEALED.with_borrow_mut(|sealed| {
-            let sealed = sealed
-                .get_mut(..read_bytes_max.min(SEALED_BYTES))
+        CIPHERTEXT.with_borrow_mut(|ciphertext| {
+            let ciphertext = ciphertext
+                .get_mut(..read_bytes_max.min(CIPHERTEXT_BYTES))
                 .unwrap_or_default();
-            // Empty at first: something may have come with the handshake's last message.
-            let mut sealed = ReadBuf::new(sealed);
+            // The first pass has no new input. It returns any data that arrived with the last
+            // message of the handshake.
+            let mut ciphertext = ReadBuf::new(ciphertext);
             loop {
                 let mut state = self.state.lock();
-                let opened = state.open(sealed.filled(), plain);
-                // An alert, mostly. What does not fit leaves with the next write.
+                let decrypted = state.decrypt(ciphertext.filled(), plaintext);
+                // Input can cause a reply, usually an alert. If the socket is full, the next write
+                // sends it.
                 let _ = state.send(socket.as_ref());
                 drop(state);
-                if let Some(count) = opened? {
+                if let Some(count) = decrypted? {
                     return Poll::Ready(Ok(count));
                 }
-                sealed.clear();
-                ready!(Pin::new(&mut *socket).poll_read(cx, &mut sealed))?;
-                if sealed.filled().is_empty() {
+
+                ciphertext.clear();
+                ready!(Pin::new(&mut *socket).poll_read(cx, &mut ciphertext))?;
+                if ciphertext.filled().is_empty() {
                     return Poll::Ready(Ok(0));
                 }
             }
@@ -99,11 +108,11 @@ impl Records {
 
     /// Whether the peer has sent `close_notify`.
     pub fn is_closed_by_peer(&self) -> bool {
-        let now = self.state.lock().connection.process_new_packets();
-        now.is_ok_and(|now| now.peer_has_closed())
+        let io_state = self.state.lock().connection.process_new_packets();
+        io_state.is_ok_and(|io_state| io_state.peer_has_closed())
     }
 
-    /// Says `close_notify`, if the socket takes it.
+    /// Sends `close_notify`, unless the socket is full.
     pub fn close(&self, socket: &TcpStream) {
         let mut state = self.state.lock();
         state.connection.send_close_notify();
@@ -112,44 +121,50 @@ impl Records {
 }
 
 impl State {
-    /// Takes all of `sealed`. `None` where no record of the protocol is whole yet.
-    fn open(&mut self, mut sealed: &[u8], plain: &mut [u8]) -> io::Result<Option<usize>> {
+    /// Decrypts all of `ciphertext`, and returns the number of plaintext bytes. Returns `None` if
+    /// no data record is complete yet, and 0 if the peer has closed the connection.
+    fn decrypt(
+        &mut self,
+        mut ciphertext: &[u8],
+        plaintext: &mut [u8],
+    ) -> io::Result<Option<usize>> {
         let mut count = 0;
         loop {
-            let now = self
+            let io_state = self
                 .connection
                 .process_new_packets()
                 .map_err(io::Error::other)?;
-            if now.plaintext_bytes_to_read() > 0 {
+            if io_state.plaintext_bytes_to_read() > 0 {
                 count += self
                     .connection
                     .reader()
-                    .read(plain.get_mut(count..).unwrap_or_default())?;
+                    .read(plaintext.get_mut(count..).unwrap_or_default())?;
             }
-            if now.peer_has_closed() {
+            if io_state.peer_has_closed() {
                 if count == 0 {
                     self.connection.send_close_notify();
                 }
                 return Ok(Some(count));
             }
-            if sealed.is_empty() {
+            if ciphertext.is_empty() {
                 return Ok((count > 0).then_some(count));
             }
-            self.connection.read_tls(&mut sealed)?;
+            self.connection.read_tls(&mut ciphertext)?;
         }
     }
 
+    /// Writes the pending records to the socket.
     fn send(&mut self, socket: &TcpStream) -> io::Result<()> {
         while self.connection.wants_write() {
-            self.connection.write_tls(&mut WithoutWaiting(socket))?;
+            self.connection.write_tls(&mut NonBlockingWriter(socket))?;
         }
         Ok(())
     }
 }
 
-struct WithoutWaiting<'a>(&'a TcpStream);
+struct NonBlockingWriter<'a>(&'a TcpStream);
 
-impl Write for WithoutWaiting<'_> {
+impl Write for NonBlockingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.try_write(bytes)
     }
@@ -163,5 +178,6 @@ impl Write for WithoutWaiting<'_> {
     }
 }
 
-/// With a record of 16 KiB that was begun before, what they hold fits into a read buffer.
-const SEALED_BYTES: usize = READ_BYTES - 16 * 1024;
+/// The most ciphertext in one read. It leaves room in the plaintext buffer for a record of 16 KiB
+/// that began in an earlier read.
+const CIPHERTEXT_BYTES: usize = READ_BYTES - 16 * 1024;

@@ -12,12 +12,13 @@ use x509_cert::der::Decode as _;
 use super::{PemFile, public_key};
 use crate::log;
 
+/// Parses the revocation lists in a file.
 pub(super) fn lists(file: &PemFile) -> Result<RevocationLists, String> {
     let mut lists = Vec::new();
-    for section in file.all("X509 CRL", "revocation list")? {
+    for section in file.required_sections("X509 CRL", "revocation list")? {
         let der = section.der.reveal();
         let list: CertificateList = CertificateList::from_der(der).map_err(|_| {
-            file.wrong_at(
+            file.error_at(
                 section.line,
                 "the revocation list is version 1 or damaged: generate it again as version 2, \
                  with crlnumber set in the CA's openssl.cnf",
@@ -37,25 +38,31 @@ pub(super) fn authorities(
         Some(lists) => unrevoked(file, lists)?,
         None => file.parsed_certificates()?,
     };
-    let issuers: Vec<_> = listed.iter().filter(|(one, _)| may_issue(one)).collect();
-    for (one, _) in &issuers {
-        if let Some(key) = public_key::unsupported(one.subject_public_key_info()) {
+
+    let issuers: Vec<_> = listed.iter().filter(|(ca, _)| may_issue(ca)).collect();
+    for (ca, _) in &issuers {
+        if let Some(key) = public_key::unsupported(ca.subject_public_key_info()) {
             log::warn(
                 "a CA has an unsupported key, so its clients are refused: issue a new CA",
-                &[("subject", &one.subject().to_string()), ("key", &key)],
+                &[("subject", &ca.subject().to_string()), ("key", &key)],
             );
         }
-        if lists.is_some() && issuers.iter().any(|(other, _)| are_namesakes(one, other)) {
-            return Err(file.wrong(format!(
+        if lists.is_some()
+            && issuers
+                .iter()
+                .any(|(other, _)| have_name_conflict(ca, other))
+        {
+            return Err(file.error(format!(
                 "two CAs with different keys are named {}, and tls_client_crl matches lists by \
                  name: remove one CA and its list, or rename the new CA",
-                one.subject()
+                ca.subject()
             )));
         }
     }
+
     let mut authorities = Authorities::default();
     for (_, der) in listed {
-        authorities.add(der).map_err(|error| file.wrong(error))?;
+        authorities.add(der).map_err(|error| file.error(error))?;
     }
     Ok(authorities)
 }
@@ -65,19 +72,22 @@ fn unrevoked(
     file: &PemFile,
     lists: &RevocationLists,
 ) -> Result<Vec<(TbsCertificate, CertificateDer<'static>)>, String> {
-    let mut good = file.parsed_certificates()?;
-    let mut revoked: Vec<_> = good.extract_if(.., |(one, _)| lists.revokes(one)).collect();
-    while let Some((gone, _)) = revoked.pop() {
+    let mut trusted = file.parsed_certificates()?;
+    let mut revoked: Vec<_> = trusted
+        .extract_if(.., |(ca, _)| lists.revokes(ca))
+        .collect();
+    while let Some((revoked_ca, _)) = revoked.pop() {
         log::warn(
             "a CA or its issuer is revoked: remove it from tls_client_ca",
-            &[("subject", &gone.subject().to_string())],
+            &[("subject", &revoked_ca.subject().to_string())],
         );
-        revoked.extend(good.extract_if(.., |(one, _)| one.issuer() == gone.subject()));
+        revoked.extend(trusted.extract_if(.., |(ca, _)| ca.issuer() == revoked_ca.subject()));
     }
-    Ok(good)
+    Ok(trusted)
 }
 
-fn are_namesakes(one: &TbsCertificate, other: &TbsCertificate) -> bool {
-    one.subject() == other.subject()
-        && one.subject_public_key_info() != other.subject_public_key_info()
+/// Whether two CAs have the same name but different keys.
+fn have_name_conflict(ca: &TbsCertificate, other: &TbsCertificate) -> bool {
+    ca.subject() == other.subject()
+        && ca.subject_public_key_info() != other.subject_public_key_info()
 }

@@ -1,5 +1,7 @@
 //! Formats a distinguished name as text, last part first.
 
+use std::fmt::Write as _;
+
 use menzil_tls::attribute_text;
 use x509_cert::attr::AttributeTypeAndValue;
 use x509_cert::der::oid::db::rfc3280::EMAIL_ADDRESS;
@@ -26,7 +28,8 @@ const RABBITMQ_TYPES: [(&str, &str); 17] = [
     ("1.2.840.113549.1.9.1", "EMAILADDRESS"),
 ];
 
-/// With registered type names and unescaped UTF-8, such as `GN=Ada,L=München`.
+/// Formats a name as in RFC 4514, with registered type names and unescaped UTF-8, such as
+/// `GN=Ada,L=München`.
 pub(super) fn rfc_4514_form(name: &Name) -> String {
     let attribute = |attribute: &AttributeTypeAndValue| {
         let text = attribute.to_string();
@@ -39,7 +42,8 @@ pub(super) fn rfc_4514_form(name: &Name) -> String {
     joined(name, attribute).unwrap_or_default()
 }
 
-/// As RabbitMQ names users, such as `GIVENNAME=Ada,L=M\C3\BCnchen`. `None` if a value is not text.
+/// Formats a name as RabbitMQ does for user names, such as `GIVENNAME=Ada,L=M\C3\BCnchen`. Returns
+/// `None` if a value is not text.
 pub(super) fn rabbitmq_form(name: &Name) -> Option<String> {
     joined(name, |attribute| {
         let oid = attribute.oid.to_string();
@@ -52,6 +56,7 @@ pub(super) fn rabbitmq_form(name: &Name) -> Option<String> {
     })
 }
 
+/// Formats each attribute, and joins the parts of the name in reverse order.
 fn joined(
     name: &Name,
     format: impl Fn(&AttributeTypeAndValue) -> Option<String>,
@@ -65,16 +70,25 @@ fn joined(
     Some(parts.join(","))
 }
 
+/// Escapes an attribute's value as RabbitMQ does.
 fn escaped(value: &str) -> String {
-    let escape = |(at, byte): (usize, u8)| {
-        let is_special = b"\"+,;<>\\".contains(&byte)
-            || at == 0 && matches!(byte, b' ' | b'#')
-            || at + 1 == value.len() && byte == b' ';
-        match byte {
-            _ if is_special => format!("\\{}", char::from(byte)),
-            b' '..=b'}' => char::from(byte).to_string(),
-            _ => format!("\\{byte:02X}"),
+    let mut text = String::new();
+    for (index, byte) in value.bytes().enumerate() {
+        let is_first = index == 0;
+        let is_last = index + 1 == value.len();
+        let is_special = match byte {
+            b' ' => is_first || is_last,
+            b'#' => is_first,
+            _ => b"\"+,;<>\\".contains(&byte),
+        };
+        if is_special {
+            text.push('\\');
+            text.push(char::from(byte));
+        } else if matches!(byte, b' '..=b'}') {
+            text.push(char::from(byte));
+        } else {
+            let _ = write!(text, "\\{byte:02X}");
         }
-    };
-    value.bytes().enumerate().map(escape).collect()
+    }
+    text
 }

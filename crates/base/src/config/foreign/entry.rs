@@ -11,13 +11,21 @@ use crate::text_file::Text;
 pub(super) struct Entry {
     pub(super) key: String,
     pub(super) value: String,
-    /// File and line, or variable.
+    /// The source of the entry: a file and line, or a variable.
     pub(super) place: String,
     /// The directory of its file.
     pub(super) directory: PathBuf,
 }
 
 impl Entry {
+    /// The same value and source under another key.
+    pub(super) fn with_key(self, key: &str) -> Self {
+        Self {
+            key: key.to_owned(),
+            ..self
+        }
+    }
+
     /// An error that names the key and its source.
     pub(super) fn error(&self, what: impl std::fmt::Display) -> ConfigError {
         ConfigError {
@@ -79,12 +87,12 @@ impl Entry {
             .map_err(|_| self.invalid("a port from 0 to 65535"))
     }
 
-    /// A relative path starts at the working directory, as in the original. If nothing is there, it
-    /// starts at the directory of the configuration file.
+    /// The value as a path. A relative path starts at the working directory, as in the other
+    /// broker. If nothing is there, it starts at the directory of the configuration file.
     pub(super) fn path(&self) -> String {
-        let beside = self.directory.join(&self.value);
-        if !Path::new(&self.value).exists() && beside.exists() {
-            return beside.display().to_string();
+        let beside_file = self.directory.join(&self.value);
+        if !Path::new(&self.value).exists() && beside_file.exists() {
+            return beside_file.display().to_string();
         }
         self.value.clone()
     }
@@ -107,6 +115,7 @@ impl Entries {
         self.0.remove(key)
     }
 
+    /// Whether any key has the form `PREFIX.NAME`.
     pub(super) fn has_under(&self, prefix: &str) -> bool {
         let prefix = format!("{prefix}.");
         self.0.keys().any(|key| key.starts_with(&prefix))
@@ -121,11 +130,11 @@ impl Entries {
     pub(super) fn take_under(&mut self, prefix: &str) -> Vec<(String, Entry)> {
         let prefix = format!("{prefix}.");
         let taken = self.0.extract_if(.., |key, _| key.starts_with(&prefix));
-        let mut all: Vec<_> = taken
+        let mut entries: Vec<_> = taken
             .filter_map(|(key, entry)| Some((key.strip_prefix(&prefix)?.to_owned(), entry)))
             .collect();
-        all.sort_by_key(|(name, _)| name.split('.').next()?.parse::<u64>().ok());
-        all
+        entries.sort_by_key(|(name, _)| name.split('.').next()?.parse::<u64>().ok());
+        entries
     }
 
     pub(super) fn into_values(self) -> impl Iterator<Item = Entry> {
@@ -133,19 +142,19 @@ impl Entries {
     }
 }
 
-/// The lines of a file that are not comments, each with its place. A comment at the end of a line
-/// may be in any encoding if `ends_in_comment`.
+/// The lines of a file that are not comments, each with its `FILE:LINE`. If the format
+/// `has_trailing_comments`, those may be in any encoding too.
 pub(super) fn lines<'a>(
     path: &Path,
     text: &'a Text<'_>,
-    ends_in_comment: bool,
+    has_trailing_comments: bool,
 ) -> Result<Vec<(String, &'a str)>, ConfigError> {
     let mut lines = Vec::new();
     for (line, number) in text.lossy().lines().map(str::trim_ascii).zip(1..) {
         let place = format!("{}:{number}", path.display());
         let is_comment = line.starts_with('#');
         let code = match line.split_once('#') {
-            Some((code, _)) if is_comment || ends_in_comment && !code.contains('\'') => code,
+            Some((code, _)) if is_comment || has_trailing_comments && !code.contains('\'') => code,
             Some(_) | None => line,
         };
         if !text.is_intact(code) || line.contains('\0') {

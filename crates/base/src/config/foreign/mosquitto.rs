@@ -32,6 +32,7 @@ pub(in crate::config) fn translate(
 ) -> Result<Translation, ConfigError> {
     let mut out = Translation::default();
     let mut file = syntax::read_all(path, text, &mut out)?;
+
     for setting in ["amqp", "mqtt", "stream", "http", "metrics"] {
         out.assume(setting, "off");
     }
@@ -41,11 +42,12 @@ pub(in crate::config) fn translate(
     out.assume("mqtt_denied_before_5", "silent");
     out.assume("mqtt_acknowledges_denied", true);
     out.assume("mqtt_session_limit", "drop-newest");
+
     if !file.bridges.is_empty() {
         out.assume("mqtt_bridges", std::mem::take(&mut file.bridges));
     }
-    limits(&mut file.global, &mut out)?;
-    storage(&mut file.global, &mut out)?;
+    translate_limits(&mut file.global, &mut out)?;
+    translate_storage(&mut file.global, &mut out)?;
     listeners::translate(&mut file, &mut out)?;
     for entry in file.global.into_values() {
         keys::report(&entry, &mut out)?;
@@ -53,12 +55,13 @@ pub(in crate::config) fn translate(
     Ok(out)
 }
 
-fn limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for (key, setting) in LIMITS {
         if let Some(entry) = entries.take(key) {
             out.set_number(setting, entry.limit()?, &entry)?;
         }
     }
+
     let mut packet_bytes = u64::MAX;
     for (key, extra) in [("max_packet_size", 0), ("message_size_limit", HEADER_BYTES)] {
         if let Some(entry) = entries.take(key) {
@@ -66,6 +69,7 @@ fn limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
             out.set_number("mqtt_packet_bytes_max", packet_bytes, &entry)?;
         }
     }
+
     for (key, setting) in [
         ("max_keepalive", "mqtt_keep_alive_max"),
         ("sys_interval", "mqtt_sys_interval_seconds"),
@@ -86,13 +90,13 @@ fn limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
         }
     }
     if let Some(entry) = entries.take("persistent_client_expiration") {
-        out.set_number("mqtt_session_expiry_max", seconds(&entry)?, &entry)?;
+        out.set_number("mqtt_session_expiry_max", parse_seconds(&entry)?, &entry)?;
     }
     Ok(())
 }
 
 /// Reads a duration such as `14d`. The unit `m` is a month.
-fn seconds(entry: &Entry) -> Result<u64, ConfigError> {
+fn parse_seconds(entry: &Entry) -> Result<u64, ConfigError> {
     const DAY: u64 = 86_400;
     let units = [
         ('s', 1),
@@ -102,17 +106,17 @@ fn seconds(entry: &Entry) -> Result<u64, ConfigError> {
         ('m', 30 * DAY),
         ('y', 365 * DAY),
     ];
-    let read = |(unit, seconds): (char, u64)| {
-        let count: u64 = entry.word().strip_suffix(unit)?.parse().ok()?;
-        Some(count.saturating_mul(seconds))
-    };
-    units
-        .into_iter()
-        .find_map(read)
-        .ok_or_else(|| entry.invalid("a number followed by s, h, d, w, m or y"))
+    for (unit, unit_seconds) in units {
+        if let Some(digits) = entry.word().strip_suffix(unit)
+            && let Ok(count) = digits.parse::<u64>()
+        {
+            return Ok(count.saturating_mul(unit_seconds));
+        }
+    }
+    Err(entry.invalid("a number followed by s, h, d, w, m or y"))
 }
 
-fn storage(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_storage(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     if let Some(entry) = entries.take("persistence")
         && !entry.boolean()?
     {

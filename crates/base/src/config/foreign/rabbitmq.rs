@@ -24,7 +24,7 @@ use crate::text_file::Text;
 
 pub(super) use ignored::is_key;
 
-/// How a value becomes that of its setting.
+/// How the value of a key is converted for its setting.
 #[derive(Clone, Copy)]
 enum Kind {
     Text,
@@ -119,8 +119,8 @@ const DIRECT: &[(&str, &str, Kind)] = &[
 /// The file that `RABBITMQ_CONFIG_FILE` names, with or without its extension. It may be missing.
 pub(in crate::config) fn config_file(environment: Environment<'_>) -> Option<PathBuf> {
     let Some(name) = environment.get("RABBITMQ_CONFIG_FILE") else {
-        let has_more = environment.get("RABBITMQ_CONFIG_FILES").is_some();
-        return has_more.then(|| PathBuf::from("/etc/rabbitmq/rabbitmq.conf"));
+        let has_extra_files = environment.get("RABBITMQ_CONFIG_FILES").is_some();
+        return has_extra_files.then(|| PathBuf::from("/etc/rabbitmq/rabbitmq.conf"));
     };
     let path = Path::new(name);
     let is_complete = path.is_file() || path.extension().is_some();
@@ -155,21 +155,23 @@ pub(in crate::config) fn translate(
     variables::read(environment, &mut entries, &mut out)?;
     out.assume("mqtt_translation", "plain");
     out.assume("mqtt_anonymous_user", "guest");
+
     let file = environment
         .get("RABBITMQ_ENABLED_PLUGINS_FILE")
         .map_or_else(|| path.with_file_name("enabled_plugins"), PathBuf::from);
     let mut enabled = plugins::read(&file)?;
     if let Some(enabled) = &mut enabled {
-        follow_trust_store(enabled, &mut entries, &mut out);
+        apply_trust_store_plugin(enabled, &mut entries, &mut out);
     }
     let mut out = apply(entries, out)?;
     if let Some(enabled) = enabled {
         report_plugins(&file, &enabled, &mut out)?;
-        listeners::follow_plugins(&enabled, &mut out);
+        listeners::apply_plugins(&enabled, &mut out);
     }
     Ok(out)
 }
 
+/// Translates all entries, and reports those that have no setting.
 fn apply(mut entries: Entries, mut out: Translation) -> Result<Translation, ConfigError> {
     stomp::translate(&mut entries, &mut out)?;
     for (key, setting, kind) in DIRECT {
@@ -177,15 +179,21 @@ fn apply(mut entries: Entries, mut out: Translation) -> Result<Translation, Conf
             set_direct(setting, *kind, &entry, &mut out)?;
         }
     }
+
+    // The default limit on partly received messages, 256 MiB, must grow with the largest message.
     if let Some(size) = out.table.get("message_bytes_max").cloned()
         && size.as_integer() > Some(256 << 20)
     {
         out.assume("assembling_bytes_per_connection", size);
     }
-    if let Some(entry) = entries.take("mqtt.vhost").filter(|one| one.value != "/") {
+    if let Some(entry) = entries
+        .take("mqtt.vhost")
+        .filter(|entry| entry.value != "/")
+    {
         out.set("virtual_hosts", vec!["/", &entry.value], &entry)?;
         out.set("mqtt_virtual_host", entry.value.as_str(), &entry)?;
     }
+
     watermarks(&mut entries, &mut out)?;
     logging::translate(&mut entries, &mut out)?;
     management::translate(&mut entries, &mut out)?;
@@ -194,6 +202,7 @@ fn apply(mut entries: Entries, mut out: Translation) -> Result<Translation, Conf
     listeners::translate(&mut entries, &mut out)?;
     access::translate(&mut entries, &mut out)?;
     backends::translate(&mut entries, &mut out)?;
+
     for entry in entries.into_values() {
         ignored::report(&entry, &mut out)?;
     }
@@ -237,11 +246,11 @@ fn watermarks(entries: &mut Entries, out: &mut Translation) -> Result<(), Config
                 out.ignore(&relative, "the absolute limit takes precedence");
             }
         } else if let Some(entry) = relative {
-            let share = entry
+            let fraction = entry
                 .value
                 .parse::<f64>()
                 .map_err(|_| entry.invalid("a fraction, such as 0.6"))?;
-            out.set(setting, format!("{share:?}"), &entry)?;
+            out.set(setting, format!("{fraction:?}"), &entry)?;
         }
     }
     Ok(())
@@ -249,8 +258,13 @@ fn watermarks(entries: &mut Entries, out: &mut Translation) -> Result<(), Config
 
 const TRUST_STORE_PLUGIN: &str = "rabbitmq_trust_store";
 
-/// The trust store's keys need its plugin, and the plugin is supported only with a directory.
-fn follow_trust_store(enabled: &mut Vec<String>, entries: &mut Entries, out: &mut Translation) {
+/// Ignores the trust store's keys unless its plugin is enabled. The plugin is supported only with a
+/// directory, and is then removed from `enabled` so that it is not refused.
+fn apply_trust_store_plugin(
+    enabled: &mut Vec<String>,
+    entries: &mut Entries,
+    out: &mut Translation,
+) {
     if !enabled.iter().any(|name| name == TRUST_STORE_PLUGIN) {
         for (_, entry) in entries.take_under("trust_store") {
             out.ignore(&entry, "enabled_plugins does not list its plugin");

@@ -1,3 +1,5 @@
+//! Tests of the translation of RabbitMQ's and mosquitto's configuration.
+
 use std::path::PathBuf;
 
 use toml::Table;
@@ -21,9 +23,9 @@ fn load(files: &[(&str, &str)], variables: &str) -> Result<(Settings, Vec<String
             .collect(),
         flags: Vec::new(),
     };
-    let short = |text: String| text.replace(&format!("{root}/"), "");
-    let (settings, notices) = load_with_notices(&sources).map_err(|e| short(e.to_string()))?;
-    let notices = notices.iter().map(|notice| short(notice.to_string()));
+    let strip_root = |text: String| text.replace(&format!("{root}/"), "");
+    let (settings, notices) = load_with_notices(&sources).map_err(|e| strip_root(e.to_string()))?;
+    let notices = notices.iter().map(|notice| strip_root(notice.to_string()));
     Ok((settings, notices.collect()))
 }
 
@@ -35,9 +37,9 @@ fn assert_settings(files: &[(&str, &str)], variables: &str, expected: &str) {
         assert_eq!(found[&key], value, "{key}");
     }
     // The printed TOML is equivalent, but for the hash of the password.
-    let (mut again, notices) = load(&[("printed", &settings.to_toml())], "").unwrap();
-    again.default_pass.clone_from(&settings.default_pass);
-    assert_eq!((again, notices), (settings, Vec::new()));
+    let (mut reloaded, notices) = load(&[("printed", &settings.to_toml())], "").unwrap();
+    reloaded.default_pass.clone_from(&settings.default_pass);
+    assert_eq!((reloaded, notices), (settings, Vec::new()));
 }
 
 #[track_caller]

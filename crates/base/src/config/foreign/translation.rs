@@ -80,6 +80,7 @@ impl Translation {
         Ok(())
     }
 
+    /// Sets a key of a table, and creates the table if it is missing.
     pub(super) fn set_in(&mut self, table: &str, key: &str, value: impl Into<Value>) {
         let table = self.table.entry(table).or_insert(Table::new().into());
         if let Some(table) = table.as_table_mut() {
@@ -109,7 +110,7 @@ impl Translation {
     /// The nearest value that the setting allows. A change is reported.
     pub(super) fn nearest(&mut self, setting: &str, number: u64, entry: &Entry) -> i64 {
         let allowed = match rule(setting) {
-            Some(Rule::Number(least, most) | Rule::Bytes(least, most)) => number.clamp(least, most),
+            Some(Rule::Number(min, max) | Rule::Bytes(min, max)) => number.clamp(min, max),
             _ => number,
         };
         if allowed != number && number != u64::MAX {
@@ -119,6 +120,7 @@ impl Translation {
         i64::try_from(allowed).unwrap_or(i64::MAX)
     }
 
+    /// Reports that an entry has no effect.
     pub(super) fn ignore(&mut self, entry: &Entry, reason: &str) {
         self.report(entry, format!("has no effect: {reason}"));
     }
@@ -144,15 +146,17 @@ impl Translation {
             self.tls = Some(options.clone());
             return;
         };
-        let mut own: Table = first.keys().map(|key| (key.clone(), "".into())).collect();
-        own.extend(options.clone());
-        own.retain(|key, value| first.get(key) != Some(value));
-        if !own.is_empty() {
-            self.set_in("tls_listeners", listener, own);
+
+        // An empty string resets an option that only the first listener has.
+        let mut overrides: Table = first.keys().map(|key| (key.clone(), "".into())).collect();
+        overrides.extend(options.clone());
+        overrides.retain(|key, value| first.get(key) != Some(value));
+        if !overrides.is_empty() {
+            self.set_in("tls_listeners", listener, overrides);
         }
     }
 
-    /// Requires a PROXY header on a listener. Like the original, it trusts every sender.
+    /// Requires a PROXY header on a listener. Like the other broker, it trusts every sender.
     pub(super) fn require_proxy_header(&mut self, listener: &str) {
         self.push("proxy_listeners", listener);
         self.assume("proxy_trusted", vec!["0.0.0.0/0", "::/0"]);

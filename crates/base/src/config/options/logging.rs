@@ -1,5 +1,7 @@
 //! The syntax of `log_rotation_date`, `log_levels` and `log_syslog`.
 
+use std::ops::RangeInclusive;
+
 use super::pairs;
 use crate::config::{LogLevel, Settings};
 
@@ -9,6 +11,7 @@ const LEVEL_NAMES: [&str; 5] = ["connection", "queue", "federation", "syslog", "
 /// Syslog's facilities, in the order of their codes.
 const FACILITIES: &str = "kern user mail daemon auth syslog lpr news uucp cron authpriv ftp ntp \
     audit alert clock local0 local1 local2 local3 local4 local5 local6 local7";
+const DAEMON_FACILITY: usize = 3;
 
 /// When log files are rotated.
 #[derive(Clone, Copy, Debug)]
@@ -17,7 +20,7 @@ pub(crate) struct Schedule {
     pub(crate) weekday: Option<u64>,
     /// The day of the month. A shorter month uses its last day.
     pub(crate) day: Option<u64>,
-    /// `None` is every hour.
+    /// The hour of the day, or `None` for every hour.
     pub(crate) hour: Option<u64>,
     pub(crate) minute: u64,
 }
@@ -27,21 +30,18 @@ impl Schedule {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let text = text.replace("ML", "M31").replace("Ml", "M31");
         let mut rest = text.strip_prefix('$').filter(|rest| !rest.is_empty())?;
-        let mut take = |letter: char, least: u64, most: u64| {
-            let digits = rest.strip_prefix(letter)?;
-            let after = digits.trim_start_matches(|one: char| one.is_ascii_digit());
-            let number = digits
-                .strip_suffix(after)?
-                .parse()
-                .ok()
-                .filter(|number| (least..=most).contains(number))?;
-            rest = after;
-            Some(number)
+
+        let weekday = take_field(&mut rest, 'W', 0..=6);
+        let day = match weekday {
+            Some(_) => None,
+            None => take_field(&mut rest, 'M', 1..=31),
         };
-        let weekday = take('W', 0, 6);
-        let day = weekday.is_none().then(|| take('M', 1, 31)).flatten();
-        let hour = take('D', 0, 23).or_else(|| weekday.or(day).map(|_| 0));
-        let minute = take('H', 0, 59).unwrap_or(0);
+        let mut hour = take_field(&mut rest, 'D', 0..=23);
+        if hour.is_none() && (weekday.is_some() || day.is_some()) {
+            // Weekly and monthly rotations default to midnight.
+            hour = Some(0);
+        }
+        let minute = take_field(&mut rest, 'H', 0..=59).unwrap_or(0);
         rest.is_empty().then_some(Self {
             weekday,
             day,
@@ -49,6 +49,19 @@ impl Schedule {
             minute,
         })
     }
+}
+
+/// Consumes `letter` and a number in `range` from the start of `input`. Returns `None`, and
+/// consumes nothing, if the input starts with anything else.
+fn take_field(input: &mut &str, letter: char, range: RangeInclusive<u64>) -> Option<u64> {
+    let after_letter = input.strip_prefix(letter)?;
+    let rest = after_letter.trim_start_matches(|c: char| c.is_ascii_digit());
+    let number = after_letter.strip_suffix(rest)?.parse().ok()?;
+    if !range.contains(&number) {
+        return None;
+    }
+    *input = rest;
+    Some(number)
 }
 
 /// The values of `log_syslog`.
@@ -61,13 +74,13 @@ pub(crate) struct SyslogOptions {
 }
 
 impl SyslogOptions {
-    /// Fails with the first invalid item.
+    /// Parses a list of `NAME=VALUE`. The error is the first invalid item.
     pub(crate) fn parse(list: &[String]) -> Result<Self, &str> {
         let mut options = Self {
             host: "127.0.0.1".to_owned(),
             port: 514,
             identity: "menzil".to_owned(),
-            facility: 3,
+            facility: DAEMON_FACILITY,
             is_rfc5424: false,
         };
         for item in list {
@@ -76,15 +89,18 @@ impl SyslogOptions {
         Ok(options)
     }
 
+    /// Applies one `NAME=VALUE`. Returns `None` if it is invalid.
     fn set(&mut self, item: &str) -> Option<()> {
         let (name, value) = item.split_once('=')?;
-        let is_word = !value.is_empty() && value.bytes().all(|one| one.is_ascii_graphic());
+        let is_word = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic());
         match (name, value) {
             ("host", _) if is_word => value.clone_into(&mut self.host),
             ("identity", _) if is_word => value.clone_into(&mut self.identity),
             ("port", _) => self.port = value.parse().ok()?,
             ("facility", _) => {
-                self.facility = FACILITIES.split(' ').position(|one| one == value)?;
+                self.facility = FACILITIES
+                    .split(' ')
+                    .position(|facility| facility == value)?;
             }
             ("protocol", "rfc3164" | "rfc5424") => self.is_rfc5424 = value == "rfc5424",
             _ => return None,
@@ -100,25 +116,25 @@ fn level(name: &str) -> Option<LogLevel> {
 impl Settings {
     /// The level that `log_levels` gives a category or destination.
     pub(crate) fn log_level_of(&self, name: &str) -> Option<LogLevel> {
-        let (_, value) = pairs(&self.log_levels).find(|(own, _)| *own == name)?;
+        let (_, value) = pairs(&self.log_levels).find(|(key, _)| *key == name)?;
         level(value)
     }
 
     pub(super) fn check_logging(&self) -> Result<(), (&'static str, String)> {
         let date = &self.log_rotation_date;
         if !date.is_empty() && Schedule::parse(date).is_none() {
-            let what = format!(
+            let message = format!(
                 "log_rotation_date is {date:?}: write $H30 (hourly), $D0 (daily), $W0D23 (weekly), \
                  or $M1 or $ML (monthly)"
             );
-            return Err(("log_rotation_date", what));
+            return Err(("log_rotation_date", message));
         }
         if let Err(item) = SyslogOptions::parse(&self.log_syslog) {
-            let what = format!(
+            let message = format!(
                 "log_syslog has {item:?}: write host=NAME, port=NUMBER, identity=WORD, a facility \
                  such as facility=local0, or protocol=rfc3164 or rfc5424"
             );
-            return Err(("log_syslog", what));
+            return Err(("log_syslog", message));
         }
         super::check_pairs(
             "log_levels",

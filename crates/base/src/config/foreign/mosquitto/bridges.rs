@@ -8,6 +8,7 @@ use crate::config::foreign::translation::Translation;
 
 const STAYS_CONNECTED: &str = "the bridge stays connected, and sends each message at once";
 
+/// Keys that have no effect, and the reason.
 #[rustfmt::skip]
 const IGNORED: &[(&[&str], &str)] = &[
     (&["idle_timeout", "threshold"], STAYS_CONNECTED),
@@ -33,15 +34,16 @@ pub(super) fn add(
             .take_while(|word| !word.starts_with('#'))
     };
     // mosquitto raises a number that is too low.
-    let number = |word: &str, min: i64| {
-        let number = word.parse::<i64>().map(|number| number.max(min));
-        number.map_err(|_| entry.invalid("a whole number"))
+    let at_least = |word: &str, min: i64| match word.parse::<i64>() {
+        Ok(number) => Ok(number.max(min)),
+        Err(_) => Err(entry.invalid("a whole number")),
     };
+
     let (key, value): (&str, Value) = match key {
         "topic" => {
             let topics = bridge.entry(key).or_insert(Value::Array(Vec::new()));
-            if let Some(all) = topics.as_array_mut() {
-                all.push(text.into());
+            if let Some(topics) = topics.as_array_mut() {
+                topics.push(text.into());
             }
             return Ok(());
         }
@@ -72,16 +74,16 @@ pub(super) fn add(
         | "bridge_insecure"
         | "bridge_outgoing_retain"
         | "bridge_tls_use_os_certs" => (key, entry.boolean()?.into()),
-        "keepalive_interval" => (key, number(entry.word(), 5)?.into()),
+        "keepalive_interval" => (key, at_least(entry.word(), 5)?.into()),
         "bridge_max_packet_size" | "bridge_receive_maximum" | "bridge_session_expiry_interval" => {
-            (key, number(entry.word(), 0)?.into())
+            (key, at_least(entry.word(), 0)?.into())
         }
         // One number is a constant pause. Two are the shortest and the longest.
         "restart_timeout" => {
             let longest = words().take(2).last().unwrap_or_default();
             (
                 key,
-                vec![number(entry.word(), 1)?, number(longest, 1)?].into(),
+                vec![at_least(entry.word(), 1)?, at_least(longest, 1)?].into(),
             )
         }
         _ => return report(entry, out),
@@ -94,18 +96,21 @@ pub(super) fn add(
 /// `bridge_cafile` would send the password in plain text.
 fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
     let key = entry.key.as_str();
-    match (key, IGNORED.iter().find(|(keys, _)| keys.contains(&key))) {
-        (_, Some((_, reason))) => out.ignore(entry, reason),
-        ("bridge_psk" | "bridge_identity", _) => {
+    if let Some((_, reason)) = IGNORED.iter().find(|(keys, _)| keys.contains(&key)) {
+        out.ignore(entry, reason);
+        return Ok(());
+    }
+    match key {
+        "bridge_psk" | "bridge_identity" => {
             return Err(entry.error(
                 "Menzil has no pre-shared keys: use certificates, with bridge_cafile and \
                  bridge_certfile",
             ));
         }
-        ("bridge_require_ocsp", _) if entry.boolean()? => {
+        "bridge_require_ocsp" if entry.boolean()? => {
             return Err(entry.refusal("it does not check OCSP responses; remove the key"));
         }
-        ("bridge_require_ocsp", _) => {}
+        "bridge_require_ocsp" => {}
         _ => return Err(super::keys::unknown(entry)),
     }
     Ok(())

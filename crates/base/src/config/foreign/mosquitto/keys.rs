@@ -73,6 +73,7 @@ const REFUSED: &[(&[&str], &str)] = &[
     (&["tls_engine", "tls_engine_kpass_sha1"], "it reads keys only from files; remove the key"),
 ];
 
+/// Keys that have no effect, and the reason.
 #[rustfmt::skip]
 const IGNORED: &[(&[&str], &str)] = &[
     (&["autosave_interval", "autosave_on_changes", "persistence_file", "retained_persistence",
@@ -106,15 +107,14 @@ pub(in super::super) fn is_key(key: &str) -> bool {
     scope(key).is_some()
 }
 
+/// The error for an unknown key. It suggests a similar key if there is one.
 pub(super) fn unknown(entry: &Entry) -> ConfigError {
-    // What follows may be a password.
+    // The text after `=` or `:` may be a password, so the error leaves it out.
     if let Some((key, _)) = entry.key.split_once(['=', ':']) {
-        let key = key.to_owned();
-        return Entry {
-            key,
-            ..entry.clone()
-        }
-        .error("write the key, a space and the value");
+        return entry
+            .clone()
+            .with_key(key)
+            .error("write the key, a space and the value");
     }
     let nearest = KEYS
         .iter()
@@ -130,7 +130,9 @@ pub(super) fn unknown(entry: &Entry) -> ConfigError {
 /// Reports an entry that no translation has taken.
 pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
     let find = |table: &[(&[&str], &'static str)]| {
-        let found = table.iter().find(|(keys, _)| keys.contains(&&*entry.key));
+        let found = table
+            .iter()
+            .find(|(keys, _)| keys.contains(&entry.key.as_str()));
         found.map(|(_, text)| *text)
     };
     match find(REFUSED) {

@@ -18,6 +18,8 @@ use super::{Translation, keys};
 use crate::config::listeners::check_mount_point;
 use crate::config::{ConfigError, MQTT_VERSIONS};
 
+const DEFAULT_PORT: u16 = 1883;
+
 /// The options that the listeners share unless `per_listener_settings` is true.
 const SHARED: [&str; 5] = [
     "allow_anonymous",
@@ -35,27 +37,27 @@ const ACCESS: [(&str, &str); 4] = [
     ("mount_point", "mount_point"),
 ];
 
+/// A listener of `mosquitto.conf`.
 struct Listener {
     address: String,
     is_websocket: bool,
     is_proxied: bool,
     tls: Option<Table>,
-    /// By the keys of `[mqtt_listeners.NAME]`. Every listener has the same keys, besides `access`.
-    own: Table,
+    /// The MQTT options, by the keys of `[mqtt_listeners.NAME]`. Every listener has the same keys,
+    /// except for those that are copied from `access`.
+    options: Table,
     connections_max: Option<i64>,
-    /// By the keys of `[mqtt_listeners.NAME]`.
+    /// The [`ACCESS`] options that are set, by the keys of `[mqtt_listeners.NAME]`.
     access: BTreeMap<&'static str, Entry>,
 }
 
-pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), ConfigError> {
+/// Takes the listeners out of `file`, each with the shared options that it does not override.
+fn take_listeners(file: &mut File, out: &mut Translation) -> Result<Vec<Listener>, ConfigError> {
     let mut sections = std::mem::take(&mut file.listeners);
     let default = std::mem::take(&mut file.default_listener);
-    if sections.is_empty()
-        || default
-            .get("port")
-            .or_else(|| default.get("bind_address"))
-            .is_some()
-    {
+    let has_default_address =
+        default.get("port").is_some() || default.get("bind_address").is_some();
+    if sections.is_empty() || has_default_address {
         sections.insert(0, default);
     } else {
         for entry in default.into_values() {
@@ -65,6 +67,7 @@ pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), Co
             out.ignore(&entry, "no `listener` precedes it");
         }
     }
+
     let shared = SHARED.map(|key| file.global.take(key));
     let mut listeners = Vec::new();
     for mut entries in sections {
@@ -78,31 +81,40 @@ pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), Co
             keys::report(&entry, out)?;
         }
     }
-    let Some(mut first) = listeners.first().map(|first| first.own.clone()) else {
+    Ok(listeners)
+}
+
+pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), ConfigError> {
+    let mut listeners = take_listeners(file, out)?;
+    let Some(mut top_level) = listeners.first().map(|first| first.options.clone()) else {
         return Ok(());
     };
+
     if can_share_files(&listeners) {
-        set_files(&listeners, out)?;
+        set_shared_files(&listeners, out)?;
     } else {
-        listeners.iter_mut().for_each(Listener::keep_own_access);
-        first.insert("anonymous".into(), "never".into());
+        listeners
+            .iter_mut()
+            .for_each(Listener::copy_access_to_options);
+        top_level.insert("anonymous".into(), "never".into());
         for key in [
             "unverified_users",
             "certificate_login",
             "certificate_any_user",
         ] {
-            first.insert(key.into(), false.into());
+            top_level.insert(key.into(), false.into());
         }
     }
-    for (key, value) in &first {
+    for (key, value) in &top_level {
         out.assume(&format!("mqtt_{key}"), value.clone());
     }
+
     let is_alone = listeners.len() == 1;
     for mut listener in listeners {
-        if let Some(most) = listener.connections_max.take_if(|_| is_alone) {
-            out.table.entry("connections_max").or_insert(most.into());
+        if is_alone && let Some(limit) = listener.connections_max.take() {
+            out.table.entry("connections_max").or_insert(limit.into());
         }
-        listener.apply(&first, out);
+        listener.apply(&top_level, out);
     }
     Ok(())
 }
@@ -110,31 +122,44 @@ pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), Co
 /// Whether one set of files serves all listeners. One without the password file may share it if it
 /// checks no passwords, so that nobody can claim the name of a user and get that user's rules.
 fn can_share_files(listeners: &[Listener]) -> bool {
-    let is_same = |key: &str, may_lack: fn(&Listener) -> bool| {
-        let named = listeners.iter().find_map(|one| one.access.get(key));
-        named.is_none_or(|named| {
-            listeners.iter().all(|one| match one.access.get(key) {
-                Some(own) => own.value == named.value,
-                None => may_lack(one),
-            })
-        })
-    };
-    let checks_no_password =
-        |one: &Listener| one.has("unverified_users") || one.has("certificate_login");
-    !listeners
+    if listeners
         .iter()
-        .any(|one| one.access.contains_key("mount_point"))
-        && is_same("password_file", checks_no_password)
-        && is_same("acl_file", |_| false)
-        && is_same("dynamic_security_file", |_| false)
+        .any(|listener| listener.access.contains_key("mount_point"))
+    {
+        return false;
+    }
+    have_same_file(listeners, "password_file", Listener::checks_no_password)
+        && have_same_file(listeners, "acl_file", |_| false)
+        && have_same_file(listeners, "dynamic_security_file", |_| false)
 }
 
-fn set_files(listeners: &[Listener], out: &mut Translation) -> Result<(), ConfigError> {
+/// Whether all listeners name the same file under `key`, except those that `may_lack` it.
+fn have_same_file(listeners: &[Listener], key: &str, may_lack: fn(&Listener) -> bool) -> bool {
+    let Some(first) = listeners
+        .iter()
+        .find_map(|listener| listener.access.get(key))
+    else {
+        return true;
+    };
+    listeners
+        .iter()
+        .all(|listener| match listener.access.get(key) {
+            Some(entry) => entry.value == first.value,
+            None => may_lack(listener),
+        })
+}
+
+fn set_shared_files(listeners: &[Listener], out: &mut Translation) -> Result<(), ConfigError> {
     for (_, key) in ACCESS {
-        let Some(entry) = listeners.iter().find_map(|one| one.access.get(key)) else {
+        let Some(entry) = listeners
+            .iter()
+            .find_map(|listener| listener.access.get(key))
+        else {
             continue;
         };
-        let is_open = |one: &Listener| !one.access.contains_key(key) && one.has("unverified_users");
+        let is_open = |listener: &Listener| {
+            !listener.access.contains_key(key) && listener.is_enabled("unverified_users")
+        };
         if listeners.iter().any(is_open) {
             let what = "applies to all listeners: its users need their password on each";
             out.report(entry, what.to_owned());
@@ -145,7 +170,8 @@ fn set_files(listeners: &[Listener], out: &mut Translation) -> Result<(), Config
 }
 
 impl Listener {
-    /// `None` for a listener that Menzil does not open.
+    /// Takes a listener's options out of `entries`. Returns `None` for a kind of listener that
+    /// Menzil does not open.
     fn take(entries: &mut Entries, out: &mut Translation) -> Result<Option<Self>, ConfigError> {
         let is_websocket = match entries.take("protocol") {
             Some(entry) if entry.word() == "http_api" => {
@@ -158,18 +184,18 @@ impl Listener {
             }
             entry => entry.is_some_and(|entry| entry.word() == "websockets"),
         };
-        if let Some(entry) = entries
-            .get("listener")
-            .filter(|entry| entry.value.contains('/'))
+        if let Some(entry) = entries.get("listener")
+            && entry.value.contains('/')
             && entry.word() == "0"
         {
             out.ignore(entry, "Menzil does not serve MQTT on Unix sockets");
             *entries = Entries::default();
             return Ok(None);
         }
+
         let address = take_address(entries)?;
-        let mut own = Table::new();
-        let tls = take_tls(entries, &mut own, out)?;
+        let mut options = Table::new();
+        let tls = take_tls(entries, &mut options, out)?;
         let access: BTreeMap<_, _> = ACCESS
             .into_iter()
             .filter_map(|(option, key)| Some((key, entries.take(option)?)))
@@ -177,6 +203,7 @@ impl Listener {
         if let Some(entry) = access.get("mount_point") {
             check_mount_point(&entry.value).map_err(|what| entry.error(what))?;
         }
+
         let has_users =
             access.contains_key("password_file") || access.contains_key("dynamic_security_file");
         let general = entries.take_boolean("allow_anonymous")?;
@@ -185,15 +212,15 @@ impl Listener {
             .or(general);
         // Without any listener, mosquitto serves anonymous clients on loopback.
         let is_open = allowed.unwrap_or_else(|| address.is_none());
-        own.insert(
-            "anonymous".into(),
-            if is_open { "always" } else { "never" }.into(),
-        );
-        if address.is_none() && allowed.is_none() {
-            own.insert("anonymous".into(), "loopback".into());
-        }
-        own.insert("unverified_users".into(), (is_open && !has_users).into());
-        take_limits(entries, &mut own, out)?;
+        let anonymous = match allowed {
+            Some(true) => "always",
+            None if address.is_none() => "loopback",
+            Some(false) | None => "never",
+        };
+        options.insert("anonymous".into(), anonymous.into());
+        options.insert("unverified_users".into(), (is_open && !has_users).into());
+
+        take_limits(entries, &mut options, out)?;
         let connections_max = match entries.take("max_connections") {
             Some(entry) if entry.limit()? != u64::MAX => {
                 Some(out.nearest("connections_max", entry.limit()?, &entry))
@@ -201,31 +228,37 @@ impl Listener {
             Some(_) | None => None,
         };
         Ok(Some(Self {
-            address: address.unwrap_or_else(|| resolve("localhost", 1883, |_| true)),
+            address: address.unwrap_or_else(|| resolve("localhost", DEFAULT_PORT, |_| true)),
             is_websocket,
             is_proxied: entries.take("enable_proxy_protocol").is_some(),
             tls,
-            own,
+            options,
             connections_max,
             access,
         }))
     }
 
-    fn has(&self, key: &str) -> bool {
-        self.own.get(key).and_then(Value::as_bool) == Some(true)
+    fn is_enabled(&self, key: &str) -> bool {
+        self.options.get(key).and_then(Value::as_bool) == Some(true)
     }
 
-    fn keep_own_access(&mut self) {
+    fn checks_no_password(&self) -> bool {
+        self.is_enabled("unverified_users") || self.is_enabled("certificate_login")
+    }
+
+    fn copy_access_to_options(&mut self) {
         for (key, entry) in &self.access {
             let value = match *key {
                 "mount_point" => entry.value.clone(),
                 _ => entry.path(),
             };
-            self.own.insert((*key).to_owned(), value.into());
+            self.options.insert((*key).to_owned(), value.into());
         }
     }
 
-    fn apply(mut self, first: &Table, out: &mut Translation) {
+    /// Adds the listener to the settings. It takes the built-in setting of its kind if that is free
+    /// and its options equal `top_level`. Otherwise it gets a table.
+    fn apply(mut self, top_level: &Table, out: &mut Translation) {
         let mut name = match (self.is_websocket, self.tls.is_some()) {
             (false, false) => "mqtt",
             (false, true) => "mqtt_tls",
@@ -233,16 +266,17 @@ impl Listener {
             (true, true) => "mqtt_wss",
         }
         .to_owned();
-        self.own.retain(|key, value| first.get(key) != Some(value));
-        self.own.extend(
-            self.connections_max
-                .map(|most| ("connections_max".into(), most.into())),
-        );
+        self.options
+            .retain(|key, value| top_level.get(key) != Some(value));
+        if let Some(limit) = self.connections_max {
+            self.options.insert("connections_max".into(), limit.into());
+        }
+
         let is_free = out
             .table
             .get(&name)
             .is_none_or(|address| address.as_str() == Some("off"));
-        if is_free && self.own.is_empty() {
+        if is_free && self.options.is_empty() {
             out.assume(&name, self.address);
         } else {
             let port = self.address.rsplit(':').next().unwrap_or_default();
@@ -250,7 +284,7 @@ impl Listener {
             while out
                 .table
                 .get("mqtt_listeners")
-                .is_some_and(|all| all.get(&key).is_some())
+                .is_some_and(|tables| tables.get(&key).is_some())
             {
                 key.push('_');
             }
@@ -259,12 +293,13 @@ impl Listener {
             } else {
                 "tcp"
             };
-            self.own.insert("address".into(), self.address.into());
-            self.own.insert("transport".into(), transport.into());
-            self.own.insert("tls".into(), self.tls.is_some().into());
-            out.set_in("mqtt_listeners", &key, self.own);
+            self.options.insert("address".into(), self.address.into());
+            self.options.insert("transport".into(), transport.into());
+            self.options.insert("tls".into(), self.tls.is_some().into());
+            out.set_in("mqtt_listeners", &key, self.options);
             name = format!("mqtt_listeners.{key}");
         }
+
         if let Some(tls) = &self.tls {
             out.set_tls(&name, tls);
         }
@@ -274,9 +309,9 @@ impl Listener {
     }
 }
 
-/// `None` if the file has no listener.
+/// Takes the address to bind. Returns `None` if the file has no listener.
 fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
-    let (v4, v6) = match entries.take("socket_domain") {
+    let (allows_ipv4, allows_ipv6) = match entries.take("socket_domain") {
         None => (true, true),
         Some(entry) if entry.word() == "ipv4" => (true, false),
         Some(entry) if entry.word() == "ipv6" => (false, true),
@@ -290,19 +325,27 @@ fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
     if listener.is_some() && entry.word().contains(':') {
         return Err(entry.invalid("listener PORT ADDRESS"));
     }
-    let port = listener
-        .as_ref()
-        .map_or(Ok(1883), |entry| entry.port(entry.word()))?;
+
+    let port = match &listener {
+        Some(entry) => entry.port(entry.word())?,
+        None => DEFAULT_PORT,
+    };
     let host = bound
         .as_ref()
         .map(Entry::word)
         .or_else(|| entry.value.split_whitespace().nth(1))
         .filter(|host| !host.starts_with('#'));
     let address = match host {
-        None if v4 && v6 => format!("*:{port}"),
-        None if v4 => format!("0.0.0.0:{port}"),
+        None if allows_ipv4 && allows_ipv6 => format!("*:{port}"),
+        None if allows_ipv4 => format!("0.0.0.0:{port}"),
         None | Some("::" | "::0") => format!("*6:{port}"),
-        Some(host) => resolve(host, port, |one| if one.is_ipv4() { v4 } else { v6 }),
+        Some(host) => resolve(host, port, |address| {
+            if address.is_ipv4() {
+                allows_ipv4
+            } else {
+                allows_ipv6
+            }
+        }),
     };
     if address.is_empty() {
         return Err(entry.invalid("a port and an address or host name of this machine"));
@@ -315,7 +358,9 @@ fn resolve(host: &str, port: u16, is_wanted: impl Fn(&SocketAddr) -> bool) -> St
     let has_ipv6 = || UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
     let resolved = (host, port).to_socket_addrs().into_iter().flatten();
     let mut addresses: Vec<_> = resolved
-        .filter(|one| is_wanted(one) && (one.is_ipv4() || host.contains(':') || has_ipv6()))
+        .filter(|address| {
+            is_wanted(address) && (address.is_ipv4() || host.contains(':') || has_ipv6())
+        })
         .collect();
     addresses.sort_unstable();
     addresses.dedup();
@@ -325,21 +370,22 @@ fn resolve(host: &str, port: u16, is_wanted: impl Fn(&SocketAddr) -> bool) -> St
 
 fn take_limits(
     entries: &mut Entries,
-    own: &mut Table,
+    options: &mut Table,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
     let assigns = entries.take_boolean("allow_zero_length_clientid")?;
-    own.insert("assigns_client_ids".into(), assigns.unwrap_or(true).into());
+    options.insert("assigns_client_ids".into(), assigns.unwrap_or(true).into());
     for (keys, name, default) in [
-        (["max_qos", "maximum_qos"], "qos_max", 2),
-        (["max_topic_alias"; 2], "topic_alias_max", 10),
+        (["max_qos", "maximum_qos"].as_slice(), "qos_max", 2),
+        (["max_topic_alias"].as_slice(), "topic_alias_max", 10),
     ] {
-        let number = match keys.into_iter().find_map(|key| entries.take(key)) {
+        let number = match keys.iter().find_map(|key| entries.take(key)) {
             Some(entry) => out.nearest(&format!("mqtt_{name}"), entry.number()?, &entry),
             None => default,
         };
-        own.insert(name.into(), number.into());
+        options.insert(name.into(), number.into());
     }
+
     let mut versions = MQTT_VERSIONS.to_vec();
     if let Some(entry) = entries.take("accept_protocol_versions") {
         let version = |level: &str| match level.trim() {
@@ -354,33 +400,30 @@ fn take_limits(
             .map(version)
             .collect::<Result<_, _>>()?;
     }
-    own.insert("versions".into(), versions.into());
+    options.insert("versions".into(), versions.into());
     Ok(())
 }
 
-/// The keys of `[tls_listeners.NAME]`; `None` without TLS. Certificate logins go into `own`.
-fn take_tls(
+/// Takes the options for client certificates, as keys of `[tls_listeners.NAME]`. Those for
+/// certificate logins go into `options`.
+fn take_client_verification(
     entries: &mut Entries,
-    own: &mut Table,
-    out: &mut Translation,
-) -> Result<Option<Table>, ConfigError> {
+    options: &mut Table,
+) -> Result<Table, ConfigError> {
     let mut tls = Table::new();
     let required = entries.take("require_certificate");
     let mut logs_in = false;
     if let Some(required) = &required
         && required.boolean()?
     {
-        let ca = entries
-            .take("cafile")
-            .or_else(|| entries.take("capath"))
-            .filter(|_| entries.get("certfile").is_some())
-            .ok_or_else(|| required.error("set cafile, certfile and keyfile too"))?;
+        let ca = entries.take("cafile").or_else(|| entries.take("capath"));
+        let (Some(ca), Some(_)) = (ca, entries.get("certfile")) else {
+            return Err(required.error("set cafile, certfile and keyfile too"));
+        };
         tls.insert("client_ca".into(), ca.path().into());
-        tls.extend(
-            entries
-                .take("crlfile")
-                .map(|crl| ("client_crl".into(), crl.path().into())),
-        );
+        if let Some(crl) = entries.take("crlfile") {
+            tls.insert("client_crl".into(), crl.path().into());
+        }
         for (key, field) in [
             ("use_subject_as_username", "distinguished_name"),
             ("use_identity_as_username", "common_name"),
@@ -391,6 +434,7 @@ fn take_tls(
             }
         }
     }
+
     for key in ["use_subject_as_username", "use_identity_as_username"] {
         if let Some(entry) = entries.take(key)
             && entry.boolean()?
@@ -398,8 +442,18 @@ fn take_tls(
             return Err(entry.error("no client could log in: set require_certificate true too"));
         }
     }
-    own.insert("certificate_login".into(), logs_in.into());
-    own.insert("certificate_any_user".into(), logs_in.into());
+    options.insert("certificate_login".into(), logs_in.into());
+    options.insert("certificate_any_user".into(), logs_in.into());
+    Ok(tls)
+}
+
+/// Takes the TLS options, as keys of `[tls_listeners.NAME]`. Returns `None` without TLS.
+fn take_tls(
+    entries: &mut Entries,
+    options: &mut Table,
+    out: &mut Translation,
+) -> Result<Option<Table>, ConfigError> {
+    let mut tls = take_client_verification(entries, options)?;
     let (certificate, key) = match (entries.take("certfile"), entries.take("keyfile")) {
         (Some(certificate), Some(key)) => (certificate, key),
         (Some(entry), None) | (None, Some(entry)) => {
@@ -409,15 +463,20 @@ fn take_tls(
     };
     tls.insert("certificate".into(), certificate.path().into());
     tls.insert("key".into(), key.path().into());
+
     if let Some(entry) = entries.take("tls_version") {
         match entry.word() {
-            "tlsv1.3" => drop(tls.insert("versions".into(), vec!["1.3"].into())),
+            "tlsv1.3" => {
+                tls.insert("versions".into(), vec!["1.3"].into());
+            }
             "tlsv1.2" => {}
             "tlsv1.1" | "tlsv1" => out.ignore(&entry, "Menzil has TLS 1.2 and 1.3"),
             _ => return Err(entry.invalid("tlsv1.2 or tlsv1.3")),
         }
     }
-    tls.extend(take_ciphers(entries, out)?.map(|names| ("ciphers".into(), names)));
+    if let Some(names) = take_ciphers(entries, out)? {
+        tls.insert("ciphers".into(), names);
+    }
     Ok(Some(tls))
 }
 
@@ -438,7 +497,11 @@ fn take_ciphers(
         );
         return Ok(None);
     }
-    let newer = entries.take("ciphers_tls1.3");
-    names.extend(newer.iter().flat_map(|entry| entry.value.split(':')));
+    let tls_1_3_entry = entries.take("ciphers_tls1.3");
+    names.extend(
+        tls_1_3_entry
+            .iter()
+            .flat_map(|entry| entry.value.split(':')),
+    );
     out.ciphers(&names, &entry).map(Some)
 }

@@ -16,12 +16,13 @@ const PLUGINS: [&str; 3] = ["password_file", "acl_file", "persist_sqlite"];
 /// The option of the dynamic security plugin that names its file.
 pub(super) const DYNAMIC_SECURITY_FILE: &str = "plugin_opt_config_file";
 
+/// The entries of `mosquitto.conf`, grouped by section.
 #[derive(Default)]
 pub(super) struct File {
     pub(super) global: Entries,
     /// The options of `port` and `bind_address`, and those before the first `listener`.
     pub(super) default_listener: Entries,
-    /// Each has the entry `listener`.
+    /// The options of each `listener` section, including the `listener` line itself.
     pub(super) listeners: Vec<Entries>,
     /// Whether listener options now belong to the last of `listeners`.
     is_in_listener: bool,
@@ -56,19 +57,21 @@ pub(super) fn read_all(
 }
 
 fn entries(path: &Path, text: &Text<'_>) -> Result<Vec<Entry>, ConfigError> {
-    let entry = |(place, line): (String, &str)| {
+    let mut entries = Vec::new();
+    for (place, line) in lines(path, text, false)? {
         let (key, value) = line.split_once([' ', '\t']).unwrap_or((line, ""));
-        Entry {
+        entries.push(Entry {
             key: key.to_owned(),
             value: value.trim_ascii_start().to_owned(),
             place,
             directory: path.parent().unwrap_or(path).to_owned(),
-        }
-    };
-    Ok(lines(path, text, false)?.into_iter().map(entry).collect())
+        });
+    }
+    Ok(entries)
 }
 
 impl File {
+    /// Adds an entry to the section that it belongs to.
     fn add(&mut self, mut entry: Entry, out: &mut Translation) -> Result<(), ConfigError> {
         if let Some("password_file" | "acl_file") = entry.key.strip_prefix("plugin_opt_") {
             entry.key.drain(.."plugin_opt_".len());
@@ -77,6 +80,7 @@ impl File {
         if entry.value.is_empty() || entry.value.starts_with('=') {
             return Err(entry.error("write the key, a space and the value"));
         }
+
         match (entry.key.as_str(), scope) {
             ("listener", _) => {
                 let mut listener = Entries::default();
@@ -116,8 +120,10 @@ impl File {
                     .any(|name| entry.value.contains(&format!("_{name}."))) => {}
             ("plugin" | "global_plugin" | "auth_plugin", _) => keys::report(&entry, out)?,
             (_, Scope::Bridge) => {
-                let outside = || entry.error("write `connection NAME` before this key");
-                super::bridges::add(self.bridges.last_mut().ok_or_else(outside)?, &entry, out)?;
+                let Some(bridge) = self.bridges.last_mut() else {
+                    return Err(entry.error("write `connection NAME` before this key"));
+                };
+                super::bridges::add(bridge, &entry, out)?;
             }
             (_, Scope::Security) if !self.is_per_listener => add_once(&mut self.global, entry)?,
             (_, Scope::Global) => self.global.insert(entry),
@@ -128,10 +134,10 @@ impl File {
 
     /// The options of the listener that is being read.
     fn listener(&mut self) -> &mut Entries {
-        self.listeners
-            .last_mut()
-            .filter(|_| self.is_in_listener)
-            .unwrap_or(&mut self.default_listener)
+        match self.listeners.last_mut() {
+            Some(listener) if self.is_in_listener => listener,
+            Some(_) | None => &mut self.default_listener,
+        }
     }
 
     fn add_plugin_file(
@@ -152,14 +158,18 @@ impl File {
         add_once(&mut self.global, entry)
     }
 
+    /// Fails if the dynamic security plugin was loaded, but its file was not named.
     fn check_dynamic_security(&self) -> Result<(), ConfigError> {
-        self.dynamic_security.as_ref().map_or(Ok(()), |plugin| {
-            Err(plugin.refusal("name the plugin's file with plugin_opt_config_file"))
-        })
+        match &self.dynamic_security {
+            None => Ok(()),
+            Some(plugin) => {
+                Err(plugin.refusal("name the plugin's file with plugin_opt_config_file"))
+            }
+        }
     }
 }
 
-/// A second password or ACL file must not replace the first without a word.
+/// Adds an entry, but fails if it would silently replace a different password or ACL file.
 fn add_once(entries: &mut Entries, entry: Entry) -> Result<(), ConfigError> {
     if let Some(first) = entries.get(&entry.key)
         && entry.key.ends_with("_file")

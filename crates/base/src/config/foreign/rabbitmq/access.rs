@@ -45,7 +45,7 @@ fn credential_validator(entries: &mut Entries, out: &mut Translation) -> Result<
     let Some(backend) = entries.take("credential_validator.validation_backend") else {
         return Ok(());
     };
-    let mut needed = |key: &str| {
+    let mut take_required = |key: &str| {
         let key = format!("credential_validator.{key}");
         entries
             .take(&key)
@@ -54,11 +54,11 @@ fn credential_validator(entries: &mut Entries, out: &mut Translation) -> Result<
     match backend.value.strip_prefix("rabbit_credential_validator_") {
         Some("accept_everything") => Ok(()),
         Some("min_password_length") => {
-            let entry = needed("min_length")?;
+            let entry = take_required("min_length")?;
             out.set_number("password_bytes_min", entry.number()?, &entry)
         }
         Some("password_regexp") => {
-            let entry = needed("regexp")?;
+            let entry = take_required("regexp")?;
             out.set("password_pattern", entry.value.as_str(), &entry)
         }
         _ => {
@@ -71,8 +71,9 @@ fn credential_validator(entries: &mut Entries, out: &mut Translation) -> Result<
     }
 }
 
-/// The names `NAME` of the entries `PREFIX.NAME = true`, and an entry if there is one.
-fn names_of_true(
+/// Takes the entries `PREFIX.NAME`. Returns the names whose value is true, and the last entry as
+/// the source for errors. Returns `None` if there is no such entry.
+fn take_enabled_names(
     prefix: &str,
     entries: &mut Entries,
 ) -> Result<Option<(Vec<String>, Entry)>, ConfigError> {
@@ -88,7 +89,7 @@ fn names_of_true(
 }
 
 fn loopback_users(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    let listed = names_of_true("loopback_users", entries)?;
+    let listed = take_enabled_names("loopback_users", entries)?;
     if let Some(entry) = entries.take("loopback_users") {
         if entry.value != "none" {
             return Err(entry.invalid("none, or loopback_users.NAME = true"));
@@ -98,6 +99,7 @@ fn loopback_users(entries: &mut Entries, out: &mut Translation) -> Result<(), Co
     if let Some((names, entry)) = listed {
         return out.set("loopback_users", names, &entry);
     }
+
     // RabbitMQ's image lets guest in from anywhere. Here a variable has to name guest, as the
     // user or as the password of the default user.
     let user = entries.get("default_user");
@@ -131,6 +133,7 @@ fn definitions_url(
     if !url.value.starts_with("https://") && !url.value.starts_with("http://") {
         return Err(url.error("write a URL such as https://HOST/PATH"));
     }
+
     for (key, setting) in [
         ("cacertfile", "ca"),
         ("certfile", "certificate"),
@@ -159,9 +162,9 @@ fn definitions(entries: &mut Entries, out: &mut Translation) -> Result<(), Confi
     let url = definitions_url(entries, out)?;
     let legacy = entries.take("management.load_definitions");
     let path = url.or_else(|| entries.take("definitions.local.path"));
-    let short = entries.take("load_definitions");
-    let replaces_default_user = path.is_some() || short.is_some();
-    let mut files = [short, path, legacy].into_iter().flatten();
+    let top_level = entries.take("load_definitions");
+    let replaces_default_user = path.is_some() || top_level.is_some();
+    let mut files = [top_level, path, legacy].into_iter().flatten();
     let Some(file) = files.next() else {
         return Ok(());
     };
@@ -170,6 +173,7 @@ fn definitions(entries: &mut Entries, out: &mut Translation) -> Result<(), Confi
         return Err(other.error(advice));
     }
     out.set("definitions", file.path(), &file)?;
+
     if replaces_default_user {
         out.assume("default_user", "");
         let keys = ["default_user", "default_pass", "default_vhost"];
@@ -187,14 +191,16 @@ fn default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), Conf
             out.set(key, entry.value.as_str(), &entry)?;
         }
     }
-    if let Some((tags, entry)) = names_of_true("default_user_tags", entries)? {
+    if let Some((tags, entry)) = take_enabled_names("default_user_tags", entries)? {
         out.set("default_user_tags", tags, &entry)?;
     }
-    let given = ["configure", "write", "read"]
+
+    let permissions = ["configure", "write", "read"]
         .map(|right| entries.take(&format!("default_permissions.{right}")));
-    if let Some(entry) = given.iter().flatten().next() {
-        let pattern = |one: &Option<Entry>| one.as_ref().map_or(".*", |one| &one.value).to_owned();
-        let patterns: Vec<_> = given.iter().map(pattern).collect();
+    if let Some(entry) = permissions.iter().flatten().next() {
+        let pattern =
+            |entry: &Option<Entry>| entry.as_ref().map_or(".*", |entry| &entry.value).to_owned();
+        let patterns: Vec<_> = permissions.iter().map(pattern).collect();
         out.set("default_permissions", patterns, entry)?;
     }
     Ok(())
@@ -215,8 +221,7 @@ fn mechanisms(entries: &mut Entries, out: &mut Translation) -> Result<(), Config
     }
 }
 
-/// Menzil does not check the password of the anonymous user. So remote MQTT clients need a user
-/// name unless the file allows anonymous ones explicitly, as a user that is known to be created.
+/// Translates the user of anonymous AMQP and MQTT logins.
 fn anonymous(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let shared = entries.take("anonymous_login_user");
     let is_off = shared.as_ref().is_some_and(|entry| entry.value == "none");
@@ -230,9 +235,12 @@ fn anonymous(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigE
     } else if let Some(entry) = shared.as_ref().filter(|entry| entry.value != GUEST) {
         out.set("amqp_anonymous_user", entry.value.as_str(), entry)?;
     }
+
     let named = entries.take("mqtt.default_user").or(shared);
     let user = named.as_ref().map_or(GUEST, |entry| &entry.value);
-    if let Some(entry) = named.as_ref().filter(|_| !is_off) {
+    if let Some(entry) = &named
+        && !is_off
+    {
         out.set("mqtt_anonymous_user", user, entry)?;
     }
     let Some(entry) = entries.take("mqtt.allow_anonymous") else {
@@ -241,6 +249,19 @@ fn anonymous(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigE
     if !entry.boolean()? || is_off {
         return out.set("mqtt_anonymous", "never", &entry);
     }
+    allow_anonymous_mqtt(user, &entry, entries, out)
+}
+
+/// Translates `entry`, which is `mqtt.allow_anonymous = true`.
+///
+/// Menzil does not check the password of the anonymous user. Remote clients are therefore allowed
+/// only if the file is known to create `user` with that password.
+fn allow_anonymous_mqtt(
+    user: &str,
+    entry: &Entry,
+    entries: &Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
     let text = |key| out.table.get(key).and_then(|value| value.as_str());
     let password = entries
         .get("mqtt.default_pass")
@@ -252,18 +273,19 @@ fn anonymous(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigE
         .table
         .get("loopback_users")
         .or_else(|| out.fallback.get("loopback_users"));
-    let is_local = loopback
+    let is_loopback_only = loopback
         .and_then(|names| names.as_array())
         .map_or(user == GUEST, |names| names.contains(&user.into()));
-    if is_created && !is_local {
-        return out.set("mqtt_anonymous", "always", &entry);
+
+    if is_created && !is_loopback_only {
+        return out.set("mqtt_anonymous", "always", entry);
     }
-    if !is_local {
+    if !is_loopback_only {
         let what = format!(
             "applies only to loopback: make sure that the user {user:?} exists, then set \
              MENZIL_MQTT_ANONYMOUS=always"
         );
-        out.report(&entry, what);
+        out.report(entry, what);
     }
     Ok(())
 }

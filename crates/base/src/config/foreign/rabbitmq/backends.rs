@@ -49,13 +49,13 @@ const PROVIDER_TEXTS: &[(&str, &str)] = &[
     ("end_session_endpoint", "end_session_endpoint"),
 ];
 
-/// The same for a resource server.
+/// The keys of a resource server whose value is that of a setting.
 const RESOURCE_SERVER_TEXTS: &[(&str, &str)] = &[
     ("scope_prefix", "scope_prefix"),
     ("resource_server_type", "resource_server_type"),
 ];
 
-/// The same for the console's login.
+/// The keys of the console's login whose value is that of a setting.
 const LOGIN_TEXTS: &[(&str, &str)] = &[
     ("oauth_client_id", "client_id"),
     ("oauth_client_secret", "client_secret"),
@@ -65,14 +65,15 @@ const LOGIN_TEXTS: &[(&str, &str)] = &[
     ("label", "login_label"),
 ];
 
+/// The characters that are percent-encoded in a query.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
-/// Values that [`finish_login`] turns into settings.
+/// Temporary keys, which [`finish_login`] replaces by settings.
 const PROVIDER_URL: &str = "provider_url";
 const HAS_PORTAL: &str = "has_portal";
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    let order = orders(entries, out)?;
+    let order = translate_lists(entries, out)?;
     for (backend, prefix) in [
         ("http", "auth_http"),
         ("ldap", "auth_ldap"),
@@ -90,6 +91,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             _ => oauth2(entries, out)?,
         }
     }
+
     for (key, setting) in TEXTS {
         if let Some(entry) = entries.take(key).filter(|entry| entry.value != "none") {
             out.set(setting, entry.value.as_str(), &entry)?;
@@ -115,7 +117,10 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
 }
 
 /// Translates the backends of clients and those of the HTTP API, and returns both together.
-fn orders(entries: &mut Entries, out: &mut Translation) -> Result<Vec<String>, ConfigError> {
+fn translate_lists(
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<Vec<String>, ConfigError> {
     let lists = [
         ("auth_backends", "auth_backends"),
         ("http_dispatch.auth_backends", "http_auth_backends"),
@@ -125,57 +130,72 @@ fn orders(entries: &mut Entries, out: &mut Translation) -> Result<Vec<String>, C
         .iter()
         .flat_map(|(_, listed)| listed)
         .any(|(_, entry)| entry.value.ends_with("cache"));
-    let cached = ["", ".authn", ".authz"].map(|role| {
-        let key = has_cache.then(|| format!("auth_cache.cached_backend{role}"))?;
-        entries.take(&key)
-    });
-    let mut all = Vec::new();
+    let mut cached = CachedBackends::default();
+    if has_cache {
+        let both = entries.take("auth_cache.cached_backend");
+        cached.authentication = entries
+            .take("auth_cache.cached_backend.authn")
+            .or_else(|| both.clone());
+        cached.authorization = entries.take("auth_cache.cached_backend.authz").or(both);
+    }
+
+    let mut backends = Vec::new();
     for (setting, listed) in &lists {
         if let Some((_, first)) = listed.first() {
             let order = order(listed, &cached)?;
             out.set(setting, order.clone(), first)?;
-            all.extend(order);
+            backends.extend(order);
         }
     }
-    Ok(all)
+    Ok(backends)
 }
 
 /// Reads the keys `N`, `N.authn` and `N.authz` of one list.
-fn order(
-    listed: &[(String, Entry)],
-    cached: &[Option<Entry>; 3],
-) -> Result<Vec<String>, ConfigError> {
-    let mut positions = BTreeMap::<u64, [Option<&str>; 2]>::new();
+fn order(listed: &[(String, Entry)], cached: &CachedBackends) -> Result<Vec<String>, ConfigError> {
+    let mut positions = BTreeMap::<u64, Roles>::new();
     for (name, entry) in listed {
-        let (position, role) = name.split_once('.').unwrap_or((name, ""));
-        let position = position
-            .parse()
-            .ok()
-            .filter(|_| matches!(role, "" | "authn" | "authz"))
-            .ok_or_else(|| entry.error("write auth_backends.NUMBER"))?;
-        let [authn, authz] = positions.entry(position).or_default();
-        let [both, cached_authn, cached_authz] = cached;
-        for (slot, other, cached) in [
-            (authn, "authz", cached_authn),
-            (authz, "authn", cached_authz),
-        ] {
-            if role != other {
-                *slot = Some(backend(entry, cached.as_ref().or(both.as_ref()))?);
-            }
+        let (number, role) = name.split_once('.').unwrap_or((name, ""));
+        let position = match number.parse() {
+            Ok(position) if matches!(role, "" | "authn" | "authz") => position,
+            Ok(_) | Err(_) => return Err(entry.error("write auth_backends.NUMBER")),
+        };
+        let roles = positions.entry(position).or_default();
+        if role != "authz" {
+            roles.authentication = Some(backend(entry, cached.authentication.as_ref())?);
+        }
+        if role != "authn" {
+            roles.authorization = Some(backend(entry, cached.authorization.as_ref())?);
         }
     }
-    Ok(positions
-        .into_values()
-        .filter_map(
-            |[authn, authz]| match (authn.or(authz)?, authz.or(authn)?) {
-                (authn, authz) if authn == authz => Some(authn.to_owned()),
-                (authn, authz) => Some(format!("{authn}+{authz}")),
-            },
-        )
-        .collect())
+    Ok(positions.values().filter_map(Roles::setting).collect())
 }
 
-/// The cache stands for the backend behind it.
+/// The entries that name the backends behind RabbitMQ's `cache` backend.
+#[derive(Default)]
+struct CachedBackends {
+    authentication: Option<Entry>,
+    authorization: Option<Entry>,
+}
+
+/// The backends at one position of a list.
+#[derive(Default)]
+struct Roles {
+    authentication: Option<&'static str>,
+    authorization: Option<&'static str>,
+}
+
+impl Roles {
+    /// The item for `auth_backends`, such as `ldap` or `ldap+internal`.
+    fn setting(&self) -> Option<String> {
+        match (self.authentication, self.authorization) {
+            (Some(first), Some(second)) if first != second => Some(format!("{first}+{second}")),
+            (Some(name), _) | (None, Some(name)) => Some(name.to_owned()),
+            (None, None) => None,
+        }
+    }
+}
+
+/// Menzil's name for a backend. `cache` is replaced by the backend behind it.
 fn backend(entry: &Entry, cached: Option<&Entry>) -> Result<&'static str, ConfigError> {
     let name = entry.value.as_str();
     match name.strip_prefix("rabbit_auth_backend_").unwrap_or(name) {
@@ -212,11 +232,13 @@ fn ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError>
     if let Some(is_on) = entries.take_boolean("auth_ldap.use_starttls")? {
         out.set_in("ldap", "use_starttls", is_on);
     }
+
     // RabbitMQ's defaults: the login name is the DN, and without queries all resources are allowed.
     out.set_in("ldap", "user_dn_pattern", "${username}");
     out.set_in("ldap", "dn_lookup_bind", "as_user");
     let everything = vec!["configure:*/*", "write:*/*", "read:*/*"];
     out.set_in("ldap", "scopes", everything);
+
     let attribute = entries.take("auth_ldap.dn_lookup_attribute");
     if let Some(attribute) = attribute.filter(|entry| entry.value != "none") {
         let base = entries
@@ -228,8 +250,8 @@ fn ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError>
     Ok(())
 }
 
-/// RabbitMQ describes providers, resource servers and the console's login separately. Here each
-/// resource server gets one table with all three.
+/// Translates the OAuth 2 keys. RabbitMQ describes providers, resource servers and the console's
+/// login separately. Here each resource server gets one table with all three.
 fn oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let mut providers = BTreeMap::new();
     for (name, prefix) in groups(entries, "auth_oauth2.oauth_providers") {
@@ -243,8 +265,9 @@ fn oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
             .ok_or_else(|| entry.invalid("a name that auth_oauth2.oauth_providers has")),
     };
     let root_provider = provider(entries, "auth_oauth2", out);
-    let default_provider = entries.take("auth_oauth2.default_oauth_provider");
-    let default_provider = named_provider(default_provider, &root_provider)?;
+    let default_name = entries.take("auth_oauth2.default_oauth_provider");
+    let default_provider = named_provider(default_name, &root_provider)?;
+
     let mut common = resource_server(entries, "auth_oauth2")?;
     common.insert("verify_iss".into(), false.into());
     let logins = Logins::read(entries, out)?;
@@ -259,6 +282,7 @@ fn oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
         table.extend(resource_server(entries, &prefix)?);
         others.insert(id.clone(), logins.complete(table, &id).into());
     }
+
     let mut root = default_provider;
     root.extend(common);
     if let Some(id) = entries.take("auth_oauth2.resource_server_id") {
@@ -279,46 +303,65 @@ fn oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
 }
 
 fn provider(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Table {
-    let mut table = texts(entries, prefix, PROVIDER_TEXTS);
+    let mut table = take_texts(entries, prefix, PROVIDER_TEXTS);
     if let Some(entry) = entries.take(&format!("{prefix}.https.cacertfile")) {
         table.insert("ca".into(), entry.path().into());
     }
+
     let mut algorithms = entries.take_under(&format!("{prefix}.algorithms"));
-    // Alone, it stays and stops the start: an empty list would accept every algorithm.
+    // If ES512 is the only algorithm, it is kept so that startup fails. An empty list would accept
+    // every algorithm.
     if algorithms.iter().any(|(_, entry)| entry.value != "ES512") {
         for (_, entry) in algorithms.extract_if(.., |(_, entry)| entry.value == "ES512") {
             out.ignore(&entry, "Menzil does not have ES512");
         }
     }
-    let algorithms: Vec<_> = algorithms.into_iter().map(|(_, one)| one.value).collect();
+    let algorithms: Vec<_> = algorithms
+        .into_iter()
+        .map(|(_, entry)| entry.value)
+        .collect();
     table.insert("algorithms".into(), algorithms.into());
+
     let keys = entries
         .take_under(&format!("{prefix}.signing_keys"))
         .into_iter()
         .map(|(id, entry)| (id, entry.path().into()));
     table.insert("signing_keys".into(), keys.collect::<Table>().into());
+
     let path = entries.take(&format!("{prefix}.discovery_endpoint_path"));
     let parameters = entries.take_under(&format!("{prefix}.discovery_endpoint_params"));
     let issuer = table.get("issuer").and_then(Value::as_str);
-    if let Some(issuer) = issuer.filter(|_| path.is_some() || !parameters.is_empty()) {
-        let path = path
-            .as_ref()
-            .map(|one| one.value.trim_start_matches('/'))
-            .unwrap_or(".well-known/openid-configuration");
-        let pairs = parameters.iter().map(|(name, entry)| {
-            let [name, value] = [name, &entry.value].map(|one| utf8_percent_encode(one, RESERVED));
-            format!("{name}={value}")
-        });
-        let query = pairs.collect::<Vec<_>>().join("&");
-        let url = format!("{}/{path}?{query}", issuer.trim_end_matches('/'));
-        table.insert("discovery_url".into(), url.trim_end_matches('?').into());
+    if let Some(issuer) = issuer
+        && (path.is_some() || !parameters.is_empty())
+    {
+        let url = discovery_url(issuer, path.as_ref(), &parameters);
+        table.insert("discovery_url".into(), url.into());
     }
     table
 }
 
-/// Has only the keys that are set, so that the others can be inherited.
+fn discovery_url(issuer: &str, path: Option<&Entry>, parameters: &[(String, Entry)]) -> String {
+    let path = match path {
+        Some(entry) => entry.value.trim_start_matches('/'),
+        None => ".well-known/openid-configuration",
+    };
+    let mut pairs = Vec::new();
+    for (name, entry) in parameters {
+        let name = utf8_percent_encode(name, RESERVED);
+        let value = utf8_percent_encode(&entry.value, RESERVED);
+        pairs.push(format!("{name}={value}"));
+    }
+    let url = format!(
+        "{}/{path}?{}",
+        issuer.trim_end_matches('/'),
+        pairs.join("&")
+    );
+    url.trim_end_matches('?').to_owned()
+}
+
+/// Takes the keys of a resource server. Unset keys are left out, so that they can be inherited.
 fn resource_server(entries: &mut Entries, prefix: &str) -> Result<Table, ConfigError> {
-    let mut table = texts(entries, prefix, RESOURCE_SERVER_TEXTS);
+    let mut table = take_texts(entries, prefix, RESOURCE_SERVER_TEXTS);
     for key in ["verify_aud", "require_exp"] {
         if let Some(is_on) = entries.take_boolean(&format!("{prefix}.{key}"))? {
             table.insert(key.into(), is_on.into());
@@ -343,8 +386,8 @@ fn resource_server(entries: &mut Entries, prefix: &str) -> Result<Table, ConfigE
 struct Logins {
     /// `None` unless the console's login is enabled.
     common: Option<Table>,
-    /// By resource server; `None` where the login is disabled.
-    own: BTreeMap<String, Option<Table>>,
+    /// The keys of each resource server, or `None` if its login is disabled.
+    by_server: BTreeMap<String, Option<Table>>,
 }
 
 impl Logins {
@@ -357,35 +400,43 @@ impl Logins {
         for (name, prefix) in groups(entries, "management.oauth_resource_servers") {
             let id = entries.take(&format!("{prefix}.id"));
             let is_off = entries.take_boolean(&format!("{prefix}.disabled"))? == Some(true);
-            let table = Some(login(entries, &prefix, out)?).filter(|_| !is_off);
-            logins.own.insert(id.map_or(name, |id| id.value), table);
+            let table = login(entries, &prefix, out)?;
+            let overrides = if is_off { None } else { Some(table) };
+            logins
+                .by_server
+                .insert(id.map_or(name, |id| id.value), overrides);
         }
         Ok(logins)
     }
 
     /// Adds the login to the table of a resource server.
     fn complete(&self, mut table: Table, id: &str) -> Table {
-        let own = self.own.get(id).cloned();
-        if let (Some(common), Some(own)) = (&self.common, own.unwrap_or_else(|| Some(Table::new())))
-        {
-            table.extend(common.clone());
-            table.extend(own);
-            finish_login(&mut table, id);
-        }
+        let Some(common) = &self.common else {
+            return table;
+        };
+        let overrides = match self.by_server.get(id) {
+            Some(Some(overrides)) => overrides.clone(),
+            // The login is disabled for this resource server.
+            Some(None) => return table,
+            None => Table::new(),
+        };
+        table.extend(common.clone());
+        table.extend(overrides);
+        finish_login(&mut table, id);
         table
     }
 }
 
 fn login(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Result<Table, ConfigError> {
-    let mut table = texts(entries, prefix, LOGIN_TEXTS);
+    let mut table = take_texts(entries, prefix, LOGIN_TEXTS);
     for kind in ["authorization", "token"] {
-        let given: Table = entries
+        let parameters: Table = entries
             .take_under(&format!("{prefix}.oauth_{kind}_endpoint_params"))
             .into_iter()
-            .map(|(key, one)| (key, one.value.into()))
+            .map(|(key, entry)| (key, entry.value.into()))
             .collect();
-        if !given.is_empty() {
-            table.insert(format!("{kind}_params"), given.into());
+        if !parameters.is_empty() {
+            table.insert(format!("{kind}_params"), parameters.into());
         }
     }
     if let Some(entry) = entries.take(&format!("{prefix}.oauth_initiated_logon_type")) {
@@ -403,12 +454,14 @@ fn login(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Result<T
     Ok(table)
 }
 
+/// Replaces the temporary keys of a login, and adds RabbitMQ's defaults.
 fn finish_login(table: &mut Table, id: &str) {
     let url = table.remove(PROVIDER_URL);
     if table.remove(HAS_PORTAL) == Some(true.into()) {
         table.remove("client_id");
-        let url = url.or_else(|| table.get("issuer").cloned());
-        table.extend(url.map(|url| ("portal_url".to_owned(), url)));
+        if let Some(url) = url.or_else(|| table.get("issuer").cloned()) {
+            table.insert("portal_url".into(), url);
+        }
         return;
     }
     if let Some(url) = url {
@@ -434,13 +487,17 @@ fn groups(entries: &Entries, prefix: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
-fn texts(entries: &mut Entries, prefix: &str, keys: &[(&str, &str)]) -> Table {
-    keys.iter()
-        .filter_map(|(key, setting)| {
-            let entry = entries.take(&format!("{prefix}.{key}"))?;
-            (entry.value != "none").then(|| ((*setting).to_owned(), entry.value.into()))
-        })
-        .collect()
+/// Takes each `PREFIX.KEY` in `keys` as the value of its setting, unless the value is `none`.
+fn take_texts(entries: &mut Entries, prefix: &str, keys: &[(&str, &str)]) -> Table {
+    let mut table = Table::new();
+    for &(key, setting) in keys {
+        if let Some(entry) = entries.take(&format!("{prefix}.{key}"))
+            && entry.value != "none"
+        {
+            table.insert(setting.to_owned(), entry.value.into());
+        }
+    }
+    table
 }
 
 /// Reads `scope_aliases.ALIAS = SCOPES`, and `scope_aliases.N.alias` with `scope_aliases.N.scope`.
@@ -449,14 +506,20 @@ fn scope_aliases(entries: &mut Entries, prefix: &str) -> Table {
         .take_under(&format!("{prefix}.scope_aliases"))
         .into_iter()
         .collect();
-    let alias_of = |name: &String| match name.strip_suffix(".scope") {
-        Some(index) => Some(listed.get(&format!("{index}.alias"))?.value.clone()),
-        None => Some(name.clone()).filter(|name| name.strip_suffix(".alias").is_none()),
-    };
-    listed
-        .iter()
-        .filter_map(|(name, entry)| Some((alias_of(name)?, words(entry).into())))
-        .collect()
+    let mut aliases = Table::new();
+    for (name, entry) in &listed {
+        let alias = match name.rsplit_once('.') {
+            Some((index, "scope")) => listed
+                .get(&format!("{index}.alias"))
+                .map(|alias| &alias.value),
+            Some((_, "alias")) => None,
+            Some(_) | None => Some(name),
+        };
+        if let Some(alias) = alias {
+            aliases.insert(alias.clone(), words(entry).into());
+        }
+    }
+    aliases
 }
 
 fn words(entry: &Entry) -> Vec<&str> {

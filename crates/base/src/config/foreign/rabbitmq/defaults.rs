@@ -89,7 +89,7 @@ fn integer(entry: &Entry) -> Result<i64, ConfigError> {
         .map_err(|_| entry.invalid("a whole number"))
 }
 
-/// For this key, RabbitMQ reads `KB`, `MB` and `GB` as binary units.
+/// Parses `max_length_bytes`, in which RabbitMQ reads `KB`, `MB` and `GB` as binary units.
 fn bytes(entry: &Entry) -> Result<i64, ConfigError> {
     let binary = Entry {
         value: entry.value.trim_end_matches(['B', 'b']).to_owned(),
@@ -99,15 +99,12 @@ fn bytes(entry: &Entry) -> Result<i64, ConfigError> {
 }
 
 fn milliseconds(entry: &Entry) -> Result<i64, ConfigError> {
-    let with_unit = || {
-        let duration = humantime::parse_duration(&entry.value).ok()?;
-        duration.as_millis().try_into().ok()
-    };
-    entry
-        .value
-        .parse()
+    if let Ok(number) = entry.value.parse() {
+        return Ok(number);
+    }
+    humantime::parse_duration(&entry.value)
         .ok()
-        .or_else(with_unit)
+        .and_then(|duration| duration.as_millis().try_into().ok())
         .ok_or_else(|| entry.invalid("a duration such as 500ms, 30s, 5m, 12h or 1d"))
 }
 
@@ -115,7 +112,9 @@ fn milliseconds(entry: &Entry) -> Result<i64, ConfigError> {
 fn insert(table: &mut Table, path: &[&str], value: Value) {
     match path {
         [] => {}
-        [key] => drop(table.insert((*key).to_owned(), value)),
+        [key] => {
+            table.insert((*key).to_owned(), value);
+        }
         [key, rest @ ..] => {
             let inner = table.entry(*key).or_insert(Table::new().into());
             if let Some(inner) = inner.as_table_mut() {

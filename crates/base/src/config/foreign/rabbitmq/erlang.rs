@@ -23,13 +23,15 @@ const RESTRICTIONS: [&str; 9] = [
 ];
 const ADVICE: &str = "Menzil does not read Erlang terms; write it in rabbitmq.conf, or in TOML";
 
+/// Checks that the settings file is not in Erlang's syntax, and that the Erlang files beside it
+/// have no restrictions.
 pub(super) fn check_files(
     config: &Path,
     text: &Text<'_>,
     environment: Environment<'_>,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    if is_terms(text) {
+    if is_erlang_list(text) {
         return Err(ConfigError {
             place: config.display().to_string(),
             what: "this is RabbitMQ's classic format, which Menzil does not read: write the \
@@ -37,39 +39,47 @@ pub(super) fn check_files(
                 .to_owned(),
         });
     }
+
     let advanced = environment
         .get("RABBITMQ_ADVANCED_CONFIG_FILE")
         .map_or_else(|| config.with_file_name("advanced.config"), PathBuf::from);
-    let classic = (!config.exists()).then(|| config.with_extension("config"));
-    for path in classic.into_iter().chain([advanced]) {
-        if path.exists() {
-            check(&path, out)?;
-        }
+    let classic = config.with_extension("config");
+    if !config.exists() && classic.exists() {
+        check(&classic, out)?;
+    }
+    if advanced.exists() {
+        check(&advanced, out)?;
     }
     Ok(())
 }
 
-fn is_terms(text: &Text<'_>) -> bool {
-    let mut lines = code(text).filter(|(_, line)| !line.is_empty());
+fn is_erlang_list(text: &Text<'_>) -> bool {
+    let mut lines = code_lines(text).filter(|(_, line)| !line.is_empty());
     lines.next().is_some_and(|(_, line)| line.starts_with('['))
 }
 
 /// The lines without comments and spaces.
-fn code<'a>(text: &'a Text<'_>) -> impl Iterator<Item = (u64, String)> + 'a {
-    let without_comment = |line: &str| {
-        let mut in_string = false;
-        let is_code = |one: &char| {
-            in_string ^= *one == '"';
-            in_string || *one != '%'
-        };
-        line.chars()
-            .take_while(is_code)
-            .filter(|one| !one.is_whitespace())
-            .collect()
-    };
-    (1..).zip(text.lossy().lines().map(without_comment))
+fn code_lines<'a>(text: &'a Text<'_>) -> impl Iterator<Item = (u64, String)> + 'a {
+    (1..).zip(text.lossy().lines().map(strip_comment_and_spaces))
 }
 
+fn strip_comment_and_spaces(line: &str) -> String {
+    let mut stripped = String::new();
+    let mut in_string = false;
+    for c in line.chars() {
+        if c == '"' {
+            in_string = !in_string;
+        } else if c == '%' && !in_string {
+            break;
+        }
+        if !c.is_whitespace() {
+            stripped.push(c);
+        }
+    }
+    stripped
+}
+
+/// Fails if the file has a restriction, and reports any other terms as having no effect.
 fn check(path: &Path, out: &mut Translation) -> Result<(), ConfigError> {
     let bytes = read(path)?;
     let text = Text::decode(&bytes);
@@ -79,15 +89,16 @@ fn check(path: &Path, out: &mut Translation) -> Result<(), ConfigError> {
         place,
         directory: PathBuf::new(),
     };
+
     let mut has_terms = false;
-    for (number, line) in code(&text) {
+    for (number, line) in code_lines(&text) {
         has_terms |= line.contains('{');
         if line.contains("{loopback_users,[]}") {
             let entry = entry("loopback_users", format!("{}:{number}", path.display()));
             out.ignore(&entry, "write loopback_users = none in rabbitmq.conf");
         }
         let line = line.replace("{loopback_users,[]}", "");
-        let mut words = line.split(|one: char| !one.is_ascii_alphanumeric() && one != '_');
+        let mut words = line.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         if let Some(word) = words.find(|word| is_restriction(word)) {
             return Err(entry(word, format!("{}:{number}", path.display())).refusal(ADVICE));
         }
@@ -108,14 +119,16 @@ pub(super) fn read_arguments(
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
+    // The prefix of the current application's keys, or `None` after a flag of the Erlang runtime.
     let mut prefix = None;
     let mut words = variable.value.split_whitespace();
     while let Some(word) = words.next() {
         if word.starts_with(['-', '+']) {
-            prefix = word
-                .strip_prefix("-rabbitmq_")
-                .map(|name| format!("{name}."))
-                .or_else(|| (word == "-rabbit").then(String::new));
+            prefix = match word.strip_prefix("-rabbitmq_") {
+                Some(plugin) => Some(format!("{plugin}.")),
+                None if word == "-rabbit" => Some(String::new()),
+                None => None,
+            };
         }
         let Some(prefix) = &prefix else {
             out.ignore(
@@ -127,6 +140,7 @@ pub(super) fn read_arguments(
         if word.starts_with('-') {
             continue;
         }
+
         let value = term(&mut words);
         let entry = Entry {
             key: format!("{prefix}{word}"),
@@ -136,8 +150,10 @@ pub(super) fn read_arguments(
         if matches!(word, "disk_free_limit" | "vm_memory_high_watermark") && !value.contains('{') {
             entries.insert(super::variables::watermark(word, entry));
         } else if word == "loopback_users" && value == "[]" {
-            let value = "none".to_owned();
-            entries.insert(Entry { value, ..entry });
+            entries.insert(Entry {
+                value: "none".to_owned(),
+                ..entry
+            });
         } else if !value.starts_with(['[', '{']) {
             entries.insert(entry);
         } else if is_restriction(&entry.key) {

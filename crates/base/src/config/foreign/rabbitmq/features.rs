@@ -27,11 +27,13 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         }
     }
     interceptors(entries, out)?;
+
     for setting in ["cluster_tags", "node_tags"] {
         for (name, entry) in entries.take_under(setting) {
             out.push(setting, &format!("{name}={}", entry.value));
         }
     }
+
     for (component, entry) in entries.take_under("runtime_parameters.limits") {
         if !entry.value.starts_with('-') {
             out.push(
@@ -52,6 +54,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             out.push("protocol_connections_max", &item);
         }
     }
+
     if let Some(entry) = entries.take("mqtt.disconnect_on_unauthorized") {
         let response = if entry.boolean()? { "close" } else { "silent" };
         out.assume("mqtt_acknowledges_denied", true);

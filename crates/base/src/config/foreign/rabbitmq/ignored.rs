@@ -134,9 +134,9 @@ const TRANSLATED: &[&str] = &[
 #[rustfmt::skip]
 const SENSITIVE: [&str; 9] = ["auth", "ssl", "tls", "listen", "loopback", "pass", "anonym", "origin", "operator_policy"];
 
-fn known() -> impl Iterator<Item = &'static str> {
-    let ignored = IGNORED.iter().flat_map(|(starts, _)| starts.iter());
-    let refused = REFUSED.iter().map(|(start, _)| start);
+fn known_prefixes() -> impl Iterator<Item = &'static str> {
+    let ignored = IGNORED.iter().flat_map(|(prefixes, _)| prefixes.iter());
+    let refused = REFUSED.iter().map(|(prefix, _)| prefix);
     TRANSLATED
         .iter()
         .chain(GUARDED)
@@ -149,31 +149,34 @@ fn known() -> impl Iterator<Item = &'static str> {
 
 /// Whether RabbitMQ has such a key.
 pub(in super::super) fn is_key(key: &str) -> bool {
-    DIRECT.iter().any(|(name, ..)| *name == key) || known().any(|start| key.starts_with(start))
+    DIRECT.iter().any(|(name, ..)| *name == key)
+        || known_prefixes().any(|prefix| key.starts_with(prefix))
 }
 
 /// Reports an entry that no translation has taken.
 pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
     let key = entry.key.as_str();
-    if let Some((_, advice)) = REFUSED.iter().find(|(start, _)| key.starts_with(start)) {
+    if let Some((_, advice)) = REFUSED.iter().find(|(prefix, _)| key.starts_with(prefix)) {
         return if entry.is_false() {
             Ok(())
         } else {
             Err(entry.refusal(advice))
         };
     }
+
     // A misspelt key must not pass as one of the options that its group lacks.
-    if let Some(meant) = misspelt(key) {
-        return Err(entry.error(format_args!("unknown key; did you mean {meant}?")));
+    if let Some(intended) = intended_key(key) {
+        return Err(entry.error(format_args!("unknown key; did you mean {intended}?")));
     }
-    let matches = |starts: &[&str]| starts.iter().any(|start| key.starts_with(start));
+
+    let matches = |prefixes: &[&str]| prefixes.iter().any(|prefix| key.starts_with(prefix));
     let has_part = |parts: &[&str]| key.split('.').any(|part| parts.contains(&part));
     let is_guarded = matches(GUARDED);
     let reason = if is_guarded {
         check_backend_revocation(entry)?;
         HARMLESS.iter().find(|(parts, _)| has_part(parts))
     } else {
-        IGNORED.iter().find(|(starts, _)| matches(starts))
+        IGNORED.iter().find(|(prefixes, _)| matches(prefixes))
     };
     match reason {
         Some((_, reason)) => out.ignore(entry, reason),
@@ -198,18 +201,19 @@ fn check_backend_revocation(entry: &Entry) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// The translated key that `key` is nearly.
-fn misspelt(key: &str) -> Option<String> {
+/// The translated key of which `key` appears to be a misspelling.
+fn intended_key(key: &str) -> Option<String> {
     const ENDINGS: [&str; 3] = ["allow_anonymous", "load_definitions", "disable_basic_auth"];
-    let is_near = |meant: &str, text: &str| {
-        let is_longer = text.starts_with(meant) || meant.starts_with(text);
-        !is_longer && distance(meant, text) <= 1 + meant.len() / 12
+    let is_near = |intended: &str, text: &str| {
+        let is_prefix = text.starts_with(intended) || intended.starts_with(text);
+        // One typing error is allowed, and another for every 12 characters.
+        !is_prefix && distance(intended, text) <= 1 + intended.len() / 12
     };
-    let whole = DIRECT.iter().map(|(name, ..)| name).chain(TRANSLATED);
-    if let Some(meant) = whole.into_iter().find(|meant| is_near(meant, key)) {
-        return Some((*meant).to_owned());
+    let mut full_keys = DIRECT.iter().map(|(name, ..)| name).chain(TRANSLATED);
+    if let Some(intended) = full_keys.find(|intended| is_near(intended, key)) {
+        return Some((*intended).to_owned());
     }
     let (group, last) = key.rsplit_once('.')?;
-    let meant = ENDINGS.iter().find(|meant| is_near(meant, last))?;
-    Some(format!("{group}.{meant}"))
+    let intended = ENDINGS.iter().find(|intended| is_near(intended, last))?;
+    Some(format!("{group}.{intended}"))
 }

@@ -46,6 +46,15 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         out.assume("mqtt_sparkplug", true);
     }
     origins("web_mqtt.allow_origins", "mqtt_ws_origins", entries, out)?;
+    protocol_listeners(entries, out)?;
+    web_listeners(entries, out)?;
+    proxy_protocol(entries, out)?;
+    other_trust_store_keys(entries, out);
+    Ok(())
+}
+
+/// Translates the AMQP, MQTT, STOMP and stream listeners, which share `ssl_options`.
+fn protocol_listeners(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let mut shared = None;
     for (prefix, setting) in [
         ("listeners.tcp", "amqp"),
@@ -57,7 +66,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         ("stream.listeners.tcp", "stream"),
         ("stream.listeners.ssl", "stream_tls"),
     ] {
-        let Some(entry) = list(prefix, setting, entries, out)? else {
+        let Some(entry) = translate_address_list(prefix, setting, entries, out)? else {
             continue;
         };
         if setting.ends_with("_tls") {
@@ -65,11 +74,17 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
                 Some(tls) => tls,
                 None => Tls::take("ssl_options", &entry, entries, out)?,
             };
-            shared.insert(tls).apply(setting, out);
+            tls.apply(setting, out);
+            shared = Some(tls);
         }
     }
+    Ok(())
+}
+
+/// Translates the HTTP and WebSocket listeners, each of which has its own TLS options.
+fn web_listeners(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for (prefix, setting, port) in WEB {
-        let Some(entry) = single(prefix, setting, port, entries, out)? else {
+        let Some(entry) = translate_address(prefix, setting, port, entries, out)? else {
             continue;
         };
         if let Some(plugin) = prefix.strip_suffix(".ssl") {
@@ -80,6 +95,10 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             }
         }
     }
+    Ok(())
+}
+
+fn proxy_protocol(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for (key, listeners) in [
         ("proxy_protocol", ["amqp", "amqp_tls"]),
         ("mqtt.proxy_protocol", ["mqtt", "mqtt_tls"]),
@@ -93,7 +112,6 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             }
         }
     }
-    other_trust_store_keys(entries, out);
     Ok(())
 }
 
@@ -113,7 +131,8 @@ pub(super) fn origins(
     }
 }
 
-/// The keys of other providers than the directory remain, and stop the start.
+/// Reports the trust store's unused keys. Providers other than the directory stay in `entries`, so
+/// that they are refused later.
 fn other_trust_store_keys(entries: &mut Entries, out: &mut Translation) {
     if let Some(entry) = entries.take(TRUST_STORE) {
         out.ignore(&entry, "no listener uses ssl_options");
@@ -129,7 +148,7 @@ fn other_trust_store_keys(entries: &mut Entries, out: &mut Translation) {
 }
 
 /// Closes the listeners of plugins that are not enabled, and opens those of the others.
-pub(super) fn follow_plugins(enabled: &[String], out: &mut Translation) {
+pub(super) fn apply_plugins(enabled: &[String], out: &mut Translation) {
     let has = |part: &str| enabled.iter().any(|name| name.ends_with(part));
     for (is_enabled, settings) in [
         (has("_management"), ["http", "http_tls"]),
@@ -143,10 +162,15 @@ pub(super) fn follow_plugins(enabled: &[String], out: &mut Translation) {
         (has("_stomp"), ["stomp", "stomp_tls"]),
         (has("_web_stomp"), ["stomp_ws", "stomp_wss"]),
     ] {
-        for setting in settings.into_iter().filter(|_| !is_enabled) {
-            let named = out.table.insert(setting.to_owned(), "off".into());
-            let is_open = named.is_some_and(|address| address.as_str() != Some("off"));
-            if let Some(place) = out.places.get(setting).filter(|_| is_open) {
+        if is_enabled {
+            continue;
+        }
+        for setting in settings {
+            let previous = out.table.insert(setting.to_owned(), "off".into());
+            let was_open = previous.is_some_and(|address| address.as_str() != Some("off"));
+            if let Some(place) = out.places.get(setting)
+                && was_open
+            {
                 out.notices.push(Notice {
                     place: place.clone(),
                     key: "the listener".to_owned(),
@@ -188,7 +212,7 @@ fn rename_legacy_keys(entries: &mut Entries) -> Result<(), ConfigError> {
 }
 
 /// Translates `PREFIX.NAME = [IP:]PORT` and `PREFIX = none`. Returns an entry if it listens.
-fn list(
+fn translate_address_list(
     prefix: &str,
     setting: &str,
     entries: &mut Entries,
@@ -202,8 +226,10 @@ fn list(
         for (_, entry) in &listed {
             out.ignore(entry, &format!("{prefix} is none"));
         }
-        return out.set(setting, "off", &entry).map(|()| None);
+        out.set(setting, "off", &entry)?;
+        return Ok(None);
     }
+
     let mut addresses = Vec::new();
     for (_, entry) in &listed {
         let address = parse_address(entry)?;
@@ -230,7 +256,7 @@ fn parse_address(entry: &Entry) -> Result<String, ConfigError> {
 }
 
 /// Translates `PREFIX.ip`, `PREFIX.port` and `PREFIX.listener`. Returns an entry if it listens.
-fn single(
+fn translate_address(
     prefix: &str,
     setting: &str,
     default_port: u16,
@@ -241,7 +267,8 @@ fn single(
         ["ip", "port", "listener"].map(|key| entries.take(&format!("{prefix}.{key}")));
     let (text, entry) = match (listener, port, ip) {
         (Some(entry), ..) if entry.value == "none" => {
-            return out.set(setting, "off", &entry).map(|()| None);
+            out.set(setting, "off", &entry)?;
+            return Ok(None);
         }
         (Some(entry), None, None) => (parse_address(&entry)?, entry),
         (_, Some(entry), ip) => {
@@ -270,18 +297,20 @@ impl Tls {
     ) -> Result<Self, ConfigError> {
         let key = |name: &str| format!("{prefix}.{name}");
         let missing = |name| listener.error(format!("TLS needs a file: set {}", key(name)));
+
         let mut options = Table::new();
         let certificate = entries
             .take(&key("certfile"))
             .ok_or_else(|| missing("certfile"))?;
-        let private = entries.take(&key("keyfile"));
-        let private = private.as_ref().unwrap_or(&certificate);
+        let key_file = entries.take(&key("keyfile"));
+        let private_key = key_file.as_ref().unwrap_or(&certificate);
         options.insert("certificate".into(), certificate.path().into());
-        options.insert("key".into(), private.path().into());
+        options.insert("key".into(), private_key.path().into());
         if let Some(entry) = entries.take(&key("password")) {
             options.insert("key_password".into(), entry.value.into());
         }
-        let verifies = match entries.take(&key("verify")) {
+
+        let has_verify_peer = match entries.take(&key("verify")) {
             Some(entry) if entry.value == "verify_peer" => true,
             Some(entry) if entry.value != "verify_none" => {
                 return Err(entry.invalid("verify_peer or verify_none"));
@@ -290,17 +319,22 @@ impl Tls {
         };
         let is_required = entries.take_boolean(&key("fail_if_no_peer_cert"))?;
         // As in RabbitMQ, the trust store turns verification on, and adds to the CAs.
-        let store = (prefix == "ssl_options")
-            .then(|| entries.take(TRUST_STORE))
-            .flatten();
-        let verifies = verifies || store.is_some();
+        let store = if prefix == "ssl_options" {
+            entries.take(TRUST_STORE)
+        } else {
+            None
+        };
+        let verifies = has_verify_peer || store.is_some();
         if verifies {
             let ca = entries.take(&key("cacertfile"));
             if ca.is_none() && store.is_none() {
                 return Err(missing("cacertfile"));
             }
-            for (name, entry) in [("client_ca", ca), ("client_certificates", store)] {
-                options.extend(entry.map(|entry| (name.to_owned(), entry.path().into())));
+            if let Some(ca) = ca {
+                options.insert("client_ca".into(), ca.path().into());
+            }
+            if let Some(store) = store {
+                options.insert("client_certificates".into(), store.path().into());
             }
             if let Some(entry) = entries.take(&key("depth")) {
                 let depth = out.nearest("tls_client_depth", entry.number()?, &entry);
@@ -308,13 +342,17 @@ impl Tls {
             }
             check_revocation(prefix, entries)?;
         }
+
         let versions = entries.take_under(&key("versions"));
         if let Some((_, first)) = versions.first() {
             options.insert("versions".into(), Self::versions(&versions, first, out)?);
         }
         let ciphers = entries.take_under(&key("ciphers"));
         if let Some((_, first)) = ciphers.first() {
-            let names: Vec<_> = ciphers.iter().map(|(_, one)| one.value.as_str()).collect();
+            let names: Vec<_> = ciphers
+                .iter()
+                .map(|(_, entry)| entry.value.as_str())
+                .collect();
             options.insert("ciphers".into(), out.ciphers(&names, first)?);
         }
         Ok(Self {

@@ -16,6 +16,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             out.push("log_levels", &format!("{name}={}", level(&entry)?));
         }
     }
+
     let keys = ["log.console.formatter", "log.file.formatter"];
     if let Some(entry) = keys.iter().find_map(|key| entries.take(key)) {
         let format = if entry.value == "json" {
@@ -25,14 +26,18 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         };
         out.set("log_format", format, &entry)?;
     }
+
+    // The console always gets the log, so the key is reported only if it turns that off.
     if entries
         .get("log.console")
-        .is_some_and(|one| !one.is_false())
+        .is_some_and(|entry| !entry.is_false())
     {
         entries.take("log.console");
     }
     if let Some(entry) = take_if_true(entries, "log.exchange")? {
-        let vhost = entries.get("default_vhost").map_or("/", |one| &one.value);
+        let vhost = entries
+            .get("default_vhost")
+            .map_or("/", |entry| &entry.value);
         out.set("log_virtual_host", vhost, &entry)?;
     }
     for key in ["management.http_log_dir", "http_dispatch.access_log_dir"] {
@@ -67,13 +72,14 @@ fn syslog(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
         return Ok(());
     };
     let transport = entries.take("log.syslog.transport");
-    if transport.is_some_and(|one| one.value != "udp") {
+    if transport.is_some_and(|entry| entry.value != "udp") {
         out.ignore(
             &enabled,
             "Menzil sends syslog only over UDP; set log.syslog.transport = udp",
         );
         return Ok(());
     }
+
     let mut items = Vec::new();
     for (key, name, default) in [
         ("ip", "host", Some("127.0.0.1")),
@@ -84,11 +90,13 @@ fn syslog(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
         ("protocol", "protocol", None),
     ] {
         let entry = entries.take(&format!("log.syslog.{key}"));
-        let value = match entry.as_ref().map(|one| one.value.as_str()) {
+        let value = match entry.as_ref().map(|entry| entry.value.as_str()) {
             Some("kernel") if key == "facility" => Some("kern"),
             value => value.or(default),
         };
-        items.extend(value.map(|value| format!("{name}={value}")));
+        if let Some(value) = value {
+            items.push(format!("{name}={value}"));
+        }
     }
     out.set("log_syslog", items, &enabled)
 }
@@ -96,13 +104,14 @@ fn syslog(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
 fn file(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     // A device such as /dev/stdout stands for the console, which gets the log anyway.
     let entry = entries.take("log.file");
-    let Some(entry) = entry.filter(|one| !one.is_false() && !one.value.starts_with("/dev/")) else {
+    let Some(entry) = entry.filter(|entry| !entry.is_false() && !entry.value.starts_with("/dev/"))
+    else {
         return Ok(());
     };
     let directory = entries.take("log.dir");
     let directory = directory
         .as_ref()
-        .map_or("/var/log/rabbitmq", |one| &one.value);
+        .map_or("/var/log/rabbitmq", |entry| &entry.value);
     let path = Path::new(directory).join(&entry.value);
     out.set("log_file", path.display().to_string(), &entry)
 }

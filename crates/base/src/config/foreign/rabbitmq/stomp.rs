@@ -1,10 +1,11 @@
 //! The keys of the STOMP and Web STOMP plugins that are more than a setting under another name.
 
-use super::super::entry::{Entries, Entry};
+use super::super::entry::Entries;
 use super::Translation;
 use crate::config::ConfigError;
 
-/// Runs first, because any key of a plugin opens its listener.
+/// Translates the plugins' keys. This must run before any of them is taken, because the presence of
+/// any key opens its plugin's listener.
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for plugin in ["stomp", "web_stomp"] {
         if entries.has_under(plugin) {
@@ -14,14 +15,14 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     if entries.get("web_stomp.tcp.port").is_none()
         && let Some(entry) = entries.take("web_stomp.port")
     {
-        let key = "web_stomp.tcp.port".to_owned();
-        entries.insert(Entry { key, ..entry });
+        entries.insert(entry.with_key("web_stomp.tcp.port"));
     }
     super::listeners::origins("web_stomp.allow_origins", "stomp_ws_origins", entries, out)?;
     default_user(entries, out)
 }
 
-/// Menzil checks no password but that of `guest`, so the default user is for local clients only.
+/// Translates the user of clients without a login. Menzil checks only the password of `guest`
+/// there, so that user is limited to local clients.
 fn default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let password = entries.take("stomp.default_pass");
     let user = entries.take("stomp.default_user");

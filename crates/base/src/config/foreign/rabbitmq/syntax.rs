@@ -26,14 +26,17 @@ pub(super) fn read_all(
         entries: Entries::default(),
     };
     parser.parse(path, text, 0)?;
-    let more = environment
+    let extra_files = environment
         .get("RABBITMQ_CONFIG_FILES")
         .map_or_else(|| path.with_file_name("conf.d"), PathBuf::from);
-    let is_directory = more.is_dir() || more.extension().is_none_or(|end| end == "d");
+    let is_directory = extra_files.is_dir()
+        || extra_files
+            .extension()
+            .is_none_or(|extension| extension == "d");
     let pattern = if is_directory {
-        more.join("*.conf")
+        extra_files.join("*.conf")
     } else {
-        more
+        extra_files
     };
     parser.include(&pattern, 1)?;
     Ok(parser.entries)
@@ -47,11 +50,11 @@ struct Parser<'a> {
 impl Parser<'_> {
     fn include(&mut self, pattern: &Path, depth: usize) -> Result<(), ConfigError> {
         let name = pattern.file_name().unwrap_or_default().to_string_lossy();
-        let Some((start, end)) = name.split_once('*') else {
+        let Some((prefix, suffix)) = name.split_once('*') else {
             return self.parse(pattern, &Text::decode(&read(pattern)?), depth);
         };
         let directory = pattern.with_file_name(".");
-        let files = match files_in(directory.components().as_path(), end) {
+        let files = match files_in(directory.components().as_path(), suffix) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             listed => listed.map_err(|error| ConfigError {
                 place: pattern.display().to_string(),
@@ -60,7 +63,7 @@ impl Parser<'_> {
         };
         for file in files {
             let name = file.file_name().unwrap_or_default().to_string_lossy();
-            if name.starts_with(start) {
+            if name.starts_with(prefix) {
                 self.parse(&file, &Text::decode(&read(&file)?), depth)?;
             }
         }
@@ -94,6 +97,7 @@ impl Parser<'_> {
         Ok(())
     }
 
+    /// Replaces each `$(NAME)` and `$(< FILE)` in a value.
     fn expand(&self, value: &str) -> Result<String, String> {
         if value.starts_with("encrypted:") {
             return Err("Menzil cannot decrypt values: write the value, or $(VARIABLE)".to_owned());
@@ -110,6 +114,7 @@ impl Parser<'_> {
         Ok(expanded + rest)
     }
 
+    /// The value of `$(name)`: the content of a file, a variable, or an earlier key.
     fn substitute(&self, name: &str) -> Result<String, String> {
         if let Some(file) = name.strip_prefix('<') {
             return super::variables::read_value(file.trim());
@@ -123,7 +128,7 @@ impl Parser<'_> {
     }
 }
 
-/// The error does not show the line, which may hold a password.
+/// Splits a line into its key and value. The error omits the line, which may hold a password.
 fn split(line: &str) -> Result<(&str, &str), &'static str> {
     let (key, value) = line.split_once('=').unwrap_or((line, ""));
     let key = key.trim_end();
@@ -134,7 +139,8 @@ fn split(line: &str) -> Result<(&str, &str), &'static str> {
         Some((value, after)) if before_comment(after).is_empty() => value,
         Some(_) | None => before_comment(value),
     };
-    if key.is_empty() || !key.bytes().all(is_key) || value.is_empty() && quoted.is_none() {
+    let lacks_value = value.is_empty() && quoted.is_none();
+    if key.is_empty() || !key.bytes().all(is_key) || lacks_value {
         return Err("expected KEY = VALUE, as in rabbitmq.conf; a comment starts with #");
     }
     Ok((key, value))

@@ -26,7 +26,7 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["USERNAME", "PASSWORD"], "set RABBITMQ_DEFAULT_USER and RABBITMQ_DEFAULT_PASS to create a user"),
 ];
 
-/// The environment, after the assignments in `rabbitmq-env.conf` that it overrides.
+/// The assignments in `rabbitmq-env.conf`, followed by the environment, which overrides them.
 pub(super) fn with_env_file(
     config: &Path,
     environment: Environment<'_>,
@@ -35,8 +35,12 @@ pub(super) fn with_env_file(
         .get("RABBITMQ_CONF_ENV_FILE")
         .map_or_else(|| config.with_file_name("rabbitmq-env.conf"), PathBuf::from);
     let mut variables = Vec::new();
-    let bytes = path.exists().then(|| read_file(&path)).transpose()?;
-    let text = Text::decode(bytes.as_deref().unwrap_or_default());
+    let bytes = if path.exists() {
+        read_file(&path)?
+    } else {
+        Vec::new()
+    };
+    let text = Text::decode(&bytes);
     for (place, line) in lines(&path, &text, true)? {
         let line = line.strip_prefix("export ").unwrap_or(line);
         let Some((name, value)) = line.split_once('=') else {
@@ -65,35 +69,18 @@ pub(super) fn read(
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    let get = |name: &str| {
-        let place = format!("{PREFIX}{name}");
-        Some(Entry {
-            value: environment.get(&place)?.to_owned(),
-            key: place.clone(),
-            place,
-            directory: PathBuf::new(),
-        })
-    };
+    let get = |name: &str| variable(environment, name);
     for name in ["SERVER_START_ARGS", "SERVER_ADDITIONAL_ERL_ARGS"] {
         if let Some(entry) = get(name) {
             erlang::read_arguments(&entry, entries, out)?;
         }
     }
-    for name in ["DEFAULT_USER", "DEFAULT_PASS", "DEFAULT_VHOST"] {
-        let mut entry = get(name);
-        if let Some(mut file) = get(&format!("{name}_FILE")).filter(|_| entry.is_none()) {
-            file.value = read_value(&file.value).map_err(|what| file.error(what))?;
-            entry = Some(file);
-        }
-        if let Some(entry) = entry {
-            let key = name.to_ascii_lowercase();
-            entries.insert(Entry { key, ..entry });
-        }
-    }
+    default_user(environment, entries)?;
     if let Some(entry) = get("VM_MEMORY_HIGH_WATERMARK") {
         entries.take_under("vm_memory_high_watermark");
         entries.insert(watermark("vm_memory_high_watermark", entry));
     }
+
     let tls = ["SSL_CERTFILE", "SSL_CACERTFILE", "MANAGEMENT_SSL_CERTFILE"];
     if let Some(entry) = tls.into_iter().find_map(get) {
         return Err(entry.refusal(
@@ -101,43 +88,87 @@ pub(super) fn read(
              (listeners.ssl.default and ssl_options.*)",
         ));
     }
-    let host = get("NODE_IP_ADDRESS");
-    let port = get("NODE_PORT");
-    if host.is_some() || port.is_some() {
-        let port = port.map_or(Ok(5672), |entry| entry.port(&entry.value))?;
-        let host = host
-            .as_ref()
-            .map(|entry| entry.value.as_str())
-            .filter(|host| *host != "auto")
-            .unwrap_or("*");
-        out.fallback
-            .insert("amqp".into(), address(host, port).into());
-    }
-    if let Some(entry) = get("MNESIA_BASE").or_else(|| get("MNESIA_DIR")) {
-        let directory = Path::new(&entry.value).join("menzil").display().to_string();
-        out.fallback.insert("data_dir".into(), directory.into());
-    }
-    if let Some(entry) = get("NODENAME").filter(|entry| !entry.value.contains(['$', '`', ' '])) {
-        let mut name = entry.value;
-        if !name.contains('@') {
-            name = format!("{name}@{}", crate::host::name());
-        }
-        out.fallback.insert("node_name".into(), name.into());
-    }
+
+    fallback_settings(environment, out)?;
     log_file(get("LOGS"), get("LOG_BASE"), entries);
     if let Some(entry) = get("MOTD_FILE") {
-        let key = "motd_file".to_owned();
-        entries.insert(Entry { key, ..entry });
+        entries.insert(entry.with_key("motd_file"));
     }
     if let Some(entry) = get("ENABLED_PLUGINS") {
         for name in entry.value.split(',') {
             super::listeners::open_plugin(name.trim(), out);
         }
     }
+
     for (names, reason) in IGNORED {
         for entry in names.iter().filter_map(|name| get(name)) {
             out.ignore(&entry, reason);
         }
+    }
+    Ok(())
+}
+
+/// The variable `RABBITMQ_{name}` as an entry, if it is set.
+fn variable(environment: Environment<'_>, name: &str) -> Option<Entry> {
+    let place = format!("{PREFIX}{name}");
+    Some(Entry {
+        value: environment.get(&place)?.to_owned(),
+        key: place.clone(),
+        place,
+        directory: PathBuf::new(),
+    })
+}
+
+/// Adds the default user's entries. Each comes from its variable, or else from the file that the
+/// variable with the suffix `_FILE` names.
+fn default_user(environment: Environment<'_>, entries: &mut Entries) -> Result<(), ConfigError> {
+    for name in ["DEFAULT_USER", "DEFAULT_PASS", "DEFAULT_VHOST"] {
+        let key = name.to_ascii_lowercase();
+        if let Some(entry) = variable(environment, name) {
+            entries.insert(entry.with_key(&key));
+        } else if let Some(mut entry) = variable(environment, &format!("{name}_FILE")) {
+            entry.value = read_value(&entry.value).map_err(|what| entry.error(what))?;
+            entries.insert(entry.with_key(&key));
+        }
+    }
+    Ok(())
+}
+
+/// Translates the variables that the settings file overrides: the AMQP address, the data directory
+/// and the node name.
+fn fallback_settings(
+    environment: Environment<'_>,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
+    let get = |name: &str| variable(environment, name);
+    let host = get("NODE_IP_ADDRESS");
+    let port = get("NODE_PORT");
+    if host.is_some() || port.is_some() {
+        let port = match port {
+            Some(entry) => entry.port(&entry.value)?,
+            None => 5672,
+        };
+        let host = match &host {
+            Some(entry) if entry.value != "auto" => entry.value.as_str(),
+            Some(_) | None => "*",
+        };
+        out.fallback
+            .insert("amqp".into(), address(host, port).into());
+    }
+
+    if let Some(entry) = get("MNESIA_BASE").or_else(|| get("MNESIA_DIR")) {
+        let directory = Path::new(&entry.value).join("menzil").display().to_string();
+        out.fallback.insert("data_dir".into(), directory.into());
+    }
+
+    if let Some(entry) = get("NODENAME")
+        && !entry.value.contains(['$', '`', ' '])
+    {
+        let mut name = entry.value;
+        if !name.contains('@') {
+            name = format!("{name}@{}", crate::host::name());
+        }
+        out.fallback.insert("node_name".into(), name.into());
     }
     Ok(())
 }
@@ -147,13 +178,13 @@ fn log_file(file: Option<Entry>, directory: Option<Entry>, entries: &mut Entries
     let is_path =
         |entry: &Entry| !entry.value.starts_with('-') && !entry.value.contains([':', '$']);
     if let Some(entry) = file.filter(is_path) {
-        let key = "log.file".to_owned();
-        entries.insert(Entry { key, ..entry });
+        entries.insert(entry.with_key("log.file"));
     }
-    let has_file = entries.get("log.file").is_some_and(|one| !one.is_false());
+    let has_file = entries
+        .get("log.file")
+        .is_some_and(|entry| !entry.is_false());
     if let Some(entry) = directory.filter(|entry| has_file && is_path(entry)) {
-        let key = "log.dir".to_owned();
-        entries.insert(Entry { key, ..entry });
+        entries.insert(entry.with_key("log.dir"));
     }
 }
 
@@ -166,11 +197,11 @@ pub(super) fn read_value(file: &str) -> Result<String, String> {
     Ok(text.trim_end_matches('\n').to_owned())
 }
 
-/// Reads `0.49`, `49%` or a size.
+/// Converts `0.49` or `49%` to the entry `KEY.relative`, and a size to `KEY.absolute`.
 pub(super) fn watermark(key: &str, entry: Entry) -> Entry {
-    let percent = entry.value.strip_suffix('%');
-    let share = percent.and_then(|number| number.parse::<f64>().ok());
-    let value = share.map_or(entry.value, |share| format!("{:?}", share / 100.0));
+    let digits = entry.value.strip_suffix('%');
+    let percent = digits.and_then(|number| number.parse::<f64>().ok());
+    let value = percent.map_or(entry.value, |percent| format!("{:?}", percent / 100.0));
     let kind = if value.contains('.') {
         "relative"
     } else {
