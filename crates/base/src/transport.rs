@@ -21,7 +21,7 @@ use crate::trunk::{Ending, Substream};
 /// HTTP headers that show that a request came through a reverse proxy.
 pub const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
 
-/// A socket whose next byte is its protocol's first.
+/// A client's connection after the PROXY header and the TLS handshake, if it has them.
 pub enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>, LoginField),
@@ -53,7 +53,7 @@ impl Stream {
         }
     }
 
-    fn writing(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
+    fn as_async_write(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
         Pin::new(match self {
             Self::Plain(socket) => socket,
             Self::Tls(stream, _) => stream,
@@ -78,19 +78,19 @@ fn split(socket: TcpStream, records: Option<Records>) -> (Reader, Writer) {
 }
 
 impl Reader {
-    /// Reads about `most` bytes into a buffer of [`crate::tls::READ_BYTES`]; 0 is the end. `writer`
-    /// is the other half of the stream.
+    /// Reads about `bytes_max` bytes into a buffer of [`crate::tls::READ_BYTES`]. Returns 0 at the
+    /// end of the stream. `writer` is the other half of the stream.
     #[inline]
     pub fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
         writer: &Writer,
-        most: usize,
+        bytes_max: usize,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         match (&mut self.0, writer.records()) {
-            (Some(socket), Some(records)) => records.poll_read(cx, socket, most, buffer),
-            _ => self.poll_read_raw(cx, writer, buffer.get_mut(..most).unwrap_or_default()),
+            (Some(socket), Some(records)) => records.poll_read(cx, socket, bytes_max, buffer),
+            _ => self.poll_read_raw(cx, writer, buffer.get_mut(..bytes_max).unwrap_or_default()),
         }
     }
 
@@ -137,7 +137,7 @@ impl Writer {
         }
     }
 
-    /// `None` for a substream.
+    /// The TCP socket, or `None` for a substream.
     #[inline]
     pub fn socket(&self) -> Option<&TcpStream> {
         match self {
@@ -146,7 +146,7 @@ impl Writer {
         }
     }
 
-    /// `None` for a socket.
+    /// The substream, or `None` for a socket.
     #[inline]
     pub fn substream(&self) -> Option<&Substream> {
         match self {
@@ -164,7 +164,8 @@ impl Writer {
         }
     }
 
-    /// Whether the other end of a tunnel has closed it in order, as opposed to a failure.
+    /// Whether the peer has closed the TLS session or substream cleanly. It is always false for
+    /// plain TCP.
     pub fn is_closed_by_peer(&self) -> bool {
         match self {
             Self::Socket { records, .. } => {
@@ -195,14 +196,14 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.get_mut().writing().poll_write(cx, bytes)
+        self.get_mut().as_async_write().poll_write(cx, bytes)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().writing().poll_flush(cx)
+        self.get_mut().as_async_write().poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().writing().poll_shutdown(cx)
+        self.get_mut().as_async_write().poll_shutdown(cx)
     }
 }

@@ -44,7 +44,8 @@ pub struct Trunk(Arc<Shared>);
 /// Takes a substream that the other end has opened. It must not block.
 type Accept = Box<dyn Fn(Substream) + Send + Sync>;
 
-/// What carries a trunk's output. Bytes that a write did not accept are offered again unchanged.
+/// The transport for a trunk's output. Bytes that a write did not accept are offered again
+/// unchanged.
 trait Wire: Send + Sync {
     fn try_write(&self, bytes: &[u8]) -> io::Result<usize>;
 
@@ -58,8 +59,8 @@ struct Shared {
     combiner: Combiner,
     /// Wakes the trunk's task, which then writes.
     deferred: Notify,
-    /// A ping was answered, or the trunk has failed.
-    answered: Notify,
+    /// Notified when a ping is answered or the trunk fails.
+    pong_received: Notify,
     accept: Accept,
 }
 
@@ -73,6 +74,7 @@ struct State {
     rapid_writes: u32,
 }
 
+/// The output that is being written to the wire.
 #[derive(Default)]
 struct Sending {
     /// `None` once the trunk's task has ended, so that substreams do not keep the socket open.
@@ -113,16 +115,17 @@ impl Trunk {
     pub async fn flush(&self) {
         let ping = self.update(Mux::ping);
         loop {
-            let mut answered = pin!(self.0.answered.notified());
-            answered.as_mut().enable();
+            let mut pong_received = pin!(self.0.pong_received.notified());
+            pong_received.as_mut().enable();
             if self.0.state.lock().mux.is_answered(ping) {
                 return;
             }
-            answered.await;
+            pong_received.await;
         }
     }
 
-    /// The two ends must differ in `is_first`.
+    /// Creates one end. `is_first` selects its substream identifiers, so the two ends must differ
+    /// in it.
     fn new(is_first: bool, accept: Accept) -> Self {
         Self(Arc::new(Shared {
             state: Mutex::new(State {
@@ -135,7 +138,7 @@ impl Trunk {
             sending: Mutex::default(),
             combiner: Combiner::default(),
             deferred: Notify::new(),
-            answered: Notify::new(),
+            pong_received: Notify::new(),
             accept,
         }))
     }
@@ -151,11 +154,13 @@ impl Trunk {
         let mut state = self.0.state.lock();
         let before = state.mux.output.queued();
         let result = work(&mut state.mux);
-        let writes = state.mux.output.queued() > before && state.writes_now(&self.0.deferred);
+        let should_write =
+            state.mux.output.queued() > before && state.should_write_now(&self.0.deferred);
         let wakers = state.mux.take_wakers();
         drop(state);
+
         wakers.into_iter().for_each(Waker::wake);
-        if writes {
+        if should_write {
             self.write();
         }
         result
@@ -163,17 +168,18 @@ impl Trunk {
 
     /// Takes bytes from the other end.
     fn receive(&self, bytes: &[u8]) -> io::Result<()> {
-        let arrived = self.update(|mux| mux.receive(bytes))?;
-        for id in arrived.opened {
+        let received = self.update(|mux| mux.receive(bytes))?;
+        for id in received.opened {
             (self.0.accept)(Substream::new(self.clone(), id));
         }
-        if arrived.has_pong {
-            self.0.answered.notify_waiters();
+        if received.has_pong {
+            self.0.pong_received.notify_waiters();
         }
         Ok(())
     }
 
-    /// On return the output is written, or another thread or the trunk's task will write it.
+    /// Writes the queued output, or leaves it to the thread that is already writing or to the
+    /// trunk's task.
     fn write(&self) {
         self.0.combiner.enter(|| self.write_once(), || self.defer());
     }
@@ -196,10 +202,12 @@ impl Trunk {
         }
     }
 
-    /// Empties `sending`, unless it fails.
+    /// Writes the remaining bytes of `sending`. After an error, the unwritten bytes stay there.
     fn write_rest(&self, sending: &mut Sending) -> io::Result<()> {
         let wire = sending.wire.as_ref().ok_or(ErrorKind::NotConnected)?;
-        while let Some(rest @ [_, ..]) = sending.bytes.get(sending.written..) {
+        while let Some(rest) = sending.bytes.get(sending.written..)
+            && !rest.is_empty()
+        {
             let count = wire.try_write(rest)?;
             sending.written += count;
             self.0.state.lock().last_write = Instant::now();
@@ -218,19 +226,21 @@ impl Trunk {
     fn fail(&self) {
         self.update(Mux::fail);
         self.0.deferred.notify_one();
-        self.0.answered.notify_waiters();
+        self.0.pong_received.notify_waiters();
     }
 }
 
 impl State {
-    /// Whether the caller is to write the queue. Otherwise another thread will.
-    fn writes_now(&mut self, deferred: &Notify) -> bool {
+    /// Decides whether the caller must write the queue now. If not, the trunk's task or a
+    /// [`Corked`] guard will write it.
+    fn should_write_now(&mut self, deferred: &Notify) -> bool {
         if self.mux.output.waiting_bytes() >= BATCH_BYTES {
             return true;
         }
         if self.is_deferred || self.corks > 0 {
             return false;
         }
+
         let is_rapid = self.last_write.elapsed() < RAPID_INTERVAL;
         self.rapid_writes = if is_rapid {
             self.rapid_writes.saturating_add(1)
@@ -243,8 +253,10 @@ impl State {
         !self.is_deferred
     }
 
+    /// Leaves the next write to the trunk's task.
     fn defer(&mut self, deferred: &Notify) {
-        if !std::mem::replace(&mut self.is_deferred, true) {
+        if !self.is_deferred {
+            self.is_deferred = true;
             deferred.notify_one();
         }
     }

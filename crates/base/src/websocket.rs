@@ -4,7 +4,10 @@
 //! Invariant: incoming messages are not buffered. Data is unmasked in place and passed on as it
 //! arrives, because packets need not be aligned with frames (MQTT-6.0.0-2).
 
-#![expect(clippy::mut_mut, reason = "input is a slice that gets shorter")]
+#![expect(
+    clippy::mut_mut,
+    reason = "the parsers advance the caller's input slice"
+)]
 
 mod decode;
 mod handshake;
@@ -16,10 +19,10 @@ use menzil_model::text_of;
 pub use decode::{BINARY, CLOSE, PONG};
 pub use handshake::{Credentials, Options};
 
-use decode::{Decoder, Event};
+use decode::{Decoder, Event, FIN};
 use handshake::Handshake;
 
-/// What comes from a client: first a request, then frames.
+/// The receiving side of a WebSocket connection. It parses the upgrade request, and then frames.
 pub struct WebSocket {
     state: State,
     why_foreign: Option<Box<str>>,
@@ -31,25 +34,26 @@ enum State {
     Frames(Decoder),
 }
 
-/// What is to be done for what came.
+/// An event in the client's input, on which the connection must act.
 pub enum Came<'b> {
-    /// Bytes of the protocol.
+    /// Unmasked MQTT or STOMP bytes.
     Bytes(&'b mut [u8]),
     /// A handshake response or control frame to send.
     Answer(Saying),
-    /// The connection ends: with that in the log, and that to be said.
+    /// The connection must close. The fields are the reason for the log, and the last reply to
+    /// send.
     End(String, Saying),
 }
 
-/// What is said beside the protocol.
+/// A reply of the WebSocket layer itself: a handshake response or a control frame.
 pub enum Saying {
-    /// The upgrade is granted: bytes that go before all frames.
+    /// The HTTP response that accepts the upgrade. It precedes all frames.
     Response(Vec<u8>),
-    /// It is not: bytes in place of all frames.
+    /// The HTTP response that refuses the upgrade. No frames follow it.
     Refusal(Vec<u8>),
-    /// The answer to a ping with that payload.
+    /// A pong frame with the payload of the ping.
     Pong(Vec<u8>),
-    /// The last frame, with that status code.
+    /// A close frame with this status code.
     Close(u16),
 }
 
@@ -63,7 +67,7 @@ impl Saying {
         };
         // The decoder refuses a ping of more than 125 bytes.
         let length = u8::try_from(payload.len()).unwrap_or_default();
-        [&[0x80 | opcode, length], payload.as_slice()].concat()
+        [&[FIN | opcode, length], payload.as_slice()].concat()
     }
 }
 
@@ -74,12 +78,12 @@ impl Default for WebSocket {
 }
 
 impl WebSocket {
-    /// For an MQTT client with any path and origin.
+    /// Creates a parser that accepts an MQTT client with any path and origin.
     pub fn new() -> Self {
         Self::with_options(Arc::default())
     }
 
-    /// For a client of a listener with these options.
+    /// Creates a parser that accepts the requests which `options` allow.
     pub fn with_options(options: Arc<Options>) -> Self {
         Self {
             state: State::Request(Handshake::new(options)),
@@ -98,13 +102,14 @@ impl WebSocket {
         matches!(self.state, State::Frames(_))
     }
 
-    /// What shows that the request came through a reverse proxy or from a page of another machine.
-    /// A loopback address then says nothing about where the client is. Contains the client's text.
+    /// The evidence, if any, that the request came through a reverse proxy or from a page of
+    /// another machine. A loopback address then does not prove that the client is local. The result
+    /// may contain text from the client.
     pub fn why_foreign(&self) -> Option<&str> {
         self.why_foreign.as_deref()
     }
 
-    /// The next of what is in the input, which is shortened by it. `None` where more is to come.
+    /// Returns the next event and advances `input` past it. Returns `None` if more input is needed.
     pub fn next<'b>(&mut self, input: &mut &'b mut [u8]) -> Option<Came<'b>> {
         match &mut self.state {
             State::Request(handshake) => match handshake.take(input)? {
@@ -115,33 +120,36 @@ impl WebSocket {
                     Some(Came::Answer(Saying::Response(accepted.response)))
                 }
                 Err(refused) => {
-                    let last = Saying::Refusal(refused.response);
-                    Some(Came::End(refused.why.to_owned(), last))
+                    let reply = Saying::Refusal(refused.response);
+                    Some(Came::End(refused.reason.to_owned(), reply))
                 }
             },
             State::Frames(decoder) => Some(match decoder.next(input)? {
                 Ok(Event::Bytes(bytes)) => Came::Bytes(bytes),
                 Ok(Event::Ping(payload)) => Came::Answer(Saying::Pong(payload)),
-                Ok(Event::Close(status, reason)) => {
-                    let why = match (status, reason.as_slice()) {
-                        (None, _) => "closed by the peer".to_owned(),
-                        (Some(status), []) => format!("closed by the peer: {status}"),
-                        (Some(status), reason) => {
-                            format!("closed by the peer: {status} {}", text_of(reason))
-                        }
-                    };
-                    Came::End(why, Saying::Close(status.unwrap_or(NORMAL)))
-                }
-                Err(fault) => {
-                    let why = format!("WebSocket protocol error: {}", fault.what);
-                    Came::End(why, Saying::Close(fault.status))
+                Ok(Event::Close(status, reason)) => Came::End(
+                    describe_close(status, &reason),
+                    Saying::Close(status.unwrap_or(NORMAL)),
+                ),
+                Err(error) => {
+                    let reason = format!("WebSocket protocol error: {}", error.reason);
+                    Came::End(reason, Saying::Close(error.status))
                 }
             }),
         }
     }
 }
 
-/// Normal closure (RFC 6455 §7.4.1).
+/// Describes the client's close frame for the log.
+fn describe_close(status: Option<u16>, reason: &[u8]) -> String {
+    match status {
+        None => "closed by the peer".to_owned(),
+        Some(status) if reason.is_empty() => format!("closed by the peer: {status}"),
+        Some(status) => format!("closed by the peer: {status} {}", text_of(reason)),
+    }
+}
+
+/// The status code for a normal closure (RFC 6455 §7.4.1).
 pub const NORMAL: u16 = 1000;
-/// Going away.
+/// The status code for an endpoint that is going away.
 pub const GOING_AWAY: u16 = 1001;

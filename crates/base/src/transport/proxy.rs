@@ -7,9 +7,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-/// Where the client is; `None` where the proxy speaks for itself, or does not know.
+/// Reads a PROXY header, and returns the client's address. Returns `None` for the proxy's own
+/// connections, and if the proxy gives no IP address.
 pub async fn read(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
-    // Shorter than what any client says first.
+    // Every client's first message is longer than this, so a missing header does not stall the
+    // read.
     let mut start = [0; 6];
     socket.read_exact(&mut start).await?;
     match &start {
@@ -21,6 +23,7 @@ pub async fn read(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<So
     }
 }
 
+/// Reads the rest of a version 1 header.
 async fn read_line(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
     let mut line = String::new();
     while !line.ends_with("\r\n") {
@@ -43,15 +46,16 @@ async fn read_line(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<S
                 let address = SocketAddr::new(host.parse().ok()?, port.parse().ok()?);
                 (address.is_ipv4() == (family == "TCP4")).then_some(address)
             };
-            address(target, target_port)
-                .and_then(|_| address(source, source_port))
-                .map(Some)
-                .ok_or_else(malformed)
+            match (address(source, source_port), address(target, target_port)) {
+                (Some(source), Some(_)) => Ok(Some(source)),
+                _ => Err(malformed()),
+            }
         }
         _ => Err(malformed()),
     }
 }
 
+/// Reads the rest of a version 2 header.
 async fn read_binary(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
     let mut head = [0; 10];
     socket.read_exact(&mut head).await?;
@@ -70,7 +74,7 @@ async fn read_binary(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option
     source.map(Some).ok_or_else(malformed)
 }
 
-/// Of two addresses of `N` bytes and two ports.
+/// Extracts the source from a block of two `N`-byte addresses and two ports, each source first.
 fn source<const N: usize>(body: &[u8]) -> Option<SocketAddr>
 where
     IpAddr: From<[u8; N]>,
@@ -86,10 +90,14 @@ fn malformed() -> io::Error {
     io::Error::other("the PROXY header is malformed")
 }
 
-/// After `PROXY `.
+/// The maximum length of a version 1 header after `PROXY `.
 const LINE_BYTES_MAX: usize = 101;
+
+// The commands of version 2, with the version in the high four bits.
 const LOCAL: u8 = 0x20;
 const PROXY: u8 = 0x21;
+
+// The address families and transports of version 2.
 const UNSPECIFIED: u8 = 0x00;
 const TCP4: u8 = 0x11;
 const TCP6: u8 = 0x21;

@@ -1,4 +1,5 @@
-//! The frames of a trunk. The name of the service between nodes has the version of this format.
+//! The frames of a trunk. The version of this format is part of the service name that nodes connect
+//! to.
 //!
 //! ```text
 //! kind: u8 | substream or ping number: u64 | value: u32 | payload       (big-endian)
@@ -44,11 +45,13 @@ pub(super) struct Frame<'a> {
     pub(super) kind: Kind,
     pub(super) id: u64,
     pub(super) value: usize,
+    /// The part of a `Data` frame's payload that has just arrived.
     pub(super) data: &'a [u8],
+    /// The complete payload of a `Control` frame.
     pub(super) control: Vec<u8>,
 }
 
-/// Finds frames in input that is split anywhere.
+/// An incremental frame decoder. Its input may be split at any byte.
 #[derive(Default)]
 pub(super) struct Decoder {
     header: Vec<u8>,
@@ -65,18 +68,21 @@ impl Decoder {
         if self.header.len() < HEADER_BYTES {
             return Ok(None);
         }
+
         let mut frame = decode_header(&self.header).ok_or_else(|| malformed("an invalid frame"))?;
         if matches!(frame.kind, Kind::Data | Kind::Control) {
             frame.data = take(input, frame.value - self.payload_bytes);
             self.payload_bytes += frame.data.len();
             if frame.kind == Kind::Control {
-                self.control
-                    .extend_from_slice(std::mem::take(&mut frame.data));
+                // Data is passed on as it arrives, but a control message only when it is complete.
+                self.control.extend_from_slice(frame.data);
+                frame.data = &[];
             }
             if self.payload_bytes < frame.value {
                 return Ok((!frame.data.is_empty()).then_some(frame));
             }
         }
+
         self.header.clear();
         self.payload_bytes = 0;
         frame.control = std::mem::take(&mut self.control);
@@ -86,18 +92,25 @@ impl Decoder {
 
 fn decode_header(header: &[u8]) -> Option<Frame<'static>> {
     let mut reader = Reader::new(header);
-    let frame = Frame {
-        kind: *KINDS.get(usize::from(reader.u8().ok()?.checked_sub(1)?))?,
-        id: reader.u64().ok()?,
-        value: reader.u32().ok()? as usize,
+    // Kinds are numbered from 1.
+    let kind_index = reader.u8().ok()?.checked_sub(1)?;
+    let kind = *KINDS.get(usize::from(kind_index))?;
+    let id = reader.u64().ok()?;
+    let value = reader.u32().ok()? as usize;
+    if kind == Kind::Control && value > CONTROL_BYTES_MAX {
+        return None;
+    }
+    Some(Frame {
+        kind,
+        id,
+        value,
         data: &[],
         control: Vec::new(),
-    };
-    (frame.kind != Kind::Control || frame.value <= CONTROL_BYTES_MAX).then_some(frame)
+    })
 }
 
-fn take<'a>(input: &mut &'a [u8], most: usize) -> &'a [u8] {
-    let (first, rest) = input.split_at(most.min(input.len()));
+fn take<'a>(input: &mut &'a [u8], bytes_max: usize) -> &'a [u8] {
+    let (first, rest) = input.split_at(bytes_max.min(input.len()));
     *input = rest;
     first
 }

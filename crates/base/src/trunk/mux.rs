@@ -15,12 +15,13 @@ use super::window::{self, CONTROL_BYTES_MAX, FRAME_BYTES_MAX, SUBSTREAMS_MAX, Wa
 /// How the other end has stopped writing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// In order: everything that it wrote has arrived.
+    /// The other end has closed the substream, and everything that it wrote has arrived.
     Closed,
     /// Either end has reset or dropped the substream, or the trunk has failed.
     Reset,
 }
 
+/// Multiplexes substreams onto one sequence of frames.
 #[derive(Default)]
 pub(super) struct Mux {
     substreams: Map<u64, Entry>,
@@ -28,11 +29,12 @@ pub(super) struct Mux {
     next_id: u64,
     decoder: Decoder,
     pub(super) output: Output,
-    /// The used part of the windows' shared bytes.
+    /// The number of bytes in use of [`window::SHARED_BYTES`].
     shared_bytes: usize,
-    /// The substreams that wait for the socket: a position, and the identifier.
+    /// The substreams that wait for the socket, as pairs of the awaited output position and the
+    /// identifier.
     waiting: BTreeSet<(u64, u64)>,
-    /// To be woken once the lock is released.
+    /// The tasks to wake once the lock is released.
     wakers: Vec<Waker>,
     pings: u64,
     pongs: u64,
@@ -43,9 +45,9 @@ pub(super) struct Mux {
 #[derive(Default)]
 pub(super) struct Entry {
     window: Window,
-    /// Its position in [`Mux::waiting`], unless that is reached.
-    awaited: u64,
-    /// Has no capacity while it is empty.
+    /// The output position under which the substream was last added to [`Mux::waiting`].
+    awaited_position: u64,
+    /// The received bytes that are not yet read. The buffer is freed whenever it becomes empty.
     pub(super) input: VecDeque<u8>,
     /// Bytes that were read and not yet reported to the sender.
     read_bytes: usize,
@@ -62,9 +64,9 @@ pub(super) struct Entry {
     writer: Option<Waker>,
 }
 
-/// What input has brought for the trunk itself.
+/// The events in received frames that the trunk itself must handle.
 #[derive(Default)]
-pub(super) struct Arrived {
+pub(super) struct Received {
     pub(super) opened: Vec<u64>,
     pub(super) has_pong: bool,
 }
@@ -108,7 +110,7 @@ impl Mux {
         id
     }
 
-    /// Creates the state if there is none.
+    /// Borrows a substream's state, which is created if it does not exist.
     pub(super) fn access(&mut self, id: u64) -> Access<'_> {
         Access {
             id,
@@ -120,12 +122,13 @@ impl Mux {
         }
     }
 
-    /// The substream's last handle is dropped.
+    /// Resets and forgets a substream whose last handle was dropped.
     pub(super) fn remove(&mut self, id: u64) {
         self.access(id).reset();
         self.substreams.remove(&id);
     }
 
+    /// Queues a ping, and returns its number.
     pub(super) fn ping(&mut self) -> u64 {
         self.pings += 1;
         if !self.has_failed {
@@ -138,19 +141,21 @@ impl Mux {
         self.has_failed || self.pongs >= ping
     }
 
-    /// The socket has taken that many bytes.
+    /// Records that the socket has accepted `count` bytes, and wakes the writers that waited for
+    /// that.
     pub(super) fn advance(&mut self, count: usize) {
         self.output.sent += count as u64;
         while let Some(&(position, id)) = self.waiting.first()
             && position <= self.output.sent
         {
             self.waiting.pop_first();
-            let entry = self.substreams.get_mut(&id);
-            self.wakers
-                .extend(entry.and_then(|entry| entry.writer.take()));
+            if let Some(entry) = self.substreams.get_mut(&id) {
+                self.wakers.extend(entry.writer.take());
+            }
         }
     }
 
+    /// Discards the queued output and resets every substream.
     pub(super) fn fail(&mut self) {
         self.has_failed = true;
         self.output.swap(&mut Vec::new());
@@ -159,8 +164,8 @@ impl Mux {
         }
     }
 
-    pub(super) fn receive(&mut self, mut input: &[u8]) -> io::Result<Arrived> {
-        let mut arrived = Arrived::default();
+    pub(super) fn receive(&mut self, mut input: &[u8]) -> io::Result<Received> {
+        let mut received = Received::default();
         while !self.has_failed
             && let Some(frame) = self.decoder.next(&mut input)?
         {
@@ -173,11 +178,14 @@ impl Mux {
                 Kind::Open if self.substreams.len() >= SUBSTREAMS_MAX => {
                     self.output.put_header(Kind::Reset, id, 0);
                 }
-                Kind::Open => arrived.opened.push(self.access(id).id),
+                Kind::Open => {
+                    self.substreams.entry(id).or_default();
+                    received.opened.push(id);
+                }
                 Kind::Ping => self.output.put_header(Kind::Pong, id, 0),
                 Kind::Pong => {
                     self.pongs = id;
-                    arrived.has_pong = true;
+                    received.has_pong = true;
                 }
                 Kind::Data | Kind::Control | Kind::Credit | Kind::Close | Kind::Reset => {
                     if is_known {
@@ -186,7 +194,7 @@ impl Mux {
                 }
             }
         }
-        Ok(arrived)
+        Ok(received)
     }
 }
 
@@ -221,8 +229,8 @@ impl Access<'_> {
         self.check_writable()?;
         match self.entry.window.room(*self.shared_bytes, self.output) {
             Ok(_) => return Poll::Ready(Ok(())),
-            Err(Wait::Sent(position)) if self.entry.awaited <= self.output.sent => {
-                self.entry.awaited = position;
+            Err(Wait::Sent(position)) if self.entry.awaited_position <= self.output.sent => {
+                self.entry.awaited_position = position;
                 self.waiting.insert((position, self.id));
             }
             Err(Wait::Credit | Wait::Sent(_)) => {}
@@ -253,15 +261,15 @@ impl Access<'_> {
         Poll::Ready(Some(message))
     }
 
-    pub(super) fn poll_buffered(&mut self, waker: &Waker, least: usize) -> Poll<()> {
-        if self.entry.input.len() >= least || self.entry.ending.is_some() {
+    pub(super) fn poll_buffered(&mut self, waker: &Waker, bytes_min: usize) -> Poll<()> {
+        if self.entry.input.len() >= bytes_min || self.entry.ending.is_some() {
             return Poll::Ready(());
         }
-        self.entry.wanted_bytes = least;
+        self.entry.wanted_bytes = bytes_min;
         register(&mut self.entry.reader, waker)
     }
 
-    /// Call it when [`Access::poll_buffered`] is ready.
+    /// Moves buffered bytes into `buffer`. Call this only when [`Access::poll_buffered`] is ready.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.entry.input.is_empty() && self.entry.ending == Some(Ending::Reset) {
             return Err(reset_error());
@@ -305,16 +313,17 @@ impl Access<'_> {
     /// Appends a frame with the first `count` bytes.
     fn put_data(&mut self, slices: &[IoSlice<'_>], count: usize) {
         self.output.put_header(Kind::Data, self.id, count);
-        let mut left = count;
+        let mut remaining = count;
         for slice in slices {
-            let part = slice.get(..left).unwrap_or(slice);
+            let part = slice.get(..remaining).unwrap_or(slice);
             self.output.put_payload(part);
-            left -= part.len();
+            remaining -= part.len();
         }
         self.entry.window.spend(count, self.shared_bytes);
         self.entry.window.queued = self.output.queued();
     }
 
+    /// Records that `count` bytes were read, and sends credit if that is due.
     fn count_read(&mut self, count: usize) {
         let entry = &mut *self.entry;
         entry.read_bytes += count;
@@ -368,6 +377,7 @@ impl Access<'_> {
     }
 }
 
+/// Stores the waker, and returns `Pending`.
 fn register<T>(slot: &mut Option<Waker>, waker: &Waker) -> Poll<T> {
     if !slot.as_ref().is_some_and(|old| old.will_wake(waker)) {
         *slot = Some(waker.clone());
@@ -375,6 +385,7 @@ fn register<T>(slot: &mut Option<Waker>, waker: &Waker) -> Poll<T> {
     Poll::Pending
 }
 
+/// The memory that a buffered control message uses.
 fn control_cost(message: &[u8]) -> usize {
     message.len() + size_of::<Vec<u8>>()
 }

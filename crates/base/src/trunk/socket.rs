@@ -19,8 +19,9 @@ struct Socket {
 }
 
 impl Trunk {
-    /// One end of a trunk, and the task that it needs, which returns why the trunk failed. Dropping
-    /// the task fails the trunk and closes the socket. `accept` must not block.
+    /// Creates one end of a trunk, and the task that drives it. The task returns the error with
+    /// which the trunk failed. Dropping the task fails the trunk and closes the socket. `accept`
+    /// must not block.
     pub fn over_tls<A: Fn(Substream) + Send + Sync + 'static>(
         stream: TlsStream<TcpStream>,
         accept: A,
@@ -50,16 +51,20 @@ impl Trunk {
     }
 }
 
-/// Never waits for a substream's reader, and returns only with an error.
+/// Passes the socket's input to the trunk until an error occurs. It never waits for a substream's
+/// reader.
 async fn read(trunk: &Trunk, mut reader: OwnedReadHalf, records: &Records) -> io::Result<()> {
     let mut buffer = vec![0; READ_BYTES];
     loop {
         let count =
             poll_fn(|cx| records.poll_read(cx, &mut reader, READ_BYTES, &mut buffer)).await?;
-        let bytes = buffer.get(..count).filter(|bytes| !bytes.is_empty());
-        trunk.receive(bytes.ok_or(ErrorKind::UnexpectedEof)?)?;
+        let bytes = buffer.get(..count).unwrap_or_default();
+        if bytes.is_empty() {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        trunk.receive(bytes)?;
         if count >= BATCH_BYTES {
-            // The task that was woken last can run only on this thread.
+            // Tokio runs the most recently woken task only on this thread, so give it a turn.
             tokio::task::yield_now().await;
         }
     }

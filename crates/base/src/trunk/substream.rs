@@ -32,7 +32,7 @@ pub(super) struct Handle {
 #[must_use]
 pub struct Corked<'a> {
     trunk: &'a Trunk,
-    /// It must not be held across an await.
+    /// Makes the guard `!Send`, because it must not be held across an await.
     not_send: PhantomData<*const ()>,
 }
 
@@ -47,34 +47,35 @@ impl Substream {
 
     /// Takes as many bytes as the window allows, or fails with [`ErrorKind::WouldBlock`].
     pub fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.update(|own| own.try_write(slices))
+        self.update(|access| access.try_write(slices))
     }
 
     /// Ready when [`Substream::try_write`] has room. Fails after a reset or this end's close.
     pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.update(|own| own.poll_write_ready(cx.waker()))
+        self.update(|access| access.poll_write_ready(cx.waker()))
     }
 
-    /// Takes all bytes, whatever the window. The caller limits how many these are.
+    /// Queues all of `bytes`, regardless of the window. The caller must limit their size.
     pub fn write_past_window(&self, bytes: &[u8]) -> io::Result<()> {
-        self.update(|own| own.write_past_window(bytes))
+        self.update(|access| access.write_past_window(bytes))
     }
 
-    /// From now on, [`Substream::try_write`] always has room. The caller limits what it writes.
+    /// Disables flow control, so that [`Substream::try_write`] always has room. The caller must
+    /// limit what it writes.
     pub fn lift_window(&self) {
-        self.update(|own| own.lift_window());
+        self.update(|access| access.lift_window());
     }
 
     /// Sends a message of up to 16 MiB, whatever the window; a larger one resets the substream. It
     /// does nothing after a reset or this end's close.
     pub fn send_control(&self, message: &[u8]) {
-        self.update(|own| own.send_control(message));
+        self.update(|access| access.send_control(message));
     }
 
     /// The next control message; all bytes that were sent before it have arrived. `None` when there
     /// are no more, because the substream has an [`Ending`].
     pub fn poll_control(&self, cx: &mut Context<'_>) -> Poll<Option<Vec<u8>>> {
-        self.update(|own| own.poll_control(cx.waker()))
+        self.update(|access| access.poll_control(cx.waker()))
     }
 
     /// See [`Substream::poll_control`]. It is cancel safe.
@@ -86,54 +87,60 @@ impl Substream {
     /// [`Ending::Closed`], and fails for [`Ending::Reset`].
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let budget = ready!(coop::poll_proceed(cx));
-        let read = ready!(
-            self.update(|own| { own.poll_buffered(cx.waker(), 1).map(|()| own.read(buffer)) })
-        );
+        let read = ready!(self.update(|access| {
+            access
+                .poll_buffered(cx.waker(), 1)
+                .map(|()| access.read(buffer))
+        }));
         budget.made_progress();
         Poll::Ready(read)
     }
 
     /// Ready when that many bytes have arrived, or the substream has an [`Ending`].
-    pub fn poll_buffered(&self, cx: &mut Context<'_>, least: usize) -> Poll<()> {
-        self.update(|own| own.poll_buffered(cx.waker(), least))
+    pub fn poll_buffered(&self, cx: &mut Context<'_>, bytes_min: usize) -> Poll<()> {
+        self.update(|access| access.poll_buffered(cx.waker(), bytes_min))
     }
 
     /// The number of bytes that have arrived and are not yet read.
     pub fn buffered_bytes(&self) -> usize {
-        self.update(|own| own.entry.input.len())
+        self.update(|access| access.entry.input.len())
     }
 
     /// Reads all bytes that have arrived.
     pub fn take_buffered(&self) -> Vec<u8> {
-        self.update(|own| own.take_buffered())
+        self.update(|access| access.take_buffered())
     }
 
-    /// Ends this end's bytes and control messages in order. It can still read.
+    /// Closes the sending direction after the queued bytes and control messages. This end can still
+    /// read.
     pub fn close(&self) {
-        self.update(|own| own.close());
+        self.update(|access| access.close());
     }
 
     /// Ends both directions. If this end has closed before, the other still sees [`Ending::Closed`].
     pub fn reset(&self) {
-        self.update(|own| own.reset());
+        self.update(|access| access.reset());
     }
 
     /// `Some` when nothing more will arrive. Bytes and control messages may still be unread.
     pub fn ending(&self) -> Option<Ending> {
-        self.update(|own| own.entry.ending)
+        self.update(|access| access.entry.ending)
     }
 
     /// Whether either end has reset or dropped the substream, or the trunk has failed.
     pub fn is_reset(&self) -> bool {
-        self.update(|own| own.entry.is_reset)
+        self.update(|access| access.entry.is_reset)
     }
 
-    /// Use it around several writes, such as a reply and its control message.
+    /// Holds back small writes until the guard is dropped. Use it around related writes, such as a
+    /// reply and its control message.
     pub fn cork(&self) -> Corked<'_> {
         let trunk = &self.0.trunk;
         trunk.0.state.lock().corks += 1;
-        let not_send = PhantomData;
-        Corked { trunk, not_send }
+        Corked {
+            trunk,
+            not_send: PhantomData,
+        }
     }
 
     fn update<T>(&self, work: impl FnOnce(&mut Access<'_>) -> T) -> T {
@@ -152,11 +159,13 @@ impl Drop for Corked<'_> {
         let shared = &self.trunk.0;
         let mut state = shared.state.lock();
         // Other guards are ignored, because overlapping ones could hold the output back for ever.
-        let others = std::mem::take(&mut state.corks) - 1;
-        let writes = state.mux.output.waiting_bytes() > 0 && state.writes_now(&shared.deferred);
-        state.corks = others;
+        let other_corks = state.corks - 1;
+        state.corks = 0;
+        let should_write =
+            state.mux.output.waiting_bytes() > 0 && state.should_write_now(&shared.deferred);
+        state.corks = other_corks;
         drop(state);
-        if writes {
+        if should_write {
             self.trunk.write();
         }
     }

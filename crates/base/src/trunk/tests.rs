@@ -6,7 +6,7 @@ use std::task::Wake;
 
 use proptest::prelude::*;
 
-use super::window::{BACKLOG_BYTES, FRAME_BYTES_MAX, OWN_BYTES, SHARED_BYTES, TURN_BYTES};
+use super::window::{BACKLOG_BYTES, FRAME_BYTES_MAX, RESERVED_BYTES, SHARED_BYTES, TURN_BYTES};
 use super::*;
 
 /// A socket's buffer.
@@ -20,9 +20,10 @@ impl Wire for Buffer {
         let mut buffer = self.0.lock();
         let count = bytes.len().min(BUFFER_BYTES - buffer.len());
         buffer.extend_from_slice(&bytes[..count]);
-        (count > 0)
-            .then_some(count)
-            .ok_or_else(|| ErrorKind::WouldBlock.into())
+        if count == 0 {
+            return Err(ErrorKind::WouldBlock.into());
+        }
+        Ok(count)
     }
 
     fn poll_write_ready(&self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -61,11 +62,11 @@ impl Pair {
         ends
     }
 
-    /// Moves up to `most` bytes to the other end, and returns how many.
-    fn carry(&self, from: usize, most: usize) -> usize {
+    /// Moves up to `bytes_max` bytes to the other end, and returns how many.
+    fn carry(&self, from: usize, bytes_max: usize) -> usize {
         self.tasks[from].trunk.write();
         let mut buffer = self.buffers[from].0.lock();
-        let count = most.min(buffer.len());
+        let count = bytes_max.min(buffer.len());
         let rest = buffer.split_off(count);
         let bytes = std::mem::replace(&mut *buffer, rest);
         drop(buffer);
@@ -73,6 +74,7 @@ impl Pair {
         count
     }
 
+    /// Moves bytes in both directions until none are left.
     fn settle(&self) {
         while self.carry(0, usize::MAX) + self.carry(1, usize::MAX) > 0 {}
     }
@@ -142,14 +144,14 @@ impl Direction {
         }
     }
 
-    fn read(&mut self, from: &Substream, most: usize) -> bool {
+    fn read(&mut self, from: &Substream, bytes_max: usize) -> bool {
         while let Some(message) = self.control_reader.poll(|cx| from.poll_control(cx)) {
             let before = self.controls[self.controls_read];
             assert_eq!(message.unwrap(), before.to_string().into_bytes());
             assert!(self.read.len() + from.buffered_bytes() >= before);
             self.controls_read += 1;
         }
-        let mut buffer = vec![0; most];
+        let mut buffer = vec![0; bytes_max];
         let count = self
             .reader
             .poll(|cx| from.poll_read(cx, &mut buffer))
@@ -169,8 +171,9 @@ proptest! {
         let pair = Pair::new();
         let substreams = [0, 1, 0].map(|from| pair.open(from));
         let mut models = <[[Direction; 2]; 3]>::default();
-        for (step, at, from, scale, seed) in steps {
-            let (model, ends) = (&mut models[at][from], &substreams[at]);
+        for (step, index, from, scale, seed) in steps {
+            let model = &mut models[index][from];
+            let ends = &substreams[index];
             let size = (seed << scale) / 999 + 1;
             match step {
                 0..3 => {
@@ -182,8 +185,12 @@ proptest! {
                     model.controls.push(model.sent.len());
                     ends[from].send_control(model.sent.len().to_string().as_bytes());
                 }
-                4 => _ = model.read(&ends[1 - from], size),
-                _ => _ = pair.carry(from, size),
+                4 => {
+                    model.read(&ends[1 - from], size);
+                }
+                _ => {
+                    pair.carry(from, size);
+                }
             }
         }
         for (ends, models) in substreams.iter().zip(&mut models) {
@@ -241,8 +248,8 @@ fn stalled_substreams_share_a_limit_and_leave_room_for_others() {
     };
     let stalled: Vec<_> = (0..100).map(|_| pair.open(0)).collect();
     let buffered: Vec<_> = stalled.iter().map(stall).collect();
-    assert!(buffered.iter().sum::<usize>() <= SHARED_BYTES + 100 * OWN_BYTES);
-    assert!(buffered[0] > 900 << 10 && buffered[99] >= OWN_BYTES);
+    assert!(buffered.iter().sum::<usize>() <= SHARED_BYTES + 100 * RESERVED_BYTES);
+    assert!(buffered[0] > 900 << 10 && buffered[99] >= RESERVED_BYTES);
     // Reading, a reset and a drop each give the shared bytes back.
     for [_, far] in &stalled[..30] {
         far.take_buffered();
@@ -286,6 +293,7 @@ fn what_has_arrived_is_read_before_a_close_a_reset_or_a_failure() {
         if closes {
             near.close();
         }
+        // Dropping `near` resets the substream, and dropping `pair` fails the trunk.
         let _kept = fails.then_some(near);
         pair.settle();
         let _pair = (!fails).then_some(pair);

@@ -1,4 +1,4 @@
-//! How much a substream may write. The sender enforces these limits, for each direction.
+//! Flow control for substreams. The sender enforces these limits, for each direction.
 //!
 //! A substream's *unread* bytes are those that the receiver has not yet reported as read. Each
 //! substream may have 32 KiB of them. Beyond that, a trunk's substreams share 32 MiB, of which each
@@ -10,7 +10,9 @@
 
 use super::frame::Output;
 
-pub(super) const OWN_BYTES: usize = 32 << 10;
+/// The unread bytes that every substream may have.
+pub(super) const RESERVED_BYTES: usize = 32 << 10;
+/// The further unread bytes that the substreams of a trunk share.
 pub(super) const SHARED_BYTES: usize = 32 << 20;
 const SHARES: usize = 32;
 /// The largest payload of a `Data` frame.
@@ -18,7 +20,7 @@ pub(super) const FRAME_BYTES_MAX: usize = 64 << 10;
 /// With this much output waiting for the socket, substreams take turns of [`TURN_BYTES`].
 pub(super) const BACKLOG_BYTES: u64 = 256 << 10;
 pub(super) const TURN_BYTES: usize = 16 << 10;
-/// With this much, no substream writes.
+/// With this much output waiting for the socket, no substream may write.
 const BACKLOG_BYTES_MAX: u64 = 8 << 20;
 /// The most control bytes that may wait to be read on one substream. More reset it.
 pub(super) const CONTROL_BYTES_MAX: usize = 16 << 20;
@@ -27,8 +29,9 @@ pub(super) const SUBSTREAMS_MAX: usize = 1 << 20;
 
 /// Why a substream cannot write.
 pub(super) enum Wait {
+    /// The substream waits for the receiver to report bytes as read.
     Credit,
-    /// Until the socket has taken the output up to that position.
+    /// The substream waits until the socket has accepted the output up to this position.
     Sent(u64),
 }
 
@@ -43,9 +46,9 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// The most bytes for the next frame, which is at least one.
+    /// The maximum payload of the next frame, which is at least one byte, or the reason to wait.
     pub(super) fn room(&self, shared: usize, output: &Output) -> Result<usize, Wait> {
-        let size = OWN_BYTES + SHARED_BYTES.saturating_sub(shared) / SHARES;
+        let size = RESERVED_BYTES + SHARED_BYTES.saturating_sub(shared) / SHARES;
         let credit = size.saturating_sub(self.unread);
         let backlog = output.queued() - output.sent;
         if self.is_lifted {
@@ -72,19 +75,19 @@ impl Window {
     }
 
     fn set_unread(&mut self, unread: usize, shared: &mut usize) {
-        *shared -= self.unread.saturating_sub(OWN_BYTES);
-        *shared += unread.saturating_sub(OWN_BYTES);
+        *shared -= self.unread.saturating_sub(RESERVED_BYTES);
+        *shared += unread.saturating_sub(RESERVED_BYTES);
         self.unread = unread;
     }
 }
 
 /// Whether the receiver reports the bytes that it has read. A sender without credit has at least
-/// [`OWN_BYTES`] unread, so it gets a report once those are read.
+/// [`RESERVED_BYTES`] unread, so it gets a report once those are read.
 pub(super) fn is_credit_due(read_bytes: usize, is_buffer_empty: bool) -> bool {
-    read_bytes
-        >= if is_buffer_empty {
-            OWN_BYTES
-        } else {
-            4 * OWN_BYTES
-        }
+    let threshold = if is_buffer_empty {
+        RESERVED_BYTES
+    } else {
+        4 * RESERVED_BYTES
+    };
+    read_bytes >= threshold
 }

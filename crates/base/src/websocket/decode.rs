@@ -6,14 +6,14 @@
 
 use super::GOING_AWAY;
 
-/// Takes frames apart, wherever they were split.
+/// An incremental frame decoder. Its input may be split at any byte.
 #[derive(Debug, Default)]
 pub(super) struct Decoder {
-    /// What has come of a header.
+    /// The bytes of the next header that have arrived so far.
     header: Vec<u8>,
-    /// The frame whose payload comes.
+    /// The frame whose payload is being read.
     frame: Option<Frame>,
-    /// A message was begun, and its next part is to be a continuation.
+    /// Whether a fragmented message is open, so that the next data frame must be a continuation.
     in_message: bool,
     accepts_text: bool,
 }
@@ -21,31 +21,31 @@ pub(super) struct Decoder {
 #[derive(Debug)]
 struct Frame {
     opcode: u8,
-    /// Bytes that are still to come.
-    left: u64,
+    /// The number of payload bytes that have not arrived yet.
+    remaining: u64,
     mask: [u8; 4],
     /// The payload of a control frame so far.
     control: Vec<u8>,
 }
 
-/// What a frame, or a part of one, brings.
+/// A decoded control frame, or a part of a data frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Event<'b> {
     /// Bytes of a message, unmasked.
     Bytes(&'b mut [u8]),
-    /// To be answered with the same.
+    /// A ping, whose payload the pong must repeat.
     Ping(Vec<u8>),
-    /// The client closes: its status code, and what it says of it.
+    /// A close frame, with its status code and reason.
     Close(Option<u16>, Vec<u8>),
 }
 
-/// What a client did wrong.
+/// A frame that violates the protocol.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Fault {
-    /// For the close frame.
+pub(super) struct FrameError {
+    /// The status code for the close frame.
     pub(super) status: u16,
-    /// For the log.
-    pub(super) what: &'static str,
+    /// The description for the log.
+    pub(super) reason: &'static str,
 }
 
 impl Decoder {
@@ -56,31 +56,34 @@ impl Decoder {
         }
     }
 
-    /// The next of what is in the input, which is shortened by it; `None` where more is to come.
+    /// Returns the next event and advances `input` past it. Returns `None` if more input is needed.
     pub(super) fn next<'b>(
         &mut self,
         input: &mut &'b mut [u8],
-    ) -> Option<Result<Event<'b>, Fault>> {
+    ) -> Option<Result<Event<'b>, FrameError>> {
         loop {
             let Some(frame) = &mut self.frame else {
                 match self.take_header(input) {
                     Ok(Some(frame)) => self.frame = Some(frame),
                     Ok(None) => return None,
-                    Err(fault) => return Some(Err(fault)),
+                    Err(error) => return Some(Err(error)),
                 }
                 continue;
             };
-            let here = usize::try_from(frame.left).unwrap_or(usize::MAX);
-            let count = here.min(input.len());
+
+            let expected = usize::try_from(frame.remaining).unwrap_or(usize::MAX);
+            let count = expected.min(input.len());
             let (payload, rest) = std::mem::take(input).split_at_mut(count);
             *input = rest;
             frame.unmask(payload);
-            let is_over = frame.left == 0;
-            if !is_over && count == 0 {
+            let is_complete = frame.remaining == 0;
+            if !is_complete && count == 0 {
                 return None;
             }
+
+            // The payload of a data frame is passed on as it arrives.
             if frame.opcode < FIRST_CONTROL {
-                if is_over {
+                if is_complete {
                     self.frame = None;
                 }
                 if !payload.is_empty() {
@@ -88,8 +91,10 @@ impl Decoder {
                 }
                 continue;
             }
+
+            // A control frame is buffered until it is complete.
             frame.control.extend_from_slice(payload);
-            if !is_over {
+            if !is_complete {
                 return None;
             }
             let opcode = frame.opcode;
@@ -98,15 +103,15 @@ impl Decoder {
             match opcode {
                 PING => return Some(Ok(Event::Ping(payload))),
                 PONG => {}
-                _ => return Some(close(payload)),
+                _ => return Some(parse_close(payload)),
             }
         }
     }
 
-    /// A whole header, if it is there.
-    fn take_header(&mut self, input: &mut &mut [u8]) -> Result<Option<Frame>, Fault> {
+    /// Consumes input until the header is complete. Returns `None` if more input is needed.
+    fn take_header(&mut self, input: &mut &mut [u8]) -> Result<Option<Frame>, FrameError> {
         loop {
-            if let Some(frame) = self.header_so_far()? {
+            if let Some(frame) = self.parse_header()? {
                 self.header.clear();
                 return Ok(Some(frame));
             }
@@ -118,80 +123,91 @@ impl Decoder {
         }
     }
 
-    fn header_so_far(&mut self) -> Result<Option<Frame>, Fault> {
+    /// Parses the buffered header. Returns `None` if it is incomplete.
+    fn parse_header(&mut self) -> Result<Option<Frame>, FrameError> {
         let [first, second, rest @ ..] = self.header.as_slice() else {
             return Ok(None);
         };
         if rest.is_empty() {
-            check(*first, *second, self.in_message, self.accepts_text)?;
+            check_header(*first, *second, self.in_message, self.accepts_text)?;
         }
-        let length = second & 0x7F;
-        let extended = match length {
+
+        // The lengths 126 and 127 announce an extended length of 2 and 8 bytes.
+        let length = second & LENGTH_BITS;
+        let extended_size = match length {
             126 => 2,
             127 => 8,
             _ => 0,
         };
-        let Some((long, mask)) = rest.split_at_checked(extended) else {
+        let Some((length_bytes, mask)) = rest.split_at_checked(extended_size) else {
             return Ok(None);
         };
         let Ok(mask) = <[u8; 4]>::try_from(mask) else {
             return Ok(None);
         };
-        let number = long.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
-        let (left, least) = match extended {
-            2 => (number, 126),
-            8 => (number, 1 << 16),
+        let extended_length = length_bytes
+            .iter()
+            .fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+        let (remaining, length_min) = match extended_size {
+            2 => (extended_length, 126),
+            8 => (extended_length, 1 << 16),
             _ => (u64::from(length), 0),
         };
-        if left < least || left >> 63 != 0 {
-            return Err(protocol("invalid payload length encoding"));
+        // A length must use its shortest encoding, and its highest bit must be 0 (§5.2).
+        if remaining < length_min || remaining >> 63 != 0 {
+            return Err(protocol_error("invalid payload length encoding"));
         }
-        let opcode = first & 0x0F;
+        let opcode = first & OPCODE_BITS;
         if opcode < FIRST_CONTROL {
             self.in_message = first & FIN == 0;
         }
         Ok(Some(Frame {
             opcode,
-            left,
+            remaining,
             mask,
             control: Vec::new(),
         }))
     }
 }
 
-/// What the first two bytes alone can break.
-fn check(first: u8, second: u8, in_message: bool, accepts_text: bool) -> Result<(), Fault> {
-    if first & 0x70 != 0 {
-        return Err(protocol("a reserved bit is set"));
+/// Validates the first two bytes of a header.
+fn check_header(
+    first: u8,
+    second: u8,
+    in_message: bool,
+    accepts_text: bool,
+) -> Result<(), FrameError> {
+    if first & RESERVED_BITS != 0 {
+        return Err(protocol_error("a reserved bit is set"));
     }
     if second & MASKED == 0 {
-        return Err(protocol("a frame is not masked"));
+        return Err(protocol_error("a frame is not masked"));
     }
-    let opcode = first & 0x0F;
+    let opcode = first & OPCODE_BITS;
     match opcode {
-        CONTINUATION if !in_message => {
-            Err(protocol("a continuation frame has no preceding message"))
-        }
-        TEXT if !accepts_text => Err(Fault {
+        CONTINUATION if !in_message => Err(protocol_error(
+            "a continuation frame has no preceding message",
+        )),
+        TEXT if !accepts_text => Err(FrameError {
             status: UNSUPPORTED,
-            what: "MQTT requires binary messages, not text (MQTT-6.0.0-1)",
+            reason: "MQTT requires binary messages, not text (MQTT-6.0.0-1)",
         }),
-        TEXT | BINARY if in_message => Err(protocol("a message begins within another")),
-        CLOSE | PING | PONG if first & FIN == 0 || second & 0x7F > CONTROL_BYTES_MAX => {
-            Err(protocol("a control frame is fragmented or too long"))
+        TEXT | BINARY if in_message => Err(protocol_error("a message begins within another")),
+        CLOSE | PING | PONG if first & FIN == 0 || second & LENGTH_BITS > CONTROL_BYTES_MAX => {
+            Err(protocol_error("a control frame is fragmented or too long"))
         }
         CONTINUATION | TEXT | BINARY | CLOSE | PING | PONG => Ok(()),
-        _ => Err(protocol("unknown opcode")),
+        _ => Err(protocol_error("unknown opcode")),
     }
 }
 
-fn close(payload: Vec<u8>) -> Result<Event<'static>, Fault> {
+fn parse_close(payload: Vec<u8>) -> Result<Event<'static>, FrameError> {
     match payload.as_slice() {
         [] => Ok(Event::Close(None, payload)),
-        [_] => Err(protocol("truncated close status code")),
+        [_] => Err(protocol_error("truncated close status code")),
         [high, low, reason @ ..] => {
             let status = u16::from_be_bytes([*high, *low]);
-            // What may be sent (§7.4); others would be an error to send back.
+            // The status is echoed to the client, so replace one that must not be sent (§7.4).
             let is_known = matches!(status, 1000..=1003 | 1007..=1014 | 3000..=4999);
             let status = if is_known { status } else { GOING_AWAY };
             Ok(Event::Close(Some(status), reason.to_vec()))
@@ -200,6 +216,7 @@ fn close(payload: Vec<u8>) -> Result<Event<'static>, Fault> {
 }
 
 impl Frame {
+    /// Unmasks the next part of the payload in place, eight bytes at a time, and counts it as read.
     fn unmask(&mut self, payload: &mut [u8]) {
         let (chunks, rest) = payload.as_chunks_mut::<8>();
         let [a, b, c, d] = self.mask;
@@ -210,18 +227,29 @@ impl Frame {
         for (byte, mask) in rest.iter_mut().zip(self.mask.iter().cycle()) {
             *byte ^= mask;
         }
+        // The next part continues at this offset of the key.
         self.mask.rotate_left(payload.len() % 4);
-        self.left = self.left.saturating_sub(payload.len() as u64);
+        self.remaining = self.remaining.saturating_sub(payload.len() as u64);
     }
 }
 
-fn protocol(what: &'static str) -> Fault {
-    let status = PROTOCOL_ERROR;
-    Fault { status, what }
+fn protocol_error(reason: &'static str) -> FrameError {
+    FrameError {
+        status: PROTOCOL_ERROR,
+        reason,
+    }
 }
 
-const FIN: u8 = 0x80;
+// The first byte of a header.
+pub(super) const FIN: u8 = 0x80;
+const RESERVED_BITS: u8 = 0x70;
+const OPCODE_BITS: u8 = 0x0F;
+
+// The second byte of a header.
 const MASKED: u8 = 0x80;
+const LENGTH_BITS: u8 = 0x7F;
+
+// Opcodes.
 const CONTINUATION: u8 = 0;
 const TEXT: u8 = 1;
 pub const BINARY: u8 = 2;
@@ -229,7 +257,10 @@ const FIRST_CONTROL: u8 = 8;
 pub const CLOSE: u8 = 8;
 const PING: u8 = 9;
 pub const PONG: u8 = 10;
+
 const CONTROL_BYTES_MAX: u8 = 125;
+
+// Status codes (§7.4.1).
 const PROTOCOL_ERROR: u16 = 1002;
 const UNSUPPORTED: u16 = 1003;
 
@@ -259,36 +290,36 @@ mod tests {
     }
 
     #[derive(Debug, Default, PartialEq, Eq)]
-    struct Seen {
+    struct Decoded {
         bytes: Vec<u8>,
         pings: Vec<Vec<u8>>,
         end: Option<Result<Option<u16>, u16>>,
     }
 
-    /// Everything that comes of the input, in pieces of that size.
-    fn decode(input: &[u8], piece: usize) -> Seen {
+    /// Decodes `input` in pieces of the given size.
+    fn decode(input: &[u8], piece: usize) -> Decoded {
         let mut decoder = Decoder::default();
-        let mut seen = Seen::default();
+        let mut decoded = Decoded::default();
         for piece in input.chunks(piece) {
             let mut copy = piece.to_vec();
             let mut rest = copy.as_mut_slice();
             while let Some(event) = decoder.next(&mut rest) {
                 match event {
-                    Ok(Event::Bytes(bytes)) => seen.bytes.extend_from_slice(bytes),
-                    Ok(Event::Ping(payload)) => seen.pings.push(payload),
-                    Ok(Event::Close(status, _)) => seen.end = Some(Ok(status)),
-                    Err(fault) => seen.end = Some(Err(fault.status)),
+                    Ok(Event::Bytes(bytes)) => decoded.bytes.extend_from_slice(bytes),
+                    Ok(Event::Ping(payload)) => decoded.pings.push(payload),
+                    Ok(Event::Close(status, _)) => decoded.end = Some(Ok(status)),
+                    Err(error) => decoded.end = Some(Err(error.status)),
                 }
-                if seen.end.is_some() {
-                    return seen;
+                if decoded.end.is_some() {
+                    return decoded;
                 }
             }
         }
-        seen
+        decoded
     }
 
     #[test]
-    fn what_is_sent_in_any_frames_and_read_in_any_pieces_is_the_same_bytes() {
+    fn fragmentation_and_split_reads_do_not_change_the_payload() {
         let bytes: Vec<u8> = (0..70_000_u32)
             .map(|number| number.to_be_bytes()[3])
             .collect();
@@ -299,7 +330,7 @@ mod tests {
         input.extend(frame(FIN | PONG, b"unasked"));
         input.extend(frame(FIN | CONTINUATION, &bytes[5..300]));
         input.extend(frame(FIN | CLOSE, &[0x03, 0xE8]));
-        let expected = Seen {
+        let expected = Decoded {
             bytes: [&bytes[..], &bytes[..300]].concat(),
             pings: vec![b"still there?".to_vec()],
             end: Some(Ok(Some(1000))),
@@ -310,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn what_breaks_the_rules_ends_it() {
+    fn invalid_frames_close_the_connection() {
         let unmasked = vec![FIN | BINARY, 1, b'x'];
         let long = vec![FIN | BINARY, MASKED | 0x7E, 0, 5, 0, 0, 0, 0];
         let half = frame(FIN | CLOSE, &[3]);
@@ -336,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_make_it_panic() {
+    fn arbitrary_input_causes_no_panic() {
         for seed in 0..20_000_u64 {
             let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
             let input: Vec<u8> = (0..24)

@@ -13,7 +13,7 @@ use crate::Secret;
 use crate::host::is_own_host;
 use crate::transport::PROXY_HEADERS;
 
-/// What has come of a request.
+/// Buffers an upgrade request until it is complete.
 #[derive(Debug, Default)]
 pub(super) struct Handshake {
     request: Vec<u8>,
@@ -23,9 +23,10 @@ pub(super) struct Handshake {
 /// Which requests a listener accepts. The default accepts all MQTT clients.
 #[derive(Debug, Default)]
 pub struct Options {
-    /// STOMP clients need no subprotocol, and may also send text messages.
+    /// Whether the listener serves STOMP, whose clients need no subprotocol and may send text
+    /// messages.
     pub is_stomp: bool,
-    /// If empty, all paths are allowed.
+    /// The only allowed path. If it is empty, all paths are allowed.
     pub path: String,
     /// The allowed values of the `Origin` header. If empty, all are allowed.
     pub origins: Vec<String>,
@@ -40,7 +41,7 @@ pub struct Credentials {
     pub password: Secret,
 }
 
-/// A request that is granted.
+/// The result of an accepted upgrade request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Accepted {
     pub(super) response: Vec<u8>,
@@ -49,10 +50,10 @@ pub(super) struct Accepted {
     pub(super) credentials: Option<Box<Credentials>>,
 }
 
-/// One that is not.
+/// The result of a refused upgrade request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Refused {
-    pub(super) why: &'static str,
+    pub(super) reason: &'static str,
     pub(super) response: Vec<u8>,
 }
 
@@ -68,41 +69,48 @@ impl Handshake {
         self.options.is_stomp
     }
 
-    /// Takes input until the request is whole; what follows it stays.
+    /// Consumes input up to the end of the request, and returns the response. Returns `None` if
+    /// more input is needed.
     pub(super) fn take(&mut self, input: &mut &mut [u8]) -> Option<Result<Accepted, Refused>> {
-        let before = self.request.len();
-        let room = REQUEST_BYTES_MAX - before.min(REQUEST_BYTES_MAX);
+        let buffered = self.request.len();
+        let room = REQUEST_BYTES_MAX - buffered.min(REQUEST_BYTES_MAX);
         let count = input.len().min(room);
         self.request.extend_from_slice(input.get(..count)?);
-        let from = before.saturating_sub(END.len() - 1);
-        let tail = self.request.get(from..).unwrap_or_default();
-        let end = tail.windows(END.len()).position(|window| window == END);
-        let Some(end) = end.map(|end| from + end + END.len()) else {
+
+        // The empty line that ends the request may have begun in the previous input.
+        let search_start = buffered.saturating_sub(REQUEST_END.len() - 1);
+        let tail = self.request.get(search_start..).unwrap_or_default();
+        let end = tail
+            .windows(REQUEST_END.len())
+            .position(|window| window == REQUEST_END);
+        let Some(end) = end.map(|end| search_start + end + REQUEST_END.len()) else {
             *input = std::mem::take(input).get_mut(count..)?;
-            let is_full = self.request.len() >= REQUEST_BYTES_MAX;
-            return is_full.then(|| Err(refuse("431 Request Header Fields Too Large", TOO_LONG)));
+            if self.request.len() >= REQUEST_BYTES_MAX {
+                return Some(Err(refuse("431 Request Header Fields Too Large", TOO_LONG)));
+            }
+            return None;
         };
-        *input = std::mem::take(input).get_mut(end - before..)?;
+        *input = std::mem::take(input).get_mut(end - buffered..)?;
         let request = std::mem::take(&mut self.request);
-        Some(answer(
+        Some(respond(
             request.get(..end).unwrap_or_default(),
             &self.options,
         ))
     }
 }
 
-/// What to say to a whole request.
-fn answer(request: &[u8], options: &Options) -> Result<Accepted, Refused> {
-    let bad = |why| refuse("400 Bad Request", why);
+/// Validates a complete request, and builds its response.
+fn respond(request: &[u8], options: &Options) -> Result<Accepted, Refused> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut parsed = httparse::Request::new(&mut headers);
     match parsed.parse(request) {
         Ok(httparse::Status::Complete(_)) => {}
-        Ok(httparse::Status::Partial) => return Err(bad("incomplete HTTP request")),
-        Err(_) => return Err(bad("malformed HTTP request")),
+        Ok(httparse::Status::Partial) => return Err(bad_request("incomplete HTTP request")),
+        Err(_) => return Err(bad_request("malformed HTTP request")),
     }
+
     if parsed.method != Some("GET") || parsed.version != Some(1) {
-        return Err(bad("expected an HTTP/1.1 GET request"));
+        return Err(bad_request("expected an HTTP/1.1 GET request"));
     }
     let has = |name, token| has_token(parsed.headers, name, token);
     if !has("upgrade", "websocket") || !has("connection", "upgrade") {
@@ -119,36 +127,55 @@ fn answer(request: &[u8], options: &Options) -> Result<Accepted, Refused> {
     }
     let key = value(parsed.headers, "sec-websocket-key");
     let Some(key) = key.filter(|key| is_key(key)) else {
-        return Err(bad("Sec-WebSocket-Key must be 16 bytes in base64"));
+        return Err(bad_request("Sec-WebSocket-Key must be 16 bytes in base64"));
     };
-    let offered = tokens(parsed.headers, "sec-websocket-protocol");
     check_path_and_origin(&parsed, options)?;
-    let protocol = if options.is_stomp {
-        STOMP_PROTOCOLS
-            .iter()
-            .find(|known| offered.contains(&known.as_bytes()))
-    } else {
-        // The first that the client offers (MQTT-6.0.0-3, -4).
-        let known = |token: &&[u8]| PROTOCOLS.iter().find(|known| known.as_bytes() == *token);
-        let missing = || bad("Sec-WebSocket-Protocol must include mqtt or mqttv3.1");
-        Some(offered.iter().find_map(known).ok_or_else(missing)?)
+
+    let protocol = match select_subprotocol(parsed.headers, options)? {
+        Some(name) => format!("Sec-WebSocket-Protocol: {name}\r\n"),
+        None => String::new(),
     };
-    let protocol = protocol.map_or_else(String::new, |name| {
-        format!("Sec-WebSocket-Protocol: {name}\r\n")
-    });
-    let accept = accept_of(key);
+    let accept = accept_value(key);
     let response = format!(
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Accept: {accept}\r\n{protocol}\r\n"
     );
-    let credentials = value(parsed.headers, "authorization")
-        .filter(|_| options.reads_credentials)
-        .and_then(basic_credentials);
+    let credentials = if options.reads_credentials {
+        value(parsed.headers, "authorization").and_then(basic_credentials)
+    } else {
+        None
+    };
     Ok(Accepted {
         response: response.into_bytes(),
         why_foreign: why_foreign(parsed.headers),
         credentials,
     })
+}
+
+/// Selects one of the client's subprotocols. Only STOMP can do without one.
+fn select_subprotocol(
+    headers: &[httparse::Header<'_>],
+    options: &Options,
+) -> Result<Option<&'static str>, Refused> {
+    let offered = tokens(headers, "sec-websocket-protocol");
+    if options.is_stomp {
+        return Ok(STOMP_PROTOCOLS
+            .into_iter()
+            .find(|name| offered.contains(&name.as_bytes())));
+    }
+
+    // MQTT uses the first known name that the client offers (MQTT-6.0.0-3, -4).
+    for token in offered {
+        if let Some(name) = MQTT_PROTOCOLS
+            .into_iter()
+            .find(|name| name.as_bytes() == token)
+        {
+            return Ok(Some(name));
+        }
+    }
+    Err(bad_request(
+        "Sec-WebSocket-Protocol must include mqtt or mqttv3.1",
+    ))
 }
 
 fn check_path_and_origin(
@@ -170,7 +197,12 @@ fn check_path_and_origin(
     if !options.path.is_empty() && path != Some(options.path.as_str()) {
         return Err(refuse("404 Not Found", wrong_path));
     }
-    let is_allowed = |origin: &&[u8]| options.origins.iter().any(|one| one.as_bytes() == *origin);
+    let is_allowed = |origin: &&[u8]| {
+        options
+            .origins
+            .iter()
+            .any(|allowed| allowed.as_bytes() == *origin)
+    };
     if !options.origins.is_empty() && !tokens(request.headers, "origin").iter().all(is_allowed) {
         return Err(refuse("403 Forbidden", wrong_origin));
     }
@@ -179,17 +211,20 @@ fn check_path_and_origin(
 
 fn basic_credentials(authorization: &[u8]) -> Option<Box<Credentials>> {
     let (scheme, encoded) = str::from_utf8(authorization).ok()?.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("basic").then_some(())?;
-    let both = Secret::new(Base64::decode_vec(encoded.trim()).ok()?);
-    let mut parts = both.reveal().splitn(2, |byte| *byte == b':');
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+    let decoded = Secret::new(Base64::decode_vec(encoded.trim()).ok()?);
+    let mut parts = decoded.reveal().splitn(2, |byte| *byte == b':');
     Some(Box::new(Credentials {
         user: parts.next()?.to_vec(),
         password: Secret::new(parts.next()?),
     }))
 }
 
+/// Describes the header, if any, which shows that the client may not be on this machine.
 fn why_foreign(headers: &[httparse::Header<'_>]) -> Option<String> {
-    let shown = |value: &[u8]| text_of(value.get(..SHOWN_BYTES_MAX).unwrap_or(value));
+    let truncated = |value: &[u8]| text_of(value.get(..SHOWN_BYTES_MAX).unwrap_or(value));
     let is_present = |name: &&str| !tokens(headers, name).is_empty();
     if let Some(name) = PROXY_HEADERS.into_iter().find(is_present) {
         return Some(format!(
@@ -197,46 +232,52 @@ fn why_foreign(headers: &[httparse::Header<'_>]) -> Option<String> {
         ));
     }
     if let Some(origin) = value(headers, "origin").filter(|origin| !is_local(origin)) {
-        let origin = shown(origin);
+        let origin = truncated(origin);
         return Some(format!(
             "the page's Origin is {origin}, not localhost or a loopback address"
         ));
     }
     value(headers, "host")
         .filter(|host| !str::from_utf8(host).is_ok_and(is_own_host))
-        .map(shown)
+        .map(truncated)
         .map(|host| format!("the request's Host is {host}, not a name of this machine"))
 }
 
-fn refuse(status: &str, why: &'static str) -> Refused {
+fn bad_request(reason: &'static str) -> Refused {
+    refuse("400 Bad Request", reason)
+}
+
+fn refuse(status: &str, reason: &'static str) -> Refused {
     let version = if status.starts_with("426") {
         "Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
     } else {
         ""
     };
-    let length = why.len() + 1;
+    let length = reason.len() + 1;
     let response = format!(
         "HTTP/1.1 {status}\r\n{version}Connection: close\r\nContent-Type: text/plain\r\n\
-         Content-Length: {length}\r\n\r\n{why}\n"
+         Content-Length: {length}\r\n\r\n{reason}\n"
     );
     Refused {
-        why,
+        reason,
         response: response.into_bytes(),
     }
 }
 
-/// The one value of that name, trimmed.
-fn value<'h>(headers: &[httparse::Header<'h>], name: &str) -> Option<&'h [u8]> {
-    let mut of_name = headers.iter().filter(|h| h.name.eq_ignore_ascii_case(name));
-    let value = of_name.next()?.value.trim_ascii();
-    of_name.next().is_none().then_some(value)
+/// The trimmed value of a header. Returns `None` if the header is missing or repeated.
+fn value<'header>(headers: &[httparse::Header<'header>], name: &str) -> Option<&'header [u8]> {
+    let mut matching = headers
+        .iter()
+        .filter(|header| header.name.eq_ignore_ascii_case(name));
+    let value = matching.next()?.value.trim_ascii();
+    matching.next().is_none().then_some(value)
 }
 
-/// What stands between commas in all headers of that name.
-fn tokens<'h>(headers: &[httparse::Header<'h>], name: &str) -> Vec<&'h [u8]> {
+/// The comma-separated tokens of all headers with this name.
+fn tokens<'header>(headers: &[httparse::Header<'header>], name: &str) -> Vec<&'header [u8]> {
     headers
         .iter()
-        .filter(|h| h.name.eq_ignore_ascii_case(name))
+        .filter(|header| header.name.eq_ignore_ascii_case(name))
         .flat_map(|header| header.value.split(|byte| *byte == b','))
         .map(<[u8]>::trim_ascii)
         .collect()
@@ -249,7 +290,7 @@ fn has_token(headers: &[httparse::Header<'_>], name: &str, token: &str) -> bool 
         .any(|found| found.eq_ignore_ascii_case(token.as_bytes()))
 }
 
-/// Sixteen bytes in base64.
+/// Whether `key` is 16 bytes in base64, which take 22 digits and two padding characters.
 fn is_key(key: &[u8]) -> bool {
     let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
     match key.strip_suffix(b"==") {
@@ -258,7 +299,8 @@ fn is_key(key: &[u8]) -> bool {
     }
 }
 
-fn accept_of(key: &[u8]) -> String {
+/// Computes `Sec-WebSocket-Accept` from the client's key.
+fn accept_value(key: &[u8]) -> String {
     let mut hash = Sha1::new();
     hash.update(key);
     hash.update(GUID);
@@ -284,10 +326,10 @@ fn is_local(origin: &[u8]) -> bool {
             .is_ok_and(|address| address.to_canonical().is_loopback())
 }
 
-const END: &[u8] = b"\r\n\r\n";
+const REQUEST_END: &[u8] = b"\r\n\r\n";
 const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-const PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
-/// The preferred one first.
+const MQTT_PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
+/// The subprotocols of STOMP, in order of preference.
 const STOMP_PROTOCOLS: [&str; 3] = ["v12.stomp", "v11.stomp", "v10.stomp"];
 const TOO_LONG: &str = "the request is larger than 8 KiB";
 const REQUEST_BYTES_MAX: usize = 8 << 10;
@@ -320,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_the_standard_is_granted_however_it_comes() {
+    fn the_rfc_example_is_accepted_however_it_is_split() {
         let bytes = format!("{REQUEST}after");
         for piece in [1, 5, 100, bytes.len()] {
             let (taken, left) = take(bytes.as_bytes(), piece);
@@ -339,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_such_request_is_refused_with_a_reason() {
+    fn invalid_requests_are_refused_with_a_reason() {
         for (from, to, status) in [
             ("GET", "POST", "400"),
             ("HTTP/1.1", "HTTP/1.0", "400"),
@@ -357,7 +399,7 @@ mod tests {
             assert!(response.starts_with(&expected), "{from}: {response}");
         }
         let (taken, _) = take(&[b'x'; 2 * REQUEST_BYTES_MAX], 100);
-        assert_eq!(taken.unwrap().unwrap_err().why, TOO_LONG);
+        assert_eq!(taken.unwrap().unwrap_err().reason, TOO_LONG);
     }
 
     #[test]
@@ -372,8 +414,8 @@ mod tests {
         ] {
             let request = REQUEST.replace("Host:", &format!("Origin: {origin}\r\nHost:"));
             let (taken, _) = take(request.as_bytes(), request.len());
-            let why = taken.unwrap().unwrap().why_foreign;
-            assert_eq!(why.is_some(), is_foreign, "{origin}");
+            let reason = taken.unwrap().unwrap().why_foreign;
+            assert_eq!(reason.is_some(), is_foreign, "{origin}");
         }
     }
 }
