@@ -32,7 +32,7 @@ pub(crate) fn iana_name(suite: SupportedCipherSuite) -> String {
     name.replace("TLS13_", "TLS_")
 }
 
-/// OpenSSL has names of its own only for the suites of TLS 1.2.
+/// Whether `name` is the suite's IANA or OpenSSL name. The two differ only for TLS 1.2.
 pub(crate) fn is_named(suite: SupportedCipherSuite, name: &str) -> bool {
     let iana = iana_name(suite);
     let openssl = iana.split_once("_WITH_").map(|(key_exchange, cipher)| {

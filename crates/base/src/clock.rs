@@ -47,30 +47,31 @@ impl Clock {
         self.manual.is_some()
     }
 
-    /// Makes now that time, if it is a later one.
+    /// Moves this clock forward to `at_ms`. Does nothing if that time has already passed.
     pub fn advance_to(&mut self, at_ms: u64) {
         let step_ms = at_ms.saturating_sub(self.now_ms());
         self.started_ms += step_ms;
         self.lead_ms += step_ms;
     }
 
-    /// By how much it is ahead of what the system's clock said at the start.
+    /// How far [`Clock::advance_to`] has moved this clock ahead of the calendar.
     pub fn lead_ms(&self) -> u64 {
         self.lead_ms
     }
 
-    /// A time of this clock as people are told it.
+    /// Converts a time of this clock to calendar time, for display.
     pub fn by_calendar(&self, at_ms: u64) -> u64 {
         at_ms.saturating_sub(self.lead_ms)
     }
 
-    /// What this clock will say when the system's says that.
+    /// Converts a time of the system clock to one of this clock. A past time becomes the current
+    /// time.
     pub fn at_system_ms(&self, at_ms: u64) -> u64 {
         self.now_ms()
             .saturating_add(at_ms.saturating_sub(system_ms()))
     }
 
-    /// Now.
+    /// The current time, in milliseconds since 1970.
     pub fn now_ms(&self) -> u64 {
         self.started_ms.saturating_add(self.uptime_ms())
     }
@@ -88,7 +89,7 @@ impl Clock {
         Duration::from_millis(self.now_ms().saturating_sub(at_ms))
     }
 
-    /// The instant of a time of this clock; one long past is the start.
+    /// Converts a time of this clock to an [`Instant`], which is never before the clock's start.
     ///
     /// For a manual clock it is either past or far ahead, so the caller must ask again when it is
     /// woken, as connections do. Other tasks use [`Clock::sleep_until`].
@@ -141,18 +142,19 @@ impl Clock {
     }
 }
 
-/// Nanoseconds since this was first asked, to measure by.
+/// Nanoseconds since the first call, for measuring durations.
 pub fn nanoseconds() -> u64 {
     static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
     u64::try_from(FIRST.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// What the system's clock says now, steps and all: tokens and certificates end by it.
+/// The system clock in milliseconds since 1970. Unlike a [`Clock`], it can jump. Tokens and
+/// certificates expire by this time.
 pub fn system_ms() -> u64 {
     millis(UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
-/// The same: people name a time to restore to by it.
+/// The system clock in seconds since 1970. Point-in-time restores refer to this time.
 pub fn system_seconds() -> u32 {
     (system_ms() / 1000).try_into().unwrap_or(0)
 }

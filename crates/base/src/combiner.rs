@@ -8,35 +8,42 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Lets one thread at a time do a piece of work that others ask for too.
 #[derive(Debug, Default)]
 pub struct Combiner {
-    /// Wishes since the one at work entered, itself included; 0 is nobody at work.
-    wishes: AtomicUsize,
+    /// The number of requests since the working thread entered, including its own. It is 0 while no
+    /// thread is working.
+    requests: AtomicUsize,
 }
 
 impl Combiner {
-    /// Does `work` at least once after this call began, here or by the thread that is at it.
-    /// Where wishes keep coming, one thread does not work for all of them for ever: it hands
-    /// the duty on, to somebody who will enter anew.
-    pub fn enter(&self, mut work: impl FnMut(), hand_on: impl FnOnce()) {
-        if self.wishes.fetch_add(1, Ordering::AcqRel) != 0 {
+    /// Ensures that `work` runs after this call began, on this thread or on the one that is already
+    /// working.
+    ///
+    /// If requests keep arriving, the working thread stops after a few rounds and calls `hand_off`,
+    /// which must arrange for another call of this method.
+    pub fn enter(&self, mut work: impl FnMut(), hand_off: impl FnOnce()) {
+        if self.requests.fetch_add(1, Ordering::AcqRel) != 0 {
             return;
         }
+
         let mut seen = 1;
         for _ in 0..ROUNDS_MAX {
             work();
-            let left = self
-                .wishes
-                .compare_exchange(seen, 0, Ordering::AcqRel, Ordering::Acquire);
-            match left {
+            let released =
+                self.requests
+                    .compare_exchange(seen, 0, Ordering::AcqRel, Ordering::Acquire);
+            match released {
                 Ok(_) => return,
-                Err(more) => seen = more,
+                Err(current) => seen = current,
             }
         }
-        // Who left word before this found somebody at work; the one who is told next comes after.
-        self.wishes.store(0, Ordering::Release);
-        hand_on();
+
+        // Some requests are still pending. The counter is reset first, so that the call which
+        // `hand_off` arranges can enter and serve them.
+        self.requests.store(0, Ordering::Release);
+        hand_off();
     }
 }
 
+/// How often one thread repeats the work before it hands off.
 const ROUNDS_MAX: u32 = 4;
 
 #[cfg(test)]
@@ -46,32 +53,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_wish_is_lost_and_no_two_work_at_once() {
+    fn no_request_is_lost_and_work_never_overlaps() {
         let combiner = Combiner::default();
-        let asked = AtomicU64::new(0);
+        let requested = AtomicU64::new(0);
         let done = AtomicU64::new(0);
         let inside = AtomicU64::new(0);
-        let handed_on = AtomicU64::new(0);
+        let handoffs = AtomicU64::new(0);
         let work = || {
             assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0);
-            done.store(asked.load(Ordering::SeqCst), Ordering::SeqCst);
+            done.store(requested.load(Ordering::SeqCst), Ordering::SeqCst);
             inside.fetch_sub(1, Ordering::SeqCst);
         };
-        let hand_on = || {
-            handed_on.fetch_add(1, Ordering::SeqCst);
+        let hand_off = || {
+            handoffs.fetch_add(1, Ordering::SeqCst);
         };
         std::thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
                     for _ in 0..20_000 {
-                        asked.fetch_add(1, Ordering::SeqCst);
-                        combiner.enter(work, hand_on);
+                        requested.fetch_add(1, Ordering::SeqCst);
+                        combiner.enter(work, hand_off);
                     }
                 });
             }
         });
-        if handed_on.load(Ordering::SeqCst) > 0 {
-            combiner.enter(work, hand_on);
+        if handoffs.load(Ordering::SeqCst) > 0 {
+            combiner.enter(work, hand_off);
         }
         assert_eq!(done.load(Ordering::SeqCst), 80_000);
     }

@@ -27,17 +27,18 @@ pub const SHARED: &str = "$share/";
 /// The content of the file.
 #[derive(Default)]
 pub struct DynamicSecurity {
-    /// By user name.
+    /// The clients, by user name.
     pub clients: BTreeMap<Vec<u8>, Client>,
     /// The operations that are allowed if no rule applies.
     pub allowed_by_default: Vec<Operation>,
     /// The rules of each role.
     roles: Vec<Vec<Rule>>,
-    /// The roles of each group.
+    /// The roles of each group, as indexes into `roles`.
     groups: Vec<Vec<usize>>,
     anonymous_group: Option<usize>,
 }
 
+/// A user of the file. Its roles and groups are indexes, in the order in which they are tried.
 pub struct Client {
     pub password: Option<MosquittoHash>,
     /// The only client identifier that it may use.
@@ -121,7 +122,8 @@ struct Reference {
 }
 
 impl DynamicSecurity {
-    /// `None` for the empty path. An error names the file and the entry.
+    /// Reads the file, or returns `None` if the path is empty. An error names the file and the
+    /// entry.
     pub fn read(path: &Path) -> Result<Option<Self>, String> {
         if path.as_os_str().is_empty() {
             return Ok(None);
@@ -138,10 +140,10 @@ impl DynamicSecurity {
         };
         parsed
             .map(Some)
-            .map_err(|what| format!("{}: {what}", path.display()))
+            .map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// An error names the entry.
+    /// Parses the content of the file. An error names the entry.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         let text = Text::decode(bytes)
             .strict()
@@ -152,7 +154,8 @@ impl DynamicSecurity {
         if sections.iter().all(|key| json.get(key).is_none()) {
             return Err("expected an object with clients, groups and roles".to_owned());
         }
-        let mut all = Self {
+
+        let mut security = Self {
             allowed_by_default: allowed_by_default(&json)?,
             ..Self::default()
         };
@@ -161,36 +164,43 @@ impl DynamicSecurity {
             let name = role.rolename.clone();
             let rules = role
                 .rules()
-                .map_err(|what| format!("role {name:?}: {what}"))?;
-            if roles.insert(name.clone(), all.roles.len()).is_some() {
+                .map_err(|error| format!("role {name:?}: {error}"))?;
+            if roles.insert(name.clone(), security.roles.len()).is_some() {
                 return Err(defined_twice("role", &name));
             }
-            all.roles.push(rules);
+            security.roles.push(rules);
         }
+
         for client in entries::<ClientEntry>(&json, "clients")? {
             let name = client.username.clone();
-            let client = client.resolve(&roles);
-            let client = client.map_err(|what| format!("client {name:?}: {what}"))?;
-            if all.clients.insert(name.clone().into(), client).is_some() {
+            let client = client
+                .resolve(&roles)
+                .map_err(|error| format!("client {name:?}: {error}"))?;
+            if security
+                .clients
+                .insert(name.clone().into(), client)
+                .is_some()
+            {
                 return Err(defined_twice("client", &name));
             }
         }
-        all.add_groups(&json, &roles)?;
-        Ok(all)
+        security.add_groups(&json, &roles)?;
+        Ok(security)
     }
 
     /// The rules of a user, or of anonymous clients, in the order in which they are tried.
     pub fn rules_of<'a>(&'a self, client: Option<&'a Client>) -> impl Iterator<Item = &'a Rule> {
-        let (own, groups) = match client {
+        let (direct_roles, groups) = match client {
             Some(client) => (client.roles.as_slice(), client.groups.as_slice()),
             None => (&[][..], self.anonymous_group.as_slice()),
         };
-        let inherited = groups.iter().filter_map(|at| self.groups.get(*at));
+        let inherited = groups.iter().filter_map(|index| self.groups.get(*index));
         let mut seen = BTreeSet::new();
-        own.iter()
+        direct_roles
+            .iter()
             .chain(inherited.flatten())
-            .filter(move |at| seen.insert(**at))
-            .filter_map(|at| self.roles.get(*at))
+            .filter(move |index| seen.insert(**index))
+            .filter_map(|index| self.roles.get(*index))
             .flatten()
     }
 
@@ -198,25 +208,32 @@ impl DynamicSecurity {
         let mut names = BTreeMap::new();
         let mut memberships = Vec::new();
         let groups = entries::<GroupEntry>(json, "groups")?;
-        for (at, group) in groups.iter().enumerate() {
+        for (index, group) in groups.iter().enumerate() {
             let name = group.groupname.as_str();
-            if names.insert(name, at).is_some() {
+            if names.insert(name, index).is_some() {
                 return Err(defined_twice("group", name));
             }
-            let own = in_order(&group.roles, roles);
-            self.groups
-                .push(own.map_err(|what| format!("group {name:?}: {what}"))?);
-            let members = group.clients.iter();
-            memberships.extend(members.map(|one| (one.rank(), name, at, one.name.as_str())));
+            let group_roles = resolve_roles(&group.roles, roles)
+                .map_err(|error| format!("group {name:?}: {error}"))?;
+            self.groups.push(group_roles);
+            for member in &group.clients {
+                memberships.push((member, name, index));
+            }
         }
-        memberships.sort_unstable();
-        for (_, name, group, user) in memberships {
+
+        // A client's groups are tried by priority, and then by name.
+        memberships.sort_unstable_by_key(|&(member, group_name, _)| {
+            (member.rank(), group_name, &member.name)
+        });
+        for (member, name, group) in memberships {
+            let user = &member.name;
             let unknown = || {
                 format!("group {name:?}: there is no client {user:?}: define it, or remove it here")
             };
             let client = self.clients.get_mut(user.as_bytes()).ok_or_else(unknown)?;
             client.groups.push(group);
         }
+
         if let Some(name) = json.get("anonymousgroup").filter(|name| !name.is_null()) {
             let group = name.as_str().and_then(|name| names.get(name));
             let unknown = || format!("anonymousGroup: there is no group {name}");
@@ -237,12 +254,11 @@ impl ClientEntry {
         if self.username.is_empty() {
             return Err("the user name is empty".to_owned());
         }
-        let joined = self
-            .iterations
-            .zip(self.salt)
-            .zip(self.password)
-            .map(|((rounds, salt), hash)| format!("$7${rounds}${salt}${hash}"));
-        let password = self.encoded_password.or(joined).map(|text| {
+        let pbkdf2_hash = match (self.iterations, self.salt, self.password) {
+            (Some(rounds), Some(salt), Some(hash)) => Some(format!("$7${rounds}${salt}${hash}")),
+            _ => None,
+        };
+        let password = self.encoded_password.or(pbkdf2_hash).map(|text| {
             MosquittoHash::read(&text).ok_or(
                 "the password is not a hash within the cost limits: set it again with \
                  mosquitto_ctrl",
@@ -252,14 +268,15 @@ impl ClientEntry {
             password: password.transpose()?,
             client_id: self.clientid,
             is_disabled: self.disabled,
-            roles: in_order(&self.roles, roles)?,
+            roles: resolve_roles(&self.roles, roles)?,
             groups: Vec::new(),
         })
     }
 }
 
 impl RoleEntry {
-    /// Literals come before patterns. Of two rules with one type and topic, the first counts.
+    /// The role's rules, in the order in which they are tried. Literals come before patterns. Of
+    /// two rules with the same type and topic, only the first counts.
     fn rules(mut self) -> Result<Vec<Rule>, String> {
         let mut seen = BTreeSet::new();
         self.acls.retain_mut(|acl| {
@@ -268,13 +285,19 @@ impl RoleEntry {
         });
         self.acls
             .sort_by_key(|acl| (!acl.acltype.ends_with("literal"), Reverse(acl.priority)));
-        let wildcards = (self.allowwildcardsubs == Some(false)).then_some(Ok(Rule {
-            operation: Operation::Subscribe,
-            topic: Topic::Wildcards,
-            allows: false,
-        }));
-        let rules = self.acls.into_iter().map(AclEntry::rule);
-        wildcards.into_iter().chain(rules).collect()
+
+        let mut rules = Vec::new();
+        if self.allowwildcardsubs == Some(false) {
+            rules.push(Rule {
+                operation: Operation::Subscribe,
+                topic: Topic::Wildcards,
+                allows: false,
+            });
+        }
+        for acl in self.acls {
+            rules.push(acl.rule()?);
+        }
+        Ok(rules)
     }
 }
 
@@ -313,15 +336,27 @@ impl Reference {
     }
 }
 
-/// The positions of roles, by priority and then by name.
-fn in_order(named: &[Reference], roles: &BTreeMap<String, usize>) -> Result<Vec<usize>, String> {
-    let mut named: Vec<_> = named.iter().map(|one| (one.rank(), &one.name)).collect();
-    named.sort_unstable();
-    let position = |(_, name): (_, &String)| {
-        let unknown = || format!("there is no role {name:?}: define it, or remove it here");
-        roles.get(name).copied().ok_or_else(unknown)
-    };
-    named.into_iter().map(position).collect()
+/// The indexes of the referenced roles, ordered by priority and then by name.
+fn resolve_roles(
+    references: &[Reference],
+    roles: &BTreeMap<String, usize>,
+) -> Result<Vec<usize>, String> {
+    let mut sorted: Vec<_> = references
+        .iter()
+        .map(|role| (role.rank(), &role.name))
+        .collect();
+    sorted.sort_unstable();
+
+    let mut indexes = Vec::new();
+    for (_, name) in sorted {
+        let Some(&index) = roles.get(name) else {
+            return Err(format!(
+                "there is no role {name:?}: define it, or remove it here"
+            ));
+        };
+        indexes.push(index);
+    }
+    Ok(indexes)
 }
 
 fn allowed_by_default(json: &Value) -> Result<Vec<Operation>, String> {
@@ -333,7 +368,7 @@ fn allowed_by_default(json: &Value) -> Result<Vec<Operation>, String> {
         ("unsubscribe", Operation::Unsubscribe),
     ] {
         let defaults = json.get("defaultaclaccess");
-        match defaults.and_then(|all| all.get(key.to_ascii_lowercase())) {
+        match defaults.and_then(|defaults| defaults.get(key.to_ascii_lowercase())) {
             Some(Value::Bool(true)) => allowed.push(operation),
             Some(Value::Bool(false)) | None => {}
             Some(_) => return Err(format!("defaultACLAccess.{key}: write true or false")),
@@ -346,15 +381,19 @@ fn entries<T: DeserializeOwned>(json: &Value, section: &str) -> Result<Vec<T>, S
     let Some(list) = json.get(section) else {
         return Ok(Vec::new());
     };
-    let list = list.as_array();
-    let list = list.ok_or_else(|| format!("{section}: write a list"))?;
-    let read = |(number, entry): (usize, &Value)| {
-        T::deserialize(entry).map_err(|error| format!("entry {number} of {section}: {error}"))
-    };
-    (1..).zip(list).map(read).collect()
+    let list = list
+        .as_array()
+        .ok_or_else(|| format!("{section}: write a list"))?;
+    (1_usize..)
+        .zip(list)
+        .map(|(number, entry)| {
+            T::deserialize(entry).map_err(|error| format!("entry {number} of {section}: {error}"))
+        })
+        .collect()
 }
 
-/// Mosquitto ignores the case of keys. The JSON parser has limited the depth.
+/// Converts all keys to lower case, because mosquitto ignores their case. The JSON parser's depth
+/// limit bounds the recursion.
 fn with_lowercase_keys(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(with_lowercase_keys).collect(),

@@ -7,9 +7,9 @@ use crate::log;
 /// The exit code of a node that stopped because its disk, or its own state, cannot be trusted.
 pub const EXIT_STORAGE: i32 = 70;
 
-/// Ends the process at once: nothing may be acknowledged any more. The journal's recovery is
-/// what makes this safe.
-pub fn stop_node(why: &str) -> ! {
-    log::error("fatal error; stopping the node", &[("why", &why)]);
+/// Logs the reason and exits at once, so that nothing more is acknowledged. This is safe because
+/// the next start recovers from the journal.
+pub fn stop_node(reason: &str) -> ! {
+    log::error("fatal error; stopping the node", &[("why", &reason)]);
     std::process::exit(EXIT_STORAGE)
 }

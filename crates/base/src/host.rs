@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use hyper::http::uri::Authority;
 
-/// Its name.
+/// The host name of this machine.
 pub fn name() -> &'static str {
     static NAME: LazyLock<String> = LazyLock::new(|| {
         let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
@@ -18,18 +18,18 @@ pub fn name() -> &'static str {
 
 static NODE_NAME: std::sync::OnceLock<String> = std::sync::OnceLock::new();
 
-/// What tools know the node by: `menzil@HOST`, or its name in a cluster.
+/// The node's name: `menzil@HOST`, or its name in a cluster.
 pub fn node_name() -> &'static str {
     static NAME: LazyLock<String> = LazyLock::new(|| format!("menzil@{}", name()));
     NODE_NAME.get().unwrap_or_else(|| &NAME)
 }
 
-/// Sets the name of a cluster member, once in a process.
+/// Sets the name of a cluster member. Only the first call has an effect.
 pub fn set_node_name(name: &str) {
     NODE_NAME.get_or_init(|| name.to_owned());
 }
 
-/// The release whose behaviour and API are followed. Tools choose by it what to ask for.
+/// The RabbitMQ release whose behaviour and API Menzil follows. Tools select their requests by it.
 pub const RABBITMQ_VERSION: &str = "4.3.0";
 
 /// Whether an HTTP `Host` header is an IP address or a name of this machine. Any other name belongs
@@ -47,7 +47,7 @@ pub fn is_own_host(header: &str) -> bool {
 /// machine. It does not count as loopback, so they get no more access than a remote client.
 pub const REMOTE_LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 255, 0, 1));
 
-/// Whether it is this machine's own.
+/// Whether `address` is a loopback address other than [`REMOTE_LOOPBACK`].
 pub fn is_loopback(address: IpAddr) -> bool {
     let address = address.to_canonical();
     address.is_loopback() && address != REMOTE_LOOPBACK

@@ -1,17 +1,17 @@
-//! JSON values as AMQP field values, and back.
+//! Converts between JSON values and AMQP field values.
 
 use menzil_model::table::write_value;
 use menzil_model::wire::Writer as _;
 use menzil_model::{Table, Value, text_of};
 use serde_json::Value as Json;
 
-/// A JSON object as a field table: texts, whole numbers, numbers with a fraction, flags, lists
-/// and objects have a type of their own, `null` is void. The error names the key.
+/// Converts a JSON object to a field table. Each JSON type becomes the corresponding field type,
+/// and `null` becomes void. The error names the key.
 pub fn table_of(object: &serde_json::Map<String, Json>) -> Result<Table, String> {
     table_of_fields(object.iter().map(|(key, value)| (key.as_str(), value)))
 }
 
-/// As [`table_of`], of fields in their order.
+/// Converts JSON fields to a field table as [`table_of`] does, and keeps their order.
 pub fn table_of_fields<'a>(
     fields: impl Iterator<Item = (&'a str, &'a Json)>,
 ) -> Result<Table, String> {
@@ -21,12 +21,12 @@ pub fn table_of_fields<'a>(
             return Err(format!("the key {key:?} is longer than 255 bytes"));
         }
         content.put_short_string(key.as_bytes());
-        write_json(&mut content, value).map_err(|what| format!("{key}: {what}"))?;
+        write_json(&mut content, value).map_err(|error| format!("{key}: {error}"))?;
     }
     Table::copy_from(&content).map_err(|_| "the value is nested too deeply".to_owned())
 }
 
-/// A JSON value as the content of one field: an owner for what [`Value`] borrows.
+/// Converts a JSON value to a table with one unnamed field, from which a [`Value`] can be borrowed.
 pub fn field_of(value: &Json) -> Result<Table, String> {
     let mut content = Vec::new();
     content.put_short_string(b"");
@@ -40,8 +40,8 @@ fn write_json(out: &mut Vec<u8>, value: &Json) -> Result<(), String> {
         Json::Bool(flag) => write_value(out, Value::Bool(*flag)),
         Json::String(text) => write_value(out, Value::LongString(text.as_bytes())),
         Json::Number(number) => match (number.as_i64(), number.as_f64()) {
-            (Some(whole), _) => write_value(out, Value::I64(whole)),
-            (None, Some(fraction)) if !number.is_u64() => write_value(out, Value::F64(fraction)),
+            (Some(integer), _) => write_value(out, Value::I64(integer)),
+            (None, Some(float)) if !number.is_u64() => write_value(out, Value::F64(float)),
             _ => return Err(format!("{number} is too large")),
         },
         Json::Array(items) => {

@@ -23,11 +23,12 @@ impl Place<'_> {
     }
 }
 
-/// Passes `take` each trimmed line that is neither empty nor a comment. An empty path is no file.
+/// Calls `visit` with each trimmed line that is neither empty nor a comment. Does nothing if the
+/// path is empty.
 pub fn read_lines<'a>(
     setting: &str,
     path: &'a Path,
-    mut take: impl FnMut(&str, Place<'a>) -> Result<(), String>,
+    mut visit: impl FnMut(&str, Place<'a>) -> Result<(), String>,
 ) -> Result<(), String> {
     if path.as_os_str().is_empty() {
         return Ok(());
@@ -38,34 +39,44 @@ pub fn read_lines<'a>(
     })?;
     for entry in Text::decode(&bytes).entries() {
         let (line, text) = entry.map_err(|error| format!("{file}:{}: {error}", error.line))?;
-        take(text, Place { file: path, line }).map_err(|what| format!("{file}:{line}: {what}"))?;
+        visit(text, Place { file: path, line }).map_err(|what| format!("{file}:{line}: {what}"))?;
     }
     Ok(())
 }
 
-/// The first character that looks like a space or like nothing, as `U+00A0`. Between two visible
-/// non-ASCII characters it is taken as intended, because scripts and emoji need joiners.
+/// Finds the first invisible or space-like character, and returns its code, such as `U+00A0`. One
+/// between two visible non-ASCII characters is ignored, because scripts and emoji need joiners.
 pub fn invisible_character(text: &str) -> Option<String> {
-    let is_script =
-        |one: Option<char>| one.is_some_and(|one| !one.is_ascii() && !is_invisible(one));
-    let mut invisible = text.match_indices(is_invisible);
-    let (_, found) = invisible.find(|(at, found)| {
-        let before = text.get(..*at).and_then(|part| part.chars().next_back());
-        let after = text
-            .get(at + found.len()..)
-            .and_then(|part| part.chars().next());
-        !(is_script(before) && is_script(after))
-    })?;
-    found
-        .chars()
-        .next()
-        .map(|one| format!("U+{:04X}", u32::from(one)))
+    let mut characters = text.chars().peekable();
+    let mut previous = None;
+    while let Some(character) = characters.next() {
+        let next = characters.peek().copied();
+        let may_be_joiner =
+            previous.is_some_and(is_visible_non_ascii) && next.is_some_and(is_visible_non_ascii);
+        if is_invisible(character) && !may_be_joiner {
+            return Some(format!("U+{:04X}", u32::from(character)));
+        }
+        previous = Some(character);
+    }
+    None
+}
+
+fn is_visible_non_ascii(character: char) -> bool {
+    !character.is_ascii() && !is_invisible(character)
 }
 
 fn is_invisible(character: char) -> bool {
     let is_format = matches!(
         character,
-        '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{3164}' | '\u{feff}'
+        '\u{ad}' // Soft hyphen
+        | '\u{34f}' // Combining grapheme joiner
+        | '\u{61c}' // Arabic letter mark
+        | '\u{180e}' // Mongolian vowel separator
+        | '\u{200b}'..='\u{200f}' // Zero-width characters and direction marks
+        | '\u{202a}'..='\u{202e}' // Direction controls
+        | '\u{2060}'..='\u{206f}' // Word joiner and other format characters
+        | '\u{3164}' // Hangul filler
+        | '\u{feff}' // Byte order mark
     );
     let is_blank = character.is_whitespace() || character.is_control();
     is_format || is_blank && !matches!(character, ' ' | '\t')

@@ -31,9 +31,10 @@ const MOTD_BYTES_MAX: u64 = 16 << 10;
 /// A named value of a line.
 pub type Field<'a> = (&'a str, &'a dyn Loggable);
 
-/// What a line can say: a text, which in JSON too is one unless the type says otherwise.
+/// A value that can be logged. In JSON it is a string, unless the type overrides
+/// [`Loggable::json`].
 pub trait Loggable: Display {
-    /// The text before anything is escaped: that is done once, as the line is made.
+    /// The unescaped text. It is escaped once, when the line is formatted.
     fn text(&self) -> String {
         self.to_string()
     }
@@ -107,32 +108,37 @@ pub type Sink = fn(Duration, LogLevel, &str, &[Field<'_>]);
 
 /// Installs our subscriber for the process, unless it already has one.
 pub fn install(settings: &Settings, sink: Option<Sink>) {
+    // Failures can be logged only after the subscriber is installed.
     let mut failures = Vec::new();
-    let mut fail = |message: &'static str, why| failures.push((message, why));
-    let file = file::LogFile::open(&settings.log_file, settings).map_err(|why| {
-        fail(
+    let file = file::LogFile::open(&settings.log_file, settings).unwrap_or_else(|cause| {
+        failures.push((
             "cannot write log_file, so the log goes only to standard error",
-            why,
-        );
+            cause,
+        ));
+        None
     });
-    let syslog = syslog::Syslog::open(settings)
-        .map_err(|why| fail("cannot use log_syslog; correct it and restart", why));
-    if let Err(why) = http::open(settings) {
-        fail(
+    let syslog = syslog::Syslog::open(settings).unwrap_or_else(|cause| {
+        failures.push(("cannot use log_syslog; correct it and restart", cause));
+        None
+    });
+    if let Err(cause) = http::open(settings) {
+        failures.push((
             "cannot write log_http_file, so requests are not logged",
-            why,
-        );
+            cause,
+        ));
     }
-    let lines = subscriber::Lines::new(settings, file.ok().flatten(), syslog.ok().flatten(), sink);
-    let _ = tracing::subscriber::set_global_default(lines);
-    for (message, why) in failures {
-        error(message, &[("why", &why)]);
+
+    let subscriber = subscriber::LogSubscriber::new(settings, file, syslog, sink);
+    let _ = tracing::subscriber::set_global_default(subscriber);
+    for (message, cause) in failures {
+        error(message, &[("why", &cause)]);
     }
+
     if !settings.motd_file.as_os_str().is_empty()
-        && let Err(why) = log_motd(&settings.motd_file)
+        && let Err(cause) = log_motd(&settings.motd_file)
     {
         let file = settings.motd_file.display();
-        warn("cannot read motd_file", &[("file", &file), ("why", &why)]);
+        warn("cannot read motd_file", &[("file", &file), ("why", &cause)]);
     }
 }
 
@@ -147,22 +153,22 @@ fn log_motd(path: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// A failure that needs an operator.
+/// Logs a failure that needs an operator.
 pub fn error(message: &str, fields: &[Field<'_>]) {
     event::emit(Level::ERROR, message, fields);
 }
 
-/// Something is not as it should be; the server goes on.
+/// Logs a problem that does not stop the server.
 pub fn warn(message: &str, fields: &[Field<'_>]) {
     event::emit(Level::WARN, message, fields);
 }
 
-/// Start, stop, recovery.
+/// Logs a normal event, such as a start, a stop or a recovery.
 pub fn info(message: &str, fields: &[Field<'_>]) {
     event::emit(Level::INFO, message, fields);
 }
 
-/// Each connection.
+/// Logs a detail, such as an event of a single connection.
 pub fn debug(message: &str, fields: &[Field<'_>]) {
     event::emit(Level::DEBUG, message, fields);
 }
@@ -226,6 +232,7 @@ impl<'a> Date<'a> {
     fn of(timestamp: &'a str) -> Self {
         let mut parts = timestamp.split(['-', 'T', '.']);
         let [year, month, day, clock] = std::array::from_fn(|_| parts.next().unwrap_or_default());
+        // The dash takes position 0, because months are numbered from 1.
         let mut months = "- Jan Feb Mar Apr May Jun Jul Aug Sep Oct Nov Dec".split(' ');
         Self {
             year,
@@ -263,15 +270,15 @@ mod tests {
     fn what_a_client_chose_is_escaped_once() {
         let name = Name::new(b"a\\b\t").unwrap();
         let user = Escaped(b"c\\d");
-        let odd = Name::new(b"\xff").unwrap();
-        let fields: [Field<'_>; 3] = [("name", &name), ("user", &user), ("odd", &odd)];
+        let binary = Name::new(b"\xff").unwrap();
+        let fields: [Field<'_>; 3] = [("name", &name), ("user", &user), ("odd", &binary)];
         let text = as_text("T", LogLevel::Info, "hello", &fields[..2]);
         assert_eq!(text, "T info  hello name=a\\\\b\\t user=c\\\\d\n");
         let read: Value =
             serde_json::from_str(&as_json("T", LogLevel::Info, "hello", &fields)).unwrap();
         assert_eq!(read["name"], "a\\b\t");
         assert_eq!(read["user"], "c\\d");
-        // No text is these bytes.
+        // Bytes that are not UTF-8 are escaped in JSON too.
         assert_eq!(read["odd"], "\\xff");
     }
 

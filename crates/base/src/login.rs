@@ -11,7 +11,7 @@ use crate::config::Protocol;
 #[derive(Clone, Debug)]
 pub struct Attempt<'a> {
     pub user: &'a [u8],
-    /// Or a token.
+    /// A password or a token.
     pub password: Secret,
     pub from: IpAddr,
     pub protocol: Protocol,
@@ -58,7 +58,7 @@ impl LoginRefused {
     pub fn advice(self) -> &'static str {
         match self {
             Self::Credentials => "unknown user or wrong password",
-            Self::Unproved(why) => why,
+            Self::Unproved(reason) => reason,
             Self::Unreachable => {
                 "a backend in auth_backends is unavailable, and no other backend accepted the \
                  login"

@@ -37,8 +37,8 @@ impl MessageLine<'_> {
 }
 
 impl Serialize for MessageLine<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut line = to.serialize_map(None)?;
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut line = serializer.serialize_map(None)?;
         self.serialize_head(&mut line)?;
         if let Ok(text) = std::str::from_utf8(self.body) {
             line.serialize_entry("payload", text)?;
@@ -52,34 +52,34 @@ impl Serialize for MessageLine<'_> {
 }
 
 impl Serialize for PropertyList<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let from = self.0;
-        let mut map = to.serialize_map(None)?;
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let properties = self.0;
+        let mut map = serializer.serialize_map(None)?;
         // Written also as null, because a line without it is persistent.
-        map.serialize_entry("delivery_mode", &from.delivery_mode)?;
-        if let Some(priority) = from.priority {
+        map.serialize_entry("delivery_mode", &properties.delivery_mode)?;
+        if let Some(priority) = properties.priority {
             map.serialize_entry("priority", &priority)?;
         }
-        if let Some(timestamp) = from.timestamp {
+        if let Some(timestamp) = properties.timestamp {
             map.serialize_entry("timestamp", &timestamp)?;
         }
         for (name, value) in [
-            ("content_type", from.content_type),
-            ("content_encoding", from.content_encoding),
-            ("correlation_id", from.correlation_id),
-            ("reply_to", from.reply_to),
-            ("expiration", from.expiration),
-            ("message_id", from.message_id),
-            ("type", from.kind),
-            ("user_id", from.user_id),
-            ("app_id", from.app_id),
-            ("cluster_id", from.cluster_id),
+            ("content_type", properties.content_type),
+            ("content_encoding", properties.content_encoding),
+            ("correlation_id", properties.correlation_id),
+            ("reply_to", properties.reply_to),
+            ("expiration", properties.expiration),
+            ("message_id", properties.message_id),
+            ("type", properties.kind),
+            ("user_id", properties.user_id),
+            ("app_id", properties.app_id),
+            ("cluster_id", properties.cluster_id),
         ] {
             if let Some(value) = value {
                 map.serialize_entry(name, &Text(value))?;
             }
         }
-        if let Some(headers) = from.headers {
+        if let Some(headers) = properties.headers {
             map.serialize_entry("headers", &Table(Fields::of(headers)))?;
         }
         map.end()
@@ -87,17 +87,19 @@ impl Serialize for PropertyList<'_> {
 }
 
 impl Serialize for Text<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(self.0) {
-            Ok(text) => to.serialize_str(text),
-            Err(_) => tagged(to, "$base64", Base64::encode_string(self.0)),
+            Ok(text) => serializer.serialize_str(text),
+            Err(_) => tagged(serializer, "$base64", Base64::encode_string(self.0)),
         }
     }
 }
 
 impl Serialize for Table<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let fields: Vec<_> = self.0.collect();
+
+        // A JSON object needs unique UTF-8 keys, and must not be mistaken for a tagged value.
         let mut names = HashSet::new();
         let fits_object = fields
             .iter()
@@ -107,40 +109,44 @@ impl Serialize for Table<'_> {
             .iter()
             .map(|(name, value)| (Text(name), Field(*value)));
         if fits_object && !looks_tagged {
-            to.collect_map(pairs)
+            serializer.collect_map(pairs)
         } else {
-            tagged(to, "$table", pairs.collect::<Vec<_>>())
+            tagged(serializer, "$table", pairs.collect::<Vec<_>>())
         }
     }
 }
 
 impl Serialize for Field<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.0 {
-            Value::Bool(value) => value.serialize(to),
-            Value::I64(number) => number.serialize(to),
-            Value::F64(number) if number.is_finite() => number.serialize(to),
-            Value::LongString(text) => Text(text).serialize(to),
-            Value::Array(items) => to.collect_seq(items.map(Field)),
-            Value::Table(fields) => Table(fields).serialize(to),
-            Value::Void => to.serialize_unit(),
-            Value::I8(number) => tagged(to, "$i8", number),
-            Value::U8(number) => tagged(to, "$u8", number),
-            Value::I16(number) => tagged(to, "$i16", number),
-            Value::U16(number) => tagged(to, "$u16", number),
-            Value::I32(number) => tagged(to, "$i32", number),
-            Value::U32(number) => tagged(to, "$u32", number),
-            Value::F32(number) if number.is_finite() => tagged(to, "$f32", number),
+            Value::Bool(value) => value.serialize(serializer),
+            Value::I64(number) => number.serialize(serializer),
+            Value::F64(number) if number.is_finite() => number.serialize(serializer),
+            Value::LongString(text) => Text(text).serialize(serializer),
+            Value::Array(items) => serializer.collect_seq(items.map(Field)),
+            Value::Table(fields) => Table(fields).serialize(serializer),
+            Value::Void => serializer.serialize_unit(),
+            Value::I8(number) => tagged(serializer, "$i8", number),
+            Value::U8(number) => tagged(serializer, "$u8", number),
+            Value::I16(number) => tagged(serializer, "$i16", number),
+            Value::U16(number) => tagged(serializer, "$u16", number),
+            Value::I32(number) => tagged(serializer, "$i32", number),
+            Value::U32(number) => tagged(serializer, "$u32", number),
+            Value::F32(number) if number.is_finite() => tagged(serializer, "$f32", number),
             // The bits keep the sign and the payload of a NaN.
-            Value::F32(number) => tagged(to, "$f32", format!("{:#x}", number.to_bits())),
-            Value::F64(number) => tagged(to, "$f64", format!("{:#x}", number.to_bits())),
-            Value::Decimal(places, number) => tagged(to, "$decimal", (places, number)),
-            Value::Timestamp(seconds) => tagged(to, "$timestamp", seconds),
-            Value::Binary(bytes) => tagged(to, "$binary", Base64::encode_string(bytes)),
+            Value::F32(number) => tagged(serializer, "$f32", format!("{:#x}", number.to_bits())),
+            Value::F64(number) => tagged(serializer, "$f64", format!("{:#x}", number.to_bits())),
+            Value::Decimal(places, number) => tagged(serializer, "$decimal", (places, number)),
+            Value::Timestamp(seconds) => tagged(serializer, "$timestamp", seconds),
+            Value::Binary(bytes) => tagged(serializer, "$binary", Base64::encode_string(bytes)),
         }
     }
 }
 
-fn tagged<S: Serializer>(to: S, tag: &str, value: impl Serialize) -> Result<S::Ok, S::Error> {
-    to.collect_map([(tag, value)])
+fn tagged<S: Serializer>(
+    serializer: S,
+    tag: &str,
+    value: impl Serialize,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map([(tag, value)])
 }

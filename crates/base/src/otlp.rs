@@ -19,19 +19,20 @@ use crate::log::{Field, name};
 use crate::spans::{self, Span};
 use crate::{entropy, host, tls};
 
-static MAILBOX: OnceLock<SyncSender<Item>> = OnceLock::new();
+static LOG_QUEUE: OnceLock<SyncSender<Item>> = OnceLock::new();
 
 enum Item {
     Record(Value),
-    /// Dropped once what came before it is sent.
+    /// A flush request. The exporter drops the sender when it has sent the earlier records.
     Flush(SyncSender<()>),
 }
 
+/// Starts the thread that exports the log to `log_otlp_url`.
 pub fn start(settings: &Settings) -> Result<(), String> {
     let send = connect(settings, "log_otlp_url", &settings.log_otlp_url, "LOGS")?;
-    let (sender, items) = sync_channel(WAITING_MAX);
+    let (sender, items) = sync_channel(QUEUED_ITEMS_MAX);
     spawn(move || export(&items, send))?;
-    MAILBOX.get_or_init(|| sender);
+    LOG_QUEUE.get_or_init(|| sender);
     Ok(())
 }
 
@@ -62,7 +63,7 @@ fn connect(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| no_thread(&error))?;
+        .map_err(|error| thread_error(&error))?;
     Ok(move |body| {
         let sent = remote.send(&url, "application/json", Some(body));
         runtime.block_on(async { tokio::time::timeout(TIMEOUT, sent).await?.map(drop) })
@@ -74,10 +75,10 @@ fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), String> {
     thread
         .spawn(work)
         .map(drop)
-        .map_err(|error| no_thread(&error))
+        .map_err(|error| thread_error(&error))
 }
 
-fn no_thread(error: &std::io::Error) -> String {
+fn thread_error(error: &std::io::Error) -> String {
     format!("cannot start threads: {error}")
 }
 
@@ -85,36 +86,42 @@ fn no_thread(error: &std::io::Error) -> String {
 /// Errors show no entry, because it may be an API key.
 fn headers(settings: &Settings, signal: &str) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
-    let mut add = |source: &str, number: usize, entry: &str, decode: fn(&str) -> Vec<u8>| {
-        let header = entry.split_once('=').and_then(|(name, value)| {
-            let name = HeaderName::try_from(name.trim()).ok()?;
-            Some((name, HeaderValue::try_from(decode(value.trim())).ok()?))
-        });
-        let (name, value) = header.ok_or_else(|| {
-            format!("entry {number} of {source} must be an HTTP header, written as NAME=VALUE")
-        })?;
-        headers.insert(name, value);
-        Ok::<_, String>(())
-    };
+
     for variable in [
         "OTEL_EXPORTER_OTLP_HEADERS",
         &format!("OTEL_EXPORTER_OTLP_{signal}_HEADERS"),
     ] {
         let list = std::env::var(variable).unwrap_or_default();
-        for (number, entry) in (1..).zip(list.split(',').filter(|one| !one.trim().is_empty())) {
-            add(variable, number, entry, |value| {
+        for (number, entry) in (1..).zip(list.split(',').filter(|entry| !entry.trim().is_empty())) {
+            add_header(&mut headers, entry, |value| {
                 percent_decode_str(value).collect()
-            })?;
+            })
+            .ok_or_else(|| invalid_header(variable, number))?;
         }
     }
     for (number, entry) in (1..).zip(&settings.log_otlp_headers) {
-        add("log_otlp_headers", number, entry, |value| value.into())?;
+        add_header(&mut headers, entry, |value| value.into())
+            .ok_or_else(|| invalid_header("log_otlp_headers", number))?;
     }
     Ok(headers)
 }
 
+/// Adds an entry of the form `NAME=VALUE`. Returns `None` if it is not a valid header.
+fn add_header(headers: &mut HeaderMap, entry: &str, decode: fn(&str) -> Vec<u8>) -> Option<()> {
+    let (name, value) = entry.split_once('=')?;
+    let name = HeaderName::try_from(name.trim()).ok()?;
+    let value = HeaderValue::try_from(decode(value.trim())).ok()?;
+    headers.insert(name, value);
+    Some(())
+}
+
+fn invalid_header(source: &str, number: usize) -> String {
+    format!("entry {number} of {source} must be an HTTP header, written as NAME=VALUE")
+}
+
+/// Queues a log line for export. The line is dropped if the queue is full.
 pub fn post(since_1970: Duration, level: LogLevel, message: &str, fields: &[Field<'_>]) {
-    let Some(mailbox) = MAILBOX.get() else {
+    let Some(queue) = LOG_QUEUE.get() else {
         return;
     };
     let severity = match level {
@@ -123,7 +130,7 @@ pub fn post(since_1970: Duration, level: LogLevel, message: &str, fields: &[Fiel
         LogLevel::Warn => 13,
         LogLevel::Error => 17,
     };
-    let _ = mailbox.try_send(Item::Record(json!({
+    let _ = queue.try_send(Item::Record(json!({
         "timeUnixNano": since_1970.as_nanos().to_string(),
         "severityNumber": severity,
         "severityText": name(level),
@@ -132,10 +139,11 @@ pub fn post(since_1970: Duration, level: LogLevel, message: &str, fields: &[Fiel
     })));
 }
 
+/// Waits, for a limited time, until the queued log lines have been sent.
 pub fn flush() {
     let (sender, sent) = sync_channel(0);
-    if let Some(mailbox) = MAILBOX.get()
-        && mailbox.try_send(Item::Flush(sender)).is_ok()
+    if let Some(queue) = LOG_QUEUE.get()
+        && queue.try_send(Item::Flush(sender)).is_ok()
     {
         let _ = sent.recv_timeout(TIMEOUT);
     }
@@ -145,13 +153,13 @@ fn export(items: &Receiver<Item>, send: impl Fn(String) -> Result<(), Failure>) 
     let resource = resource();
     let mut is_failing = false;
     for first in items {
-        std::thread::sleep(GATHER);
+        std::thread::sleep(BATCH_DELAY);
         let mut records = Vec::new();
-        let mut waiting = Vec::new();
-        for item in std::iter::once(first).chain(items.try_iter().take(WAITING_MAX)) {
+        let mut flushes = Vec::new();
+        for item in std::iter::once(first).chain(items.try_iter().take(QUEUED_ITEMS_MAX)) {
             match item {
                 Item::Record(record) => records.push(record),
-                Item::Flush(sender) => waiting.push(sender),
+                Item::Flush(sender) => flushes.push(sender),
             }
         }
         let body = json!({"resourceLogs": [{
@@ -159,13 +167,13 @@ fn export(items: &Receiver<Item>, send: impl Fn(String) -> Result<(), Failure>) 
             "scopeLogs": [{"scope": {"name": "menzil"}, "logRecords": records}],
         }]});
         let sent = send(body.to_string());
-        // Once, for this line goes the same way.
-        if let Err(why) = &sent
+        // Only the first failure in a row is logged, because the warning is exported too.
+        if let Err(error) = &sent
             && !is_failing
         {
             crate::log::warn(
                 "cannot send log lines to log_otlp_url",
-                &[("why", &why.to_string())],
+                &[("why", &error.to_string())],
             );
         }
         is_failing = sent.is_err();
@@ -176,20 +184,20 @@ fn export_spans(batches: &Receiver<Vec<Span>>, send: impl Fn(String) -> Result<(
     let resource = resource();
     let mut is_failing = false;
     for batch in batches {
-        let sent = batch.chunks(SPANS_PER_REQUEST).try_for_each(|some| {
-            let spans: Vec<_> = some.iter().map(span_json).collect();
+        let sent = batch.chunks(SPANS_PER_REQUEST).try_for_each(|chunk| {
+            let spans: Vec<_> = chunk.iter().map(span_json).collect();
             let body = json!({"resourceSpans": [{
                 "resource": {"attributes": resource},
                 "scopeSpans": [{"scope": {"name": "menzil"}, "spans": spans}],
             }]});
             send(body.to_string())
         });
-        if let Err(why) = &sent
+        if let Err(error) = &sent
             && !is_failing
         {
             crate::log::warn(
                 "cannot send spans to trace_otlp_url",
-                &[("why", &why.to_string())],
+                &[("why", &error.to_string())],
             );
         }
         is_failing = sent.is_err();
@@ -197,6 +205,9 @@ fn export_spans(batches: &Receiver<Vec<Span>>, send: impl Fn(String) -> Result<(
 }
 
 fn span_json(span: &Span) -> Value {
+    // A span ID has 64 bits and must not be zero.
+    let span_id = (entropy::entropy() >> 64) | 1;
+    let (start_ms, end_ms) = span.times;
     let nanoseconds = |ms: u64| Duration::from_millis(ms).as_nanos().to_string();
     let attributes: Vec<_> = span
         .attributes
@@ -205,12 +216,12 @@ fn span_json(span: &Span) -> Value {
         .collect();
     json!({
         "traceId": format!("{:032x}", span.trace_id),
-        "spanId": format!("{:016x}", (entropy::entropy() >> 64) | 1),
+        "spanId": format!("{span_id:016x}"),
         "parentSpanId": format!("{:016x}", span.parent_id),
         "name": span.name,
         "kind": SPAN_KIND_INTERNAL,
-        "startTimeUnixNano": nanoseconds(span.times.0),
-        "endTimeUnixNano": nanoseconds(span.times.1),
+        "startTimeUnixNano": nanoseconds(start_ms),
+        "endTimeUnixNano": nanoseconds(end_ms),
         "attributes": attributes,
         "status": {"code": if span.is_error { STATUS_ERROR } else { 0 }},
     })
@@ -227,7 +238,7 @@ fn resource() -> Value {
 fn attributes(fields: &[Field<'_>]) -> Value {
     let attribute = |(key, value): &Field<'_>| {
         let value = match value.json() {
-            truth if truth.is_boolean() => json!({"boolValue": truth}),
+            flag if flag.is_boolean() => json!({"boolValue": flag}),
             number if number.is_i64() => json!({"intValue": number.to_string()}),
             _ => json!({"stringValue": value.text()}),
         };
@@ -236,9 +247,9 @@ fn attributes(fields: &[Field<'_>]) -> Value {
     fields.iter().map(attribute).collect()
 }
 
-const WAITING_MAX: usize = 2048;
+const QUEUED_ITEMS_MAX: usize = 2048;
 const SPANS_PER_REQUEST: usize = 512;
 const SPAN_KIND_INTERNAL: u8 = 1;
 const STATUS_ERROR: u8 = 2;
-const GATHER: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -2,24 +2,36 @@
 
 use parking_lot::Mutex;
 
-/// The last period of uptime in which lines were asked for, and how many.
+/// Limits the rate of log lines by counting them in fixed periods of uptime.
 #[derive(Default)]
-pub struct RateLimiter(Mutex<(u64, u32)>);
+pub struct RateLimiter(Mutex<Usage>);
+
+#[derive(Default)]
+struct Usage {
+    /// The number of the period in which a line was last requested.
+    period: u64,
+    /// The lines that were requested in that period.
+    lines: u32,
+}
 
 impl RateLimiter {
-    /// Whether one more may be written now.
+    /// Counts a line, and returns whether it may be written.
     pub fn take(&self, uptime_ms: u64) -> bool {
         self.take_over(1, uptime_ms)
     }
 
-    /// As [`RateLimiter::take`], at the same rate but counted over so many seconds: for longer bursts.
+    /// Like [`RateLimiter::take`], with a period of `seconds`. The average rate is the same, but
+    /// longer bursts pass.
     pub fn take_over(&self, seconds: u32, uptime_ms: u64) -> bool {
-        let mut taken = self.0.lock();
+        let mut usage = self.0.lock();
         let period = uptime_ms / 1000 / u64::from(seconds);
-        let before = if taken.0 == period { taken.1 } else { 0 };
-        *taken = (period, before.saturating_add(1));
-        before < LINES_A_SECOND * seconds
+        if usage.period != period {
+            *usage = Usage { period, lines: 0 };
+        }
+        let is_allowed = usage.lines < LINES_PER_SECOND * seconds;
+        usage.lines = usage.lines.saturating_add(1);
+        is_allowed
     }
 }
 
-const LINES_A_SECOND: u32 = 10;
+const LINES_PER_SECOND: u32 = 10;

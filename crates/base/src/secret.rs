@@ -25,17 +25,18 @@ impl fmt::Debug for Secret {
 }
 
 impl Drop for Secret {
-    /// Best effort: the optimiser may drop these writes, a core dump is then less clean.
+    /// Overwrites the bytes to keep them out of core dumps. This is best effort, because the
+    /// optimiser may remove the writes.
     fn drop(&mut self) {
         self.0.fill(0);
         std::hint::black_box(&self.0);
     }
 }
 
-/// An error's text without the passwords of a URI that it quotes: that of the login, and the
-/// parameter `password`.
+/// Masks the passwords of a URI that is quoted in an error message: the one after the user name,
+/// and the query parameter `password`.
 pub fn masked(text: &str) -> String {
-    let text = without_login_password(text);
+    let text = mask_login_password(text).unwrap_or_else(|| text.to_owned());
     let mut parts = text.split("password=");
     let mut masked = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -43,10 +44,10 @@ pub fn masked(text: &str) -> String {
         masked.push_str("password=");
         if is_parameter {
             let end = part.find('&').or_else(|| part.rfind('"'));
-            masked.extend([
-                "***",
-                end.and_then(|end| part.get(end..)).unwrap_or_default(),
-            ]);
+            masked.push_str("***");
+            if let Some(end) = end {
+                masked.push_str(part.get(end..).unwrap_or_default());
+            }
         } else {
             masked.push_str(part);
         }
@@ -54,18 +55,21 @@ pub fn masked(text: &str) -> String {
     masked
 }
 
-fn without_login_password(text: &str) -> String {
-    let parts = || {
-        let quoted = text.find('"')?;
-        let login = quoted + text.get(quoted..)?.find("://")? + 3;
-        let colon = login + text.get(login..)?.find(':')?;
-        let at = text.get(..text.rfind('"')?)?.rfind('@')?;
-        Some((text.get(..=colon)?, text.get(at..)?)).filter(|_| at > colon)
-    };
-    parts().map_or_else(
-        || text.to_owned(),
-        |(start, end)| format!("{start}***{end}"),
-    )
+/// Masks the password in a quoted `SCHEME://USER:PASSWORD@HOST`. Returns `None` if there is none.
+fn mask_login_password(text: &str) -> Option<String> {
+    let first_quote = text.find('"')?;
+    let last_quote = text.rfind('"')?;
+    let user_start = first_quote + text.get(first_quote..)?.find("://")? + "://".len();
+    let colon = user_start + text.get(user_start..)?.find(':')?;
+    let at_sign = text.get(..last_quote)?.rfind('@')?;
+    if at_sign <= colon {
+        return None;
+    }
+    Some(format!(
+        "{}***{}",
+        text.get(..=colon)?,
+        text.get(at_sign..)?
+    ))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::sync::mpsc::SyncSender;
 
 pub(crate) static EXPORTER: OnceLock<SyncSender<Vec<Span>>> = OnceLock::new();
 
+/// One step of a traced message, as an OpenTelemetry span.
 pub struct Span {
     pub trace_id: u128,
     pub parent_id: u64,

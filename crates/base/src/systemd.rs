@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::log;
 
-/// Sends lines such as `READY=1`, if somebody asked for them.
+/// Sends a state such as `READY=1` to the service manager, if `NOTIFY_SOCKET` is set.
 pub fn notify(state: &str) {
     if let Some(name) = std::env::var_os("NOTIFY_SOCKET")
         && let Err(error) = send(&name, state)

@@ -19,7 +19,7 @@ pub struct Text<'a> {
 /// A line that is neither UTF-8 nor UTF-16. It is displayed without its number.
 #[derive(Debug, PartialEq, Eq)]
 pub struct NotText {
-    /// From 1.
+    /// The line number, starting at 1.
     pub line: usize,
 }
 
@@ -30,8 +30,10 @@ impl fmt::Display for NotText {
 }
 
 impl<'a> Text<'a> {
-    /// Copies nothing if `bytes` are UTF-8 with Unix line endings.
+    /// Detects the encoding and decodes `bytes`. Nothing is copied for UTF-8 with Unix line
+    /// endings.
     pub fn decode(bytes: &'a [u8]) -> Self {
+        // UTF-16 starts with a byte order mark, or with an ASCII character whose high byte is zero.
         let (text, is_lossy) = match bytes {
             [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf_16(bytes, u16::from_le_bytes),
             [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf_16(bytes, u16::from_be_bytes),
@@ -44,6 +46,7 @@ impl<'a> Text<'a> {
         if !text.contains('\r') && !text.contains(BYTE_ORDER_MARK) {
             return Self { text, is_lossy };
         }
+
         // Files that were joined with `cat` have a mark at the start of each part.
         let unix = text.replace("\r\n", "\n").replace('\r', "\n");
         let lines = unix.split_inclusive('\n');
@@ -59,7 +62,8 @@ impl<'a> Text<'a> {
         &self.text
     }
 
-    /// The text of a format without comments.
+    /// Returns the text, or an error if any of it could not be decoded. Use it for formats without
+    /// comments.
     pub fn strict(self) -> Result<Cow<'a, str>, NotText> {
         if !self.is_intact(&self.text) {
             let before = self.text.lines().take_while(|line| self.is_intact(line));
@@ -69,10 +73,11 @@ impl<'a> Text<'a> {
         Ok(self.text)
     }
 
-    /// Whether `part` of the text is what the file says. NUL results from mixed encodings, as when
+    /// Whether `part` of the text was decoded correctly. NUL results from mixed encodings, as when
     /// PowerShell's `>>` appends UTF-16 to a UTF-8 file.
     pub fn is_intact(&self, part: &str) -> bool {
-        !(part.contains('\0') || self.is_lossy && part.contains(char::REPLACEMENT_CHARACTER))
+        let has_replacement = self.is_lossy && part.contains(char::REPLACEMENT_CHARACTER);
+        !has_replacement && !part.contains('\0')
     }
 
     /// The trimmed lines that are neither empty nor `#` comments, each with its number.
@@ -81,18 +86,23 @@ impl<'a> Text<'a> {
             .zip(self.text.lines().map(str::trim_ascii))
             .filter(|(_, text)| !text.is_empty() && (!text.starts_with('#') || text.contains('\0')))
             .map(|(line, text)| {
-                self.is_intact(text)
-                    .then_some((line, text))
-                    .ok_or(NotText { line })
+                if self.is_intact(text) {
+                    Ok((line, text))
+                } else {
+                    Err(NotText { line })
+                }
             })
     }
 }
 
+/// Decodes UTF-16. Returns the text, and whether any bytes could not be decoded.
 fn utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> (Cow<'static, str>, bool) {
     let (pairs, rest) = bytes.as_chunks();
-    let units = pairs.iter().copied().map(unit);
-    // Half a unit becomes an unpaired surrogate.
-    let units: Vec<u16> = units.chain(rest.iter().map(|_| 0xd800)).collect();
+    let mut units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+    if !rest.is_empty() {
+        // A leftover byte becomes an unpaired surrogate, which cannot be decoded.
+        units.push(0xd800);
+    }
     let mut text = String::from_utf16_lossy(&units);
     let mut is_lossy = String::from_utf16(&units).is_err();
     if ends_in_utf_8(bytes) {

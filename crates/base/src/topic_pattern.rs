@@ -5,44 +5,45 @@
 
 use bytes::Bytes;
 
-/// See the module.
+/// A topic filter that may contain placeholders.
 #[derive(Clone, Debug)]
 pub struct Pattern {
-    /// Each blank, behind the text before it.
-    blanks: Vec<(String, Blank)>,
+    /// Each placeholder, with the literal text that precedes it.
+    placeholders: Vec<(String, Placeholder)>,
+    /// The literal text after the last placeholder.
     tail: Bytes,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Blank {
+enum Placeholder {
     ClientId,
     User,
 }
 
-/// What a pattern is for one client.
+/// The result of substituting a client's names into a pattern.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Filled {
-    /// With its names.
+    /// The filter with every placeholder replaced.
     Whole(Bytes),
-    /// A name does not fit into a level: this has `#` from that level on. It may deny, and must
-    /// not allow.
+    /// A name cannot be part of a topic level, so the filter ends with `#` at that level. Use this
+    /// filter only to deny access, never to allow it.
     Wider(Bytes),
-    /// It wants a user name, and the client has none.
+    /// The pattern needs a user name, and the client has none.
     Nothing,
 }
 
 impl Pattern {
-    /// With `{client_id}` and `{username}`.
+    /// Parses a filter of the settings, whose placeholders are `{client_id}` and `{username}`.
     pub fn of_settings(text: &str) -> Result<Self, String> {
         let pattern = Self::read(
             text,
             &[
-                ("{client_id}", Blank::ClientId),
-                ("{username}", Blank::User),
+                ("{client_id}", Placeholder::ClientId),
+                ("{username}", Placeholder::User),
             ],
         )?;
-        // A misspelt blank would deny nothing, and nobody would see it.
-        if text.matches('{').count() > pattern.blanks.len() {
+        // A rule with a misspelt placeholder would silently deny nothing.
+        if text.matches('{').count() > pattern.placeholders.len() {
             return Err(format!(
                 "{text:?} has a brace that is not part of {{client_id}} or {{username}}"
             ));
@@ -50,17 +51,20 @@ impl Pattern {
         Ok(pattern)
     }
 
-    /// With `%c` and `%u`.
+    /// Parses a filter of mosquitto, whose placeholders are `%c` and `%u`.
     pub fn of_acl(text: &str) -> Result<Self, String> {
-        Self::read(text, &[("%c", Blank::ClientId), ("%u", Blank::User)])
+        Self::read(
+            text,
+            &[("%c", Placeholder::ClientId), ("%u", Placeholder::User)],
+        )
     }
 
-    /// Without blanks.
+    /// Parses a filter without placeholders.
     pub fn plain(text: &str) -> Result<Self, String> {
         Self::read(text, &[])
     }
 
-    fn read(text: &str, words: &[(&str, Blank)]) -> Result<Self, String> {
+    fn read(text: &str, spellings: &[(&str, Placeholder)]) -> Result<Self, String> {
         if text.starts_with("$share/") {
             return Err(format!(
                 "{text:?} is a shared subscription: rules apply to topics, so omit $share/NAME/"
@@ -72,40 +76,45 @@ impl Pattern {
                  last level"
             ));
         }
-        let mut blanks = Vec::new();
-        let mut rest = text;
+
+        let mut placeholders = Vec::new();
+        let mut literal = String::new();
+        let mut characters = text.chars();
         loop {
-            let Some(((before, behind), blank)) = words
-                .iter()
-                .filter_map(|(word, blank)| Some((rest.split_once(word)?, *blank)))
-                .min_by_key(|((before, _), _)| before.len())
-            else {
-                let tail = Bytes::copy_from_slice(rest.as_bytes());
-                return Ok(Self { blanks, tail });
-            };
-            blanks.push((before.to_owned(), blank));
-            rest = behind;
+            let rest = characters.as_str();
+            if let Some((placeholder, after)) = strip_placeholder(rest, spellings) {
+                placeholders.push((std::mem::take(&mut literal), placeholder));
+                characters = after.chars();
+            } else if let Some(character) = characters.next() {
+                literal.push(character);
+            } else {
+                break;
+            }
         }
+        Ok(Self {
+            placeholders,
+            tail: Bytes::copy_from_slice(literal.as_bytes()),
+        })
     }
 
-    /// For the client with these names.
+    /// Replaces the placeholders by a client's identifier and user name.
     pub fn fill(&self, client_id: &[u8], user: Option<&[u8]>) -> Filled {
-        if self.blanks.is_empty() {
+        if self.placeholders.is_empty() {
             return Filled::Whole(self.tail.clone());
         }
         let mut filter = Vec::new();
-        for (before, blank) in &self.blanks {
+        for (before, placeholder) in &self.placeholders {
             filter.extend_from_slice(before.as_bytes());
-            let name = match (blank, user) {
-                (Blank::ClientId, _) => client_id,
-                (Blank::User, Some(user)) => user,
-                (Blank::User, None) => return Filled::Nothing,
+            let name = match (placeholder, user) {
+                (Placeholder::ClientId, _) => client_id,
+                (Placeholder::User, Some(user)) => user,
+                (Placeholder::User, None) => return Filled::Nothing,
             };
-            if name.iter().any(|byte| b"/+#".contains(byte))
-                || filter.is_empty() && name.starts_with(b"$")
-            {
+            let changes_levels = name.iter().any(|byte| b"/+#".contains(byte));
+            let makes_dollar_filter = filter.is_empty() && name.starts_with(b"$");
+            if changes_levels || makes_dollar_filter {
                 let slash = filter.iter().rposition(|byte| *byte == b'/');
-                filter.truncate(slash.map_or(0, |at| at + 1));
+                filter.truncate(slash.map_or(0, |index| index + 1));
                 filter.push(b'#');
                 return Filled::Wider(filter.into());
             }
@@ -114,6 +123,19 @@ impl Pattern {
         filter.extend_from_slice(&self.tail);
         Filled::Whole(filter.into())
     }
+}
+
+/// If `text` starts with a placeholder, returns it and the text after it.
+fn strip_placeholder<'a>(
+    text: &'a str,
+    spellings: &[(&str, Placeholder)],
+) -> Option<(Placeholder, &'a str)> {
+    for &(spelling, placeholder) in spellings {
+        if let Some(after) = text.strip_prefix(spelling) {
+            return Some((placeholder, after));
+        }
+    }
+    None
 }
 
 /// Whether `text` is a valid topic filter (MQTT 5.0 §4.7) of at most 65,535 levels.
@@ -128,7 +150,7 @@ fn is_topic_filter(text: &str) -> bool {
         && levels.all(is_level)
 }
 
-/// Whether a name would stand for others too, as a part of a binding key.
+/// Whether `name` contains a character that is a wildcard in a binding key.
 pub fn has_wildcard(name: &[u8]) -> bool {
     name.iter().any(|byte| b"#*".contains(byte))
 }

@@ -26,7 +26,8 @@ struct State {
 pub struct Round(Option<&'static ManualTime>);
 
 impl ManualTime {
-    /// It is never freed, so that a [`super::Clock`] can refer to it and be `Copy`.
+    /// Creates a time that starts at `now_ms`. It is leaked, so that a [`super::Clock`] can refer
+    /// to it and be `Copy`.
     pub fn starting_at(now_ms: u64) -> &'static Self {
         Box::leak(Box::new(Self {
             state: watch::Sender::new(State {
@@ -43,7 +44,7 @@ impl ManualTime {
             .send_modify(|state| state.now_ms += super::millis(time));
     }
 
-    /// While the timers are held, none of them fires, even if it is due.
+    /// Holds or releases the timers. A held timer does not fire, even if it is due.
     pub fn set_held(&self, is_held: bool) {
         self.state.send_modify(|state| state.is_held = is_held);
     }

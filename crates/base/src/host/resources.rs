@@ -3,7 +3,7 @@
 use std::fs::read_to_string;
 use std::path::Path;
 
-/// Of this process.
+/// The resident memory of this process.
 pub fn resident_bytes() -> Option<u64> {
     bytes_of(Path::new("/proc/self/status"), "VmRSS:")
 }
@@ -12,8 +12,8 @@ pub fn resident_bytes() -> Option<u64> {
 pub fn cpu_ticks() -> Option<u64> {
     let stat = read_to_string("/proc/self/stat").ok()?;
     // Fields 14 and 15 of proc_pid_stat(5). Field 2 is in parentheses and may contain spaces.
-    let fields = stat.rsplit_once(')')?.1.split_whitespace();
-    let times = fields.skip(11).take(2);
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let times = after_name.split_whitespace().skip(11).take(2);
     times.map(|ticks| ticks.parse::<u64>().ok()).sum()
 }
 
@@ -31,10 +31,13 @@ fn memory_under(root: &Path) -> Option<u64> {
         .min()
 }
 
-/// By a line of `/proc/self/cgroup`, version 1 or 2. Groups above bind too, and a container may
-/// have its own mounted as the topmost.
+/// The memory limit of the control group (version 1 or 2) in a line of `/proc/self/cgroup`.
+///
+/// The group's ancestors are read too, because their limits also apply, and because a container may
+/// have its own group mounted as the root.
 fn limit_of(root: &Path, line: &str) -> Option<u64> {
-    let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+    let (_hierarchy, rest) = line.split_once(':')?;
+    let (controllers, group) = rest.split_once(":/")?;
     let (mount, files): (_, &[_]) = if controllers.is_empty() {
         ("sys/fs/cgroup", &["memory.max", "memory.high"])
     } else if controllers.split(',').any(|name| name == "memory") {
@@ -53,6 +56,7 @@ fn limit_of(root: &Path, line: &str) -> Option<u64> {
         .min()
 }
 
+/// Reads a line such as `MemTotal: 8 kB` from a file, and returns its value in bytes.
 fn bytes_of(file: &Path, key: &str) -> Option<u64> {
     let text = read_to_string(file).ok()?;
     let value = text.lines().find_map(|line| line.strip_prefix(key))?;

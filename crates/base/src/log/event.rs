@@ -21,27 +21,29 @@ pub(super) fn emit(level: Level, message: &str, fields: &[Field<'_>]) {
     if level > LevelFilter::current() {
         return;
     }
-    let first: Field<'_> = ("message", &message);
-    let (names, values): (Vec<_>, Vec<_>) = std::iter::once(&first)
+    let message_field: Field<'_> = ("message", &message);
+    let (names, values): (Vec<_>, Vec<_>) = std::iter::once(&message_field)
         .chain(fields)
-        .map(|(name, value)| (*name, typed(*value)))
+        .map(|(name, value)| (*name, tracing_value(*value)))
         .unzip();
     let values: Vec<_> = values.iter().map(|value| Some(&**value)).collect();
-    let metadata = Site::of(level, &names).described();
+    let metadata = Site::of(level, &names).init_metadata();
     if tracing::dispatcher::get_default(|subscriber| subscriber.enabled(metadata)) {
         Event::dispatch(metadata, &metadata.fields().value_set_all(&values));
     }
 }
 
-fn typed(value: &dyn Loggable) -> Box<dyn Value> {
+/// Converts a field's value. Numbers and booleans keep their types.
+fn tracing_value(value: &dyn Loggable) -> Box<dyn Value> {
     let json = value.json();
     match (json.as_u64(), json.as_bool()) {
         (Some(number), _) => Box::new(number),
-        (_, Some(truth)) => Box::new(truth),
+        (_, Some(flag)) => Box::new(flag),
         _ => Box::new(value.text()),
     }
 }
 
+/// A `tracing` call site for one level and one set of field names.
 struct Site {
     level: Level,
     names: Vec<&'static str>,
@@ -49,6 +51,7 @@ struct Site {
 }
 
 impl Site {
+    /// Returns the site for this level and these names, and registers it on first use.
     fn of(level: Level, names: &[&str]) -> &'static Self {
         static SITES: Mutex<Vec<&Site>> = Mutex::new(Vec::new());
         let mut sites = SITES.lock();
@@ -58,6 +61,7 @@ impl Site {
         {
             return site;
         }
+
         let site: &Self = Box::leak(Box::new(Self {
             level,
             names: names
@@ -66,13 +70,13 @@ impl Site {
                 .collect(),
             metadata: OnceLock::new(),
         }));
-        site.described();
+        site.init_metadata();
         tracing::callsite::register(site);
         sites.push(site);
         site
     }
 
-    fn described(&'static self) -> &'static Metadata<'static> {
+    fn init_metadata(&'static self) -> &'static Metadata<'static> {
         self.metadata.get_or_init(|| {
             let fields = FieldSet::new(&self.names, Identifier(self));
             Metadata::new(
@@ -93,7 +97,7 @@ impl Callsite for Site {
     fn set_interest(&self, _: Interest) {}
 
     fn metadata(&self) -> &Metadata<'_> {
-        // It is described before anybody knows of it.
+        // This never blocks, because the metadata is initialised before the site is registered.
         self.metadata.wait()
     }
 }

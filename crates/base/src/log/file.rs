@@ -23,7 +23,7 @@ pub(super) struct LogFile {
     schedule: Option<Schedule>,
     files_kept: u16,
     /// When the last line was written, in seconds since 1970. Locked while a line is written.
-    written: Mutex<u64>,
+    last_write: Mutex<u64>,
 }
 
 impl LogFile {
@@ -32,37 +32,39 @@ impl LogFile {
         let Some(directory) = path.parent() else {
             return Ok(None);
         };
-        let modified = fs::metadata(path).and_then(|found| found.modified());
+        let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
         let file = Self {
             path: path.to_owned(),
             bytes_max: settings.log_file_bytes_max.0,
             schedule: Schedule::parse(&settings.log_rotation_date),
             files_kept: settings.log_files_kept,
-            written: Mutex::new(modified.map_or(0, seconds)),
+            last_write: Mutex::new(modified.map_or(0, seconds)),
         };
         match fs::create_dir_all(directory).and_then(|()| file.append("")) {
             Ok(()) => Ok(Some(file)),
-            Err(why) => Err(io::Error::other(format!("{}: {why}", path.display()))),
+            Err(error) => Err(io::Error::other(format!("{}: {error}", path.display()))),
         }
     }
 
+    /// Appends a line, after rotating the file if it is full or the schedule is due.
     pub(super) fn append(&self, line: &str) -> io::Result<()> {
-        let mut written = self.written.lock();
-        let before = *written;
+        let mut last_write = self.last_write.lock();
+        let before = *last_write;
         let now = seconds(SystemTime::now());
-        *written = now;
+        *last_write = now;
+
         let is_due = self
             .schedule
-            .is_some_and(|one| falls_between(one, before, now));
-        let must_rotate = |found: fs::Metadata| {
-            let is_full = self.bytes_max > 0 && found.len() + line.len() as u64 > self.bytes_max;
-            found.is_file() && found.len() > 0 && (is_due || is_full)
+            .is_some_and(|schedule| falls_between(schedule, before, now));
+        let must_rotate = |metadata: fs::Metadata| {
+            let is_full = self.bytes_max > 0 && metadata.len() + line.len() as u64 > self.bytes_max;
+            metadata.is_file() && metadata.len() > 0 && (is_due || is_full)
         };
         if fs::symlink_metadata(&self.path).is_ok_and(must_rotate) {
             self.rotate()?;
         }
-        let mut options = OpenOptions::new();
-        let mut file = options
+
+        let mut file = OpenOptions::new()
             .create(true)
             .append(true)
             .mode(0o640)
@@ -70,13 +72,13 @@ impl LogFile {
         file.write_all(line.as_bytes())
     }
 
-    /// As in RabbitMQ, the newest of the rotated files ends in `.0`.
+    /// Shifts the numbered files by one. As in RabbitMQ, the newest one ends in `.0`.
     fn rotate(&self) -> io::Result<()> {
         if self.files_kept == 0 {
             return fs::remove_file(&self.path);
         }
         for number in (1..self.files_kept).rev() {
-            // It is missing until the log has been rotated that often.
+            // The older files do not exist until the log has been rotated often enough.
             let _ = fs::rename(
                 numbered(&self.path, number - 1),
                 numbered(&self.path, number),
@@ -100,22 +102,34 @@ fn seconds(time: SystemTime) -> u64 {
 
 /// Whether the schedule has a time after `before`, up to and including `now`.
 fn falls_between(schedule: Schedule, before: u64, now: u64) -> bool {
-    let period = schedule.hour.map_or(HOUR_SECONDS, |_| DAY_SECONDS);
-    let offset = schedule.hour.unwrap_or(0) * HOUR_SECONDS + schedule.minute * 60;
-    let day_of_month = |time: u64| Date::of(&timestamp(time * 1000)).day;
-    let is_on_day = |time: u64, day: u64| {
-        let own = day_of_month(time);
-        own == day || own < day && day_of_month(time + DAY_SECONDS) == 1
+    let period = match schedule.hour {
+        Some(_) => DAY_SECONDS,
+        None => HOUR_SECONDS,
     };
-    // 1970 began on a Thursday.
-    let weekday = |time: u64| (time / DAY_SECONDS + 4) % 7;
-    let times = (before / period..=now / period).map(|number| number * period + offset);
-    times
+    let offset = schedule.hour.unwrap_or(0) * HOUR_SECONDS + schedule.minute * 60;
+    (before / period..=now / period)
+        .map(|number| number * period + offset)
         .filter(|time| before < *time && *time <= now)
         .any(|time| {
             schedule.weekday.is_none_or(|day| day == weekday(time))
                 && schedule.day.is_none_or(|day| is_on_day(time, day))
         })
+}
+
+/// Whether `time` is on that day of the month, or on the last day of a shorter month.
+fn is_on_day(time: u64, day: u64) -> bool {
+    let actual = day_of_month(time);
+    actual == day || (actual < day && day_of_month(time + DAY_SECONDS) == 1)
+}
+
+fn day_of_month(time: u64) -> u64 {
+    Date::of(&timestamp(time * 1000)).day
+}
+
+/// The day of the week, where 0 is Sunday.
+fn weekday(time: u64) -> u64 {
+    // 1970 began on a Thursday.
+    (time / DAY_SECONDS + 4) % 7
 }
 
 #[cfg(test)]

@@ -53,8 +53,9 @@ impl Request {
             clock,
         } = Date::of(&time);
         let user = escaped(user.unwrap_or("-").as_bytes()).replace(' ', "\\x20");
-        let [line, referer, agent] =
-            [self.line.as_bytes(), &self.referer, &self.agent].map(escaped);
+        let line = escaped(self.line.as_bytes());
+        let referer = escaped(&self.referer);
+        let agent = escaped(&self.agent);
         let peer = self.peer.to_canonical();
         // A full disk must not fail the request.
         let _ = file.append(&format!(

@@ -13,19 +13,21 @@ static LINES: Mutex<VecDeque<(u64, Box<str>)>> = Mutex::new(VecDeque::new());
 /// Keeps the start of a line, and drops the oldest line if there are too many.
 pub(super) fn push(line: &str) {
     let line = line.trim_end();
-    let start = line.get(..line.floor_char_boundary(LINE_BYTES_MAX));
+    let truncated = line.get(..line.floor_char_boundary(LINE_BYTES_MAX));
     let mut lines = LINES.lock();
     let number = lines.back().map_or(1, |(last, _)| last + 1);
     if lines.len() >= LINES_MAX {
         lines.pop_front();
     }
-    lines.push_back((number, start.unwrap_or_default().into()));
+    lines.push_back((number, truncated.unwrap_or_default().into()));
 }
 
 /// The kept lines whose numbers are above `number`, and the number of the last line.
 pub fn after(number: u64) -> (Vec<String>, u64) {
     let lines = LINES.lock();
-    let newer = lines.iter().filter(|(own, _)| *own > number);
+    let newer = lines
+        .iter()
+        .filter(|(line_number, _)| *line_number > number);
     let last = lines.back().map_or(0, |(last, _)| *last);
     (newer.map(|(_, line)| line.to_string()).collect(), last)
 }

@@ -38,7 +38,7 @@ static FOLLOWERS: OnceLock<broadcast::Sender<(LogLevel, String)>> = OnceLock::ne
 /// The least severe levels that are logged.
 struct Levels {
     default: LogLevel,
-    /// In the order of [`CATEGORIES`].
+    /// The level of each category that has one, in the order of [`CATEGORIES`].
     categories: [Option<LogLevel>; CATEGORIES.len()],
 }
 
@@ -50,13 +50,17 @@ impl Levels {
         }
     }
 
+    /// The level that applies to an event: that of its category, or else the default.
     fn of(&self, metadata: &Metadata<'_>) -> LogLevel {
-        let has = |name: &&str| metadata.fields().field(name).is_some();
-        let found = CATEGORIES
-            .iter()
-            .zip(self.categories)
-            .find(|((_, fields), _)| fields.iter().all(has));
-        found.and_then(|(_, level)| level).unwrap_or(self.default)
+        for ((_, names), level) in CATEGORIES.iter().zip(self.categories) {
+            if names
+                .iter()
+                .all(|name| metadata.fields().field(name).is_some())
+            {
+                return level.unwrap_or(self.default);
+            }
+        }
+        self.default
     }
 
     fn install(self) {
@@ -65,8 +69,8 @@ impl Levels {
     }
 }
 
-/// See the module.
-pub(super) struct Lines {
+/// Formats each event as a line, and writes it to standard error and the configured destinations.
+pub(super) struct LogSubscriber {
     format: LogFormat,
     file: Option<LogFile>,
     syslog: Option<Syslog>,
@@ -99,7 +103,7 @@ fn level_of(level: Level) -> LogLevel {
     }
 }
 
-impl Lines {
+impl LogSubscriber {
     pub(super) fn new(
         settings: &Settings,
         file: Option<LogFile>,
@@ -121,8 +125,9 @@ impl Lines {
     }
 }
 
-impl Subscriber for Lines {
-    /// Of libraries only warnings and errors: their other lines may hold what clients sent.
+impl Subscriber for LogSubscriber {
+    /// Libraries may log only warnings and errors, because their other lines may contain client
+    /// data.
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let level = *metadata.level();
         metadata.is_event()
@@ -132,8 +137,8 @@ impl Subscriber for Lines {
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
         let levels = LEVELS.read();
-        let of_categories = levels.categories.into_iter().flatten();
-        Some(match of_categories.fold(levels.default, LogLevel::max) {
+        let category_levels = levels.categories.into_iter().flatten();
+        Some(match category_levels.fold(levels.default, LogLevel::max) {
             LogLevel::Error => LevelFilter::ERROR,
             LogLevel::Warn => LevelFilter::WARN,
             LogLevel::Info => LevelFilter::INFO,
@@ -142,23 +147,25 @@ impl Subscriber for Lines {
     }
 
     fn event(&self, event: &Event<'_>) {
-        let mut said = Said::default();
-        event.record(&mut said);
+        let mut content = EventContent::default();
+        event.record(&mut content);
         let level = level_of(*event.metadata().level());
-        let since = SystemTime::now()
+        let since_epoch = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
-        let time = timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
-        let fields: Vec<_> = said
+        let time = timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX));
+        let fields: Vec<_> = content
             .fields
             .iter()
             .map(|(name, value)| (*name, value as &dyn Loggable))
             .collect();
         let text = match self.format {
-            LogFormat::Text => as_text(&time, level, &said.message, &fields),
-            LogFormat::Json => as_json(&time, level, &said.message, &fields),
+            LogFormat::Text => as_text(&time, level, &content.message, &fields),
+            LogFormat::Json => as_json(&time, level, &content.message, &fields),
         };
-        // One write per line keeps lines of several threads whole; a closed stderr is no failure.
+
+        // A single write keeps the lines of different threads apart. A closed standard error is
+        // ignored.
         let _ = std::io::stderr().write_all(text.as_bytes());
         super::recent::push(&text);
         if let Some(file) = &self.file {
@@ -168,12 +175,14 @@ impl Subscriber for Lines {
         if let Some(syslog) = &self.syslog {
             syslog.send(&time, level, &text);
         }
-        if let Some(followers) = FOLLOWERS.get().filter(|_| level <= self.exchange_level) {
-            let start = text.get(..text.floor_char_boundary(FOLLOWED_LINE_BYTES_MAX));
-            let _ = followers.send((level, start.unwrap_or_default().to_owned()));
+        if let Some(followers) = FOLLOWERS.get()
+            && level <= self.exchange_level
+        {
+            let truncated = text.get(..text.floor_char_boundary(FOLLOWED_LINE_BYTES_MAX));
+            let _ = followers.send((level, truncated.unwrap_or_default().to_owned()));
         }
         if let Some(sink) = self.sink {
-            sink(since, level, &said.message, &fields);
+            sink(since_epoch, level, &content.message, &fields);
         }
     }
 
@@ -187,13 +196,14 @@ impl Subscriber for Lines {
     fn exit(&self, _: &span::Id) {}
 }
 
+/// The message and the fields of an event.
 #[derive(Default)]
-struct Said {
+struct EventContent {
     message: String,
     fields: Vec<(&'static str, Value)>,
 }
 
-impl Visit for Said {
+impl Visit for EventContent {
     fn record_u64(&mut self, field: &Field, value: u64) {
         self.fields.push((field.name(), value.into()));
     }

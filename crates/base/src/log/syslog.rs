@@ -30,13 +30,14 @@ impl Syslog {
         let server = addresses
             .min_by_key(SocketAddr::is_ipv6)
             .ok_or_else(|| io::Error::other("the host has no address"))?;
-        let own: IpAddr = match (server.is_ipv4(), server.ip().is_loopback()) {
+
+        let local_address: IpAddr = match (server.is_ipv4(), server.ip().is_loopback()) {
             (true, true) => Ipv4Addr::LOCALHOST.into(),
             (true, false) => Ipv4Addr::UNSPECIFIED.into(),
             (false, true) => Ipv6Addr::LOCALHOST.into(),
             (false, false) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let socket = UdpSocket::bind((own, 0))?;
+        let socket = UdpSocket::bind((local_address, 0))?;
         socket.set_nonblocking(true)?;
         Ok(Some(Self {
             socket,
@@ -61,6 +62,7 @@ impl Syslog {
         let identity = &self.options.identity;
         let pid = std::process::id();
         let line = line.trim_start_matches(time).trim();
+
         let mut datagram = if self.options.is_rfc5424 {
             format!("<{priority}>1 {time} {host} {identity} {pid} - - {line}")
         } else {

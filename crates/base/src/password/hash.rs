@@ -17,9 +17,9 @@ use crate::Secret;
 #[serde(try_from = "String", into = "String")]
 pub struct PasswordHash(String);
 
-/// Memory that one check may take, so that an entry of the file cannot ask for all of it.
+/// The most memory that one check may use, so that a configured hash cannot exhaust memory.
 pub(super) const MEMORY_KIB_MAX: u32 = 256 * 1024;
-/// Passes over that memory.
+/// The most passes over that memory that one check may make.
 pub(super) const PASSES_MAX: u32 = 16;
 
 impl PasswordHash {
@@ -39,25 +39,27 @@ impl PasswordHash {
         self.check(password, memory).unwrap_or(false)
     }
 
-    /// `None` where the hash does not read, which the constructor has ruled out.
+    /// Whether the password matches. Returns `None` for a malformed hash, which the constructor
+    /// rules out.
     fn check(&self, password: &Secret, memory: &mut Memory) -> Option<bool> {
         let stored = phc::PasswordHash::new(&self.0).ok()?;
         let salt = stored.salt?;
-        let wanted = stored.hash?;
+        let expected = stored.hash?;
         let version = match stored.version {
             Some(number) => Version::try_from(number).ok()?,
             None => Version::default(),
         };
         let params = Params::try_from(&stored).ok()?;
+
         let blocks = memory.blocks(params.block_count());
         let argon2 = Argon2::new(Algorithm::Argon2id, version, params);
         let mut bytes = [0; phc::Output::MAX_LENGTH];
-        let found = bytes.get_mut(..wanted.len())?;
+        let computed = bytes.get_mut(..expected.len())?;
         argon2
-            .hash_password_into_with_memory(password.reveal(), &salt, found, blocks)
+            .hash_password_into_with_memory(password.reveal(), &salt, computed, blocks)
             .ok()?;
-        // This comparison takes the same time wherever they differ.
-        Some(phc::Output::new(found).ok()? == wanted)
+        // `Output` is compared in constant time.
+        Some(phc::Output::new(computed).ok()? == expected)
     }
 
     pub fn as_bytes(&self) -> &[u8] {
@@ -65,12 +67,13 @@ impl PasswordHash {
     }
 }
 
-/// What checks are made in, kept from one to the next: freed and asked for anew by ever other
-/// threads, the allocator would keep a block for each of them.
+/// Working memory for argon2, which is reused between checks. If each check allocated its own, the
+/// allocator would keep a block for every thread that has run a check.
 #[derive(Default)]
 pub struct Memory(Vec<Block>);
 
 impl Memory {
+    /// Returns at least `count` blocks.
     pub fn blocks(&mut self, count: usize) -> &mut [Block] {
         if self.0.len() < count {
             self.0.resize(count, Block::new());
@@ -87,27 +90,27 @@ impl TryFrom<String> for PasswordHash {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        const MAKE_ONE: &str = "generate one with `menzil hash-password`";
+        const ADVICE: &str = "generate one with `menzil hash-password`";
         let hash = phc::PasswordHash::new(&text)
-            .map_err(|_| format!("password_hash is not a PHC string: {MAKE_ONE}"))?;
+            .map_err(|_| format!("password_hash is not a PHC string: {ADVICE}"))?;
         if hash.algorithm.as_str() != "argon2id" {
             return Err(format!(
-                "password_hash uses {}, but only argon2id is supported: {MAKE_ONE}",
+                "password_hash uses {}, but only argon2id is supported: {ADVICE}",
                 hash.algorithm
             ));
         }
         let params = Params::try_from(&hash)
-            .map_err(|_| format!("password_hash has invalid parameters: {MAKE_ONE}"))?;
+            .map_err(|_| format!("password_hash has invalid parameters: {ADVICE}"))?;
         if params.m_cost() > MEMORY_KIB_MAX || params.t_cost() > PASSES_MAX {
             return Err(format!(
                 "password_hash requires m={} t={}, but the maximum is m={MEMORY_KIB_MAX} \
-                 t={PASSES_MAX}: {MAKE_ONE}",
+                 t={PASSES_MAX}: {ADVICE}",
                 params.m_cost(),
                 params.t_cost()
             ));
         }
         if hash.salt.is_none() || hash.hash.is_none() {
-            return Err(format!("password_hash has no salt or no hash: {MAKE_ONE}"));
+            return Err(format!("password_hash has no salt or no hash: {ADVICE}"));
         }
         Ok(Self(text))
     }
@@ -143,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_a_larger_check_left_is_no_trouble() {
+    fn memory_is_reused_for_hashes_of_different_costs() {
         const SMALL: &str = "$argon2id$v=19$m=8,t=1,p=1$";
         let password = Secret::new("x");
         let large = PasswordHash::of(&password).unwrap();

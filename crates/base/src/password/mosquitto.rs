@@ -17,11 +17,11 @@ use sha2::{Digest as _, Sha512};
 use super::hash::{MEMORY_KIB_MAX, Memory, PASSES_MAX};
 use crate::Secret;
 
-/// See the module.
+/// A parsed hash from a mosquitto password file.
 pub struct MosquittoHash {
     method: Method,
     salt: Vec<u8>,
-    wanted: Output,
+    expected: Output,
 }
 
 enum Method {
@@ -31,10 +31,10 @@ enum Method {
 }
 
 impl MosquittoHash {
-    /// `None` where it is none of them, or asks for more work than a check may take.
+    /// Parses a hash. Returns `None` if its format is unknown or its cost exceeds the limits.
     pub fn read(text: &str) -> Option<Self> {
         let fields: Vec<&str> = text.split('$').collect();
-        let ["", method @ .., salt, wanted] = fields.as_slice() else {
+        let ["", method @ .., salt, expected] = fields.as_slice() else {
             return None;
         };
         let method = match method {
@@ -48,23 +48,26 @@ impl MosquittoHash {
             ["argon2id", "v=19", costs] => Method::Argon2id(params_of(costs)?),
             _ => return None,
         };
+
         let decode = |text: &str| Base64Unpadded::decode_vec(text.trim_end_matches('=')).ok();
         let salt = decode(salt)?;
-        let wanted = Output::new(&decode(wanted)?).ok()?;
-        let is_whole =
-            matches!(method, Method::Argon2id(_)) || wanted.len() == Sha512::output_size();
-        is_whole.then_some(Self {
+        let expected = Output::new(&decode(expected)?).ok()?;
+        let has_valid_length =
+            matches!(method, Method::Argon2id(_)) || expected.len() == Sha512::output_size();
+        has_valid_length.then_some(Self {
             method,
             salt,
-            wanted,
+            expected,
         })
     }
 
-    /// True where the password is the one.
+    /// Whether the password matches.
     pub fn matches(&self, password: &Secret, memory: &mut Memory) -> bool {
-        let found = self.hash(password.reveal(), memory);
-        // This comparison takes the same time wherever they differ.
-        found.is_some_and(|found| Output::new(&found).is_ok_and(|found| found == self.wanted))
+        let Some(computed) = self.hash(password.reveal(), memory) else {
+            return false;
+        };
+        // `Output` is compared in constant time.
+        Output::new(&computed).is_ok_and(|output| output == self.expected)
     }
 
     fn hash(&self, password: &[u8], memory: &mut Memory) -> Option<Vec<u8>> {
@@ -76,38 +79,39 @@ impl MosquittoHash {
                     .to_vec(),
             ),
             Method::Pbkdf2 { rounds } => {
-                let mut found = vec![0; self.wanted.len()];
+                let mut computed = vec![0; self.expected.len()];
                 pbkdf2::derive(
                     PBKDF2_HMAC_SHA512,
                     *rounds,
                     &self.salt,
                     password,
-                    &mut found,
+                    &mut computed,
                 );
-                Some(found)
+                Some(computed)
             }
             Method::Argon2id(params) => {
                 let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params.clone());
-                let mut found = vec![0; self.wanted.len()];
+                let mut computed = vec![0; self.expected.len()];
                 let blocks = memory.blocks(params.block_count());
                 argon2
-                    .hash_password_into_with_memory(password, &self.salt, &mut found, blocks)
+                    .hash_password_into_with_memory(password, &self.salt, &mut computed, blocks)
                     .ok()?;
-                Some(found)
+                Some(computed)
             }
         }
     }
 
     pub fn as_bytes(&self) -> &[u8] {
-        self.wanted.as_bytes()
+        self.expected.as_bytes()
     }
 }
 
+/// Parses `m=…,t=…,p=…`. Returns `None` if a cost is malformed or too high.
 fn params_of(costs: &str) -> Option<Params> {
     let mut costs = costs.split(',');
-    let mut next = |name, most: u32| {
+    let mut next = |name, max: u32| {
         let cost = costs.next()?.strip_prefix(name)?.parse().ok();
-        cost.filter(|cost| *cost <= most)
+        cost.filter(|cost| *cost <= max)
     };
     Params::new(
         next("m=", MEMORY_KIB_MAX)?,
@@ -118,6 +122,6 @@ fn params_of(costs: &str) -> Option<Params> {
     .ok()
 }
 
-/// About a second of work.
+/// The most PBKDF2 rounds, which take about a second.
 const ROUNDS_MAX: u32 = 1_000_000;
 const LANES_MAX: u32 = 255;

@@ -25,8 +25,8 @@ impl ScramKeys {
     }
 
     fn read(text: &str) -> Option<Self> {
-        let (terms, keys) = text.strip_prefix(PREFIX)?.split_once('$')?;
-        let (iterations, salt) = terms.split_once(':')?;
+        let (parameters, keys) = text.strip_prefix(PREFIX)?.split_once('$')?;
+        let (iterations, salt) = parameters.split_once(':')?;
         let (stored, server) = keys.split_once(':')?;
         let key = |text| Base64::decode_vec(text).ok()?.try_into().ok();
         Some(Self(ScramCredentials {
@@ -56,8 +56,9 @@ impl TryFrom<String> for ScramKeys {
 
 impl From<ScramKeys> for String {
     fn from(ScramKeys(keys): ScramKeys) -> Self {
-        let [salt, stored, server] =
-            [&keys.salt[..], &keys.stored_key, &keys.server_key].map(Base64::encode_string);
+        let salt = Base64::encode_string(&keys.salt);
+        let stored = Base64::encode_string(&keys.stored_key);
+        let server = Base64::encode_string(&keys.server_key);
         format!("{PREFIX}{}:{salt}${stored}:{server}", keys.iterations)
     }
 }

@@ -56,11 +56,11 @@ impl Hashing {
     }
 }
 
-/// See the module.
+/// A user's password hash. RabbitMQ's formats hold the salt followed by the digest.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum StoredPassword {
-    /// No password lets this user in; a certificate may.
+    /// The user has no password, but may log in with a certificate.
     None,
     Argon2id(PasswordHash),
     Sha256(Vec<u8>),
@@ -69,7 +69,8 @@ pub enum StoredPassword {
 }
 
 impl StoredPassword {
-    /// With a fresh salt. An empty password is none. Not for tasks.
+    /// Hashes a password with a fresh salt. An empty password gives [`Self::None`]. Hashing may be
+    /// slow, so do not call this from an async task.
     pub fn of(password: &Secret, hashing: Hashing) -> Result<Self, String> {
         let [a, b, c, d, ..] = entropy().to_le_bytes();
         let salt = [a, b, c, d];
@@ -82,7 +83,8 @@ impl StoredPassword {
         })
     }
 
-    /// Of the fields `password` and `password_hash`. Not for tasks.
+    /// Builds the hash from the field `password` or `password_hash`, of which at most one may be
+    /// set. Hashing may be slow, so do not call this from an async task.
     pub fn given(
         password: Option<Secret>,
         hash: Option<String>,
@@ -95,12 +97,12 @@ impl StoredPassword {
         }
     }
 
-    /// Of the password that everybody knows.
+    /// The hash of the default password, `guest`.
     pub fn of_guest() -> Self {
         Self::Sha256(salted::<Sha256>(*b"salt", &Secret::new("guest")))
     }
 
-    /// Without a password RabbitMQ names its default.
+    /// The hash algorithm. As in RabbitMQ, it is SHA-256 for a user without a password.
     pub fn hashing(&self) -> Hashing {
         match self {
             Self::Argon2id(_) => Hashing::Argon2id,
@@ -114,9 +116,9 @@ impl StoredPassword {
         match self {
             Self::None => false,
             Self::Argon2id(hash) => hash.matches(password, memory),
-            Self::Sha256(stored) => is_of::<Sha256>(stored, password),
-            Self::Sha512(stored) => is_of::<Sha512>(stored, password),
-            Self::Md5(stored) => is_of::<Md5>(stored, password),
+            Self::Sha256(stored) => matches_salted::<Sha256>(stored, password),
+            Self::Sha512(stored) => matches_salted::<Sha512>(stored, password),
+            Self::Md5(stored) => matches_salted::<Md5>(stored, password),
         }
     }
 }
@@ -129,20 +131,20 @@ fn salted<D: Digest>(salt: [u8; 4], password: &Secret) -> Vec<u8> {
     [&salt, &digest[..]].concat()
 }
 
-/// Takes the same time wherever they differ.
-fn is_of<D: Digest>(stored: &[u8], password: &Secret) -> bool {
-    let found = salted::<D>(stored.first_chunk().copied().unwrap_or_default(), password);
-    let difference = found
+/// Whether `stored` is the salted digest of `password`. The comparison takes constant time.
+fn matches_salted<D: Digest>(stored: &[u8], password: &Secret) -> bool {
+    let computed = salted::<D>(stored.first_chunk().copied().unwrap_or_default(), password);
+    let difference = computed
         .iter()
         .zip(stored)
-        .fold(0, |all, (a, b)| std::hint::black_box(all | (a ^ b)));
-    difference == 0 && found.len() == stored.len() && !password.reveal().is_empty()
+        .fold(0, |bits, (a, b)| std::hint::black_box(bits | (a ^ b)));
+    difference == 0 && computed.len() == stored.len() && !password.reveal().is_empty()
 }
 
 impl TryFrom<String> for StoredPassword {
     type Error = String;
 
-    /// Also of a PHC string as it is, which `menzil hash-password` prints.
+    /// Parses the base64 form, or a plain PHC string as `menzil hash-password` prints it.
     fn try_from(text: String) -> Result<Self, String> {
         if text.starts_with('$') {
             return text.try_into().map(Self::Argon2id);
@@ -151,6 +153,7 @@ impl TryFrom<String> for StoredPassword {
         if bytes.starts_with(b"$argon2") {
             return Self::try_from(String::from_utf8_lossy(&bytes).into_owned());
         }
+        // Each length is that of the digest plus 4 bytes of salt.
         match bytes.len() {
             0 => Ok(Self::None),
             20 => Ok(Self::Md5(bytes)),
