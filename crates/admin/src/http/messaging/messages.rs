@@ -28,7 +28,7 @@ struct NewMessage {
     /// AMQP message properties, such as `delivery_mode` (2 is persistent) and `headers`.
     #[serde(default)]
     #[cfg_attr(test, schema(value_type = HashMap<String, Value>))]
-    properties: properties::PropertiesBody,
+    properties: properties::Given,
     /// Ignored; use `properties`.
     #[serde(default, rename = "delivery_mode")]
     _delivery_mode: Value,

@@ -11,7 +11,7 @@ use crate::http::request::fields::{Arguments, Count, Short};
 /// The properties in a publish request. `[]` is accepted as an empty object.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct PropertiesBody {
+pub(crate) struct Given {
     content_type: Option<Short>,
     content_encoding: Option<Short>,
     headers: Option<Arguments>,
@@ -28,7 +28,7 @@ pub(crate) struct PropertiesBody {
     cluster_id: Option<Short>,
 }
 
-impl PropertiesBody {
+impl Given {
     /// Encodes the properties as in a content header.
     pub(crate) fn encoded(&self) -> Bytes {
         let properties = Properties {

@@ -136,7 +136,7 @@ fn sorted_bindings(shard: &ShardDriver, selection: &Bindings) -> Vec<BindingView
 
 /// The path parameters that identify bindings.
 #[derive(Deserialize)]
-pub(crate) struct BindingPath {
+pub(crate) struct Ends {
     source: Short,
     kind: Kind,
     destination: Short,
@@ -152,7 +152,7 @@ enum Kind {
     Exchange,
 }
 
-impl BindingPath {
+impl Ends {
     fn destination(&self) -> Object {
         match self.kind {
             Kind::Queue => Object::Queue(self.destination.name()),
@@ -184,7 +184,7 @@ impl BindingPath {
 /// Lists the bindings from an exchange to a queue (`kind` is `q`) or an exchange (`kind` is `e`).
 #[cfg_attr(test, utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
     responses((status = 200, body = Listing<Binding>))))]
-pub(crate) async fn between(request: ReadRequest, Path(path): Path<BindingPath>) -> Reply {
+pub(crate) async fn between(request: ReadRequest, Path(path): Path<Ends>) -> Reply {
     request
         .answer(move |request, _| answer(request, |shard| path.bindings(shard)))
         .await
@@ -207,7 +207,7 @@ pub(crate) struct NewBinding {
     request_body = NewBinding, responses((status = 201, description = "Created; `Location` has the binding's path"))))]
 pub(crate) async fn bind(
     change: Change,
-    Path(path): Path<BindingPath>,
+    Path(path): Path<Ends>,
     Body(body): Body<NewBinding>,
 ) -> Reply {
     let binding = BindingView {
@@ -233,7 +233,7 @@ pub(crate) async fn bind(
 /// Returns a binding, identified by the `properties_key` shown in binding lists.
 #[cfg_attr(test, utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}", tag = "bindings",
     responses((status = 200, body = Binding))))]
-pub(crate) async fn show(request: ReadRequest, Path(path): Path<BindingPath>) -> Reply {
+pub(crate) async fn show(request: ReadRequest, Path(path): Path<Ends>) -> Reply {
     let shard = Arc::clone(request.shard()?);
     request
         .answer(move |request, _| request.query.object(json(&shard, &path.find(&shard)?)))
@@ -249,7 +249,7 @@ pub(crate) async fn show(request: ReadRequest, Path(path): Path<BindingPath>) ->
         tag = "bindings"
     )
 )]
-pub(crate) async fn unbind(change: Change, Path(path): Path<BindingPath>) -> Reply {
+pub(crate) async fn unbind(change: Change, Path(path): Path<Ends>) -> Reply {
     let shard = Arc::clone(&change.shard);
     let binding = blocking(move || path.find(&shard)).await?;
     change
