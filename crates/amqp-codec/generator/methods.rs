@@ -26,12 +26,12 @@ struct Field {
 pub(crate) fn generate(table: &str) -> String {
     let methods = parse(table);
     let mut out = String::from(HEADER);
-    enumeration(&mut out, &methods);
-    decoder(&mut out, &methods);
-    encoder(&mut out, &methods);
-    descriptions(&mut out, &methods);
+    write_enum(&mut out, &methods);
+    write_decoder(&mut out, &methods);
+    write_encoder(&mut out, &methods);
+    write_descriptions(&mut out, &methods);
     for method in &methods {
-        structure(&mut out, method);
+        write_struct(&mut out, method);
     }
     out
 }
@@ -48,13 +48,13 @@ fn parse(table: &str) -> Vec<Method> {
                 class = words.next().unwrap().parse().unwrap();
                 class_name = words.next().unwrap();
             }
-            Some(number) => methods.push(method(class, class_name, number, words)),
+            Some(number) => methods.push(parse_method(class, class_name, number, words)),
         }
     }
     methods
 }
 
-fn method<'a>(
+fn parse_method<'a>(
     class: u16,
     class_name: &str,
     number: &str,
@@ -85,7 +85,7 @@ fn method<'a>(
         class,
         number: number.parse().unwrap(),
         full_name: format!("{class_name}.{name}"),
-        type_name: camel(class_name) + &camel(name),
+        type_name: camel_case(class_name) + &camel_case(name),
         sender,
         synchronous,
         content,
@@ -93,7 +93,7 @@ fn method<'a>(
     }
 }
 
-fn camel(name: &str) -> String {
+fn camel_case(name: &str) -> String {
     name.split('-')
         .map(|word| word[..1].to_uppercase() + &word[1..])
         .collect()
@@ -136,7 +136,7 @@ impl Method {
     }
 }
 
-fn enumeration(out: &mut String, methods: &[Method]) {
+fn write_enum(out: &mut String, methods: &[Method]) {
     out.push_str("/// Any method, borrowed from its frame.\n");
     out.push_str("#[derive(Clone, Copy, Debug, PartialEq, Eq)]\npub enum Method<'a> {\n");
     for method in methods {
@@ -152,7 +152,7 @@ fn enumeration(out: &mut String, methods: &[Method]) {
     out.push_str("}\n\n");
 }
 
-fn decoder(out: &mut String, methods: &[Method]) {
+fn write_decoder(out: &mut String, methods: &[Method]) {
     out.push_str("impl<'a> Method<'a> {\n");
     out.push_str("    /// Reads the fields of a method; nothing may be left over.\n");
     out.push_str(
@@ -178,7 +178,7 @@ fn decoder(out: &mut String, methods: &[Method]) {
     out.push_str("        if reader.is_empty() { Ok(method) } else { Err(MethodError::Trailing) }\n    }\n\n");
 }
 
-fn encoder(out: &mut String, methods: &[Method]) {
+fn write_encoder(out: &mut String, methods: &[Method]) {
     out.push_str("    /// Class and method number.\n    pub fn id(&self) -> MethodId {\n        match self {\n");
     for method in methods {
         writeln!(
@@ -201,7 +201,7 @@ fn encoder(out: &mut String, methods: &[Method]) {
     out.push_str("        }\n    }\n}\n\n");
 }
 
-fn descriptions(out: &mut String, methods: &[Method]) {
+fn write_descriptions(out: &mut String, methods: &[Method]) {
     out.push_str("/// What is known of each method, by class and number.\n");
     writeln!(
         out,
@@ -220,7 +220,7 @@ fn descriptions(out: &mut String, methods: &[Method]) {
     out.push_str("];\n");
 }
 
-fn structure(out: &mut String, method: &Method) {
+fn write_struct(out: &mut String, method: &Method) {
     let name = &method.type_name;
     let lifetime = method.lifetime();
     writeln!(out, "\n/// `{}`", method.full_name).unwrap();
@@ -246,15 +246,18 @@ fn structure(out: &mut String, method: &Method) {
     )
     .unwrap();
     if !method.fields.is_empty() {
-        reader(out, method);
+        write_field_reader(out, method);
     }
-    writer(out, method);
+    write_field_writer(out, method);
     out.push_str("}\n");
 }
 
-fn reader(out: &mut String, method: &Method) {
-    let lifetime = method.lifetime().replace(['<', '>'], "");
-    let lifetime = if lifetime.is_empty() { "'_" } else { &lifetime };
+fn write_field_reader(out: &mut String, method: &Method) {
+    let lifetime = if method.lifetime().is_empty() {
+        "'_"
+    } else {
+        "'a"
+    };
     writeln!(
         out,
         "    fn read(reader: &mut Reader<{lifetime}>) -> Result<Self, MethodError> {{"
@@ -307,7 +310,7 @@ fn read_expression(kind: &str) -> &'static str {
     }
 }
 
-fn writer(out: &mut String, method: &Method) {
+fn write_field_writer(out: &mut String, method: &Method) {
     out.push_str("    /// Appends class, method and fields.\n");
     out.push_str("    pub fn write(&self, out: &mut Vec<u8>) {\n        Self::ID.write(out);\n");
     let mut fields = method.fields.iter().peekable();

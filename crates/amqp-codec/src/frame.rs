@@ -4,7 +4,7 @@
 //! frame := type:u8 channel:u16 size:u32 payload[size] 0xCE
 //! ```
 //!
-//! A frame is looked at where it lies; nothing is copied here.
+//! Frames are parsed in place, without copying.
 
 use menzil_model::wire::{Reader, Writer};
 
@@ -26,25 +26,25 @@ pub const BODY: u8 = 3;
 /// Type octet of a heartbeat frame.
 pub const HEARTBEAT: u8 = 8;
 
-/// One whole frame in the bytes it came in.
+/// A complete frame, borrowed from the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
-    /// Type octet; any value.
+    /// The type octet, which is not validated.
     pub kind: u8,
     /// Channel number; 0 is the connection.
     pub channel: u16,
-    /// What lies between header and end octet.
+    /// The bytes between the header and the end octet.
     pub payload: &'a [u8],
 }
 
-/// What the start of the input is.
+/// The result of parsing the start of the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Split<'a> {
     /// A whole frame and its length on the wire.
     Whole(Frame<'a>, usize),
-    /// Not yet a whole frame: this many bytes are needed before it is worth looking again.
+    /// The frame is incomplete. Parse again when the input has at least this many bytes.
     Incomplete(usize),
-    /// A payload larger than agreed.
+    /// The payload exceeds the negotiated limit.
     TooLarge {
         /// Type octet.
         kind: u8,
@@ -53,20 +53,21 @@ pub enum Split<'a> {
         /// Announced size.
         size: u32,
     },
-    /// Another octet where the end octet belongs.
+    /// The frame ends with this octet instead of [`FRAME_END`].
     BadEnd(Frame<'a>, u8),
 }
 
-/// What a content header may not have of the eight bytes around a payload.
-const HEADER_SLACK: u32 = 8;
+/// The frame overhead, which counts against the limit of a content header.
+const HEADER_OVERHEAD_BYTES: u32 = 8;
 
-/// The most that a payload may have. RabbitMQ lets it be as long as the whole frame may be, eight
-/// bytes more than the standard does, because clients get it wrong; so do we, but for a content
-/// header: it goes on to consumers as it came, and must fit into their frames.
+/// Returns the largest payload that is accepted. Because some clients miscount, RabbitMQ and Menzil
+/// accept a payload as large as the whole frame may be, eight bytes more than the standard allows.
+/// A content header is the exception: it is passed to consumers unchanged, and must fit into their
+/// frames.
 #[inline]
 pub fn payload_bytes_max(kind: u8, frame_bytes_max: u32) -> u32 {
     if kind == HEADER {
-        frame_bytes_max.saturating_sub(HEADER_SLACK)
+        frame_bytes_max.saturating_sub(HEADER_OVERHEAD_BYTES)
     } else {
         frame_bytes_max
     }
@@ -85,9 +86,9 @@ pub fn split(input: &[u8], frame_bytes_max: u32) -> Split<'_> {
             size,
         };
     }
-    let whole = (size as usize).saturating_add(FRAME_OVERHEAD_BYTES);
+    let frame_bytes = (size as usize).saturating_add(FRAME_OVERHEAD_BYTES);
     let (Ok(payload), Ok(end)) = (reader.bytes(size as usize), reader.u8()) else {
-        return Split::Incomplete(whole);
+        return Split::Incomplete(frame_bytes);
     };
     let frame = Frame {
         kind,
@@ -95,7 +96,7 @@ pub fn split(input: &[u8], frame_bytes_max: u32) -> Split<'_> {
         payload,
     };
     if end == FRAME_END {
-        Split::Whole(frame, whole)
+        Split::Whole(frame, frame_bytes)
     } else {
         Split::BadEnd(frame, end)
     }
@@ -108,13 +109,13 @@ pub fn write_frame(out: &mut Vec<u8>, kind: u8, channel: u16, write: impl FnOnce
     let start = out.len();
     write(out);
     let size = u32::try_from(out.len() - start).unwrap_or(u32::MAX);
-    if let Some(place) = start.checked_sub(4).and_then(|at| out.get_mut(at..start)) {
-        place.copy_from_slice(&size.to_be_bytes());
+    if let Some(size_field) = start.checked_sub(4).and_then(|at| out.get_mut(at..start)) {
+        size_field.copy_from_slice(&size.to_be_bytes());
     }
     out.put_u8(FRAME_END);
 }
 
-/// Appends what stands before a payload of that size.
+/// Appends the header of a frame with a payload of `size` bytes.
 #[inline]
 pub fn write_frame_start(out: &mut Vec<u8>, kind: u8, channel: u16, size: u32) {
     out.put_u8(kind);
@@ -122,7 +123,7 @@ pub fn write_frame_start(out: &mut Vec<u8>, kind: u8, channel: u16, size: u32) {
     out.put_u32(size);
 }
 
-/// The frame that says only that the sender lives.
+/// An encoded heartbeat frame.
 pub const HEARTBEAT_FRAME: [u8; FRAME_OVERHEAD_BYTES] = [HEARTBEAT, 0, 0, 0, 0, 0, 0, FRAME_END];
 
 #[cfg(test)]
@@ -150,19 +151,22 @@ mod tests {
 
     #[test]
     fn a_payload_may_fill_the_whole_frame_but_no_byte_more() {
-        let of = |size: u32| {
+        let method_start = |size: u32| {
             let mut bytes = Vec::new();
             write_frame_start(&mut bytes, METHOD, 0, size);
             bytes
         };
-        assert_eq!(split(&of(4096), 4096), Split::Incomplete(4104));
+        assert_eq!(split(&method_start(4096), 4096), Split::Incomplete(4104));
         let too_large = Split::TooLarge {
             kind: METHOD,
             channel: 0,
             size: 4097,
         };
-        assert_eq!(split(&of(4097), 4096), too_large);
-        assert!(matches!(split(&of(u32::MAX), 4096), Split::TooLarge { .. }));
+        assert_eq!(split(&method_start(4097), 4096), too_large);
+        assert!(matches!(
+            split(&method_start(u32::MAX), 4096),
+            Split::TooLarge { .. }
+        ));
         let header = |size| {
             let mut bytes = Vec::new();
             write_frame_start(&mut bytes, HEADER, 1, size);

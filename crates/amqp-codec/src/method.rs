@@ -1,4 +1,4 @@
-//! What is common to all methods: their numbers, who may send them, why one does not read.
+//! Method identifiers, method descriptions and decoding errors.
 
 use std::fmt;
 
@@ -6,17 +6,17 @@ use menzil_model::TableError;
 use menzil_model::table::check_table;
 use menzil_model::wire::{Reader, Truncated, Writer};
 
-/// Class and method number; 0, 0 where an error is about none.
+/// The class and method numbers that identify a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub struct MethodId {
     /// The class.
     pub class: u16,
-    /// The method within it.
+    /// The method within the class.
     pub method: u16,
 }
 
 impl MethodId {
-    /// No method.
+    /// The identifier in an error that no method has caused.
     pub const NONE: Self = Self {
         class: 0,
         method: 0,
@@ -28,7 +28,7 @@ impl MethodId {
         out.put_u16(self.method);
     }
 
-    /// What is known of the method, `None` where nobody defines it.
+    /// Returns the method's description, or `None` if the method is unknown.
     pub fn description(self) -> Option<&'static Description> {
         crate::methods::METHODS
             .iter()
@@ -45,36 +45,36 @@ impl fmt::Display for MethodId {
     }
 }
 
-/// Who sends a method.
+/// The peers that may send a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
     /// Only clients.
     Client,
     /// Only servers.
     Server,
-    /// Both.
+    /// Clients and servers.
     Both,
 }
 
-/// What is known of a method besides its fields.
+/// The attributes of a method other than its fields.
 #[derive(Clone, Copy, Debug)]
 pub struct Description {
     /// Class and method number.
     pub id: MethodId,
-    /// Such as `basic.get-ok`.
+    /// The full name, such as `basic.get-ok`.
     pub name: &'static str,
-    /// Who sends it.
+    /// The peers that may send the method.
     pub sender: Sender,
-    /// The peer owes an answer.
+    /// Whether the method expects a reply.
     pub synchronous: bool,
-    /// A content header and a body follow.
+    /// Whether a content header and a body follow.
     pub content: bool,
 }
 
-/// Why bytes are not a method.
+/// The reason that a method cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MethodError {
-    /// Nobody defines that class and method.
+    /// The class or method number is unknown.
     Unknown,
     /// A field runs past the end.
     Truncated,
@@ -82,7 +82,7 @@ pub enum MethodError {
     Trailing,
     /// A name is not UTF-8.
     NotUtf8,
-    /// A field table does not read.
+    /// A field table is malformed.
     Table(TableError),
 }
 
@@ -112,7 +112,8 @@ impl fmt::Display for MethodError {
     }
 }
 
-/// A short string that must be UTF-8, as RabbitMQ checks in all but the content methods.
+/// Reads a short string and checks that it is UTF-8, as RabbitMQ does in all methods without
+/// content.
 pub(crate) fn text<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], MethodError> {
     let bytes = reader.short_string()?;
     match std::str::from_utf8(bytes) {
@@ -121,7 +122,7 @@ pub(crate) fn text<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], MethodError>
     }
 }
 
-/// The content of a field table that reads.
+/// Reads and validates the content of a field table.
 pub(crate) fn table<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], MethodError> {
     let content = reader.long_string()?;
     check_table(content, 0).map_err(MethodError::Table)?;
