@@ -38,27 +38,28 @@ impl<T> ChannelMap<T> {
 
     #[inline]
     pub(crate) fn get_mut(&mut self, channel: ChannelId) -> Option<&mut T> {
-        let at = self.find(channel).ok()?;
-        self.items.get_mut(at).map(|(_, item)| item)
+        let index = self.find(channel).ok()?;
+        self.items.get_mut(index).map(|(_, item)| item)
     }
 
     /// Inserts an item and returns the item that it replaces.
     pub(crate) fn insert(&mut self, channel: ChannelId, item: T) -> Option<T> {
         match self.find(channel) {
-            Ok(at) => {
-                let target = self.items.get_mut(at)?;
-                Some(std::mem::replace(&mut target.1, item))
+            Ok(index) => {
+                let (_, existing) = self.items.get_mut(index)?;
+                Some(std::mem::replace(existing, item))
             }
-            Err(at) => {
-                self.items.insert(at, (channel, item));
+            Err(index) => {
+                self.items.insert(index, (channel, item));
                 None
             }
         }
     }
 
     pub(crate) fn remove(&mut self, channel: ChannelId) -> Option<T> {
-        let at = self.find(channel).ok()?;
-        Some(self.items.remove(at).1)
+        let index = self.find(channel).ok()?;
+        let (_, item) = self.items.remove(index);
+        Some(item)
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
@@ -93,14 +94,14 @@ impl<T: Default> ChannelMap<T> {
     /// Returns the channel's item, inserting a default if there is none. Never returns `None`.
     #[inline]
     pub(crate) fn or_default(&mut self, channel: ChannelId) -> Option<&mut T> {
-        let at = match self.find(channel) {
-            Ok(at) => at,
-            Err(at) => {
-                self.items.insert(at, (channel, T::default()));
-                at
+        let index = match self.find(channel) {
+            Ok(index) => index,
+            Err(index) => {
+                self.items.insert(index, (channel, T::default()));
+                index
             }
         };
-        self.items.get_mut(at).map(|(_, item)| item)
+        self.items.get_mut(index).map(|(_, item)| item)
     }
 }
 
@@ -115,7 +116,8 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_as_a_sorted_map(steps in prop::collection::vec((0..3_u8, 1..9_u16, 0..99), 0..60)) {
-            let (mut items, mut map) = (ChannelMap::default(), BTreeMap::new());
+            let mut items = ChannelMap::default();
+            let mut map = BTreeMap::new();
             for (step, number, item) in steps {
                 let channel = ChannelId::new(number).unwrap();
                 if step == 0 {

@@ -45,13 +45,15 @@ impl Capabilities {
 
 /// Encodes the `connection.start` frame.
 pub(crate) fn start(config: &SessionConfig, offers_import: bool) -> Vec<u8> {
-    let capabilities = CAPABILITIES
-        .iter()
-        .chain(offers_import.then_some(&menzil_core::import::CAPABILITY))
-        .fold(TableBuilder::new(), |table, name| {
-            table.field(name, Value::Bool(true))
-        })
-        .build();
+    let mut builder = TableBuilder::new();
+    for name in CAPABILITIES {
+        builder = builder.field(name, Value::Bool(true));
+    }
+    if offers_import {
+        builder = builder.field(menzil_core::import::CAPABILITY, Value::Bool(true));
+    }
+    let capabilities = builder.build();
+
     let properties = TableBuilder::new()
         .field("capabilities", Value::Table(capabilities.fields()))
         .field("cluster_name", text(&config.cluster_name))
@@ -62,8 +64,12 @@ pub(crate) fn start(config: &SessionConfig, offers_import: bool) -> Vec<u8> {
         .field("product_version", text(env!("CARGO_PKG_VERSION")))
         .field("version", text(&config.version))
         .build();
-    let mechanisms: Vec<&str> = config.mechanisms.iter().map(|one| one.name()).collect();
-    let mechanisms = mechanisms.join(" ");
+    let names: Vec<&str> = config
+        .mechanisms
+        .iter()
+        .map(|mechanism| mechanism.name())
+        .collect();
+    let mechanisms = names.join(" ");
     let start = ConnectionStart {
         version_major: 0,
         version_minor: 9,
@@ -101,10 +107,9 @@ pub(crate) fn check_tune(config: &SessionConfig, tune: ConnectionTuneOk) -> Resu
         config.frame_bytes_max,
         "",
     )?;
-    let channel_max = tune.channel_max.into();
     check_limit(
         "channel_max",
-        channel_max,
+        tune.channel_max.into(),
         1,
         config.channel_max.into(),
         " (no limit)",
@@ -119,14 +124,14 @@ fn check_limit(
     zero_note: &str,
 ) -> Result<(), Violation> {
     let detail = if value == 0 { zero_note } else { "" };
-    let text = if value != 0 && value < min {
+    let problem = if value != 0 && value < min {
         format!("is lower than the minimum allowed value ({min})")
     } else if value == 0 || value > max {
         format!("is higher than the maximum allowed value ({max})")
     } else {
         return Ok(());
     };
-    let text = format!("negotiated {name} = {value}{detail} {text}");
+    let text = format!("negotiated {name} = {value}{detail} {problem}");
     Err(Violation::new(Code::NotAllowed, text).by(ConnectionTune::ID))
 }
 
@@ -143,7 +148,8 @@ pub(crate) fn login_refused(mechanism: &str, error: AuthError) -> Violation {
     Violation::new(Code::AccessRefused, text)
 }
 
-/// Returns the error for a failed `connection.open`.
+/// Returns the error for a failed `connection.open`. The text is joined from bytes, so that it
+/// quotes the names unchanged.
 pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Violation {
     let vhost = vhost.as_bytes();
     let user = user.as_bytes();

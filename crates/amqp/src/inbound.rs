@@ -147,7 +147,8 @@ impl Inbound {
         }
     }
 
-    /// Another node has already sent `connection.start` and `connection.tune` to the client.
+    /// Records that another node has already sent `connection.start` and `connection.tune` to the
+    /// client.
     pub fn set_replayed(&mut self) {
         self.is_replayed = true;
     }
@@ -191,6 +192,7 @@ impl Inbound {
             buffered.extend_from_slice(taken);
             rest = left;
         }
+
         if buffered.is_empty() && !rest.is_empty() {
             let used = self.consume(rest, entropy, out);
             rest = rest.get(used..).unwrap_or_default();
@@ -199,6 +201,7 @@ impl Inbound {
         if self.is_blocked {
             buffered.shrink_to_fit();
         }
+
         self.buffered = buffered;
         if self.is_paused() && self.buffered.len() > PAUSED_INPUT_BYTES_MAX {
             self.buffered = Vec::new();
@@ -264,6 +267,8 @@ impl Inbound {
         header.len()
     }
 
+    /// Handles the frame at the start of the input. Returns the bytes consumed, or 0 if the frame
+    /// must wait.
     fn first_frame(
         &mut self,
         input: &[u8],
@@ -359,7 +364,11 @@ impl Inbound {
         self.phase = Phase::Ended;
         self.phase_deadline_ms = None;
         self.clear_input();
-        std::mem::take(&mut self.is_registered).then_some(Command::ConnectionClosed {
+        if !self.is_registered {
+            return None;
+        }
+        self.is_registered = false;
+        Some(Command::ConnectionClosed {
             connection: self.connection,
         })
     }
@@ -381,9 +390,10 @@ impl Inbound {
 
     /// Returns the time at which the peer will have been silent for two heartbeat intervals.
     fn heartbeat_deadline_ms(&self) -> Option<u64> {
-        let is_enabled = self.heartbeat_ms > 0 && !self.is_read_paused;
-        (is_enabled && !matches!(self.phase, Phase::Ended))
-            .then_some(self.last_received_ms + 2 * self.heartbeat_ms)
+        if self.heartbeat_ms == 0 || self.is_read_paused || matches!(self.phase, Phase::Ended) {
+            return None;
+        }
+        Some(self.last_received_ms + 2 * self.heartbeat_ms)
     }
 
     /// Closes the connection if a deadline has passed.
@@ -478,8 +488,8 @@ impl Inbound {
     pub fn check_invariants(&self) {
         let states = self.channels.values().map(ChannelState::memory_bytes);
         let used_bytes: Vec<u64> = states.filter(|bytes| *bytes > 0).collect();
-        let all: u64 = used_bytes.iter().sum();
-        assert_eq!(self.assembling, all, "bytes under assembly");
+        let total: u64 = used_bytes.iter().sum();
+        assert_eq!(self.assembling, total, "bytes under assembly");
         assert!(self.assembling <= self.assembling_bytes_max() || used_bytes.len() == 1);
         let max = self.frame_bytes_max as usize + FRAME_OVERHEAD_BYTES;
         assert!(

@@ -23,7 +23,7 @@ use menzil_model::{ChannelId, DeliveryTag, Message, Name};
 
 use self::channel_buffer::{ChannelBuffer, Item};
 use self::confirms::ConfirmFrame;
-use self::template::Content;
+use self::template::{Content, CopyLimits};
 use crate::action::Outgoing;
 use crate::channel_map::ChannelMap;
 use crate::frame::{FRAME_BYTES_MIN, FRAME_OVERHEAD_BYTES, HEARTBEAT_FRAME};
@@ -94,7 +94,7 @@ impl Outbound {
     /// Handles an effect addressed to this connection.
     pub fn handle(&mut self, effect: Effect) {
         match effect {
-            Effect::Channel { to, after, output } => self.channel(to.channel, after, output),
+            Effect::Channel { to, after, output } => self.channel_output(to.channel, after, output),
             Effect::Connection {
                 after,
                 output: ConnectionOutput::Closed,
@@ -110,7 +110,7 @@ impl Outbound {
         if delivery.after <= self.committed
             && !self.is_closed_or_failed()
             && let Some(content) = Content::of(delivery)
-            && content.fits(self.copied_bytes_max())
+            && content.fits(self.copy_limits())
             && let Some(buffer) = self.buffers.or_default(delivery.to.channel)
             && buffer.can_bypass()
         {
@@ -124,7 +124,7 @@ impl Outbound {
             self.outbox.mark(start, delivery.credit_bytes());
             return;
         }
-        self.channel(delivery.to.channel, delivery.after, delivery.output());
+        self.channel_output(delivery.to.channel, delivery.after, delivery.output());
     }
 
     /// Like [`Outbound::deliver`] for each delivery of the run.
@@ -140,12 +140,17 @@ impl Outbound {
 
     /// Encodes deliveries up to the first that must wait or is large. Returns their number.
     fn encode_start_of_run(&mut self, run: &DeliveryRun<'_>) -> usize {
-        let is_open = !self.is_closed_or_failed();
-        let max = self.copied_bytes_max();
-        let buffer = is_open.then(|| self.buffers.or_default(run.to.channel));
-        let Some(buffer) = buffer.flatten().filter(|buffer| buffer.can_bypass()) else {
+        if self.is_closed_or_failed() {
+            return 0;
+        }
+        let limits = self.copy_limits();
+        let Some(buffer) = self.buffers.or_default(run.to.channel) else {
             return 0;
         };
+        if !buffer.can_bypass() {
+            return 0;
+        }
+
         let start = self.outbox.end();
         let committed = self.committed;
         let template = buffer.template.get_or_insert_default();
@@ -153,13 +158,14 @@ impl Outbound {
         let mut credit = 0;
         self.outbox.write(|out| {
             for (after, message) in run.messages {
-                let content = Content::of_message(message);
-                let Some(content) = content.filter(|one| *after <= committed && one.fits(max))
-                else {
+                let Some(content) = Content::of_message(message) else {
                     break;
                 };
-                let tag = (DeliveryTag(run.first_tag.0 + count as u64), false);
-                template.write_parts(run.to.channel, run.consumer_tag, tag, &content, out);
+                if *after > committed || !content.fits(limits) {
+                    break;
+                }
+                let tag = DeliveryTag(run.first_tag.0 + count as u64);
+                template.write_parts(run.to.channel, run.consumer_tag, tag, false, &content, out);
                 count += 1;
                 credit += credit_bytes(message);
             }
@@ -196,16 +202,16 @@ impl Outbound {
     /// Returns the largest frame, and the largest body that fits in one and is copied instead of
     /// shared.
     #[inline]
-    fn copied_bytes_max(&self) -> (usize, usize) {
-        let frame = self.frame_bytes_max as usize;
-        (
-            frame,
-            (frame - FRAME_OVERHEAD_BYTES).min(encode::COPIED_BYTES_MAX),
-        )
+    fn copy_limits(&self) -> CopyLimits {
+        let frame_bytes_max = self.frame_bytes_max as usize;
+        CopyLimits {
+            frame_bytes_max,
+            body_bytes_max: (frame_bytes_max - FRAME_OVERHEAD_BYTES).min(encode::COPIED_BYTES_MAX),
+        }
     }
 
     #[inline]
-    fn channel(&mut self, channel: ChannelId, after: u64, output: Output) {
+    fn channel_output(&mut self, channel: ChannelId, after: u64, output: Output) {
         if self.is_closed_or_failed() {
             self.drop_output(&output);
             return;
@@ -312,7 +318,7 @@ impl Outbound {
         };
         self.pending_channels
             .iter()
-            .filter_map(|one| self.buffers.get(*one))
+            .filter_map(|pending| self.buffers.get(*pending))
             .filter_map(|buffer| buffer.waits_for(self.committed))
             .chain(close_state)
             .min()
@@ -377,9 +383,9 @@ impl Outbound {
         let is_idle = self.outbox.pending_bytes() == 0;
         if is_idle {
             self.outbox.shrink();
-            self.buffers
-                .values_mut()
-                .for_each(|buffer| buffer.template = None);
+            for buffer in self.buffers.values_mut() {
+                buffer.template = None;
+            }
         }
         if self.heartbeat_due().is_some_and(|due| due <= now_ms) {
             self.last_sent_ms = now_ms;
@@ -405,7 +411,7 @@ impl Outbound {
             let listed = self
                 .pending_channels
                 .iter()
-                .filter(|one| **one == channel)
+                .filter(|pending| **pending == channel)
                 .count();
             assert_eq!(listed, usize::from(buffer.is_listed), "{channel:?}");
             assert!(
@@ -442,6 +448,7 @@ impl Outbound {
         self.close_if_due();
     }
 
+    /// Encodes the items at the front of the channel's buffer that are ready.
     fn release(&mut self, channel: ChannelId) {
         while let Some(buffer) = self.buffers.get_mut(channel) {
             if buffer.needs_coalesce(self.committed) {
@@ -559,7 +566,7 @@ impl Outbound {
                 });
                 encode::method(&mut self.outbox, channel.number(), &method);
             }
-            // `Self::channel` handles confirms and refusals, and link outputs belong to AMQP 1.0.
+            // `channel_output` handles confirms and refusals. Link outputs belong to AMQP 1.0.
             Output::Confirm { .. } | Output::Refused { .. } | Output::Link(_) => {}
         }
     }
@@ -574,12 +581,10 @@ impl Outbound {
     ) -> bool {
         let max = self.frame_bytes_max as usize;
         // Omit the headers that the broker added if they would not fit in the frame.
-        let fits = |properties: &&[u8]| encode::header_frame_bytes(properties) <= max;
-        let list = |stored| menzil_model::Properties::split(stored).1;
-        let properties = properties
-            .map(list)
-            .filter(fits)
-            .unwrap_or_else(|| list(message.properties()));
+        let properties = match properties.map(property_list) {
+            Some(list) if encode::header_frame_bytes(list) <= max => list,
+            _ => property_list(message.properties()),
+        };
         let header = encode::header_frame_bytes(properties);
         if header > max {
             let text = format!(
@@ -589,10 +594,16 @@ impl Outbound {
             self.failure = Some(Violation::new(Code::FrameError, text).by(method.id()));
             return false;
         }
+
         encode::method(&mut self.outbox, channel.number(), method);
         let payload_max = max - FRAME_OVERHEAD_BYTES;
-        let content = (message, properties);
-        encode::content(&mut self.outbox, channel.number(), content, payload_max);
+        encode::content(
+            &mut self.outbox,
+            channel.number(),
+            message,
+            properties,
+            payload_max,
+        );
         true
     }
 
@@ -608,6 +619,13 @@ impl Outbound {
             self.credit += credit_bytes(message);
         }
     }
+}
+
+/// Returns the stored properties without the extension that precedes them.
+#[inline]
+fn property_list(stored: &[u8]) -> &[u8] {
+    let (_, list) = menzil_model::Properties::split(stored);
+    list
 }
 
 fn write_confirm(outbox: &mut Outbox, channel: ChannelId, frame: ConfirmFrame) {

@@ -2,16 +2,16 @@
 //! RabbitMQ 4.3 exactly wherever it has the same error.
 
 use menzil_core::{ArgumentValue, Object, Refusal};
+use menzil_model::Name;
 
 use crate::violation::{Code, Violation};
 
 /// Returns the reply code and text for a refusal in `vhost`.
 pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
-    let named = |object: &Object| resource(object, vhost);
-    let queue = |name: &menzil_model::Name| resource(&Object::Queue(name.clone()), vhost);
-    let exchange = |name: &menzil_model::Name| resource(&Object::Exchange(name.clone()), vhost);
+    let queue = |name: &Name| resource(&Object::Queue(name.clone()), vhost);
+    let exchange = |name: &Name| resource(&Object::Exchange(name.clone()), vhost);
     let (code, text) = match refusal {
-        Refusal::NotFound(object) => (Code::NotFound, join(&[b"no ", &named(object)])),
+        Refusal::NotFound(object) => (Code::NotFound, join(&[b"no ", &resource(object, vhost)])),
         Refusal::NoQueueDeclared => (Code::NotFound, b"no previously declared queue".to_vec()),
         Refusal::DefaultExchange => (
             Code::AccessRefused,
@@ -39,31 +39,36 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             let topic = topic
                 .as_ref()
                 .map(|key| join(&[b"topic '", key.as_bytes(), b"' in "]));
-            let what = join(&[
+            let subject = join(&[
                 right.name().as_bytes(),
                 b" access to ",
                 &topic.unwrap_or_default(),
             ]);
-            let who = join(&[b" refused for user '", user.as_bytes(), b"'"]);
+            let refused_for = join(&[b" refused for user '", user.as_bytes(), b"'"]);
             let hint = match object {
                 Object::Queue(name) => menzil_core::shared_queue_hint(name.as_bytes()),
                 Object::Exchange(_) => "",
             };
             (
                 Code::AccessRefused,
-                join(&[&what, &named(object), &who, hint.as_bytes()]),
+                join(&[
+                    &subject,
+                    &resource(object, vhost),
+                    &refused_for,
+                    hint.as_bytes(),
+                ]),
             )
         }
         Refusal::QueueLimit { queue, limit } => {
-            let what = join(&[b"cannot declare queue '", queue.as_bytes(), b"': "]);
+            let subject = join(&[b"cannot declare queue '", queue.as_bytes(), b"': "]);
             let limit = format!("' ({limit}) is reached");
             (
                 Code::PreconditionFailed,
-                join(&[&what, b"queue limit in vhost '", vhost, limit.as_bytes()]),
+                join(&[&subject, b"queue limit in vhost '", vhost, limit.as_bytes()]),
             )
         }
         Refusal::ClusterLimit { object, limit } => {
-            let what = match object {
+            let subject = match object {
                 Object::Queue(name) => {
                     join(&[b"queue '", name.as_bytes(), b"': queue limit in cluster"])
                 }
@@ -75,7 +80,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             };
             (
                 Code::PreconditionFailed,
-                join(&[b"cannot declare ", &what, limit.as_bytes()]),
+                join(&[b"cannot declare ", &subject, limit.as_bytes()]),
             )
         }
         Refusal::ConsumerLimit(limit) => (
@@ -112,14 +117,14 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             received,
             current,
         } => {
-            let what = join(&[b"'", argument.as_bytes(), b"' for ", &named(object)]);
+            let subject = argument_of(argument, object, vhost);
             let received_text = format_given(received, current);
             let current_text = format_given(current, received);
             (
                 Code::PreconditionFailed,
                 join(&[
                     b"inequivalent arg ",
-                    &what,
+                    &subject,
                     b": received ",
                     received_text.as_bytes(),
                     b" but current is ",
@@ -129,7 +134,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
         }
         Refusal::InUse(object) => (
             Code::PreconditionFailed,
-            join(&[&named(object), b" in use"]),
+            join(&[&resource(object, vhost), b" in use"]),
         ),
         Refusal::NotEmpty(name) => (
             Code::PreconditionFailed,
@@ -158,19 +163,19 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             argument,
             reason,
         } => {
-            let what = join(&[b"'", argument.as_bytes(), b"' for ", &named(object)]);
+            let subject = argument_of(argument, object, vhost);
             (
                 Code::PreconditionFailed,
-                join(&[b"invalid arg ", &what, b": ", reason.as_bytes()]),
+                join(&[b"invalid arg ", &subject, b": ", reason.as_bytes()]),
             )
         }
         Refusal::UnsupportedArgument { object, argument } => {
-            let what = join(&[b"'", argument.as_bytes(), b"' for ", &named(object)]);
+            let subject = argument_of(argument, object, vhost);
             (
                 Code::PreconditionFailed,
                 join(&[
                     b"argument ",
-                    &what,
+                    &subject,
                     b" is not supported by this broker: use a classic or quorum queue",
                 ]),
             )
@@ -180,10 +185,10 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             argument,
             known,
         } => {
-            let what = join(&[b"'", argument.as_bytes(), b"' for ", &named(object)]);
+            let subject = argument_of(argument, object, vhost);
             (
                 Code::PreconditionFailed,
-                join(&[b"unknown argument ", &what, b": ", known.as_bytes()]),
+                join(&[b"unknown argument ", &subject, b": ", known.as_bytes()]),
             )
         }
         Refusal::InvalidProperty { object, property } => (
@@ -192,7 +197,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 b"invalid property '",
                 property.as_bytes(),
                 b"' for ",
-                &named(object),
+                &resource(object, vhost),
             ]),
         ),
         Refusal::InvalidType {
@@ -200,10 +205,15 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             argument,
             kind,
         } => {
-            let what = join(&[b"'", argument.as_bytes(), b"' in ", &named(object)]);
+            let subject = join(&[
+                b"'",
+                argument.as_bytes(),
+                b"' in ",
+                &resource(object, vhost),
+            ]);
             (
                 Code::PreconditionFailed,
-                join(&[b"invalid type '", kind.as_bytes(), b"' for arg ", &what]),
+                join(&[b"invalid type '", kind.as_bytes(), b"' for arg ", &subject]),
             )
         }
         Refusal::ArgumentOfOtherType {
@@ -211,11 +221,11 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             argument,
             kind,
         } => {
-            let what = join(&[b"'", argument.as_bytes(), b"' for ", &named(object)]);
+            let subject = argument_of(argument, object, vhost);
             let kind = format!(" of queue type rabbit_{kind}_queue");
             (
                 Code::PreconditionFailed,
-                join(&[b"invalid arg ", &what, kind.as_bytes()]),
+                join(&[b"invalid arg ", &subject, kind.as_bytes()]),
             )
         }
         Refusal::DelayedType => precondition_failed(
@@ -386,7 +396,8 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
     Violation::new(code, text)
 }
 
-/// Tells an importing client whether later lines must wait (405) or may continue (406).
+/// Returns the reply code that tells an importing client whether later lines must wait (405) or may
+/// continue (406).
 fn destination_code(error: menzil_core::TransferError) -> Code {
     if error.is_temporary() || error == menzil_core::TransferError::StreamFull {
         Code::ResourceLocked
@@ -403,6 +414,16 @@ fn precondition_failed(text: String) -> (Code, Vec<u8>) {
 fn resource(object: &Object, vhost: &[u8]) -> Vec<u8> {
     let (kind, name) = kind_and_name(object);
     join(&[kind, b" '", name, b"' in vhost '", vhost, b"'"])
+}
+
+/// Formats an argument with its resource, such as `'durable' for queue 'q' in vhost '/'`.
+fn argument_of(argument: &Name, object: &Object, vhost: &[u8]) -> Vec<u8> {
+    join(&[
+        b"'",
+        argument.as_bytes(),
+        b"' for ",
+        &resource(object, vhost),
+    ])
 }
 
 fn kind_and_name(object: &Object) -> (&'static [u8], &[u8]) {
@@ -426,6 +447,7 @@ fn format_given(side: &ArgumentValue, other: &ArgumentValue) -> String {
     }
 }
 
+/// Joins the parts of a reply text. They are bytes, because names need not be UTF-8.
 fn join(parts: &[&[u8]]) -> Vec<u8> {
     parts.concat()
 }
@@ -441,7 +463,7 @@ exclusive property value does not match that of the original declaration.";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use menzil_model::{ChannelId, DeliveryTag, Name};
+    use menzil_model::{ChannelId, DeliveryTag};
 
     fn text(refusal: &Refusal) -> String {
         let violation = violation(refusal, b"/");

@@ -49,7 +49,7 @@ pub struct AmqpRelay {
     frame_bytes_max: u32,
     /// The limit on the frames of all incomplete publishes. Beyond it, a message is not kept.
     incomplete_bytes_max: usize,
-    /// Numbers the client's frames, so that kept input is sent again in its order.
+    /// The position of the client's latest frame. Kept input is sent again in this order.
     order: u64,
     /// The number of times that the client has opened a channel.
     openings: u64,
@@ -62,7 +62,7 @@ pub struct AmqpRelay {
     is_open: bool,
     is_closed: bool,
     /// Why the connection cannot be resumed. Its input is then passed on without being parsed.
-    obstacle: Option<&'static str>,
+    unresumable_reason: Option<&'static str>,
     wait: Option<Wait>,
     last_to_leader_ms: u64,
     /// When to free the buffers that are empty.
@@ -73,7 +73,7 @@ pub struct AmqpRelay {
 #[derive(Debug)]
 struct Wait {
     since_ms: u64,
-    /// The input since then, which the caller buffers.
+    /// The size of the input during this period, which the caller buffers.
     input_bytes: usize,
 }
 
@@ -99,15 +99,16 @@ impl AmqpRelay {
             is_client_gone: false,
             is_open: false,
             is_closed: false,
-            obstacle: None,
+            unresumable_reason: None,
             wait: None,
             last_to_leader_ms: now_ms,
             shrink_at_ms: None,
         }
     }
 
-    /// Creates a relay for a client of the old leader itself, which has been given all its output.
-    /// Its input continues with what [`SuspendedSession::capture`] gave back.
+    /// Creates a relay for a client that was connected directly to the old leader, and has been
+    /// sent all its output. The input continues with the bytes that [`SuspendedSession::capture`]
+    /// returned.
     pub fn after_move(
         config: &SessionConfig,
         session: &SuspendedSession,
@@ -126,10 +127,11 @@ impl AmqpRelay {
         relay.is_open = true;
         for channel in &state.channels {
             let suspended = session.channel(channel.progress.channel);
-            let confirms = suspended.map(|one| &one.confirms);
+            let confirms = suspended.map(|channel| &channel.confirms);
             relay.channels.add(Channel::after_move(channel, confirms));
         }
-        for closing in session.channels.iter().filter(|one| one.is_closing) {
+
+        for closing in session.channels.iter().filter(|channel| channel.is_closing) {
             let number = closing.id.number();
             relay.channels.add(Channel::closed_by_leader(number));
         }
@@ -141,9 +143,9 @@ impl AmqpRelay {
         self.notices.heartbeat_ms = heartbeat_seconds.saturating_mul(1000);
     }
 
-    /// Drops the kept input for good.
-    fn give_up(&mut self, obstacle: &'static str) {
-        self.obstacle.get_or_insert(obstacle);
+    /// Records why the connection cannot be resumed, and drops the kept input.
+    fn disable_resumption(&mut self, reason: &'static str) {
+        self.unresumable_reason.get_or_insert(reason);
         self.channels = Channels::default();
         self.secrets = VecDeque::new();
         self.secret_bytes = 0;
@@ -153,14 +155,16 @@ impl AmqpRelay {
         self.channels.usage().complete + self.secret_bytes
     }
 
-    /// An open transaction may be larger than the limit, and must still reach its commit.
+    /// Drops the executed publishes of open transactions if the kept input has reached its limit. A
+    /// transaction may be larger than the limit, and must still reach its commit.
     fn make_room(&mut self) {
         if self.kept_bytes() >= KEPT_BYTES_MAX {
             self.channels.update_all(Channel::drop_executed_publishes);
         }
     }
 
-    /// When a waiting publisher is told that it is blocked, unless its buffer fills up sooner.
+    /// Returns the time at which a publisher that waits for a leader gets `connection.blocked`,
+    /// unless its buffer fills up sooner.
     fn block_at_ms(&self) -> Option<u64> {
         let wait = self.wait.as_ref()?;
         let is_due = self.has_published && self.kept_bytes() > 0 && self.notices.can_block();
@@ -181,20 +185,25 @@ impl AmqpRelay {
     }
 
     fn client_heartbeat_at_ms(&self) -> Option<u64> {
-        let at = self.notices.heartbeat_at_ms(self.wait.is_some());
-        at.filter(|_| self.is_running() && !self.output.is_broken)
+        if !self.is_running() || self.output.is_broken {
+            return None;
+        }
+        self.notices.heartbeat_at_ms(self.wait.is_some())
     }
 
-    /// While the relay holds back a client's input, the leader must not take the client for dead.
+    /// Returns the time at which to send the leader a heartbeat, so that it does not time out a
+    /// client whose input the relay holds back.
     fn leader_heartbeat_at_ms(&self) -> Option<u64> {
-        (self.wait.is_none() && !self.wants_input() && self.can_add_heartbeat())
-            .then_some(self.last_to_leader_ms + self.notices.heartbeat_ms / 2)
+        if self.wait.is_some() || self.wants_input() || !self.can_add_heartbeat() {
+            return None;
+        }
+        Some(self.last_to_leader_ms + self.notices.heartbeat_ms / 2)
     }
 
     fn can_add_heartbeat(&self) -> bool {
         self.notices.heartbeat_ms > 0
             && self.is_running()
-            && self.obstacle.is_none()
+            && self.unresumable_reason.is_none()
             && self.input.has_passed_whole_frames()
     }
 
@@ -236,9 +245,10 @@ impl Relay for AmqpRelay {
     }
 
     fn on_progress(&mut self, progress: &Progress) {
-        for one in &progress.channels {
-            let record = |channel: &mut Channel| channel.record_progress(one);
-            self.channels.update(one.channel, one.opening, record);
+        for reported in &progress.channels {
+            let record = |channel: &mut Channel| channel.record_progress(reported);
+            self.channels
+                .update(reported.channel, reported.opening, record);
         }
         self.make_room();
     }
@@ -250,8 +260,11 @@ impl Relay for AmqpRelay {
                 input_bytes: 0,
             });
             self.block_if_due(now_ms, out);
-        } else if self.wait.take().is_some() && self.is_running() {
-            self.notices.unblock(&mut out.to_client);
+        } else if self.wait.is_some() {
+            self.wait = None;
+            if self.is_running() {
+                self.notices.unblock(&mut out.to_client);
+            }
         }
     }
 
@@ -263,7 +276,7 @@ impl Relay for AmqpRelay {
     ) -> Result<Vec<u8>, String> {
         self.on_progress(progress);
         let state = self.continue_after_crash(out).map_err(|reason| {
-            self.give_up(reason);
+            self.disable_resumption(reason);
             reason.to_owned()
         })?;
         self.wait = None;
@@ -279,11 +292,11 @@ impl Relay for AmqpRelay {
     }
 
     fn stop_keeping(&mut self) {
-        self.give_up("its leader kept no record of the connection");
+        self.disable_resumption("its leader kept no record of the connection");
     }
 
     fn silence_ms_max(&self) -> Option<u64> {
-        Some(2 * self.notices.heartbeat_ms).filter(|ms| *ms > 0)
+        (self.notices.heartbeat_ms > 0).then_some(2 * self.notices.heartbeat_ms)
     }
 
     fn wants_input(&self) -> bool {
@@ -297,9 +310,13 @@ impl Relay for AmqpRelay {
     }
 
     fn deadline_ms(&self) -> Option<u64> {
-        let heartbeats = [self.client_heartbeat_at_ms(), self.leader_heartbeat_at_ms()];
-        let others = [self.block_at_ms(), self.shrink_at_ms];
-        heartbeats.into_iter().chain(others).flatten().min()
+        let deadlines = [
+            self.client_heartbeat_at_ms(),
+            self.leader_heartbeat_at_ms(),
+            self.block_at_ms(),
+            self.shrink_at_ms,
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     fn on_timer(&mut self, now_ms: u64, out: &mut RelayOutput) {
@@ -332,7 +349,7 @@ impl Relay for AmqpRelay {
 const KEPT_BYTES_MAX: usize = 4 << 20;
 /// No input is read after this much has arrived during one wait for a leader.
 const WAITING_BYTES_MAX: usize = 1 << 20;
-/// A shorter wait is not worth a `connection.blocked`.
+/// How long a publisher waits for a leader before it gets `connection.blocked`.
 const BLOCK_AFTER_MS: u64 = 1000;
 /// After this time, the leader gets a heartbeat in place of input that is held or dropped.
 const HELD_INPUT_SILENCE_MS_MAX: u64 = 250;

@@ -80,10 +80,13 @@ impl Drop for Secret {
 /// Parses `\0user\0password`. As in RabbitMQ, an authorization identity is not allowed.
 fn plain(response: &[u8]) -> Option<(Vec<u8>, Secret)> {
     let mut parts = response.split(|byte| *byte == 0);
-    let before = parts.next()?;
+    let authorization_id = parts.next()?;
     let user = parts.next()?;
     let password = parts.next()?;
-    (before.is_empty() && parts.next().is_none()).then(|| (user.to_vec(), Secret::new(password)))
+    if !authorization_id.is_empty() || parts.next().is_some() {
+        return None;
+    }
+    Some((user.to_vec(), Secret::new(password)))
 }
 
 fn amq_plain(response: &[u8]) -> Option<(Vec<u8>, Secret)> {

@@ -36,13 +36,15 @@ pub(crate) struct SuspendedChannel {
 /// The sequence numbers of the confirms that the client has been sent.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SentConfirms {
+    /// All confirms up to this sequence number have been sent.
     pub(crate) through: u64,
-    /// Those after a gap.
+    /// The higher sequence numbers whose confirms have been sent out of order.
     pub(crate) ahead: Vec<u64>,
 }
 
 impl SuspendedSession {
-    /// The result of the handshake, for a ticket. `None` unless the connection is open.
+    /// Captures the result of the handshake, for a ticket. Returns `None` unless the connection is
+    /// open.
     pub fn without_channels(inbound: &Inbound) -> Option<Self> {
         inbound.is_open().then(|| Self {
             negotiated: inbound.negotiated(),
@@ -53,8 +55,8 @@ impl SuspendedSession {
         })
     }
 
-    /// The whole session for a move, and the input that it has not executed, as frames. `None`
-    /// unless [`Inbound::can_suspend`] and all output is encoded.
+    /// Captures the whole session for a move, together with the frames of its unexecuted input.
+    /// Returns `None` unless [`Inbound::can_suspend`] is true and all output is encoded.
     pub fn capture(inbound: &Inbound, outbound: &Outbound) -> Option<(Self, Vec<u8>)> {
         let mut session = Self::without_channels(inbound)?;
         if !inbound.can_suspend() || !outbound.can_suspend() {
@@ -128,8 +130,8 @@ impl SuspendedSession {
     pub fn open_channels(&self) -> impl Iterator<Item = ChannelId> {
         self.channels
             .iter()
-            .filter(|one| !one.is_closing)
-            .map(|one| one.id)
+            .filter(|channel| !channel.is_closing)
+            .map(|channel| channel.id)
     }
 
     pub(crate) fn capabilities(&self) -> Capabilities {
@@ -137,7 +139,9 @@ impl SuspendedSession {
     }
 
     pub(crate) fn channel(&self, number: u16) -> Option<&SuspendedChannel> {
-        self.channels.iter().find(|one| one.id.number() == number)
+        self.channels
+            .iter()
+            .find(|channel| channel.id.number() == number)
     }
 
     /// Returns the encoding.
@@ -163,7 +167,7 @@ impl SuspendedSession {
         let mut mechanisms = Mechanism::ALL.into_iter();
         Some(Self {
             negotiated: Negotiated {
-                mechanism: mechanisms.find(|one| one.name().as_bytes() == name)?,
+                mechanism: mechanisms.find(|mechanism| mechanism.name().as_bytes() == name)?,
                 frame_max: reader.u32().ok().filter(|max| *max >= FRAME_BYTES_MIN)?,
                 channel_max: reader.u16().ok()?,
                 heartbeat_seconds: reader.u16().ok()?.into(),
@@ -181,7 +185,11 @@ impl SuspendedChannel {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u16(self.id.number());
         put_numbers([self.is_closing.into(), self.confirms.through], out);
-        put_list(&self.confirms.ahead, |one, out| out.put_varint(*one), out);
+        put_list(
+            &self.confirms.ahead,
+            |sequence, out| out.put_varint(*sequence),
+            out,
+        );
     }
 
     fn decode(reader: &mut Reader<'_>) -> Option<Self> {

@@ -200,11 +200,12 @@ impl Inbound {
         entropy: &mut dyn FnMut() -> u128,
         out: &mut dyn Sink,
     ) -> Result<(), Violation> {
-        let by = |code, text: &str| Err(Violation::new(code, text).by(method.id()));
+        let refuse = |code, text: &str| Err(Violation::new(code, text).by(method.id()));
         if let Some(request) = request(method, entropy) {
             out.action(self.request(channel, request));
             return Ok(());
         }
+
         let answer = match method {
             Method::ChannelClose(_) => {
                 self.channels.insert(channel, ChannelState::ClosedByClient);
@@ -215,12 +216,13 @@ impl Inbound {
                 return Err(second_open());
             }
             Method::ChannelFlow(flow) if !flow.active => {
-                return by(Code::NotImplemented, "active=false");
+                return refuse(Code::NotImplemented, "active=false");
             }
             Method::ChannelFlow(_) => Method::ChannelFlowOk(ChannelFlowOk { active: true }),
             Method::AccessRequest(_) => Method::AccessRequestOk(AccessRequestOk { ticket: 1 }),
-            _ => return by(Code::CommandInvalid, "unimplemented method"),
+            _ => return refuse(Code::CommandInvalid, "unimplemented method"),
         };
+
         out.action(Action::Send(Outgoing::ChannelFrame {
             channel,
             frame: method_frame(channel.number(), &answer),
@@ -256,15 +258,15 @@ impl Inbound {
         if header.body_bytes > BODY_BYTES_CAP {
             return Err(body_over_cap(header.body_bytes));
         }
+
         let properties = checked_properties(header.properties)?;
         if header.body_bytes > self.config.message_bytes_max {
             let violation = too_large(header.body_bytes, self.config.message_bytes_max);
             self.channel_exception(channel, violation, out);
             return Ok(());
         }
-        let size = header.body_bytes;
-        let chunk_bytes = self.config.chunk_bytes;
-        let assembly = Assembly::new(head, properties, size, chunk_bytes);
+
+        let assembly = Assembly::new(head, properties, header.body_bytes, self.config.chunk_bytes);
         let used_bytes = assembly.memory_bytes();
         open.expected = ExpectedFrame::Body(assembly);
         if let Some(publish) = open.take_complete() {
@@ -296,6 +298,7 @@ impl Inbound {
             let text = "content body frame exceeds remaining content size";
             return Err(Violation::new(Code::FrameError, text).by(BasicPublish::ID));
         }
+
         if let Some(publish) = open.take_complete() {
             self.assembling -= used_bytes;
             out.action(self.request(channel, Request::Publish(publish)));

@@ -18,6 +18,9 @@ use crate::methods::{
 use crate::sasl::{Mechanism, Secret};
 use crate::violation::{Code, Violation};
 
+/// The size of the class, the weight and the body size, with which a content header begins.
+const CONTENT_HEADER_BYTES_MIN: usize = 12;
+
 impl Inbound {
     /// Starts the handshake after a valid protocol header.
     pub(super) fn start(&mut self, out: &mut dyn Sink) {
@@ -38,7 +41,9 @@ impl Inbound {
             METHOD => {}
             _ if is_ending => return Ok(()),
             HEARTBEAT if frame.payload.is_empty() => return Ok(()),
-            HEADER if frame.payload.len() >= 12 => return Err(unexpected_frame(frame)),
+            HEADER if frame.payload.len() >= CONTENT_HEADER_BYTES_MIN => {
+                return Err(unexpected_frame(frame));
+            }
             BODY => return Err(unexpected_frame(frame)),
             _ => return Err(unknown_frame(frame)),
         }
@@ -48,6 +53,7 @@ impl Inbound {
             }
             return Ok(());
         }
+
         let (id, fields) = method_id(frame)?;
         decode(id, fields)
             .and_then(|method| self.connection_method(method, out))
@@ -105,11 +111,13 @@ impl Inbound {
             let text = [b"unknown authentication mechanism '", name, b"'"].concat();
             return Err(Violation::new(Code::CommandInvalid, text));
         };
+
         let Some((user, password)) = mechanism.read(start.response) else {
             // The response is not shown: it may hold most of a password.
             let text = format!("{mechanism} response invalid");
             return Err(Violation::new(Code::SyntaxError, text));
         };
+
         self.phase = Phase::Authenticating(mechanism);
         out.action(Action::Authenticate {
             mechanism,
@@ -166,8 +174,8 @@ impl Inbound {
         }
     }
 
-    /// The driver cannot answer [`Action::Authenticate`] or [`Action::Open`] now. Closes the
-    /// connection with reply code 320, which invites the client to try again.
+    /// Closes the connection with reply code 320, which invites the client to try again. The driver
+    /// calls this if it cannot answer [`Action::Authenticate`] or [`Action::Open`] now.
     pub fn refuse_for_now(&mut self, now_ms: u64, text: &str, out: &mut dyn Sink) {
         self.now_ms = now_ms;
         let violation = Violation::new(Code::ConnectionForced, text);
@@ -212,6 +220,7 @@ impl Inbound {
             self.close_with_error(violation.by(ConnectionOpen::ID), out);
             return;
         }
+
         self.phase = Phase::Running;
         self.phase_deadline_ms = None;
         self.is_registered = true;
@@ -302,10 +311,10 @@ impl Inbound {
 
     /// Like [`Inbound::close_with_error`], for errors after which the next frame boundary is unknown.
     pub(super) fn close_after_framing_error(&mut self, violation: Violation, out: &mut dyn Sink) {
-        let lost = CloseReason::Violated(violation.clone());
+        let default_reason = CloseReason::Violated(violation.clone());
         self.close_with_error(violation, out);
         let phase = std::mem::replace(&mut self.phase, Phase::Ended);
-        self.discard_input(phase.reason().unwrap_or(lost));
+        self.discard_input(phase.reason().unwrap_or(default_reason));
     }
 
     fn close_handshake(&mut self, violation: Violation, out: &mut dyn Sink) {
@@ -332,7 +341,8 @@ impl Inbound {
     /// Notifies the core, at most once, that the connection is closed.
     fn unregister(&mut self, out: &mut dyn Sink) {
         self.clear_channels();
-        if std::mem::take(&mut self.is_registered) {
+        if self.is_registered {
+            self.is_registered = false;
             out.action(Action::Command(Command::ConnectionClosed {
                 connection: self.connection,
             }));

@@ -26,12 +26,12 @@ impl Inbound {
         // type, channel, size, class, method
         let start: &[u8; METHOD_START_BYTES] = input.first_chunk()?;
         match start {
-            [METHOD, .., 0, 60, 0, 40] if self.has_alarm => {
+            [METHOD, .., 0, BASIC, 0, PUBLISH] if self.has_alarm => {
                 self.is_blocked = true;
                 Some(0)
             }
-            [METHOD, .., 0, 60, 0, 40] => self.fast_publish(input, out),
-            [METHOD, .., 0, 60, 0, 80] => self.fast_acks(input, out),
+            [METHOD, .., 0, BASIC, 0, PUBLISH] => self.fast_publish(input, out),
+            [METHOD, .., 0, BASIC, 0, ACK] => self.fast_acks(input, out),
             _ => None,
         }
     }
@@ -39,7 +39,11 @@ impl Inbound {
     fn fast_publish(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         let mut reader = Reader::new(input);
         let (channel, method) = frame(&mut reader, METHOD, self.frame_bytes_max)?;
-        let (exchange, routing_key, mandatory) = publish_fields(method)?;
+        let PublishFields {
+            exchange,
+            routing_key,
+            mandatory,
+        } = publish_fields(method)?;
         let (header_channel, header) = frame(&mut reader, HEADER, self.frame_bytes_max)?;
         let (body_bytes, properties) = content_header(header)?;
         let max = self.config.message_bytes_max.min(BODY_BYTES_CAP);
@@ -49,6 +53,7 @@ impl Inbound {
         {
             return None;
         }
+
         let body = if body_bytes == 0 {
             &[]
         } else {
@@ -66,6 +71,7 @@ impl Inbound {
         if !is_accepted {
             return None;
         }
+
         let publish = |body| PublishRef {
             exchange,
             routing_key,
@@ -80,6 +86,8 @@ impl Inbound {
         if body.is_empty() {
             return Some(length);
         }
+
+        // The following publishes need no parsing while all bytes before their bodies are the same.
         let (first_publish, mut rest) = input.split_at_checked(length)?;
         let start = first_publish.get(..length - body.len() - 1)?;
         let mut used = length;
@@ -110,6 +118,7 @@ impl Inbound {
         let [_, c0, c1, 0, 0, 0, ACK_PAYLOAD_BYTES, ..] = *start else {
             return None;
         };
+
         let channel = ChannelId::new(u16::from_be_bytes([c0, c1]))?;
         match self.channels.get(channel)? {
             ChannelState::Open(open) if open.is_idle() => {}
@@ -117,6 +126,7 @@ impl Inbound {
                 return None;
             }
         }
+
         let mut tags = [DeliveryTag(0); ACK_BATCH_MAX];
         let mut count = 0;
         for (target, frame) in tags.iter_mut().zip(frames) {
@@ -155,10 +165,14 @@ fn prefetch(mut reader: Reader<'_>, bytes_max: u32, out: &mut dyn Sink) -> usize
 #[inline]
 fn key_of_publish<'a>(reader: &mut Reader<'a>, bytes_max: u32) -> Option<(&'a [u8], &'a [u8])> {
     let (_, method) = frame(reader, METHOD, bytes_max)?;
-    let [0, 60, 0, 40, ..] = *method else {
+    let [0, BASIC, 0, PUBLISH, ..] = *method else {
         return None;
     };
-    let (exchange, routing_key, _) = publish_fields(method)?;
+    let PublishFields {
+        exchange,
+        routing_key,
+        ..
+    } = publish_fields(method)?;
     let (_, header) = frame(reader, HEADER, bytes_max)?;
     let (body_bytes, _) = content_header(header)?;
     if body_bytes > 0 {
@@ -193,27 +207,46 @@ fn frame<'a>(reader: &mut Reader<'a>, kind: u8, bytes_max: u32) -> Option<(u16, 
     (*end == FRAME_END).then_some((u16::from_be_bytes([c0, c1]), payload))
 }
 
-/// Reads the exchange, routing key and `mandatory` flag of `basic.publish`.
+struct PublishFields<'a> {
+    exchange: &'a [u8],
+    routing_key: &'a [u8],
+    mandatory: bool,
+}
+
+/// Reads the fields of `basic.publish`. Returns `None` if a flag other than `mandatory` is set.
 #[inline]
-fn publish_fields(method: &[u8]) -> Option<(&[u8], &[u8], bool)> {
+fn publish_fields(method: &[u8]) -> Option<PublishFields<'_>> {
     let mut fields = Reader::new(method.get(METHOD_ID_BYTES + TICKET_BYTES..)?);
     let exchange = fields.short_string().ok()?;
     let routing_key = fields.short_string().ok()?;
     let bits = fields.u8().ok()?;
-    (bits <= 1 && fields.is_empty()).then_some((exchange, routing_key, bits == 1))
+    if bits & !MANDATORY != 0 || !fields.is_empty() {
+        return None;
+    }
+    Some(PublishFields {
+        exchange,
+        routing_key,
+        mandatory: bits == MANDATORY,
+    })
 }
 
 /// Reads the body size and the properties of a content header.
 #[inline]
 fn content_header(header: &[u8]) -> Option<(u64, &[u8])> {
-    // class 60, weight 0
-    let mut fields = Reader::new(header.strip_prefix(&[0, 60, 0, 0])?);
+    // The class is followed by the weight, which is always 0.
+    let mut fields = Reader::new(header.strip_prefix(&[0, BASIC, 0, 0])?);
     Some((fields.u64().ok()?, fields.rest()))
 }
 
 /// The maximum publishes per prefetch hint: enough to overlap the memory loads, and few enough that
 /// the data is still cached when it is used.
 const PREFETCH_KEYS_MAX: usize = 16;
+/// The low bytes of the class number of `basic`, and of two of its method numbers.
+const BASIC: u8 = 60;
+const PUBLISH: u8 = 40;
+const ACK: u8 = 80;
+/// The bit of `basic.publish` that holds the `mandatory` flag.
+const MANDATORY: u8 = 1;
 const METHOD_ID_BYTES: usize = 4;
 const TICKET_BYTES: usize = 2;
 const METHOD_START_BYTES: usize = FRAME_HEADER_BYTES + METHOD_ID_BYTES;

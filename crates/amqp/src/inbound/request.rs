@@ -138,14 +138,7 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
         Method::ConfirmIdentify(m) => Request::Identify(Identify {
             link: m.link,
             prefetch: m.prefetch_count,
-            ids: m
-                .ids
-                .as_chunks()
-                .0
-                .iter()
-                .copied()
-                .map(u64::from_be_bytes)
-                .collect(),
+            ids: message_ids(m.ids),
         }),
         Method::TxSelect(_) => Request::TxSelect,
         Method::TxCommit(_) => Request::TxCommit,
@@ -208,6 +201,12 @@ pub(crate) fn strip_line_breaks(bytes: &[u8]) -> Name {
         return Name::cut(&stripped);
     }
     Name::cut(bytes)
+}
+
+/// Decodes the 64-bit message identifiers of `confirm.identify`.
+fn message_ids(bytes: &[u8]) -> Vec<u64> {
+    let (ids, _) = bytes.as_chunks();
+    ids.iter().copied().map(u64::from_be_bytes).collect()
 }
 
 /// Copies a field table that the decoder has already validated.

@@ -64,7 +64,7 @@ impl Inbound {
         matches!(self.phase, Phase::Running | Phase::UpdatingSecret)
     }
 
-    /// The channels that are open, and with `true` those that wait for the client's close-ok.
+    /// Returns each channel that is in use, and whether it waits for the client's close-ok.
     pub(crate) fn channels_in_use(&self) -> impl Iterator<Item = (ChannelId, bool)> {
         self.channels.iter().filter_map(|(id, state)| match state {
             ChannelState::Open(_) => Some((id, false)),

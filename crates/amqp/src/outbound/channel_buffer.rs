@@ -59,7 +59,8 @@ impl ChannelBuffer {
                 self.suppresses_close_ok = false;
             }
             Item::Output(Output::Reply(Reply::ChannelClosed)) => {
-                if std::mem::take(&mut self.suppresses_close_ok) {
+                if self.suppresses_close_ok {
+                    self.suppresses_close_ok = false;
                     return Some(item);
                 }
                 // Nothing is sent on a channel between its close-ok and the next open-ok.

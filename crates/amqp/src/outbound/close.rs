@@ -14,7 +14,9 @@ impl Outbound {
         let violation = if let CloseState::AwaitingCommit(_, violation) = &self.close_state {
             violation.as_ref()
         } else {
-            self.buffers.values().find_map(|one| one.connection_error())
+            self.buffers
+                .values()
+                .find_map(|buffer| buffer.connection_error())
         };
         if let Some(violation) = violation.cloned() {
             self.send_final_frame(Some(&violation));
@@ -46,6 +48,7 @@ impl Outbound {
         self.close_if_due();
     }
 
+    /// Sends the final frame if its index is committed and, for an error, no output is pending.
     #[inline]
     pub(super) fn close_if_due(&mut self) {
         if let CloseState::AwaitingCommit(after, violation) = &self.close_state

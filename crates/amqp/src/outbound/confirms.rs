@@ -194,12 +194,14 @@ impl Confirms {
         if ready.is_empty() {
             return;
         }
+
         if !ready.is_sorted_by_key(|run| run.first) {
             ready.sort_unstable_by_key(|run| run.first);
         }
         for run in &ready {
             self.mark_sent(run);
         }
+
         let smallest = |accepted: bool| {
             let found = ready.iter().find(|run| run.accepted == accepted);
             found.map_or(u64::MAX, |run| run.first)
@@ -345,7 +347,8 @@ mod tests {
                 results.swap(a % length, b % length);
             }
             let mut outstanding: Vec<u64> = (1..=publishes.len() as u64).collect();
-            let (mut confirms, mut confirmed) = (Confirms::default(), Vec::new());
+            let mut confirms = Confirms::default();
+            let mut confirmed = Vec::new();
             let mut commits: Vec<u64> = commits;
             commits.sort_unstable();
             commits.push(u64::MAX);

@@ -73,13 +73,14 @@ pub(super) fn header_frame_bytes(properties: &[u8]) -> usize {
 pub(super) fn content(
     outbox: &mut Outbox,
     channel: u16,
-    (message, properties): (&Message, &[u8]),
+    message: &Message,
+    properties: &[u8],
     payload_max: usize,
 ) {
     outbox.write(|out| {
         write_frame(out, HEADER, channel, |out| {
             out.put_u16(BASIC);
-            out.put_u16(0);
+            out.put_u16(0); // weight
             out.put_u64(message.body_bytes());
             out.put(properties);
         });
@@ -101,6 +102,7 @@ fn body(outbox: &mut Outbox, channel: u16, message: &Message, payload_max: usize
     let Some(mut part) = parts.next() else {
         return;
     };
+
     while left > 0 {
         let mut missing = left.min(payload_max);
         left -= missing;

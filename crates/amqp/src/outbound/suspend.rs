@@ -19,8 +19,10 @@ impl Outbound {
     }
 
     pub(crate) fn sent_confirms(&self, channel: ChannelId) -> SentConfirms {
-        let buffer = self.buffers.get(channel);
-        buffer.map(|one| one.confirms.sent()).unwrap_or_default()
+        self.buffers
+            .get(channel)
+            .map(|buffer| buffer.confirms.sent())
+            .unwrap_or_default()
     }
 
     pub(crate) fn restore(&mut self, session: &SuspendedSession) {

@@ -46,8 +46,16 @@ pub(super) struct Content<'a> {
     body: &'a [u8],
 }
 
+/// The sizes up to which a delivery is encoded from the template.
+#[derive(Clone, Copy)]
+pub(super) struct CopyLimits {
+    pub(super) frame_bytes_max: usize,
+    pub(super) body_bytes_max: usize,
+}
+
 impl<'a> Content<'a> {
-    /// Returns `None` if the body is chunked or the delivery overrides the message's properties.
+    /// Borrows the parts of a delivery. Returns `None` if the body is chunked or the delivery
+    /// overrides the message's properties.
     #[inline]
     pub(super) fn of(delivery: &Delivering<'a>) -> Option<Self> {
         if delivery.properties.is_some() {
@@ -68,12 +76,12 @@ impl<'a> Content<'a> {
         }
     }
 
-    /// Returns `None` if the body is chunked.
+    /// Borrows the parts of a stored message. Returns `None` if the body is chunked.
     #[inline]
     pub(super) fn of_message(message: &'a Message) -> Option<Self> {
-        let [exchange, routing_key, _] = message.envelope_lengths();
-        let (exchange, rest) = message.envelope().split_at_checked(exchange)?;
-        let (routing_key, properties) = rest.split_at_checked(routing_key)?;
+        let [exchange_bytes, routing_key_bytes, _] = message.envelope_lengths();
+        let (exchange, rest) = message.envelope().split_at_checked(exchange_bytes)?;
+        let (routing_key, properties) = rest.split_at_checked(routing_key_bytes)?;
         message.chunks().is_empty().then(|| Self {
             envelope_number: 0,
             exchange,
@@ -85,8 +93,9 @@ impl<'a> Content<'a> {
 
     /// Whether the content header frame and the body are within these sizes.
     #[inline]
-    pub(super) fn fits(&self, (frame_bytes_max, body_bytes_max): (usize, usize)) -> bool {
-        header_frame_bytes(self.properties) <= frame_bytes_max && self.body.len() <= body_bytes_max
+    pub(super) fn fits(&self, limits: CopyLimits) -> bool {
+        header_frame_bytes(self.properties) <= limits.frame_bytes_max
+            && self.body.len() <= limits.body_bytes_max
     }
 }
 
@@ -110,11 +119,16 @@ impl Template {
         {
             return self.write_uncached(delivery, out);
         }
+
         let tag = tag_bytes(delivery.delivery_tag, delivery.redelivered);
         patch(&mut self.bytes, self.tag_offset, tag);
         let size = (body.len() as u64).to_be_bytes();
         patch(&mut self.bytes, self.header + BODY_SIZE_OFFSET, size);
-        patch(&mut self.bytes, self.body + 3, frame_size(body.len()));
+        patch(
+            &mut self.bytes,
+            self.body + FRAME_SIZE_OFFSET,
+            frame_size(body.len()),
+        );
         out.reserve(self.bytes.len() + body.len() + 1);
         if body.is_empty() {
             out.put(self.bytes.get(..self.body).unwrap_or_default());
@@ -133,12 +147,21 @@ impl Template {
         };
         let channel = delivery.to.channel;
         let number = content.envelope_number;
-        let tag = (delivery.delivery_tag, delivery.redelivered);
-        self.write_parts(channel, delivery.consumer_tag, tag, &content, out);
-        if number != 0
-            && std::mem::replace(&mut self.last_number, number) == number
-            && content.properties.len() <= CACHED_PROPERTIES_BYTES_MAX
-        {
+        self.write_parts(
+            channel,
+            delivery.consumer_tag,
+            delivery.delivery_tag,
+            delivery.redelivered,
+            &content,
+            out,
+        );
+        if number == 0 {
+            return;
+        }
+
+        let is_repeated = self.last_number == number;
+        self.last_number = number;
+        if is_repeated && content.properties.len() <= CACHED_PROPERTIES_BYTES_MAX {
             self.bytes.truncate(self.header);
             write_header(channel, &content, &mut self.bytes);
             self.body = self.bytes.len() + 1;
@@ -154,7 +177,8 @@ impl Template {
         &mut self,
         channel: ChannelId,
         consumer_tag: &Name,
-        (tag, redelivered): (DeliveryTag, bool),
+        tag: DeliveryTag,
+        redelivered: bool,
         content: &Content<'_>,
         out: &mut Vec<u8>,
     ) {
@@ -221,12 +245,16 @@ impl Default for Template {
 #[inline]
 fn write_header(channel: ChannelId, content: &Content<'_>, out: &mut Vec<u8>) {
     let (_, properties) = Properties::split(content.properties);
-    let mut start = [0; BODY_SIZE_OFFSET + 8];
+    let mut start = [0; BODY_SIZE_OFFSET + size_of::<u64>()];
     let size = frame_size(start.len() - FRAME_HEADER_BYTES + properties.len());
     patch(&mut start, 0, [HEADER]);
-    patch(&mut start, 1, channel.number().to_be_bytes());
-    patch(&mut start, 3, size);
-    patch(&mut start, 7, BasicDeliver::ID.class.to_be_bytes());
+    patch(&mut start, CHANNEL_OFFSET, channel.number().to_be_bytes());
+    patch(&mut start, FRAME_SIZE_OFFSET, size);
+    patch(
+        &mut start,
+        FRAME_HEADER_BYTES,
+        BasicDeliver::ID.class.to_be_bytes(),
+    );
     let body_size = (content.body.len() as u64).to_be_bytes();
     patch(&mut start, BODY_SIZE_OFFSET, body_size);
     out.put(&start);
@@ -245,6 +273,7 @@ fn frame_size(bytes: usize) -> [u8; 4] {
     u32::try_from(bytes).unwrap_or(u32::MAX).to_be_bytes()
 }
 
+/// Encodes the delivery tag, followed by the `redelivered` flag.
 #[inline]
 fn tag_bytes(tag: DeliveryTag, redelivered: bool) -> [u8; TAG_BYTES] {
     let mut bytes = [u8::from(redelivered); TAG_BYTES];
@@ -252,6 +281,7 @@ fn tag_bytes(tag: DeliveryTag, redelivered: bool) -> [u8; TAG_BYTES] {
     bytes
 }
 
+/// Overwrites the bytes at offset `at`.
 #[inline]
 fn patch<const N: usize>(bytes: &mut [u8], at: usize, value: [u8; N]) {
     if let Some(target) = bytes.get_mut(at..).and_then(<[u8]>::first_chunk_mut) {
@@ -269,6 +299,9 @@ fn strip_short_string<'a>(bytes: &'a [u8], expected: &[u8]) -> Option<&'a [u8]> 
 
 /// The delivery tag and the `redelivered` flag.
 const TAG_BYTES: usize = 9;
+/// The offsets of the channel number and the payload size in a frame.
+const CHANNEL_OFFSET: usize = 1;
+const FRAME_SIZE_OFFSET: usize = 3;
 /// The offset of the body size in a content header frame, after the class and the weight.
 const BODY_SIZE_OFFSET: usize = FRAME_HEADER_BYTES + 4;
 /// Longer property lists are not cached, which limits the memory of a channel.

@@ -13,6 +13,8 @@ use crate::methods::{BasicAck, BasicNack, BasicReturn, Method};
 use crate::suspended::SentConfirms;
 use crate::violation::Code;
 
+/// Tracks the confirms and returns of a channel, so that the relay can send the missing ones after
+/// the leader's crash.
 #[derive(Debug, Default)]
 pub(super) struct Answers {
     /// The number of publishes before the client's first `confirm.select`.
@@ -24,8 +26,9 @@ pub(super) struct Answers {
     nacked: VecDeque<Outcome>,
     /// The outcomes of the publishes up to this number may be unknown.
     unknown_through: u64,
-    /// The number of returns that the shard has produced, and that the client has received.
+    /// The number of returns that the shard has produced.
     pub(super) returned: u64,
+    /// The number of returns that the client has received.
     returns_passed: u64,
     /// The frames of returned publishes that the client lacks, each with its return's number.
     returns: VecDeque<(u64, Vec<u8>)>,
@@ -38,7 +41,7 @@ impl Answers {
         Self {
             confirm_offset: state
                 .last_confirm
-                .map(|n| progress.publishes.saturating_sub(n)),
+                .map(|sequence| progress.publishes.saturating_sub(sequence)),
             confirmed: sent.map_or(0, |sent| sent.through),
             confirmed_ahead: sent.iter().flat_map(|sent| &sent.ahead).copied().collect(),
             unknown_through: progress.publishes,
@@ -48,8 +51,8 @@ impl Answers {
         }
     }
 
-    /// Notes the outcomes of the publishes that `progress` is the first to count. Publishes up to
-    /// `droppable` may be dropped to reach those that were returned.
+    /// Records the outcomes of the publishes that `progress` newly reports as executed. Publishes
+    /// up to number `droppable` may be dropped to reach those that were returned.
     pub(super) fn record(
         &mut self,
         progress: &ChannelProgress,
@@ -61,6 +64,7 @@ impl Answers {
         if progress.forgotten > known {
             self.unknown_through = self.unknown_through.max(progress.forgotten);
         }
+
         for outcome in &progress.outcomes {
             let first = outcome.first.max(known + 1);
             let last = outcome.last.min(executed);
@@ -69,17 +73,23 @@ impl Answers {
                     self.keep_return(publishes.skip_to(number));
                 }
             } else if first <= last && self.confirm_offset.is_some() {
-                let code = outcome.code;
-                self.nacked.push_back(Outcome { first, last, code });
+                self.nacked.push_back(Outcome {
+                    first,
+                    last,
+                    code: outcome.code,
+                });
             }
         }
         self.returned = self.returned.max(progress.returned);
         self.drop_passed_nacks();
     }
 
+    /// Counts a return, and keeps its frames unless the client has already received it.
     fn keep_return(&mut self, frames: Option<&[u8]>) {
         self.returned += 1;
-        if let Some(frames) = frames.filter(|_| self.returned > self.returns_passed) {
+        if let Some(frames) = frames
+            && self.returned > self.returns_passed
+        {
             self.return_bytes += frames.len();
             self.returns.push_back((self.returned, frames.to_vec()));
         }
@@ -90,7 +100,7 @@ impl Answers {
         self.unknown_through = self.unknown_through.max(number);
     }
 
-    /// The client gets a `basic.return`.
+    /// Records that the client gets a `basic.return`.
     pub(super) fn pass_return(&mut self) {
         self.returns_passed += 1;
         while let Some((number, frames)) = self.returns.front()
@@ -101,7 +111,7 @@ impl Answers {
         }
     }
 
-    /// The client gets a `basic.ack` or `basic.nack`.
+    /// Records that the client gets a `basic.ack` or `basic.nack`.
     pub(super) fn pass_confirm(&mut self, sequence: u64, multiple: bool) {
         if sequence <= self.confirmed {
             return;
@@ -122,11 +132,16 @@ impl Answers {
 
     fn drop_passed_nacks(&mut self) {
         let number = self.number_of(self.confirmed);
-        while self.nacked.front().is_some_and(|one| one.last <= number) {
+        while self
+            .nacked
+            .front()
+            .is_some_and(|nacked| nacked.last <= number)
+        {
             self.nacked.pop_front();
         }
     }
 
+    /// Converts a sequence number into a publish number.
     fn number_of(&self, sequence: u64) -> u64 {
         sequence.saturating_add(self.confirm_offset.unwrap_or(0))
     }
@@ -198,8 +213,8 @@ impl Answers {
         }
     }
 
-    /// Writes one confirm for the next publishes, up to sequence number `last` or the first that
-    /// has its confirm.
+    /// Writes one confirm that covers the next publishes up to sequence number `last`. It ends
+    /// before a publish that is already confirmed.
     fn write_run(&mut self, channel: u16, last: u64, is_accepted: bool, out: &mut Vec<u8>) {
         let delivery_tag = self
             .confirmed_ahead

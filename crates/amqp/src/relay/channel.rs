@@ -1,4 +1,5 @@
-//! One opening of a channel, from the client's `channel.open` to the end of its closing handshake.
+//! The relay's state for one channel. An *opening* is one use of a channel number, from the
+//! client's `channel.open` to the end of the closing handshake.
 #![expect(
     clippy::wildcard_enum_match_arm,
     reason = "all other methods are requests or their replies"
@@ -8,8 +9,8 @@ use menzil_core::resume::{ChannelProgress, ChannelState};
 
 use super::answers::Answers;
 use super::channels::Usage;
-use super::content::{Expected, PUBLISH, method_of, usual_message_length, write_method};
-use super::deliveries::{Deliveries, Settles};
+use super::content::{Expected, PUBLISH, method_of, simple_message_length, write_method};
+use super::deliveries::{Deliveries, Settlement};
 use super::publishes::Publishes;
 use super::requests::{self, INVALID_INPUT, Pending, Requests};
 use super::settings::Settings;
@@ -21,8 +22,9 @@ use crate::suspended::SentConfirms;
 pub(super) struct Channel {
     pub(super) number: u16,
     pub(super) opening: u64,
-    /// The order of the client's `channel.open` and `channel.close`, while they are unanswered.
+    /// The position of the client's `channel.open` in its input, while that is unanswered.
     pub(super) open_order: Option<u64>,
+    /// The position of the client's `channel.close`, while that is unanswered.
     pub(super) close_order: Option<u64>,
     /// Whether progress has shown that the shard opened the channel.
     pub(super) is_recorded: bool,
@@ -31,13 +33,14 @@ pub(super) struct Channel {
     /// Whether the client has yet to answer that close.
     pub(super) awaits_close_ok: bool,
     /// Why the channel cannot be rebuilt. Its input is then not kept.
-    pub(super) obstacle: Option<&'static str>,
+    pub(super) unresumable_reason: Option<&'static str>,
     pub(super) publishes: Publishes,
     pub(super) answers: Answers,
     pub(super) requests: Requests,
     pub(super) settings: Settings,
     pub(super) deliveries: Deliveries,
-    /// Present from the client's `tx.select` on, even before it is executed.
+    /// The transaction state, which exists from the client's `tx.select` on, even before that is
+    /// executed.
     pub(super) transaction: Option<Transaction>,
     /// The unanswered `channel.flow` and `access.request` methods, which the shard never sees.
     pub(super) flows: u64,
@@ -75,11 +78,14 @@ impl Channel {
 
     pub(super) fn after_move(state: &ChannelState, confirms: Option<&SentConfirms>) -> Self {
         let progress = &state.progress;
-        // The publishes of an open transaction are not kept, which an earlier start records.
+        // The relay lacks the publishes of a transaction that was open during the move. A start
+        // before the last publish marks that transaction as one that cannot be sent again.
         let transaction = state.is_transactional.then(|| Transaction {
-            start: progress
-                .publishes
-                .saturating_sub(state.has_open_work.into()),
+            start: if state.has_open_work {
+                progress.publishes.saturating_sub(1)
+            } else {
+                progress.publishes
+            },
             ..Transaction::default()
         });
         Self {
@@ -110,7 +116,7 @@ impl Channel {
         channel
     }
 
-    /// The client is sent a `channel.close`.
+    /// Records that the client is sent a `channel.close`, and drops the channel's other state.
     pub(super) fn close(&mut self, closer: Closer) {
         *self = Self {
             number: self.number,
@@ -124,12 +130,13 @@ impl Channel {
 
     /// Whether both sides have finished with this opening.
     #[inline]
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn has_ended(&self) -> bool {
         self.closed_by.is_some() && !self.awaits_close_ok && self.close_order.is_none()
     }
 
-    pub(super) fn give_up(&mut self, obstacle: &'static str) {
-        self.obstacle.get_or_insert(obstacle);
+    /// Records why the channel cannot be rebuilt, and drops its kept input.
+    pub(super) fn disable_resumption(&mut self, reason: &'static str) {
+        self.unresumable_reason.get_or_insert(reason);
         self.publishes = Publishes::default();
         self.answers = Answers::default();
         self.requests = Requests::default();
@@ -138,7 +145,11 @@ impl Channel {
     #[inline]
     pub(super) fn usage(&self) -> Usage {
         let logs = self.publishes.log.complete_bytes() + self.requests.log.complete_bytes();
-        let unopened = usize::from(self.open_order.is_some()) * size_of::<Self>();
+        let unopened = if self.open_order.is_some() {
+            size_of::<Self>()
+        } else {
+            0
+        };
         Usage {
             complete: logs + self.answers.return_bytes + unopened,
             incomplete: self.publishes.log.incomplete_bytes(),
@@ -168,22 +179,25 @@ impl Channel {
         if !is_content {
             return self.on_method(method_of(frame), bytes, order);
         }
-        if self.obstacle.is_none() && !self.publishes.add_frame(frame, bytes, order) {
-            self.give_up(INVALID_INPUT);
+        if self.unresumable_reason.is_none() && !self.publishes.add_frame(frame, bytes, order) {
+            self.disable_resumption(INVALID_INPUT);
         }
         true
     }
 
-    /// Keeps the publishes of the usual form at the start of `bytes`, and returns their length.
+    /// Keeps the publishes of the simple form at the start of `bytes`, and returns their length.
     #[inline]
     pub(super) fn on_publishes(&mut self, bytes: &[u8], frame_max: u32, order: &mut u64) -> usize {
         let is_open = self.closed_by.is_none() && self.close_order.is_none();
-        if !is_open || self.obstacle.is_some() || self.publishes.expected != Expected::Method {
+        if !is_open
+            || self.unresumable_reason.is_some()
+            || self.publishes.expected != Expected::Method
+        {
             return 0;
         }
         let before = *order;
         let length = self.publishes.log.append_run(bytes, |rest| {
-            let length = usual_message_length(rest, self.number, PUBLISH, frame_max)?;
+            let length = simple_message_length(rest, self.number, PUBLISH, frame_max)?;
             *order += 1;
             Some((length, *order))
         });
@@ -220,7 +234,7 @@ impl Channel {
             Some(Method::ChannelFlow(flow)) if flow.active => self.flows += 1,
             Some(Method::AccessRequest(_)) => self.access_requests += 1,
             Some(request) => self.keep_request(&request, bytes, order),
-            None => self.give_up(INVALID_INPUT),
+            None => self.disable_resumption(INVALID_INPUT),
         }
         true
     }
@@ -239,18 +253,19 @@ impl Channel {
         self.settings.consumers().len() <= pending_cancels
     }
 
-    /// Returns whether the leader gets the settlement.
+    /// Records an ack, nack or reject. Returns whether the leader gets the settlement.
     #[inline]
     fn settle(&mut self, tag: u64, multiple: bool, order: u64) -> bool {
-        let settles = self.deliveries.settle(tag, multiple);
+        let settlement = self.deliveries.settle(tag, multiple);
         let Some(transaction) = &mut self.transaction else {
-            return matches!(settles, Settles::Current(_));
+            return matches!(settlement, Settlement::Current(_));
         };
-        match settles {
-            Settles::Current(count) => transaction.settled += count,
-            // The transaction must not commit without it, so the leader is left to refuse it.
-            Settles::Stale => {}
-            Settles::Ambiguous => return false,
+        match settlement {
+            Settlement::Current(count) => transaction.settled += count,
+            // The transaction must not commit without this settlement, so the leader gets the
+            // stale tag and refuses it.
+            Settlement::Stale => {}
+            Settlement::Ambiguous => return false,
         }
         transaction.last_settlement = Some(order);
         true
@@ -258,24 +273,29 @@ impl Channel {
 
     fn keep_request(&mut self, request: &Method<'_>, bytes: &[u8], order: u64) {
         let has_reply = match requests::has_reply(request) {
-            Ok(has_reply) if self.obstacle.is_none() => has_reply,
+            Ok(has_reply) if self.unresumable_reason.is_none() => has_reply,
             Ok(_) => return,
-            Err(obstacle) => return self.give_up(obstacle),
+            Err(reason) => return self.disable_resumption(reason),
         };
+
         let publishes = self.publishes.received;
         match (request, &mut self.transaction) {
             (Method::ConfirmSelect(_), _) => {
                 self.answers.confirm_offset.get_or_insert(publishes);
             }
-            (Method::TxSelect(_), none @ None) => {
-                none.insert(Transaction::default()).start = publishes;
+            (Method::TxSelect(_), None) => {
+                self.transaction = Some(Transaction {
+                    start: publishes,
+                    ..Transaction::default()
+                });
             }
-            (Method::TxCommit(_), Some(open)) => open.settled = 0,
-            (Method::TxRollback(_), Some(open)) => {
-                self.deliveries.unsettled += std::mem::take(&mut open.settled);
+            (Method::TxCommit(_), Some(transaction)) => transaction.settled = 0,
+            (Method::TxRollback(_), Some(transaction)) => {
+                self.deliveries.unsettled += std::mem::take(&mut transaction.settled);
             }
             _ => {}
         }
+
         self.requests.log.append(bytes);
         self.requests.log.complete(Pending {
             order,
@@ -311,11 +331,12 @@ impl Channel {
     pub(super) fn on_deliveries(&mut self, consumer_tag: &[u8], last_tag: u64, count: u64) {
         let consumer = self.settings.consumer(consumer_tag);
         let needs_ack = consumer.is_none_or(|consumer| !consumer.no_ack);
-        self.deliveries
-            .deliver(last_tag, u64::from(needs_ack) * count);
+        let unsettled = if needs_ack { count } else { 0 };
+        self.deliveries.deliver(last_tag, unsettled);
     }
 
-    /// The consumer's request may have no reply, and its progress may not have arrived.
+    /// Removes a consumer that the leader has cancelled. If its `basic.consume` had `nowait` and no
+    /// progress has covered it yet, that request is completed first.
     fn on_cancelled(&mut self, tag: &[u8]) {
         if self.settings.consumer(tag).is_none() {
             for _ in 0..self.requests.count_through_consume(tag) {
@@ -331,12 +352,13 @@ impl Channel {
             self.complete_first_request(None);
         }
         let request = self.requests.iter().next().map(|(_, request)| request);
-        if let Method::BasicGetOk(got) = reply {
+        if let Method::BasicGetOk(get_ok) = reply {
             let needs_ack = !matches!(request, Some(Method::BasicGet(get)) if get.no_ack);
-            self.deliveries.deliver(got.delivery_tag, needs_ack.into());
+            self.deliveries
+                .deliver(get_ok.delivery_tag, needs_ack.into());
         }
         if !request.is_some_and(|request| requests::is_reply_to(&request, reply)) {
-            return self.give_up("a channel's replies do not match its requests");
+            return self.disable_resumption("a channel's replies do not match its requests");
         }
         self.complete_first_request(match reply {
             Method::QueueDeclareOk(m) => Some(m.queue),
@@ -351,18 +373,21 @@ impl Channel {
         first.map(|(pending, _)| pending.has_reply)
     }
 
-    /// `name` is the queue or consumer tag in the reply.
+    /// Applies the oldest request to the channel's settings, and removes it. `name` is the queue or
+    /// consumer tag in the reply.
     pub(super) fn complete_first_request(&mut self, name: Option<&[u8]>) {
         let Some((pending, request)) = self.requests.iter().next() else {
             return;
         };
         self.settings.apply(&request, name);
         self.publishes_before_reply = pending.publishes;
-        if let (Method::TxCommit(_) | Method::TxRollback(_), Some(ended)) =
+        if let (Method::TxCommit(_) | Method::TxRollback(_), Some(transaction)) =
             (request, &mut self.transaction)
         {
-            ended.start = pending.publishes;
-            ended.last_settlement.take_if(|last| *last < pending.order);
+            transaction.start = pending.publishes;
+            transaction
+                .last_settlement
+                .take_if(|last| *last < pending.order);
         }
         self.requests.complete_first();
     }
@@ -380,23 +405,24 @@ impl Channel {
     fn droppable(&self, executed: u64) -> u64 {
         self.transaction
             .as_ref()
-            .map_or(executed, |open| executed.min(open.start))
+            .map_or(executed, |transaction| executed.min(transaction.start))
     }
 
-    /// Also drops those of an open transaction, which can then not be sent again.
+    /// Drops all executed publishes, including those of an open transaction, which then cannot be
+    /// sent again.
     pub(super) fn drop_executed_publishes(&mut self) {
         self.publishes.drop_through(self.publishes.executed);
     }
 
     pub(super) fn record_progress(&mut self, progress: &ChannelProgress) {
         self.is_recorded = true;
-        if self.closed_by.is_some() || self.obstacle.is_some() {
+        if self.closed_by.is_some() || self.unresumable_reason.is_some() {
             return;
         }
         if progress.publishes > self.publishes.received
             || progress.requests > self.requests.completed + self.requests.log.count()
         {
-            return self.give_up("the leader counted more input than the client sent");
+            return self.disable_resumption("the leader counted more input than the client sent");
         }
         let droppable = self.droppable(progress.publishes);
         self.answers

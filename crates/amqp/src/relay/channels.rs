@@ -10,7 +10,8 @@ use menzil_model::ChannelId;
 use super::channel::Channel;
 use crate::channel_map::ChannelMap;
 
-/// Invariant: `usage` is the sum over all openings, of which none is over.
+/// The openings of all channel numbers. `usage` is always their sum, and an opening is removed as
+/// soon as it has ended.
 #[derive(Debug, Default)]
 pub(super) struct Channels {
     openings: ChannelMap<VecDeque<Channel>>,
@@ -57,7 +58,7 @@ impl Channels {
         number: u16,
         change: impl FnOnce(&mut Channel) -> R,
     ) -> Option<R> {
-        self.update_at(number, |all| all.len().checked_sub(1), change)
+        self.update_at(number, |openings| openings.len().checked_sub(1), change)
     }
 
     #[inline]
@@ -66,10 +67,16 @@ impl Channels {
     }
 
     pub(super) fn update(&mut self, number: u16, opening: u64, change: impl FnOnce(&mut Channel)) {
-        let find = |all: &VecDeque<Channel>| all.iter().position(|one| one.opening == opening);
+        let find = |openings: &VecDeque<Channel>| {
+            openings
+                .iter()
+                .position(|channel| channel.opening == opening)
+        };
         self.update_at(number, find, change);
     }
 
+    /// Applies `change` to the opening that `find` selects, updates the usage, and removes the
+    /// opening if it has ended. Returns `None` if there is no such opening.
     #[inline]
     fn update_at<R>(
         &mut self,
@@ -79,13 +86,13 @@ impl Channels {
     ) -> Option<R> {
         let id = ChannelId::new(number)?;
         let openings = self.openings.get_mut(id)?;
-        let at = find(openings)?;
-        let channel = openings.get_mut(at)?;
+        let index = find(openings)?;
+        let channel = openings.get_mut(index)?;
         let before = channel.usage();
         let result = change(channel);
-        if channel.is_over() {
+        if channel.has_ended() {
             self.usage.replace(before, Usage::default());
-            openings.remove(at);
+            openings.remove(index);
             if openings.is_empty() {
                 self.openings.remove(id);
             }
@@ -95,7 +102,7 @@ impl Channels {
         Some(result)
     }
 
-    /// `change` must not end a channel.
+    /// Applies `change` to every opening. It must not end a channel.
     pub(super) fn update_all(&mut self, mut change: impl FnMut(&mut Channel)) {
         for channel in self.openings.values_mut().flatten() {
             let before = channel.usage();

@@ -2,13 +2,26 @@
 
 use menzil_model::wire::Reader;
 
-use crate::frame::{self, BODY, FRAME_END, Frame, HEADER, HEARTBEAT, METHOD, Split, write_frame};
+use crate::frame::{
+    self, BODY, FRAME_END, FRAME_HEADER_BYTES, Frame, HEADER, HEARTBEAT, METHOD, Split, write_frame,
+};
 use crate::inbound::BODY_BYTES_CAP;
 use crate::method::MethodId;
 use crate::methods::Method;
 
-pub(super) const PUBLISH: [u8; 4] = [0, 60, 0, 40];
-pub(super) const DELIVER: [u8; 4] = [0, 60, 0, 60];
+/// The low bytes of the class number of `basic`, and of the numbers of its methods with content.
+const BASIC: u8 = 60;
+const PUBLISH_ID: u8 = 40;
+const RETURN_ID: u8 = 50;
+const DELIVER_ID: u8 = 60;
+const GET_OK_ID: u8 = 71;
+
+/// The first payload bytes of `basic.publish` and `basic.deliver`.
+pub(super) const PUBLISH: [u8; 4] = [0, BASIC, 0, PUBLISH_ID];
+pub(super) const DELIVER: [u8; 4] = [0, BASIC, 0, DELIVER_ID];
+
+/// The offset of the body size in a content header, after the class and the weight.
+const BODY_SIZE_OFFSET: usize = 4;
 
 /// The frame that must come next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,12 +39,10 @@ impl Expected {
     #[inline]
     pub(super) fn after(self, frame: Frame<'_>) -> Option<Self> {
         let missing = match (self, frame.kind, frame.payload) {
-            // publish, return, deliver, get-ok
-            (Self::Method, METHOD, [0, 60, 0, 40 | 50 | 60 | 71, ..]) => return Some(Self::Header),
+            (Self::Method, METHOD, method) if has_content(method) => return Some(Self::Header),
             (Self::Method, METHOD | HEARTBEAT, _) => 0,
-            // class, weight, body size
-            (Self::Header, HEADER, [_, _, _, _, rest @ ..]) => {
-                Some(u64::from_be_bytes(*rest.first_chunk()?)).filter(|n| *n <= BODY_BYTES_CAP)?
+            (Self::Header, HEADER, header) => {
+                body_size(header).filter(|size| *size <= BODY_BYTES_CAP)?
             }
             (Self::Body(missing), BODY, body) => missing.checked_sub(body.len() as u64)?,
             _ => return None,
@@ -46,46 +57,80 @@ impl Expected {
 /// The channel of the frame at the start of `bytes`, if it is the method with those `id` bytes.
 #[inline]
 pub(super) fn channel_of(bytes: &[u8], id: [u8; 4]) -> Option<u16> {
+    // A method frame begins with its type, channel, size and method identifier.
     let &[kind, high, low, _, _, _, _, method @ ..] = bytes.first_chunk::<11>()?;
     (kind == METHOD && method == id).then_some(u16::from_be_bytes([high, low]))
 }
 
-/// The length of the message at the start of `bytes`, if it is whole and has the usual form: the
+/// The length of the message at the start of `bytes`, if it is whole and has the simple form: the
 /// method with those four `id` bytes, a header and at most one body frame, all on that channel.
 #[inline]
-pub(super) fn usual_message_length(
+pub(super) fn simple_message_length(
     bytes: &[u8],
     channel: u16,
     id: [u8; 4],
     frame_bytes_max: u32,
 ) -> Option<usize> {
-    let [high, low] = channel.to_be_bytes();
-    let split = |kind: u8, bytes| {
-        let (&[first, second, third, size @ ..], rest) = <[u8]>::split_first_chunk::<7>(bytes)?;
-        let size = u32::from_be_bytes(size);
-        let (payload, rest) = rest.split_at_checked(size as usize)?;
-        let fits = size <= frame::payload_bytes_max(kind, frame_bytes_max);
-        (fits && [first, second, third] == [kind, high, low])
-            .then_some((payload, rest.strip_prefix(&[FRAME_END])?))
-    };
-    let (_, rest) = split(METHOD, bytes).filter(|(method, _)| method.starts_with(&id))?;
-    let (header, mut rest) = split(HEADER, rest)?;
-    // class, weight, body size
-    let body_bytes = u64::from_be_bytes(*header.get(4..)?.first_chunk()?);
-    if body_bytes > 0 {
-        (_, rest) = split(BODY, rest).filter(|(body, _)| body.len() as u64 == body_bytes)?;
+    let (method, rest) = split_payload(bytes, METHOD, channel, frame_bytes_max)?;
+    if !method.starts_with(&id) {
+        return None;
     }
-    Some(bytes.len() - rest.len())
+    let (header, rest) = split_payload(rest, HEADER, channel, frame_bytes_max)?;
+    let body_bytes = body_size(header)?;
+    if body_bytes == 0 {
+        return Some(bytes.len() - rest.len());
+    }
+    let (body, rest) = split_payload(rest, BODY, channel, frame_bytes_max)?;
+    (body.len() as u64 == body_bytes).then_some(bytes.len() - rest.len())
+}
+
+/// Returns the payload of the first frame and the bytes after that frame, if it is complete and has
+/// this type and channel.
+#[inline]
+fn split_payload(
+    bytes: &[u8],
+    kind: u8,
+    channel: u16,
+    frame_bytes_max: u32,
+) -> Option<(&[u8], &[u8])> {
+    let (header, rest) = bytes.split_first_chunk::<FRAME_HEADER_BYTES>()?;
+    let [found_kind, high, low, size @ ..] = *header;
+    let size = u32::from_be_bytes(size);
+    let (payload, rest) = rest.split_at_checked(size as usize)?;
+    if size > frame::payload_bytes_max(kind, frame_bytes_max)
+        || found_kind != kind
+        || [high, low] != channel.to_be_bytes()
+    {
+        return None;
+    }
+    Some((payload, rest.strip_prefix(&[FRAME_END])?))
+}
+
+/// Whether a content header follows the method frame with this payload.
+#[inline]
+fn has_content(method: &[u8]) -> bool {
+    let [0, BASIC, 0, id, ..] = *method else {
+        return false;
+    };
+    matches!(id, PUBLISH_ID | RETURN_ID | DELIVER_ID | GET_OK_ID)
+}
+
+#[inline]
+fn body_size(header: &[u8]) -> Option<u64> {
+    let bytes = header.get(BODY_SIZE_OFFSET..)?.first_chunk()?;
+    Some(u64::from_be_bytes(*bytes))
 }
 
 /// Decodes a method frame.
 #[inline]
 pub(super) fn method_of(frame: Frame<'_>) -> Option<Method<'_>> {
+    if frame.kind != METHOD {
+        return None;
+    }
     let mut reader = Reader::new(frame.payload);
     let class = reader.u16().ok()?;
     let method = reader.u16().ok()?;
-    let id = (frame.kind == METHOD).then_some(MethodId { class, method })?;
-    Method::decode(id, reader.rest()).ok()
+    Method::decode(MethodId { class, method }, reader.rest()).ok()
 }
 
 /// Decodes the first of some whole frames. Returns its channel, its method and the other frames.

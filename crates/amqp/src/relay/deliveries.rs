@@ -18,12 +18,12 @@ pub(super) struct Deliveries {
 
 /// What an acknowledgement, nack or reject refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Settles {
-    /// Deliveries of the current leader, by which `unsettled` went down.
+pub(super) enum Settlement {
+    /// Deliveries of the current leader. The value is the decrease of `unsettled`.
     Current(u64),
     /// A stale tag.
     Stale,
-    /// All deliveries, which may mean only the stale ones.
+    /// Tag 0 with `multiple`, by which the client may mean only the stale deliveries.
     Ambiguous,
 }
 
@@ -31,7 +31,11 @@ impl Deliveries {
     pub(super) fn after_move(state: &ChannelState) -> Self {
         Self {
             last_tag: state.last_tag,
-            unsettled: u64::from(state.has_open_work) * state.last_tag,
+            unsettled: if state.has_open_work {
+                state.last_tag
+            } else {
+                0
+            },
             ..Self::default()
         }
     }
@@ -42,34 +46,41 @@ impl Deliveries {
         self.unsettled += unsettled;
     }
 
+    /// Records an ack, nack or reject, and returns which deliveries it refers to.
     #[inline]
-    pub(super) fn settle(&mut self, tag: u64, multiple: bool) -> Settles {
+    pub(super) fn settle(&mut self, tag: u64, multiple: bool) -> Settlement {
         if multiple && tag == 0 {
             return self.settle_all();
         }
         if (1..=self.stale_through).contains(&tag) {
             let later = self.stale_through - tag;
-            self.set_stale_unsettled(left_after(self.stale_unsettled, later, multiple));
-            return Settles::Stale;
+            self.set_stale_unsettled(unsettled_after(self.stale_unsettled, later, multiple));
+            return Settlement::Stale;
         }
         if multiple {
             self.forget_stale();
         }
-        let left = left_after(self.unsettled, self.last_tag.saturating_sub(tag), multiple);
-        Settles::Current(std::mem::replace(&mut self.unsettled, left) - left)
+        let remaining =
+            unsettled_after(self.unsettled, self.last_tag.saturating_sub(tag), multiple);
+        let settled = self.unsettled - remaining;
+        self.unsettled = remaining;
+        Settlement::Current(settled)
     }
 
-    /// Tag 0 does not tell whether the client has seen the deliveries that followed a crash, so one
-    /// such frame for each crash is taken to mean the deliveries that the crash left.
-    fn settle_all(&mut self) -> Settles {
+    /// Handles tag 0 with `multiple`. Tag 0 does not tell whether the client has seen the
+    /// deliveries that followed a crash, so one such frame for each crash is taken to mean the
+    /// deliveries that the crash left.
+    fn settle_all(&mut self) -> Settlement {
         if self.stale_batches > 0 {
             self.stale_batches -= 1;
-            self.stale_unsettled *= u64::from(self.stale_batches > 0);
-            Settles::Ambiguous
+            if self.stale_batches == 0 {
+                self.stale_unsettled = 0;
+            }
+            Settlement::Ambiguous
         } else if self.stale_through > 0 && self.unsettled == 0 {
-            Settles::Ambiguous
+            Settlement::Ambiguous
         } else {
-            Settles::Current(std::mem::take(&mut self.unsettled))
+            Settlement::Current(std::mem::take(&mut self.unsettled))
         }
     }
 
@@ -86,16 +97,19 @@ impl Deliveries {
         self.stale_batches = self.stale_batches.min(count);
     }
 
-    /// The leader has crashed.
+    /// Marks all deliveries so far as stale, after the leader's crash.
     pub(super) fn make_stale(&mut self) {
         self.stale_through = self.last_tag;
-        self.stale_batches += u64::from(self.unsettled > 0);
+        if self.unsettled > 0 {
+            self.stale_batches += 1;
+        }
         self.stale_unsettled += std::mem::take(&mut self.unsettled);
     }
 }
 
-/// The most deliveries that are unsettled after one frame, if `later` have a higher tag than it.
-fn left_after(unsettled: u64, later: u64, multiple: bool) -> u64 {
+/// Returns an upper bound on the unsettled deliveries after one settlement. `later` is the number
+/// of deliveries with a higher tag than the settled one.
+fn unsettled_after(unsettled: u64, later: u64, multiple: bool) -> u64 {
     if multiple {
         unsettled.min(later)
     } else {

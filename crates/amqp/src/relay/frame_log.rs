@@ -8,7 +8,7 @@ use bytes::{Buf as _, BytesMut};
 #[derive(Debug)]
 pub(super) struct FrameLog<T> {
     bytes: BytesMut,
-    /// The length of each complete message.
+    /// The length and the `T` of each complete message.
     items: VecDeque<(usize, T)>,
     incomplete_bytes: usize,
 }
@@ -57,7 +57,8 @@ impl<T> FrameLog<T> {
     }
 
     pub(super) fn discard_incomplete(&mut self) {
-        let complete = self.bytes.len() - std::mem::take(&mut self.incomplete_bytes);
+        let complete = self.bytes.len() - self.incomplete_bytes;
+        self.incomplete_bytes = 0;
         self.bytes = BytesMut::from(self.bytes.get(..complete).unwrap_or_default());
     }
 

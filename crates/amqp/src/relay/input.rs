@@ -14,11 +14,14 @@ use crate::handshake::{Capabilities, PROTOCOL_HEADER};
 use crate::methods::Method;
 use crate::sasl::Secret;
 
-/// The start of the client's next frame.
+/// The first payload bytes of `channel.open`: its class and method numbers.
+const CHANNEL_OPEN: [u8; 4] = [0, 20, 0, 10];
+
+/// The received part of the client's next frame.
 #[derive(Debug, Default)]
 pub(super) struct InputBuffer {
     bytes: Vec<u8>,
-    /// How many of the bytes the leader has.
+    /// The number of those bytes that were already forwarded to the leader.
     passed: usize,
     /// The bytes of the protocol header that are still to come.
     header_missing: usize,
@@ -36,7 +39,7 @@ impl InputBuffer {
         self.passed == 0
     }
 
-    /// The next leader has none of the incomplete frame.
+    /// Records that the next leader has received none of the incomplete frame.
     pub(super) fn forget_leader(&mut self) {
         self.passed = 0;
     }
@@ -51,7 +54,8 @@ impl InputBuffer {
         }
     }
 
-    /// Empties the buffer, and appends what the leader lacks of it to `to_leader`.
+    /// Empties the buffer. The bytes that were not forwarded yet are appended to `to_leader`, if
+    /// that is given.
     fn finish(&mut self, to_leader: Option<&mut Vec<u8>>) {
         if let Some(out) = to_leader {
             out.extend_from_slice(self.bytes.get(self.passed..).unwrap_or_default());
@@ -66,6 +70,8 @@ impl InputBuffer {
 }
 
 impl AmqpRelay {
+    /// Tracks the frames in the client's bytes, forwards them, and buffers an incomplete last
+    /// frame.
     pub(super) fn follow_input(&mut self, bytes: &[u8], out: &mut RelayOutput) {
         if !self.is_open {
             out.to_leader.extend_from_slice(bytes);
@@ -73,13 +79,14 @@ impl AmqpRelay {
         let skipped = self.input.header_missing.min(bytes.len());
         self.input.header_missing -= skipped;
         let mut rest = bytes.get(skipped..).unwrap_or_default();
-        if self.obstacle.is_none() && !self.input.bytes.is_empty() {
+        if self.unresumable_reason.is_none() && !self.input.bytes.is_empty() {
             rest = self.complete_frame(rest, out);
         }
-        if self.obstacle.is_none() && self.input.bytes.is_empty() {
+        if self.unresumable_reason.is_none() && self.input.bytes.is_empty() {
             rest = self.follow_whole_frames(rest, out);
         }
-        if self.obstacle.is_none() {
+
+        if self.unresumable_reason.is_none() {
             self.input.bytes.extend_from_slice(rest);
             if !self.is_open {
                 self.input.passed = self.input.bytes.len();
@@ -109,7 +116,9 @@ impl AmqpRelay {
                     continue;
                 }
                 Split::Incomplete(_) => {}
-                Split::TooLarge { .. } | Split::BadEnd(..) => self.give_up(INVALID_INPUT),
+                Split::TooLarge { .. } | Split::BadEnd(..) => {
+                    self.disable_resumption(INVALID_INPUT);
+                }
             }
             self.input = input;
             return rest;
@@ -145,7 +154,9 @@ impl AmqpRelay {
                     continue;
                 }
                 Split::Incomplete(_) => {}
-                Split::TooLarge { .. } | Split::BadEnd(..) => self.give_up(INVALID_INPUT),
+                Split::TooLarge { .. } | Split::BadEnd(..) => {
+                    self.disable_resumption(INVALID_INPUT);
+                }
             }
             pass(start, end);
             return rest;
@@ -155,15 +166,23 @@ impl AmqpRelay {
     /// Follows a run of publishes on one channel, all of which the leader gets. Returns its length.
     #[inline]
     fn follow_publishes(&mut self, bytes: &[u8]) -> usize {
-        let number = channel_of(bytes, PUBLISH).filter(|_| !self.has_client_closed);
-        let follow =
-            |one: &mut Channel| one.on_publishes(bytes, self.frame_bytes_max, &mut self.order);
-        let length = number.and_then(|number| self.channels.update_newest(number, follow));
-        self.has_published |= length > Some(0);
-        length.unwrap_or(0)
+        let Some(number) = channel_of(bytes, PUBLISH) else {
+            return 0;
+        };
+        if self.has_client_closed {
+            return 0;
+        }
+        let length = self
+            .channels
+            .update_newest(number, |channel| {
+                channel.on_publishes(bytes, self.frame_bytes_max, &mut self.order)
+            })
+            .unwrap_or(0);
+        self.has_published |= length > 0;
+        length
     }
 
-    /// Returns whether the leader gets the frame.
+    /// Tracks one frame. Returns whether the leader gets the frame.
     #[inline]
     fn on_frame(&mut self, frame: Frame<'_>, bytes: &[u8], to_client: &mut Vec<u8>) -> bool {
         if self.has_client_closed {
@@ -173,8 +192,10 @@ impl AmqpRelay {
         let order = self.order;
         match (frame.channel, frame.kind, frame.payload) {
             (0, ..) => self.on_connection_frame(frame, bytes),
-            (number, METHOD, [0, 20, 0, 10, ..]) => self.open_channel(number),
-            (_, HEARTBEAT, _) => self.give_up(INVALID_INPUT),
+            (number, METHOD, payload) if payload.starts_with(&CHANNEL_OPEN) => {
+                self.open_channel(number);
+            }
+            (_, HEARTBEAT, _) => self.disable_resumption(INVALID_INPUT),
             (number, kind, _) => {
                 self.has_published |= kind != METHOD;
                 let is_full = self.channels.usage().incomplete > self.incomplete_bytes_max;
@@ -192,16 +213,18 @@ impl AmqpRelay {
     }
 
     fn open_channel(&mut self, number: u16) {
-        let end = |earlier: &mut Channel| {
+        let can_reopen = self.channels.update_newest(number, |earlier| {
             // A client whose own close crossed with the relay's may not send a close-ok.
-            earlier.awaits_close_ok &= earlier.closed_by != Some(Closer::Relay);
+            if earlier.closed_by == Some(Closer::Relay) {
+                earlier.awaits_close_ok = false;
+            }
             !earlier.awaits_close_ok
                 && (earlier.closed_by.is_some() || earlier.close_order.is_some())
-        };
-        if self.channels.update_newest(number, end) == Some(false) {
-            return self.give_up(INVALID_INPUT);
+        });
+        if can_reopen == Some(false) {
+            return self.disable_resumption(INVALID_INPUT);
         }
-        if self.obstacle.is_none() {
+        if self.unresumable_reason.is_none() {
             self.openings += 1;
             self.channels
                 .add(Channel::new(number, self.openings, self.order));
@@ -220,12 +243,12 @@ impl AmqpRelay {
                 self.tune(frame_bytes_max, tune.heartbeat.into());
             }
             Some(Method::ConnectionOpen(_)) if !self.is_open => {}
-            Some(Method::ConnectionUpdateSecret(_)) if self.obstacle.is_none() => {
+            Some(Method::ConnectionUpdateSecret(_)) if self.unresumable_reason.is_none() => {
                 self.secret_bytes += bytes.len();
                 self.secrets.push_back((self.order, Secret::new(bytes)));
             }
             Some(Method::ConnectionClose(_)) => self.has_client_closed = true,
-            Some(_) | None => self.give_up(INVALID_INPUT),
+            Some(_) | None => self.disable_resumption(INVALID_INPUT),
         }
     }
 }

@@ -1,11 +1,12 @@
-//! What the relay tells the client in the leader's place: heartbeats, and that it is blocked.
+//! The heartbeats and `connection.blocked` notices that the relay sends on behalf of the leader.
 
 use super::content::write_method;
 use crate::frame::HEARTBEAT_FRAME;
 use crate::methods::{ConnectionBlocked, ConnectionUnblocked, Method};
 
-/// Invariant: the client's last notice is `connection.blocked` while the leader or the relay blocks
-/// it, and no notice repeats the one before.
+/// The heartbeat timer and the blocked state of a client. Invariant: the client's last notice is
+/// `connection.blocked` while the leader or the relay blocks it, and no notice repeats the one
+/// before.
 #[derive(Debug)]
 pub(super) struct Notices {
     pub(super) heartbeat_ms: u64,
@@ -27,8 +28,9 @@ impl Notices {
         }
     }
 
-    /// A leader sends heartbeats after half an interval. The relay also sends them for one that is
-    /// late, because a frozen leader is not noticed at once.
+    /// Returns the time of the relay's next heartbeat. Without a leader, that is after half an
+    /// interval, when a leader would send one. Otherwise it is after three quarters, because a
+    /// frozen leader is not detected at once.
     pub(super) fn heartbeat_at_ms(&self, is_waiting: bool) -> Option<u64> {
         let quarters = if is_waiting { 2 } else { 3 };
         (self.heartbeat_ms > 0).then_some(self.last_sent_ms + self.heartbeat_ms / 4 * quarters)
@@ -39,7 +41,8 @@ impl Notices {
         self.last_sent_ms = now_ms;
     }
 
-    /// Takes the leader's notice. Returns whether the client gets it.
+    /// Records that the leader blocks or unblocks the client. Returns whether to forward its
+    /// notice.
     pub(super) fn on_leader(&mut self, is_blocking: bool) -> bool {
         let was_blocked = self.is_blocked();
         self.is_leader_blocking = is_blocking;
@@ -61,14 +64,19 @@ impl Notices {
     }
 
     pub(super) fn unblock(&mut self, out: &mut Vec<u8>) {
-        if std::mem::take(&mut self.is_relay_blocking) && !self.is_leader_blocking {
+        let was_blocking = self.is_relay_blocking;
+        self.is_relay_blocking = false;
+        if was_blocking && !self.is_leader_blocking {
             write_method(0, &Method::ConnectionUnblocked(ConnectionUnblocked {}), out);
         }
     }
 
-    /// After a crash, the next leader assumes that the client is not blocked.
+    /// Unblocks the client after a crash, because the next leader assumes that it is not blocked.
     pub(super) fn forget_leader(&mut self, out: &mut Vec<u8>) {
-        self.is_relay_blocking |= std::mem::take(&mut self.is_leader_blocking);
+        if self.is_leader_blocking {
+            self.is_leader_blocking = false;
+            self.is_relay_blocking = true;
+        }
         self.unblock(out);
     }
 

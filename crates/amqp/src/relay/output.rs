@@ -3,11 +3,11 @@
 //! A message is a heartbeat, or a method with its content. The leader never interleaves messages.
 
 use super::AmqpRelay;
-use super::content::{DELIVER, Expected, channel_of, first_method, usual_message_length};
+use super::content::{DELIVER, Expected, channel_of, first_method, simple_message_length};
 use crate::frame::{self, FRAME_HEADER_BYTES, Split};
 use crate::methods::Method;
 
-/// The start of the leader's next message.
+/// The received part of the leader's next message.
 #[derive(Debug, Default)]
 pub(super) struct OutputBuffer {
     bytes: Vec<u8>,
@@ -19,7 +19,7 @@ pub(super) struct OutputBuffer {
 /// The position in a message.
 #[derive(Debug, Default)]
 struct Scanner {
-    /// The length of its whole frames so far.
+    /// The length of the complete frames that have been scanned.
     length: usize,
     expected: Expected,
 }
@@ -46,7 +46,7 @@ impl Scanner {
             let Some(expected) = self.expected.after(frame) else {
                 return Scanned::Malformed;
             };
-            self.length = self.length + length;
+            self.length += length;
             self.expected = expected;
             if expected == Expected::Method {
                 return Scanned::Whole(std::mem::take(&mut self.length));
@@ -76,6 +76,7 @@ impl OutputBuffer {
 }
 
 impl AmqpRelay {
+    /// Tracks and forwards the complete messages in the leader's bytes, and buffers the rest.
     pub(super) fn follow_output(&mut self, mut rest: &[u8], out: &mut Vec<u8>) {
         let mut buffer = std::mem::take(&mut self.output);
         if !buffer.bytes.is_empty() {
@@ -86,7 +87,7 @@ impl AmqpRelay {
         }
         buffer.bytes.extend_from_slice(rest);
         if buffer.is_broken {
-            self.give_up("the leader sent an invalid frame");
+            self.disable_resumption("the leader sent an invalid frame");
             self.is_closed = true;
             buffer.move_to(out);
         }
@@ -102,8 +103,13 @@ impl AmqpRelay {
     ) -> &'a [u8] {
         loop {
             match buffer.scanner.scan(&buffer.bytes, self.frame_bytes_max) {
-                Scanned::Whole(_) if self.on_message(&buffer.bytes) => buffer.move_to(out),
-                Scanned::Whole(_) => buffer.bytes.clear(),
+                Scanned::Whole(_) => {
+                    if self.on_message(&buffer.bytes) {
+                        buffer.move_to(out);
+                    } else {
+                        buffer.bytes.clear();
+                    }
+                }
                 Scanned::Incomplete(needed) if !rest.is_empty() => {
                     let missing = needed.saturating_sub(buffer.bytes.len());
                     let (taken, left) = rest.split_at_checked(missing).unwrap_or((rest, &[]));
@@ -159,17 +165,19 @@ impl AmqpRelay {
         let mut count = 0;
         let mut last = None;
         while let Some(rest) = bytes.get(end..)
-            && let Some(length) = usual_message_length(rest, number, DELIVER, self.frame_bytes_max)
+            && let Some(length) = simple_message_length(rest, number, DELIVER, self.frame_bytes_max)
             && let Some((consumer, tag)) = delivery_tags(rest)
             && last.is_none_or(|(earlier, _)| earlier == consumer)
         {
-            end = end + length;
-            count = count + 1;
+            end += length;
+            count += 1;
             last = Some((consumer, tag));
         }
+
         if let Some((consumer, tag)) = last {
-            self.channels
-                .update_oldest(number, |one| one.on_deliveries(consumer, tag, count));
+            self.channels.update_oldest(number, |channel| {
+                channel.on_deliveries(consumer, tag, count);
+            });
         }
         end
     }
@@ -181,7 +189,7 @@ impl AmqpRelay {
             Some((0, Method::ConnectionOpenOk(_), _)) => self.is_open = true,
             Some((0, Method::ConnectionClose(_) | Method::ConnectionCloseOk(_), _)) => {
                 self.is_closed = true;
-                self.give_up("the connection is closed");
+                self.disable_resumption("the connection is closed");
             }
             Some((0, Method::ConnectionBlocked(_), _)) => return self.notices.on_leader(true),
             Some((0, Method::ConnectionUnblocked(_), _)) => return self.notices.on_leader(false),
@@ -209,5 +217,5 @@ fn delivery_tags(bytes: &[u8]) -> Option<(&[u8], u64)> {
     Some((consumer, u64::from_be_bytes(*rest.first_chunk()?)))
 }
 
-/// A larger message is handed to the caller with its buffer, if that is possible.
+/// A larger message is moved into an empty output buffer instead of copied.
 const COPIED_BYTES_MAX: usize = 64 << 10;

@@ -6,7 +6,8 @@ use crate::frame::Frame;
 
 #[derive(Debug, Default)]
 pub(super) struct Publishes {
-    /// The latest publishes, each with its order. One that was too large to keep has no bytes.
+    /// The latest publishes, each with its position in the client's input. A publish that was too
+    /// large to keep has no bytes.
     pub(super) log: FrameLog<u64>,
     pub(super) expected: Expected,
     /// Whether the incomplete message is too large to keep.

@@ -30,6 +30,7 @@ pub(super) struct Requests {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pending {
+    /// The position of the request in the client's input.
     pub(super) order: u64,
     /// The number of the last publish before the request.
     pub(super) publishes: u64,
@@ -38,9 +39,10 @@ pub(super) struct Pending {
 
 impl Requests {
     pub(super) fn iter(&self) -> impl Iterator<Item = (Pending, Method<'_>)> {
-        self.log
-            .iter()
-            .map_while(|(pending, frame)| Some((*pending, first_method(frame)?.1)))
+        self.log.iter().map_while(|(pending, frame)| {
+            let (_, method, _) = first_method(frame)?;
+            Some((*pending, method))
+        })
     }
 
     /// The number of executed requests that are not complete.
@@ -59,8 +61,9 @@ impl Requests {
         position.map_or(0, |at| at + 1)
     }
 
-    /// A close drops a `basic.get` that still waits for its message, without counting it. The count
-    /// then no longer tells which of the later requests were executed.
+    /// Whether a close may have dropped a `basic.get` that was waiting for its message. The shard
+    /// does not count such a request, so its count no longer tells which of the later requests were
+    /// executed.
     pub(super) fn may_have_skipped_a_get(&self) -> bool {
         let mut executed = self.iter().take(self.executed_count());
         self.executed < self.completed + self.log.count()
@@ -83,8 +86,12 @@ pub(super) fn has_reply(request: &Method<'_>) -> Result<bool, &'static str> {
         {
             return Err(LINK_EXTENSION);
         }
-        Method::BasicConsume(m) if m.nowait && m.consumer_tag.is_empty() => return Err(NAMELESS),
-        Method::QueueDeclare(m) if m.nowait && is_generated(m.queue) => return Err(NAMELESS),
+        Method::BasicConsume(m) if m.nowait && m.consumer_tag.is_empty() => {
+            return Err(UNKNOWN_GENERATED_NAME);
+        }
+        Method::QueueDeclare(m) if m.nowait && is_generated(m.queue) => {
+            return Err(UNKNOWN_GENERATED_NAME);
+        }
         Method::ExchangeDeclare(m) => m.nowait,
         Method::ExchangeDelete(m) => m.nowait,
         Method::ExchangeBind(m) => m.nowait,
@@ -111,16 +118,17 @@ pub(super) fn has_reply(request: &Method<'_>) -> Result<bool, &'static str> {
 
 /// Whether `reply` is of the kind that answers `request`.
 pub(super) fn is_reply_to(request: &Method<'_>, reply: &Method<'_>) -> bool {
-    let asked = request.id();
-    let answered = reply.id();
+    let request_id = request.id();
+    let reply_id = reply.id();
     match reply {
         Method::ExchangeUnbindOk(_) => matches!(request, Method::ExchangeUnbind(_)),
         Method::BasicGetEmpty(_) => matches!(request, Method::BasicGet(_)),
-        _ => asked.class == answered.class && asked.method + 1 == answered.method,
+        _ => request_id.class == reply_id.class && request_id.method + 1 == reply_id.method,
     }
 }
 
-/// The reply to a request that has succeeded, unless only the shard knew its content.
+/// Builds the reply to a request that has succeeded. Returns `None` if the reply has content that
+/// only the shard knew.
 pub(super) fn known_reply<'a>(request: &Method<'a>) -> Option<Method<'a>> {
     Some(match request {
         Method::ExchangeDeclare(_) => Method::ExchangeDeclareOk(ExchangeDeclareOk {}),
@@ -131,13 +139,13 @@ pub(super) fn known_reply<'a>(request: &Method<'a>) -> Option<Method<'a>> {
         Method::QueueUnbind(_) => Method::QueueUnbindOk(QueueUnbindOk {}),
         Method::BasicQos(_) => Method::BasicQosOk(BasicQosOk {}),
         Method::BasicConsume(m) if !m.consumer_tag.is_empty() => {
-            let consumer_tag = m.consumer_tag;
-            Method::BasicConsumeOk(BasicConsumeOk { consumer_tag })
+            Method::BasicConsumeOk(BasicConsumeOk {
+                consumer_tag: m.consumer_tag,
+            })
         }
-        Method::BasicCancel(m) => {
-            let consumer_tag = m.consumer_tag;
-            Method::BasicCancelOk(BasicCancelOk { consumer_tag })
-        }
+        Method::BasicCancel(m) => Method::BasicCancelOk(BasicCancelOk {
+            consumer_tag: m.consumer_tag,
+        }),
         Method::BasicRecover(_) => Method::BasicRecoverOk(BasicRecoverOk {}),
         Method::ConfirmSelect(_) => Method::ConfirmSelectOk(ConfirmSelectOk {}),
         Method::TxSelect(_) => Method::TxSelectOk(TxSelectOk {}),
@@ -168,4 +176,5 @@ fn is_generated(queue: &[u8]) -> bool {
 
 pub(super) const INVALID_INPUT: &str = "the client sent an invalid frame";
 const LINK_EXTENSION: &str = "a channel uses message identifiers";
-const NAMELESS: &str = "a channel uses a generated name that the client did not wait for";
+const UNKNOWN_GENERATED_NAME: &str =
+    "a channel uses a generated name that the client did not wait for";

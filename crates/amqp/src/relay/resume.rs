@@ -19,26 +19,29 @@ use crate::methods::{
 };
 use crate::violation::{Code, Violation};
 
-/// Kept input, with its order.
+/// A piece of input that is sent again.
 enum Input<'a> {
     Frames(&'a [u8]),
-    /// The channel's `channel.open`, and its `channel.close`.
+    /// The `channel.open` of this channel.
     Open(u16),
+    /// The `channel.close` of this channel.
     Close(u16),
 }
 
 impl AmqpRelay {
-    /// An error is the reason for closing the connection.
+    /// Sends the client its missing replies and the next leader the kept input. Returns the state
+    /// that this leader must restore, or else the reason for closing the connection.
     pub(super) fn continue_after_crash(
         &mut self,
         out: &mut RelayOutput,
     ) -> Result<ClientState, &'static str> {
-        if let Some(obstacle) = self.obstacle {
-            return Err(obstacle);
+        if let Some(reason) = self.unresumable_reason {
+            return Err(reason);
         }
         if !self.is_open {
             return Err("the connection was not open yet");
         }
+
         self.output = OutputBuffer::default();
         self.input.forget_leader();
         let mut state = ClientState {
@@ -49,24 +52,17 @@ impl AmqpRelay {
         for mut openings in self.channels.take_all() {
             state
                 .channels
-                .extend(resume_number(&mut openings, &mut out.to_client)?);
+                .extend(resume_openings(&mut openings, &mut out.to_client)?);
             remaining.extend(openings);
         }
+
         if self.has_client_closed || self.is_client_gone {
-            state
-                .channels
-                .iter_mut()
-                .for_each(|channel| channel.consumers.retain(loses_nothing));
+            for channel in &mut state.channels {
+                channel.consumers.retain(loses_nothing);
+            }
         }
-        let mut unopened: Vec<_> = remaining
-            .iter_mut()
-            .filter(|channel| channel.open_order.is_some())
-            .collect();
-        unopened.sort_unstable_by_key(|channel| channel.open_order);
-        for channel in unopened {
-            self.openings += 1;
-            channel.opening = self.openings;
-        }
+        self.assign_new_openings(&mut remaining);
+
         out.to_leader.clear();
         self.write_kept_input(&remaining, &mut out.to_leader);
         for channel in remaining {
@@ -75,15 +71,29 @@ impl AmqpRelay {
         Ok(state)
     }
 
+    /// Numbers the openings whose `channel.open` is sent again, in the client's order.
+    fn assign_new_openings(&mut self, channels: &mut [Channel]) {
+        let mut unopened: Vec<_> = channels
+            .iter_mut()
+            .filter(|channel| channel.open_order.is_some())
+            .collect();
+        unopened.sort_unstable_by_key(|channel| channel.open_order);
+        for channel in unopened {
+            self.openings += 1;
+            channel.opening = self.openings;
+        }
+    }
+
+    /// Writes the kept input of all channels, in the order in which the client sent it.
     fn write_kept_input(&self, channels: &[Channel], out: &mut Vec<u8>) {
-        let mut all: Vec<_> = self
+        let mut inputs: Vec<_> = self
             .secrets
             .iter()
             .map(|(order, frame)| (*order, Input::Frames(frame.as_bytes())))
             .chain(channels.iter().flat_map(Channel::kept_input))
             .collect();
-        all.sort_by_key(|(order, _)| *order);
-        for (_, input) in all {
+        inputs.sort_by_key(|(order, _)| *order);
+        for (_, input) in inputs {
             match input {
                 Input::Frames(frames) => out.extend_from_slice(frames),
                 Input::Open(number) => {
@@ -101,14 +111,17 @@ impl AmqpRelay {
 
 /// Finishes the openings of one number that the shard has closed, and resumes the next. Later ones
 /// were not executed, and are sent again whole. Returns the state of an open channel.
-fn resume_number(
+fn resume_openings(
     openings: &mut VecDeque<Channel>,
     out: &mut Vec<u8>,
 ) -> Result<Option<ChannelState>, &'static str> {
-    let obstacle = |one: &Channel| one.obstacle;
-    if let Some(obstacle) = openings.iter().find_map(obstacle) {
-        return Err(obstacle);
+    if let Some(reason) = openings
+        .iter()
+        .find_map(|channel| channel.unresumable_reason)
+    {
+        return Err(reason);
     }
+
     while let Some(mut channel) = openings.pop_front() {
         if channel.closed_by.is_some() {
             channel.take_over_close(out);
@@ -121,12 +134,12 @@ fn resume_number(
             channel.close(Closer::Relay);
             channel.take_over_close(out);
         }
-        if channel.is_over() {
+        if channel.has_ended() {
             continue;
         }
         let has_own_replies = |later: &Channel| later.flows + later.access_requests > 0;
         let is_open = channel.closed_by.is_none();
-        if !(is_open || openings.is_empty()) || openings.iter().any(has_own_replies) {
+        if (!is_open && !openings.is_empty()) || openings.iter().any(has_own_replies) {
             return Err(REOPENED);
         }
         let state = is_open.then(|| channel.state());
@@ -145,8 +158,9 @@ impl Channel {
         }
     }
 
-    /// The shard has opened the number again, so it executed everything up to the close. It may no
-    /// longer have this opening's progress.
+    /// Answers the requests and the close of an opening whose number the shard has opened again.
+    /// The shard has then executed everything up to the close, but may no longer have this
+    /// opening's progress.
     fn finish_executed_close(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
         self.answer_executed(out).map_err(|_| REOPENED)?;
         let lacks_confirms = self.answers.confirm_offset.is_some()
@@ -168,9 +182,11 @@ impl Channel {
             }
             return Err(reason);
         }
+
         self.deliveries.make_stale();
         self.requests.completed = self.requests.executed;
         if let Some(open) = &mut self.transaction {
+            // The executed publishes of the open transaction are sent again under new numbers.
             let repeated = self.publishes.executed.saturating_sub(open.start);
             open.start += repeated;
             self.publishes.received += repeated;
@@ -189,6 +205,8 @@ impl Channel {
             let open_ok = ChannelOpenOk { channel_id: b"" };
             write_method(number, &Method::ChannelOpenOk(open_ok), out);
         }
+
+        // The client's confirms and replies prove that the earlier publishes were executed.
         let proven = self
             .answers
             .last_confirmed()
@@ -197,6 +215,7 @@ impl Channel {
             self.publishes.executed = proven.min(self.publishes.received);
             self.answers.forget_through(proven);
         }
+
         // The returns of a transaction precede its commit-ok.
         self.answers.write_returns(out)?;
         self.complete_executed_requests();
@@ -209,6 +228,7 @@ impl Channel {
             self.complete_first_request(None);
             self.complete_executed_requests();
         }
+
         for _ in 0..std::mem::take(&mut self.flows) {
             let flow_ok = ChannelFlowOk { active: true };
             write_method(number, &Method::ChannelFlowOk(flow_ok), out);
@@ -227,10 +247,13 @@ impl Channel {
     /// Checks that sending the kept input again has the effect that the client expects.
     fn check_kept_input(&self) -> Result<(), &'static str> {
         let count = self.requests.executed_count();
-        let mut executed = self.requests.iter().take(count).zip(1..);
-        if !executed.all(|((_, request), position)| is_repeatable(&request, position == count))
-            || self.close_order.is_some() && self.requests.may_have_skipped_a_get()
-        {
+        let can_repeat = self
+            .requests
+            .iter()
+            .take(count)
+            .enumerate()
+            .all(|(index, (_, request))| is_repeatable(&request, index + 1 == count));
+        if !can_repeat || (self.close_order.is_some() && self.requests.may_have_skipped_a_get()) {
             return Err("the reply to an executed request was lost");
         }
         if let Some(open) = &self.transaction {
@@ -250,14 +273,16 @@ impl Channel {
     fn state(&self) -> ChannelState {
         let settings = &self.settings;
         let publishes = self.publishes.executed;
-        let offset = self
-            .answers
-            .confirm_offset
-            .filter(|_| settings.is_confirming);
+        let offset = if settings.is_confirming {
+            self.answers.confirm_offset
+        } else {
+            None
+        };
         let mut consumers = settings.consumers();
         if self.close_order.is_some() {
             consumers.retain(loses_nothing);
         }
+
         ChannelState {
             progress: ChannelProgress {
                 channel: self.number,
@@ -280,6 +305,8 @@ impl Channel {
         }
     }
 
+    /// Returns the channel's input to send again, each piece with its position in the client's
+    /// input.
     fn kept_input(&self) -> impl Iterator<Item = (u64, Input<'_>)> {
         let publishes = self
             .publishes
@@ -291,6 +318,7 @@ impl Channel {
             .log
             .iter()
             .map(|(pending, frame)| (pending.order, frame));
+        // An incomplete message is sorted last, because the client's next input continues it.
         let incomplete = (u64::MAX, self.publishes.log.incomplete());
         publishes
             .chain(requests)

@@ -15,7 +15,7 @@ pub(super) struct Settings {
     pub(super) prefetch_next: u64,
     pub(super) prefetch_channel: u64,
     pub(super) last_queue: Option<Name>,
-    /// By tag, each with the value of `consumers_added` before it.
+    /// The consumers by tag, each with a serial number that gives the order of their creation.
     consumers: BTreeMap<Name, (u64, ConsumerState)>,
     consumers_added: u64,
 }
@@ -58,13 +58,19 @@ impl Settings {
         }
     }
 
-    /// As in the shard, a higher prefetch count also applies to running consumers.
+    /// Applies `basic.qos`, in which 0 means no limit. As in the shard, a higher prefetch count
+    /// also applies to running consumers.
     fn set_prefetch(&mut self, qos: BasicQos) {
         let prefetch = u64::from(qos.prefetch_count);
         let is_above = |other: u64| other != 0 && (prefetch == 0 || prefetch > other);
         if qos.global {
             self.prefetch_channel = prefetch;
-        } else if is_above(std::mem::replace(&mut self.prefetch_next, prefetch)) {
+            return;
+        }
+
+        let is_raised = is_above(self.prefetch_next);
+        self.prefetch_next = prefetch;
+        if is_raised {
             for (_, consumer) in self.consumers.values_mut() {
                 if is_above(consumer.prefetch) {
                     consumer.prefetch = prefetch;
@@ -105,8 +111,11 @@ impl Settings {
 
     /// The consumers, oldest first.
     pub(super) fn consumers(&self) -> Vec<ConsumerState> {
-        let mut all: Vec<_> = self.consumers.values().collect();
-        all.sort_unstable_by_key(|(added, _)| *added);
-        all.into_iter().map(|(_, one)| one.clone()).collect()
+        let mut consumers: Vec<_> = self.consumers.values().collect();
+        consumers.sort_unstable_by_key(|(added, _)| *added);
+        consumers
+            .into_iter()
+            .map(|(_, consumer)| consumer.clone())
+            .collect()
     }
 }

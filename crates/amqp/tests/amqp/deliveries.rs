@@ -93,7 +93,8 @@ proptest! {
             (b"exchangek", b"ey", b"\x10\0\x01"),
             (b"", b"", b"\0\0"),
         ];
-        let (mut immediate, mut buffered) = (outbound(), outbound());
+        let mut immediate = outbound();
+        let mut buffered = outbound();
         for (tag, step) in (1..).zip(steps) {
             let to = ChannelKey {
                 connection: ConnectionId(1),
@@ -193,7 +194,8 @@ proptest! {
     fn a_run_is_encoded_like_buffered_deliveries(steps in prop::collection::vec(step(), 1..40)) {
         let to = ChannelKey { connection: ConnectionId(1), channel: ChannelId::new(1).unwrap() };
         let consumer_tag = Name::from("one");
-        let (mut immediate, mut buffered) = (outbound(), outbound());
+        let mut immediate = outbound();
+        let mut buffered = outbound();
         let message = |step: &Step| {
             let key = ["key", "other"][step.consumer].as_bytes();
             let properties = [0x08, 0, u8::try_from(step.envelope).unwrap()];

@@ -412,7 +412,7 @@ impl Model {
             Method::QueuePurgeOk(m) => {
                 let first = pending
                     .iter()
-                    .position(|one| one.confirm.is_none())
+                    .position(|entry| entry.confirm.is_none())
                     .unwrap();
                 let output_entry = pending.remove(first);
                 assert_eq!(output_entry.number, u64::from(m.message_count));
@@ -436,23 +436,23 @@ fn take_confirms(
     tag: u64,
     multiple: bool,
 ) {
-    let covers = |one: &PendingOutput| {
-        one.confirm.is_some() && (one.number == tag || multiple && one.number < tag)
+    let covers = |entry: &PendingOutput| {
+        entry.confirm.is_some() && (entry.number == tag || multiple && entry.number < tag)
     };
     assert!(
         pending.iter().any(covers),
         "the confirm covers no pending publish"
     );
-    let first_output = pending.iter().position(|one| one.confirm.is_none());
+    let first_output = pending.iter().position(|entry| entry.confirm.is_none());
     let mut index = 0;
-    pending.retain(|one| {
+    pending.retain(|entry| {
         let target = index;
         index += 1;
-        if !covers(one) {
+        if !covers(entry) {
             return true;
         }
-        assert_eq!(one.confirm, Some(accepted));
-        assert!(one.after <= committed);
+        assert_eq!(entry.confirm, Some(accepted));
+        assert!(entry.after <= committed);
         assert!(
             first_output.is_none_or(|output| target < output),
             "overtook an output"
@@ -482,7 +482,8 @@ proptest! {
     fn outputs_keep_their_order_and_confirms_are_sent_once(
         steps in prop::collection::vec(step(), 1..120)
     ) {
-        let (mut model, mut session) = (Model::default(), session(4096));
+        let mut model = Model::default();
+        let mut session = session(4096);
         for step in steps.into_iter().chain([Step::Commit(30), Step::Poll]) {
             match step {
                 Step::Output { channel, after } => {

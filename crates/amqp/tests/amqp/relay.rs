@@ -27,7 +27,8 @@ proptest! {
         pieces in prop::collection::vec(script::piece(), 0..20),
         read_bytes in 1_usize..300,
     ) {
-        let (input, mut entry) = (pieces.concat(), Entry::open());
+        let input = pieces.concat();
+        let mut entry = Entry::open();
         let reads = input.chunks(read_bytes);
         let mut passed: Vec<u8> = reads.flat_map(|read| entry.client(read).to_leader).collect();
         entry.relay.stop_keeping();
@@ -189,7 +190,10 @@ fn a_consumer_without_acknowledgements_is_not_resumed_for_a_client_that_is_leavi
         }));
         leave(&mut entry);
         let channel = entry.crash(counts(0, 2)).state.channels.remove(0);
-        let tags = channel.consumers.iter().map(|one| one.tag.to_string());
+        let tags = channel
+            .consumers
+            .iter()
+            .map(|consumer| consumer.tag.to_string());
         tags.collect::<Vec<_>>()
     };
     assert_eq!(tags_after(|_| ()), ["manual", "automatic"]);

@@ -34,7 +34,7 @@ proptest! {
         let run = |moves: bool| {
             let mut broker = Broker::new(SessionConfig::default());
             let mut frames = broker.receive(first);
-            if let Some((session, input)) = capture(&broker).filter(|_| moves) {
+            if let Some((session, input)) = capture(&broker) && moves {
                 restore(&mut broker, &session);
                 frames.extend(broker.receive(&input));
             }
