@@ -17,7 +17,7 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
 /// A queue, or an exchange with a routing key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address<'a> {
-    /// Empty for a queue.
+    /// The exchange, which is empty for a queue.
     pub exchange: Cow<'a, [u8]>,
     /// The routing key, or the name of the queue.
     pub key: Cow<'a, [u8]>,
@@ -32,7 +32,7 @@ impl<'a> Address<'a> {
         }
     }
 
-    /// `None` if the text has another form, or a name exceeds 255 bytes.
+    /// Parses an address. Returns `None` if the text has another form, or a name exceeds 255 bytes.
     pub fn parse(text: &'a [u8]) -> Option<Self> {
         if let Some(queue) = text.strip_prefix(b"/queues/") {
             let key = unescape(queue).filter(|name| !name.is_empty())?;
@@ -44,8 +44,8 @@ impl<'a> Address<'a> {
         let mut parts = text
             .strip_prefix(b"/exchanges/")?
             .split(|byte| *byte == b'/');
-        let exchange = unescape(parts.next()?)
-            .filter(|name| !matches!(**name, []) && **name != *b"amq.default")?;
+        let exchange =
+            unescape(parts.next()?).filter(|name| !name.is_empty() && **name != *b"amq.default")?;
         let key = unescape(parts.next().unwrap_or_default())?;
         parts.next().is_none().then_some(Self { exchange, key })
     }
@@ -73,5 +73,6 @@ pub fn escape(name: &[u8]) -> impl fmt::Display {
 
 /// Decodes a name; `None` if it exceeds 255 bytes.
 pub fn unescape(text: &[u8]) -> Option<Cow<'_, [u8]>> {
-    Some(Cow::from(percent_decode(text))).filter(|name| name.len() <= Name::BYTES_MAX)
+    let name = Cow::from(percent_decode(text));
+    (name.len() <= Name::BYTES_MAX).then_some(name)
 }

@@ -11,7 +11,7 @@ use menzil_model::wire::{Reader, Writer as _};
 
 use crate::encode::{Compound, write_value};
 use crate::original::{split_annotations, with_annotations};
-use crate::to_basic::{short, write_field};
+use crate::to_basic::{short_string, write_field};
 use crate::value::{Items, Value, read_value};
 
 /// A list with the queue, the reason and the time of each dead-lettering, newest first. The header
@@ -19,12 +19,12 @@ use crate::value::{Items, Value, read_value};
 pub(crate) const LAST_DEATHS: &[u8] = b"x-opt-menzil-last-deaths";
 const LAST_DEATHS_MAX: usize = 32;
 
-/// The annotations of `modified` in the form that a queue keeps.
+/// Converts the annotations of `modified` to the field table that a queue keeps.
 #[doc(hidden)]
 pub fn to_kept_annotations(map: Items<'_>) -> Table {
     let mut content = Vec::new();
     for (key, encoded) in map.encoded_pairs() {
-        let Some((name, value)) = short(key).zip(decode(encoded)) else {
+        let (Some(name), Some(value)) = (short_string(key), decode(encoded)) else {
             continue;
         };
         content.put_short_string(name);
@@ -47,19 +47,23 @@ pub fn to_kept_annotations(map: Items<'_>) -> Table {
 pub fn write_kept_headers(kept: &Table, out: &mut Vec<u8>) {
     for (name, field) in kept.fields() {
         out.put_short_string(name);
-        match exact(field) {
+        match embedded_value(field) {
             Some((_, value)) => write_field(out, value, 0),
             None => table::write_value(out, field),
         }
     }
 }
 
-/// Adds the values that [`write_kept_headers`] changes to the extension of stored properties.
+/// Stores the original encoding of those annotations that [`write_kept_headers`] cannot represent
+/// exactly, in the extension of the stored properties.
 #[doc(hidden)]
 pub fn with_kept_annotations(stored: Vec<u8>, kept: &Table) -> Vec<u8> {
     let entries: Vec<_> = kept
         .fields()
-        .filter_map(|(name, field)| Some((name, exact(field)?.0)))
+        .filter_map(|(name, field)| {
+            let (encoded, _) = embedded_value(field)?;
+            Some((name, encoded))
+        })
         .collect();
     with_annotations(stored, &entries)
 }
@@ -68,7 +72,7 @@ pub fn with_kept_annotations(stored: Vec<u8>, kept: &Table) -> Vec<u8> {
 #[doc(hidden)]
 pub fn delivery_time_ms(kept: &Table) -> Option<u64> {
     let field = kept.find(b"x-opt-delivery-time")?;
-    let at_ms = match (exact(field), field) {
+    let at_ms = match (embedded_value(field), field) {
         (Some((_, value)), _) => value.integer()?,
         (None, Field::Timestamp(seconds)) => i128::from(seconds) * 1000,
         (None, _) => field.as_integer()?,
@@ -80,17 +84,19 @@ pub fn delivery_time_ms(kept: &Table) -> Option<u64> {
 #[doc(hidden)]
 pub fn with_last_death(stored: Vec<u8>, queue: &[u8], reason: &[u8], at_ms: u64) -> Vec<u8> {
     let (annotations, _) = split_annotations(&stored).unwrap_or_default();
-    let key = [Value::Binary(queue), Value::Binary(reason)];
+    let queue = Value::Binary(queue);
+    let reason = Value::Binary(reason);
     let time = Value::Timestamp(at_ms.try_into().unwrap_or(i64::MAX));
-    let others = last_deaths(annotations).filter(|death| !death.starts_with(&key));
+    let others = last_deaths(annotations).filter(|death| !death.starts_with(&[queue, reason]));
+    let deaths = std::iter::once([queue, reason, time]).chain(others);
+
     let mut encoded = Vec::new();
     let list = Compound::list(&mut encoded);
-    let count = std::iter::once([key[0], key[1], time])
-        .chain(others)
-        .take(LAST_DEATHS_MAX)
-        .flatten()
-        .map(|value| write_value(&mut encoded, value))
-        .count();
+    let mut count = 0;
+    for value in deaths.take(LAST_DEATHS_MAX).flatten() {
+        write_value(&mut encoded, value);
+        count += 1;
+    }
     list.end(&mut encoded, count);
     with_annotations(stored, &[(LAST_DEATHS, &encoded)])
 }
@@ -99,14 +105,15 @@ pub fn with_last_death(stored: Vec<u8>, queue: &[u8], reason: &[u8], at_ms: u64)
 pub(crate) fn last_death_ms(annotations: Items<'_>, queue: &[u8], reason: &[u8]) -> Option<i64> {
     last_deaths(annotations).find_map(|death| match death {
         [
-            Value::Binary(of),
-            Value::Binary(why),
+            Value::Binary(death_queue),
+            Value::Binary(death_reason),
             Value::Timestamp(at_ms),
-        ] => (of == queue && why == reason).then_some(at_ms),
+        ] => (death_queue == queue && death_reason == reason).then_some(at_ms),
         _ => None,
     })
 }
 
+/// Returns the queue, the reason and the time of each recorded dead-lettering.
 fn last_deaths(annotations: Items<'_>) -> impl Iterator<Item = [Value<'_>; 3]> {
     let mut values = match annotations.get(LAST_DEATHS) {
         Value::List(values) => values,
@@ -117,14 +124,16 @@ fn last_deaths(annotations: Items<'_>) -> impl Iterator<Item = [Value<'_>; 3]> {
 }
 
 /// The encoding and the value of a field that holds an AMQP 1.0 value.
-fn exact(field: Field<'_>) -> Option<(&[u8], Value<'_>)> {
+fn embedded_value(field: Field<'_>) -> Option<(&[u8], Value<'_>)> {
     match field {
         Field::Binary(encoded) => Some((encoded, decode(encoded)?)),
         _ => None,
     }
 }
 
+/// Decodes bytes that hold exactly one value.
 fn decode(encoded: &[u8]) -> Option<Value<'_>> {
     let mut reader = Reader::new(encoded);
-    read_value(&mut reader).ok().filter(|_| reader.is_empty())
+    let value = read_value(&mut reader).ok()?;
+    reader.is_empty().then_some(value)
 }

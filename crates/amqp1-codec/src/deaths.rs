@@ -5,8 +5,9 @@ use menzil_model::wire::Writer as _;
 
 use crate::annotations::last_death_ms;
 use crate::encode::{Compound, write_array, write_value};
+use crate::format;
 use crate::from_basic::{text, timestamp};
-use crate::to_basic::{nested, write_field};
+use crate::to_basic::{ARRAY_TAG, TABLE_TAG, write_field, write_nested};
 use crate::value::{Items, Value};
 
 pub(crate) const DEATHS: &[u8] = b"x-opt-deaths";
@@ -24,21 +25,19 @@ const FIELDS: [(&[u8], &[u8]); 6] = [
 /// The entries of an `x-opt-deaths` that has RabbitMQ's form.
 pub(crate) fn death_entries(value: Value<'_>) -> Option<Items<'_>> {
     let is_entry = |entry| matches!(entry, Value::Map(map) if map.get(b"queue").text().is_some());
-    match value {
-        Value::Array(entries) | Value::List(entries) => {
-            { entries }.all(is_entry).then_some(entries)
-        }
-        _ => None,
-    }
+    let (Value::Array(entries) | Value::List(entries)) = value else {
+        return None;
+    };
+    entries.into_iter().all(is_entry).then_some(entries)
 }
 
 /// Appends the entries of `x-opt-deaths` as the header `x-death`.
 pub(crate) fn write_death_header(entries: Items<'_>, out: &mut Vec<u8>) {
     out.put_short_string(b"x-death");
-    nested(out, b'A', |out| {
+    write_nested(out, ARRAY_TAG, |out| {
         for entry in entries {
             if let Value::Map(map) = entry {
-                nested(out, b'F', |out| write_death_table(map, out));
+                write_nested(out, TABLE_TAG, |out| write_death_table(map, out));
             }
         }
     });
@@ -53,19 +52,20 @@ fn write_death_table(entry: Items<'_>, out: &mut Vec<u8>) {
         let value = entry.get(key);
         if value != Value::Null {
             out.put_short_string(name);
+            // The value is two levels deep: in a table within the array.
             write_field(out, value, 2);
         }
     }
 }
 
-/// Appends the header `x-death` as the array of maps that `x-opt-deaths` is. `annotations` are the
-/// message's stored ones.
+/// Appends the entries of the header `x-death` as the value of `x-opt-deaths`, an array of maps.
+/// `annotations` are the message's stored annotations.
 pub(crate) fn write_deaths<'a>(
     deaths: impl Iterator<Item = Field<'a>>,
     annotations: Items<'_>,
     out: &mut Vec<u8>,
 ) {
-    let array = Compound::array(out, 0xD1);
+    let array = Compound::array(out, format::MAP32);
     let mut count = 0;
     let mut entries = Vec::new();
     for death in deaths {
@@ -74,10 +74,12 @@ pub(crate) fn write_deaths<'a>(
         };
         entries.clear();
         let last_ms = repeated_at_ms(fields, annotations);
-        let pairs: u32 = fields
-            .map(|(name, field)| write_death_field(name, field, last_ms, &mut entries))
-            .sum();
-        out.put_u32(u32::try_from(entries.len() + 4).unwrap_or(u32::MAX));
+        let mut pairs = 0;
+        for (name, field) in fields {
+            pairs += write_death_field(name, field, last_ms, &mut entries);
+        }
+        // An element of an array has no format code: only the map's size, count and content.
+        out.put_u32(u32::try_from(entries.len() + size_of::<u32>()).unwrap_or(u32::MAX));
         out.put_u32(2 * pairs);
         out.put(&entries);
         count += 1;
@@ -85,9 +87,15 @@ pub(crate) fn write_deaths<'a>(
     array.end(out, count);
 }
 
-/// The last time of an entry of `x-death` that counts more than one, if that is recorded.
+/// Returns the recorded time of the latest dead-lettering, for an `x-death` entry whose count is
+/// above 1.
 fn repeated_at_ms(entry: Fields<'_>, annotations: Items<'_>) -> Option<i64> {
-    let find = |wanted: &[u8]| Some({ entry }.find(|(name, _)| *name == wanted)?.1);
+    let find = |wanted: &[u8]| {
+        entry
+            .into_iter()
+            .find(|(name, _)| *name == wanted)
+            .map(|(_, field)| field)
+    };
     match (find(b"count")?, find(b"queue")?, find(b"reason")?) {
         (Field::I64(2..), Field::LongString(queue), Field::LongString(reason)) => {
             last_death_ms(annotations, queue, reason)
@@ -96,7 +104,7 @@ fn repeated_at_ms(entry: Fields<'_>, annotations: Items<'_>) -> Option<i64> {
     }
 }
 
-/// Returns the number of entries that it has appended.
+/// Converts one field of an `x-death` entry. Returns the number of map entries appended.
 fn write_death_field(
     name: &[u8],
     field: Field<'_>,
@@ -106,7 +114,6 @@ fn write_death_field(
     let mut put = |name: &[u8], value| {
         write_value(out, Value::Symbol(name));
         write_value(out, value);
-        1
     };
     match (name, field) {
         (b"queue" | b"exchange", Field::LongString(value)) => put(name, text(value)),
@@ -114,11 +121,13 @@ fn write_death_field(
         (b"count", Field::I64(count)) => put(name, Value::U64(count.cast_unsigned())),
         (b"time", Field::Timestamp(at)) => {
             let last = last_ms.map_or_else(|| timestamp(at), Value::Timestamp);
-            put(b"first-time", timestamp(at)) + put(b"last-time", last)
+            put(b"first-time", timestamp(at));
+            put(b"last-time", last);
+            return 2;
         }
         (b"original-expiration", Field::LongString(ttl)) => {
             let ttl = str::from_utf8(ttl).ok().and_then(|ttl| ttl.parse().ok());
-            put(b"ttl", Value::U32(ttl.unwrap_or(u32::MAX)))
+            put(b"ttl", Value::U32(ttl.unwrap_or(u32::MAX)));
         }
         (b"routing-keys", Field::Array(keys)) => {
             write_value(out, Value::Symbol(name));
@@ -130,8 +139,8 @@ fn write_death_field(
                 }
             });
             write_array(out, false, keys);
-            1
         }
-        _ => 0,
+        _ => return 0,
     }
+    1
 }

@@ -2,6 +2,7 @@
 
 use menzil_model::wire::Writer as _;
 
+use crate::format;
 use crate::value::{Items, Value, WIDE};
 
 /// Appends a value.
@@ -11,37 +12,37 @@ pub fn write_value(out: &mut Vec<u8>, value: Value<'_>) {
         out.put(bytes);
     };
     match value {
-        Value::Null => fixed(0x40, &[]),
-        Value::Bool(flag) => fixed(if flag { 0x41 } else { 0x42 }, &[]),
-        Value::U8(number) => fixed(0x50, &[number]),
-        Value::U16(number) => fixed(0x60, &number.to_be_bytes()),
-        Value::U32(number @ ..=0xFF) => fixed(0x52, &[number.to_le_bytes()[0]]),
-        Value::U32(number) => fixed(0x70, &number.to_be_bytes()),
-        Value::U64(number) => fixed(0x80, &number.to_be_bytes()),
-        Value::I8(number) => fixed(0x51, &number.to_be_bytes()),
-        Value::I16(number) => fixed(0x61, &number.to_be_bytes()),
-        Value::I32(number) => fixed(0x71, &number.to_be_bytes()),
-        Value::I64(number) => fixed(0x81, &number.to_be_bytes()),
-        Value::F32(number) => fixed(0x72, &number.to_be_bytes()),
-        Value::F64(number) => fixed(0x82, &number.to_be_bytes()),
-        Value::Timestamp(at_ms) => fixed(0x83, &at_ms.to_be_bytes()),
-        Value::Uuid(uuid) => fixed(0x98, &uuid.to_be_bytes()),
+        Value::Null => fixed(format::NULL, &[]),
+        Value::Bool(flag) => fixed(if flag { format::TRUE } else { format::FALSE }, &[]),
+        Value::U8(number) => fixed(format::UBYTE, &[number]),
+        Value::U16(number) => fixed(format::USHORT, &number.to_be_bytes()),
+        Value::U32(number @ ..=0xFF) => fixed(format::SMALL_UINT, &[number.to_le_bytes()[0]]),
+        Value::U32(number) => fixed(format::UINT, &number.to_be_bytes()),
+        Value::U64(number) => fixed(format::ULONG, &number.to_be_bytes()),
+        Value::I8(number) => fixed(format::BYTE, &number.to_be_bytes()),
+        Value::I16(number) => fixed(format::SHORT, &number.to_be_bytes()),
+        Value::I32(number) => fixed(format::INT, &number.to_be_bytes()),
+        Value::I64(number) => fixed(format::LONG, &number.to_be_bytes()),
+        Value::F32(number) => fixed(format::FLOAT, &number.to_be_bytes()),
+        Value::F64(number) => fixed(format::DOUBLE, &number.to_be_bytes()),
+        Value::Timestamp(at_ms) => fixed(format::TIMESTAMP, &at_ms.to_be_bytes()),
+        Value::Uuid(uuid) => fixed(format::UUID, &uuid.to_be_bytes()),
         Value::Other(code, bytes) => fixed(code, bytes),
-        Value::Binary(bytes) => write_sized(out, 0xA0, bytes),
-        Value::String(bytes) => write_sized(out, 0xA1, bytes),
-        Value::Symbol(bytes) => write_sized(out, 0xA3, bytes),
-        Value::List(items) => write_items(out, 0xD0, items),
-        Value::Map(items) => write_items(out, 0xD1, items),
-        Value::Array(items) => write_items(out, 0xF0, items),
+        Value::Binary(bytes) => write_sized(out, format::BINARY8, bytes),
+        Value::String(bytes) => write_sized(out, format::STRING8, bytes),
+        Value::Symbol(bytes) => write_sized(out, format::SYMBOL8, bytes),
+        Value::List(items) => write_items(out, format::LIST32, items),
+        Value::Map(items) => write_items(out, format::MAP32, items),
+        Value::Array(items) => write_items(out, format::ARRAY32, items),
     }
 }
 
 /// Appends the numeric descriptor of the value that follows.
 pub fn write_descriptor(out: &mut Vec<u8>, code: u16) {
     if let Ok(code) = u8::try_from(code) {
-        out.put(&[0x00, 0x53, code]);
+        out.put(&[format::DESCRIBED, format::SMALL_ULONG, code]);
     } else {
-        out.put_u8(0);
+        out.put_u8(format::DESCRIBED);
         write_value(out, Value::U64(code.into()));
     }
 }
@@ -54,24 +55,24 @@ pub fn write_list(out: &mut Vec<u8>, code: u16, fields: &[Value<'_>]) {
         .rposition(|field| *field != Value::Null)
         .map_or(0, |last| last + 1);
     if count == 0 {
-        return out.put_u8(0x45);
+        return out.put_u8(format::LIST0);
     }
     let list = Compound::list(out);
-    fields
-        .iter()
-        .take(count)
-        .for_each(|field| write_value(out, *field));
+    for field in fields.iter().take(count) {
+        write_value(out, *field);
+    }
     list.end(out, count);
 }
 
 /// Appends a map.
 pub fn write_map<'a>(out: &mut Vec<u8>, pairs: impl IntoIterator<Item = (Value<'a>, Value<'a>)>) {
     let map = Compound::map(out);
-    let count = pairs
-        .into_iter()
-        .flat_map(<[Value<'_>; 2]>::from)
-        .map(|value| write_value(out, value))
-        .count();
+    let mut count = 0;
+    for (key, value) in pairs {
+        write_value(out, key);
+        write_value(out, value);
+        count += 2;
+    }
     map.end(out, count);
 }
 
@@ -81,11 +82,17 @@ pub fn write_array(
     is_symbol: bool,
     texts: impl IntoIterator<Item = impl AsRef<[u8]>>,
 ) {
-    let array = Compound::array(out, if is_symbol { 0xB3 } else { 0xB1 });
-    let count = texts
-        .into_iter()
-        .map(|text| out.put_long_string(text.as_ref()))
-        .count();
+    let code = if is_symbol {
+        format::SYMBOL32
+    } else {
+        format::STRING32
+    };
+    let array = Compound::array(out, code);
+    let mut count = 0;
+    for text in texts {
+        out.put_long_string(text.as_ref());
+        count += 1;
+    }
     array.end(out, count);
 }
 
@@ -111,49 +118,59 @@ fn write_items(out: &mut Vec<u8>, code: u8, items: Items<'_>) {
     compound.end(out, items.count as usize);
 }
 
+/// The bytes of the size and the count of a compound value, in its wide and its narrow form.
+const WIDE_HEAD_BYTES: usize = 8;
+const NARROW_HEAD_BYTES: usize = 2;
+
 /// A list or map whose elements are being appended.
 #[must_use]
 pub struct Compound {
-    /// The position of its size.
+    /// The offset of the size field in the output.
     start: usize,
 }
 
 impl Compound {
     /// Begins a list.
     pub fn list(out: &mut Vec<u8>) -> Self {
-        Self::begin(out, 0xD0)
+        Self::begin(out, format::LIST32)
     }
 
     /// Begins a map.
     pub fn map(out: &mut Vec<u8>) -> Self {
-        Self::begin(out, 0xD1)
+        Self::begin(out, format::MAP32)
     }
 
     /// Begins an array whose elements have that format code.
     pub(crate) fn array(out: &mut Vec<u8>, code: u8) -> Self {
-        let array = Self::begin(out, 0xF0);
+        let array = Self::begin(out, format::ARRAY32);
         out.put_u8(code);
         array
     }
 
+    /// Appends the wide format code, and reserves space for the size and the count.
     fn begin(out: &mut Vec<u8>, code: u8) -> Self {
         out.put(&[code, 0, 0, 0, 0, 0, 0, 0, 0]);
-        let start = out.len() - 8;
+        let start = out.len() - WIDE_HEAD_BYTES;
         Self { start }
     }
 
-    /// Ends it after `count` elements; a map has two for each key.
+    /// Fills in the size and `count`, and switches to the narrow form if both fit into a byte. A
+    /// map counts its keys and its values.
     pub fn end(self, out: &mut Vec<u8>, count: usize) {
-        let size = out.len() - self.start - 8;
-        let Some([code, head @ ..]) = out.get_mut(self.start - 1..self.start + 8) else {
+        let size = out.len() - self.start - WIDE_HEAD_BYTES;
+        let Some([code, head @ ..]) = out.get_mut(self.start - 1..self.start + WIDE_HEAD_BYTES)
+        else {
             return;
         };
+        // The encoded size includes the count field.
         if let (Ok(size), Ok(count)) = (u8::try_from(size + 1), u8::try_from(count)) {
             *code &= !WIDE;
             head.copy_from_slice(&[size, count, 0, 0, 0, 0, 0, 0]);
-            out.drain(self.start + 2..self.start + 8);
+            out.drain(self.start + NARROW_HEAD_BYTES..self.start + WIDE_HEAD_BYTES);
         } else {
-            head.copy_from_slice(&((size as u64 + 4) << 32 | count as u64).to_be_bytes());
+            let wide_size = (size + size_of::<u32>()) as u64;
+            let size_and_count = wide_size << u32::BITS | count as u64;
+            head.copy_from_slice(&size_and_count.to_be_bytes());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The properties of an AMQP 0-9-1 or MQTT message as sections of AMQP 1.0.
+//! Converts the properties of an AMQP 0-9-1 or MQTT message to sections of AMQP 1.0.
 
 use menzil_model::Properties;
 use menzil_model::table::{Fields, Value as Field};
@@ -15,43 +15,55 @@ pub(crate) const CORRELATION_HEADER: &[u8] = b"x-correlation-id";
 
 /// Appends the properties and the application properties of a message from that exchange.
 pub(crate) fn write_bare(properties: &Properties<'_>, exchange: &[u8], out: &mut Vec<u8>) {
-    let header = |wanted: &[u8]| match properties
-        .header_fields()
-        .find(|(name, _)| *name == wanted)?
-    {
-        (_, Field::LongString(bytes) | Field::Binary(bytes)) => Some(bytes),
-        _ => None,
-    };
-    let by_topic = || {
-        Some(Address {
-            exchange: exchange.into(),
-            key: header(REPLY_KEY_HEADER)?.into(),
-        })
-    };
-    let reply_to = properties
-        .reply_to
-        .map(Address::queue)
-        .or_else(by_topic)
-        .map(|address| address.to_string());
+    write_properties(properties, exchange, out);
+    write_application_properties(properties, out);
+}
+
+fn write_properties(properties: &Properties<'_>, exchange: &[u8], out: &mut Vec<u8>) {
+    let reply_to = reply_address(properties, exchange).map(|address| address.to_string());
     let fields = [
         properties.message_id.map(identifier),
         properties.user_id.map(Value::Binary),
-        None,
-        None,
+        None, // to
+        None, // subject
         reply_to.as_deref().map(Value::string),
         properties
             .correlation_id
             .map(identifier)
-            .or_else(|| header(CORRELATION_HEADER).map(Value::Binary)),
+            .or_else(|| header_bytes(properties, CORRELATION_HEADER).map(Value::Binary)),
         properties.content_type.map(Value::Symbol),
         properties.content_encoding.map(Value::Symbol),
-        None,
+        None, // absolute-expiry-time
         properties.timestamp.map(timestamp),
         properties.app_id.map(text).filter(|id| id.text().is_some()),
     ];
     if fields.iter().any(Option::is_some) {
         write_list(out, PROPERTIES, &fields.map(Option::unwrap_or_default));
     }
+}
+
+/// Returns the address of the `reply-to` queue, or else of MQTT's response topic.
+fn reply_address<'a>(properties: &Properties<'a>, exchange: &'a [u8]) -> Option<Address<'a>> {
+    if let Some(queue) = properties.reply_to {
+        return Some(Address::queue(queue));
+    }
+    let key = header_bytes(properties, REPLY_KEY_HEADER)?;
+    Some(Address {
+        exchange: exchange.into(),
+        key: key.into(),
+    })
+}
+
+fn header_bytes<'a>(properties: &Properties<'a>, name: &[u8]) -> Option<&'a [u8]> {
+    let (_, field) = properties.header_fields().find(|(key, _)| *key == name)?;
+    match field {
+        Field::LongString(bytes) | Field::Binary(bytes) => Some(bytes),
+        _ => None,
+    }
+}
+
+/// Appends the headers that have a simple type and do not begin with `x-`.
+fn write_application_properties(properties: &Properties<'_>, out: &mut Vec<u8>) {
     let mut pairs = properties
         .header_fields()
         .filter(|(name, value)| {
@@ -81,13 +93,21 @@ fn write_pairs<'a>(out: &mut Vec<u8>, pairs: impl Iterator<Item = (Value<'a>, Fi
     map.end(out, count);
 }
 
-/// The recursion is bounded, because properties are checked when they are parsed.
+/// Appends the value of a table field. The recursion is bounded, because properties are checked
+/// when they are parsed.
 pub(crate) fn write_field(out: &mut Vec<u8>, field: Field<'_>) {
     let value = match field {
-        Field::Table(fields) => return write_pairs(out, fields.map(symbol_key)),
+        Field::Table(fields) => {
+            let pairs = fields.map(|(name, field)| (Value::Symbol(name), field));
+            return write_pairs(out, pairs);
+        }
         Field::Array(items) => {
             let list = Compound::list(out);
-            let count = items.map(|item| write_field(out, item)).count();
+            let mut count = 0;
+            for item in items {
+                write_field(out, item);
+                count += 1;
+            }
             return list.end(out, count);
         }
         Field::Void => Value::Null,
@@ -111,10 +131,6 @@ pub(crate) fn write_field(out: &mut Vec<u8>, field: Field<'_>) {
     write_value(out, value);
 }
 
-fn symbol_key<'a>((name, field): (&'a [u8], Field<'a>)) -> (Value<'a>, Field<'a>) {
-    (Value::Symbol(name), field)
-}
-
 /// A string, or a binary if the bytes are not text.
 pub(crate) fn text(bytes: &[u8]) -> Value<'_> {
     if str::from_utf8(bytes).is_ok() && !bytes.contains(&0) {
@@ -124,15 +140,16 @@ pub(crate) fn text(bytes: &[u8]) -> Value<'_> {
     }
 }
 
+/// Converts a message or correlation identifier, which becomes a UUID if it is the URN of one.
 fn identifier(bytes: &[u8]) -> Value<'_> {
-    let uuid = bytes.strip_prefix(b"urn:uuid:").and_then(|digits| {
-        let uuid = u128::from_str_radix(&str::from_utf8(digits).ok()?.replace('-', ""), 16).ok()?;
-        urn(uuid)
-            .as_bytes()
-            .eq_ignore_ascii_case(bytes)
-            .then_some(uuid)
-    });
-    uuid.map_or_else(|| text(bytes), Value::Uuid)
+    parse_urn(bytes).map_or_else(|| text(bytes), Value::Uuid)
+}
+
+fn parse_urn(bytes: &[u8]) -> Option<u128> {
+    let digits = str::from_utf8(bytes.strip_prefix(b"urn:uuid:")?).ok()?;
+    let uuid = u128::from_str_radix(&digits.replace('-', ""), 16).ok()?;
+    let is_canonical = urn(uuid).as_bytes().eq_ignore_ascii_case(bytes);
+    is_canonical.then_some(uuid)
 }
 
 pub(crate) fn timestamp(seconds: u64) -> Value<'static> {

@@ -14,6 +14,7 @@ mod deaths;
 mod descriptor;
 mod encode;
 mod fields;
+mod format;
 mod from_basic;
 mod original;
 mod sections;

@@ -24,7 +24,7 @@ use crate::value::{Items, Value};
 /// The marker and the size of an extension.
 const PREFIX_BYTES: usize = Properties::EXTENSION.len() + size_of::<u32>();
 
-/// See the module.
+/// The parts of an extension, borrowed from the stored properties.
 #[derive(Clone, Copy)]
 pub(crate) struct Original<'a> {
     pub(crate) annotations: Items<'a>,
@@ -34,7 +34,7 @@ pub(crate) struct Original<'a> {
 }
 
 impl<'a> Original<'a> {
-    /// `None` for a message of another protocol.
+    /// Parses the extension. Returns `None` for a message of another protocol.
     pub(crate) fn of(stored: &'a [u8]) -> Option<Self> {
         let (annotations, rest) = split_annotations(stored)?;
         let mut reader = Reader::new(rest);
@@ -55,45 +55,54 @@ impl<'a> Original<'a> {
         out.put_u32(0);
         let start = out.len();
         out.put_varint(sections.message_annotations.count.into());
-        for parts in [
-            [sections.message_annotations.bytes, &[]],
-            sections.bare,
-            [sections.footer, &[]],
-        ] {
-            out.put_varint((parts[0].len() + parts[1].len()) as u64);
-            parts
-                .iter()
-                .filter(|part| !part.is_empty())
-                .for_each(|part| out.put(part));
-        }
-        if let Some(content) = sections.only_data {
-            out.put(without_size(
-                sections
-                    .body
-                    .get(..sections.body.len() - content.len())
-                    .unwrap_or_default(),
-            ));
-        } else if !sections.is_encoded {
-            let mut all = sections.data_sections().peekable();
-            while let Some((prefix, _)) = all.next() {
-                out.put(if all.peek().is_some() {
-                    prefix
-                } else {
-                    without_size(prefix)
-                });
-            }
-        }
+        write_sized([sections.message_annotations.bytes, &[]], out);
+        write_sized(sections.bare, out);
+        write_sized([sections.footer, &[]], out);
+        write_framing(sections, out);
+
         let size = u32::try_from(out.len() - start).unwrap_or(u32::MAX);
-        if let Some(place) = out.get_mut(start - 4..start) {
-            place.copy_from_slice(&size.to_be_bytes());
+        if let Some(size_field) = out.get_mut(start - size_of::<u32>()..start) {
+            size_field.copy_from_slice(&size.to_be_bytes());
         }
     }
 }
 
-/// The annotations in the extension of stored properties, and what follows them there.
+/// Appends the total size of two parts, and then their bytes.
+#[inline]
+fn write_sized(parts: [&[u8]; 2], out: &mut Vec<u8>) {
+    let [first, second] = parts;
+    out.put_varint((first.len() + second.len()) as u64);
+    for part in parts {
+        if !part.is_empty() {
+            out.put(part);
+        }
+    }
+}
+
+/// Appends the bytes before the content of each data section, without the size of the last.
+#[inline]
+fn write_framing(sections: &Sections<'_>, out: &mut Vec<u8>) {
+    if let Some(content) = sections.only_data {
+        let prefix_bytes = sections.body.len() - content.len();
+        let prefix = sections.body.get(..prefix_bytes).unwrap_or_default();
+        out.put(without_size(prefix));
+    } else if !sections.is_encoded {
+        let mut data_sections = sections.data_sections().peekable();
+        while let Some((prefix, _)) = data_sections.next() {
+            if data_sections.peek().is_some() {
+                out.put(prefix);
+            } else {
+                out.put(without_size(prefix));
+            }
+        }
+    }
+}
+
+/// Returns the annotations in the extension of stored properties, and what follows them there.
 #[inline]
 pub(crate) fn split_annotations(stored: &[u8]) -> Option<(Items<'_>, &[u8])> {
-    let mut reader = Reader::new(Properties::split(stored).0.get(PREFIX_BYTES..)?);
+    let (extension, _) = Properties::split(stored);
+    let mut reader = Reader::new(extension.get(PREFIX_BYTES..)?);
     let annotations = Items {
         count: reader.varint().ok()?.try_into().ok()?,
         code: None,
@@ -129,6 +138,7 @@ pub(crate) fn with_annotations(stored: Vec<u8>, entries: &[(&[u8], &[u8])]) -> V
         pairs.put(value);
         count += 2;
     }
+
     let mut extension = Vec::new();
     extension.put_varint(count);
     extension.put_varint(pairs.len() as u64);
@@ -137,18 +147,21 @@ pub(crate) fn with_annotations(stored: Vec<u8>, entries: &[(&[u8], &[u8])]) -> V
     if PREFIX_BYTES + extension.len() > SECTIONS_BYTES_MAX {
         return stored;
     }
+
     let mut out = Properties::EXTENSION.to_vec();
     out.put_long_string(&extension);
-    out.put(Properties::split(&stored).1);
+    let (_, property_list) = Properties::split(&stored);
+    out.put(property_list);
     out
 }
 
+/// Removes the size from the bytes that precede the content of a data section.
 pub(crate) fn without_size(prefix: &[u8]) -> &[u8] {
     let mut reader = Reader::new(prefix);
     read_constructor(&mut reader).map_or(prefix, |(constructor, _)| constructor)
 }
 
-/// Reads the descriptor and the format code of a data section. Returns them, and that code.
+/// Reads the constructor of a data section. Returns its bytes and its format code.
 #[inline]
 pub(crate) fn read_constructor<'a>(reader: &mut Reader<'a>) -> Option<(&'a [u8], u8)> {
     let before = reader.rest();

@@ -9,6 +9,7 @@ use crate::descriptor::code::{
     AMQP_SEQUENCE, AMQP_VALUE, APPLICATION_PROPERTIES, DATA, DELIVERY_ANNOTATIONS, FOOTER, HEADER,
     MESSAGE_ANNOTATIONS, PROPERTIES,
 };
+use crate::format;
 use crate::value::{Items, Malformed, Value, read_described};
 
 /// The AMQP 0-9-1 `type` of a message whose body is encoded in AMQP 1.0.
@@ -19,11 +20,11 @@ pub const ENCODED_BODY_TYPE: &[u8] = b"amqp-1.0";
 pub struct Sections<'a> {
     /// The fields of the header, if there is one.
     pub header: Option<Items<'a>>,
-    /// A map.
+    /// The map of message annotations.
     pub message_annotations: Items<'a>,
-    /// A list.
+    /// The fields of the properties section.
     pub properties: Items<'a>,
-    /// A map.
+    /// The map of application properties.
     pub application_properties: Items<'a>,
     /// The encoded sections of the body.
     pub body: &'a [u8],
@@ -52,14 +53,12 @@ impl<'a> Sections<'a> {
             let end = bytes.len() - reader.rest().len();
             if (DATA..FOOTER).contains(&code) {
                 sections.add_to_body(code, value, body.is_empty())?;
-                if !body.is_empty() && body.end != start {
+                if body.is_empty() {
+                    body.start = start;
+                } else if body.end != start {
                     return Err(Malformed);
                 }
-                body = if body.is_empty() {
-                    start..end
-                } else {
-                    body.start..end
-                };
+                body.end = end;
                 continue;
             }
             sections.set(code, value, bytes.get(start..end).ok_or(Malformed)?)?;
@@ -99,9 +98,10 @@ impl<'a> Sections<'a> {
             (DELIVERY_ANNOTATIONS | FOOTER, Value::Map(_)) | (HEADER..DATA, Value::Null) => {}
             _ => return Err(Malformed),
         }
+        let [properties, application_properties] = &mut self.bare;
         match code {
-            PROPERTIES => self.bare[0] = encoded,
-            APPLICATION_PROPERTIES => self.bare[1] = encoded,
+            PROPERTIES => *properties = encoded,
+            APPLICATION_PROPERTIES => *application_properties = encoded,
             FOOTER => self.footer = encoded,
             _ => {}
         }
@@ -117,7 +117,7 @@ impl<'a> Sections<'a> {
         self.application_properties.check()
     }
 
-    /// What is stored as the body: the contents of the data sections, or else the encoded sections.
+    /// Returns the body to store: the contents of the data sections, or else the encoded sections.
     #[inline]
     pub fn payload(&self) -> Cow<'a, [u8]> {
         if let Some(content) = self.only_data {
@@ -127,19 +127,23 @@ impl<'a> Sections<'a> {
             return self.body.into();
         }
         let mut joined = Vec::with_capacity(self.body.len());
-        self.data_sections()
-            .for_each(|(_, content)| joined.put(content));
+        for (_, content) in self.data_sections() {
+            joined.put(content);
+        }
         joined.into()
     }
 
-    /// For a message that ends with its only data section: all that precedes the size of that.
-    /// Another message that begins so differs only in its content; see [`content_after`].
+    /// Returns the bytes before the size of the data section, if the message ends with its only
+    /// data section. Another message with the same head differs only in its content; see
+    /// [`content_after`].
     pub fn head(&self, message: &'a [u8]) -> Option<&'a [u8]> {
-        let content = self
-            .only_data
-            .filter(|_| self.body.as_ptr_range().end == message.as_ptr_range().end)?;
-        let constructor =
-            crate::original::without_size(self.body.get(..self.body.len() - content.len())?);
+        let content = self.only_data?;
+        let ends_with_body = self.body.as_ptr_range().end == message.as_ptr_range().end;
+        if !ends_with_body {
+            return None;
+        }
+        let prefix = self.body.get(..self.body.len() - content.len())?;
+        let constructor = crate::original::without_size(prefix);
         message.get(..message.len() - self.body.len() + constructor.len())
     }
 
@@ -169,26 +173,29 @@ impl<'a> Sections<'a> {
 /// The content of a message that consists of a [`Sections::head`], a size and that content.
 #[inline]
 pub fn content_after<'a>(head: &[u8], message: &'a [u8]) -> Option<&'a [u8]> {
-    let (size, content) = match (head.last()?, message.strip_prefix(head)?) {
-        (0xA0, [size, content @ ..]) => (u32::from(*size), content),
-        (0xB0, [a, b, c, d, content @ ..]) => (u32::from_be_bytes([*a, *b, *c, *d]), content),
+    let (size, content) = match (*head.last()?, message.strip_prefix(head)?) {
+        (format::BINARY8, [size, content @ ..]) => (u32::from(*size), content),
+        (format::BINARY32, [a, b, c, d, content @ ..]) => {
+            (u32::from_be_bytes([*a, *b, *c, *d]), content)
+        }
         _ => return None,
     };
     (content.len() == size as usize).then_some(content)
 }
 
-/// The text or bytes of a stored body that is an encoded string or binary; any other body as it is.
+/// Returns the content of a stored body that is an encoded string or binary. Any other body is
+/// returned unchanged.
 pub fn plain_body<'a>(properties: &[u8], body: &'a [u8]) -> &'a [u8] {
-    if body.first() != Some(&0) || Properties::of_stored(properties).kind != Some(ENCODED_BODY_TYPE)
+    if body.first() != Some(&format::DESCRIBED)
+        || Properties::of_stored(properties).kind != Some(ENCODED_BODY_TYPE)
     {
         return body;
     }
-    match (Sections {
+    let sections = Sections {
         body,
         ..Sections::default()
-    })
-    .value()
-    {
+    };
+    match sections.value() {
         Some(Value::String(content) | Value::Binary(content)) => content,
         _ => body,
     }

@@ -30,9 +30,8 @@ impl Selector {
     pub fn add(&mut self, descriptor: Value<'_>, filter: Value<'_>) -> Result<bool, String> {
         match (descriptor.code(), filter) {
             (Some(SQL_FILTER), Value::String(sql)) => {
-                self.0.push(parser::parse(
-                    str::from_utf8(sql).map_err(|_| "the expression is not UTF-8")?,
-                )?);
+                let sql = str::from_utf8(sql).map_err(|_| "the expression is not UTF-8")?;
+                self.0.push(parser::parse(sql)?);
             }
             (Some(SQL_FILTER), _) => return Err("the expression must be a string".to_owned()),
             (
@@ -46,6 +45,7 @@ impl Selector {
             }
             _ => return Ok(false),
         }
+
         if self.0.len() > CONDITIONS_MAX {
             return Err(format!(
                 "a link may have at most {CONDITIONS_MAX} conditions"
@@ -61,14 +61,14 @@ impl Selector {
             ));
         }
         for (number, (key, wanted)) in (1..).zip(entries.pairs()) {
-            let condition = condition(key, wanted, are_fields);
-            self.0
-                .push(condition.map_err(|why| format!("entry {number}: {why}"))?);
+            let condition = condition(key, wanted, are_fields)
+                .map_err(|reason| format!("entry {number}: {reason}"))?;
+            self.0.push(condition);
         }
         Ok(())
     }
 
-    /// Whether it has no conditions.
+    /// Whether the selector has no conditions.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -101,41 +101,29 @@ impl Selector {
     }
 }
 
-/// The condition for one entry of a property filter.
+/// Builds the condition for one entry of a property filter. If `is_field`, the key names a field of
+/// the properties section, and otherwise an application property.
 fn condition(key: Value<'_>, wanted: Value<'_>, is_field: bool) -> Result<Expression, String> {
     let name = key.text().ok_or("the key must be a string or a symbol")?;
     let operand = Box::new(if is_field {
-        let found = PROPERTY_NAMES
-            .iter()
-            .position(|known| known.as_bytes() == name);
-        Expression::Property(
-            found.ok_or_else(|| format!("the key must be one of {}", PROPERTY_NAMES.join(", ")))?,
-        )
+        property_named(name)?
     } else {
         Expression::Application(name.into())
     });
-    let like = |before: &[Wildcard], text: &[u8], after: &[Wildcard]| {
-        let bytes = text.iter().map(|byte| Wildcard::Byte(*byte));
-        Expression::Like(
-            operand.clone(),
-            before
-                .iter()
-                .copied()
-                .chain(bytes)
-                .chain(after.iter().copied())
-                .collect(),
-        )
-    };
+
+    // `&p:` matches a prefix and `&s:` a suffix, and `&&` escapes a leading ampersand.
     let literal = match wanted {
         Value::Null if is_field => {
             return Ok(Expression::Literal(Literal::Scalar(Scalar::Bool(true))));
         }
         Value::Null => return Ok(Expression::Has(name.into())),
         Value::String([b'&', b'p', b':', prefix @ ..]) => {
-            return Ok(like(&[], prefix, &[Wildcard::Any]));
+            let pattern = literal_pattern(prefix).chain([Wildcard::Any]);
+            return Ok(Expression::Like(operand, pattern.collect()));
         }
         Value::String([b'&', b's', b':', suffix @ ..]) => {
-            return Ok(like(&[Wildcard::Any], suffix, &[]));
+            let pattern = std::iter::once(Wildcard::Any).chain(literal_pattern(suffix));
+            return Ok(Expression::Like(operand, pattern.collect()));
         }
         Value::String([b'&', text @ ..]) if text.starts_with(b"&") => Literal::Bytes(text.into()),
         Value::String([b'&', ..]) => return Err("& must be followed by p:, s: or &".to_owned()),
@@ -146,4 +134,16 @@ fn condition(key: Value<'_>, wanted: Value<'_>, is_field: bool) -> Result<Expres
         operand,
         Box::new(Expression::Literal(literal)),
     ))
+}
+
+fn property_named(name: &[u8]) -> Result<Expression, String> {
+    PROPERTY_NAMES
+        .iter()
+        .position(|known| known.as_bytes() == name)
+        .map(Expression::Property)
+        .ok_or_else(|| format!("the key must be one of {}", PROPERTY_NAMES.join(", ")))
+}
+
+fn literal_pattern(text: &[u8]) -> impl Iterator<Item = Wildcard> {
+    text.iter().copied().map(Wildcard::Byte)
 }

@@ -1,3 +1,5 @@
+//! Tests of the type system, and of the conversion between AMQP 1.0 and AMQP 0-9-1.
+
 use menzil_model::table::{Fields, Value as Field};
 use menzil_model::wire::Reader;
 use menzil_model::{Message, Properties, TableBuilder};
@@ -17,9 +19,15 @@ fn converted(message: &Message) -> Vec<u8> {
     bytes
 }
 
-/// As a client of AMQP 0-9-1 gets it.
+/// Returns the properties of AMQP 0-9-1, without the extension.
+fn property_list(message: &Message) -> &[u8] {
+    let (_, list) = Properties::split(message.properties());
+    list
+}
+
+/// Returns the message as a client of AMQP 0-9-1 gets it.
 fn plain(message: &Message) -> Message {
-    let properties = Properties::split(message.properties()).1;
+    let properties = property_list(message);
     Message::copied(
         message.exchange(),
         message.routing_key(),
@@ -69,7 +77,7 @@ fn a_message_survives_the_conversion_in_both_directions() {
 fn a_body_that_is_not_data_stays_encoded() {
     let value = b"\x00\x53\x77\xA1\x02hi";
     let basic = to_basic(value, b"stream");
-    let properties = Properties::parse(Properties::split(basic.properties()).1).unwrap();
+    let properties = Properties::parse(property_list(&basic)).unwrap();
     assert_eq!(
         (properties.kind, basic.inline_body()),
         (Some(&b"amqp-1.0"[..]), &value[..])
@@ -101,13 +109,13 @@ fn deep_nesting_and_huge_empty_arrays_are_bounded() {
         value = outer;
     }
     let mut bytes = Vec::new();
-    write_descriptor(&mut bytes, 0x74);
+    write_descriptor(&mut bytes, code::APPLICATION_PROPERTIES);
     let map = Compound::map(&mut bytes);
     write_value(&mut bytes, Value::String(b"deep"));
     bytes.append(&mut value);
     map.end(&mut bytes, 2);
     let basic = to_basic(&bytes, b"");
-    let headers = Properties::parse(Properties::split(basic.properties()).1)
+    let headers = Properties::parse(property_list(&basic))
         .unwrap()
         .headers
         .unwrap();
@@ -137,7 +145,7 @@ proptest! {
     #[test]
     fn any_bytes_become_a_valid_message(bytes in almost_a_message()) {
         let basic = to_basic(&bytes, b"key");
-        prop_assert!(Properties::parse(Properties::split(basic.properties()).1).is_ok());
+        prop_assert!(Properties::parse(property_list(&basic)).is_ok());
         prop_assert!(Sections::read(&converted(&basic)).is_ok());
     }
 

@@ -17,7 +17,8 @@ use crate::value::{Items, Value};
 /// properties must fit into one frame.
 #[doc(hidden)]
 pub const SECTIONS_BYTES_MAX: usize = 120 << 10;
-/// What is kept of headers beyond that limit. It leaves room for those that links add.
+/// The size to which headers above that limit are shortened. It leaves room for the headers that
+/// links add.
 const SHORTENED_BYTES_MAX: usize = 64 << 10;
 /// The time at which a broker received the message, as an annotation and as a header.
 pub(crate) const RECEIVED_TIME: &[u8] = b"x-opt-rabbitmq-received-time";
@@ -25,14 +26,23 @@ pub(crate) const RECEIVED_TIME_HEADER: &[u8] = b"timestamp_in_ms";
 /// The header that counts the omitted ones.
 pub(crate) const OMITTED_HEADER: &[u8] = b"x-omitted-headers";
 
+/// The type tags of an array and a table in a field table.
+pub(crate) const ARRAY_TAG: u8 = b'A';
+pub(crate) const TABLE_TAG: u8 = b'F';
+/// A property list in which no flag is set.
+const NO_PROPERTIES: &[u8] = &[0, 0];
+/// The delivery modes of AMQP 0-9-1.
+const TRANSIENT: u8 = 1;
+const PERSISTENT: u8 = 2;
+
 /// The stored form of a message. Unless its annotations say otherwise, it comes from the default
 /// exchange with `routing_key`. Bytes that are not AMQP 1.0 become the body of a message without
 /// properties. Headers that exceed 120 KiB are shortened; the original sections are not.
 pub fn to_basic(bytes: &[u8], routing_key: &[u8]) -> Message {
     let Ok(sections) = Sections::read(bytes) else {
-        return Message::copied(b"", routing_key, &[0, 0], bytes);
+        return Message::copied(b"", routing_key, NO_PROPERTIES, bytes);
     };
-    let annotation = |key: &[u8]| short(sections.message_annotations.get(key));
+    let annotation = |key: &[u8]| short_string(sections.message_annotations.get(key));
     let exchange = annotation(b"x-exchange").unwrap_or_default();
     let routing_key = annotation(b"x-routing-key").unwrap_or(routing_key);
     stored(&sections, exchange, routing_key)
@@ -43,20 +53,22 @@ pub fn to_basic(bytes: &[u8], routing_key: &[u8]) -> Message {
 #[doc(hidden)]
 pub fn from_stream(bytes: &[u8], stream: &[u8]) -> Message {
     let Ok(sections) = Sections::read(bytes) else {
-        return Message::copied(b"", stream, &[0, 0], bytes);
+        return Message::copied(b"", stream, NO_PROPERTIES, bytes);
     };
-    let is_copies = |key| short(key) == Some(b"x-cc");
-    let all = sections.message_annotations;
-    if !all.pairs().any(|(key, _)| is_copies(key)) {
+    let is_cc = |key| short_string(key) == Some(b"x-cc");
+    let annotations = sections.message_annotations;
+    if !annotations.pairs().any(|(key, _)| is_cc(key)) {
         return stored(&sections, b"", stream);
     }
+
     let mut others = Vec::new();
     let mut count = 0;
-    for (key, value) in all.encoded_pairs().filter(|(key, _)| !is_copies(*key)) {
+    for (key, value) in annotations.encoded_pairs().filter(|(key, _)| !is_cc(*key)) {
         write_value(&mut others, key);
         others.put(value);
         count += 2;
     }
+
     let message_annotations = Items {
         count,
         code: None,
@@ -72,13 +84,14 @@ pub fn from_stream(bytes: &[u8], stream: &[u8]) -> Message {
 fn stored(sections: &Sections<'_>, exchange: &[u8], routing_key: &[u8]) -> Message {
     let mut properties = Vec::new();
     write_stored(sections, &mut properties);
-    if Properties::split(&properties).1.len() > SECTIONS_BYTES_MAX {
+    let (_, property_list) = Properties::split(&properties);
+    if property_list.len() > SECTIONS_BYTES_MAX {
         properties = shortened(&properties);
     }
     Message::copied(exchange, routing_key, &properties, &sections.payload())
 }
 
-/// Stored properties with those headers that fit, in their order.
+/// Returns the stored properties with only the headers that fit, and a count of the others.
 fn shortened(stored: &[u8]) -> Vec<u8> {
     let properties = Properties::of_stored(stored);
     let mut headers = Vec::new();
@@ -92,9 +105,8 @@ fn shortened(stored: &[u8]) -> Vec<u8> {
     }
     headers.put_short_string(OMITTED_HEADER);
     table::write_value(&mut headers, Field::I64(omitted));
-    let headers = Some(headers.as_slice());
     Properties {
-        headers,
+        headers: Some(&headers),
         ..properties
     }
     .replacing(stored)
@@ -110,12 +122,11 @@ pub fn write_stored(sections: &Sections<'_>, out: &mut Vec<u8>) {
 /// The entries of a map as a field table. Those whose keys cannot be field names are omitted.
 pub fn to_table<'a>(pairs: impl IntoIterator<Item = (Value<'a>, Value<'a>)>) -> Table {
     let mut content = Vec::new();
-    for (name, value) in pairs
-        .into_iter()
-        .filter_map(|(key, value)| Some((short(key)?, value)))
-    {
-        content.put_short_string(name);
-        write_field(&mut content, value, 0);
+    for (key, value) in pairs {
+        if let Some(name) = short_string(key) {
+            content.put_short_string(name);
+            write_field(&mut content, value, 0);
+        }
     }
     Table::new(content.into()).unwrap_or_default()
 }
@@ -135,22 +146,25 @@ impl<'a> Header<'a> {
     fn of(sections: &Sections<'a>) -> Self {
         let mut header = Self::default();
         let octet = |value: Value<'_>| u8::try_from(value.integer()?).ok();
-        for (name, value) in named(sections.message_annotations) {
+        for (name, value) in named_entries(sections.message_annotations) {
             match name {
                 b"x-basic-delivery-mode" => header.delivery_mode = octet(value),
                 b"x-basic-priority" => header.priority = octet(value),
                 b"x-basic-expiration" => {
                     header.ttl =
-                        short(value).and_then(|ttl| str::from_utf8(ttl).ok()?.parse().ok());
+                        short_string(value).and_then(|ttl| str::from_utf8(ttl).ok()?.parse().ok());
                 }
-                b"x-basic-type" => header.kind = short(value),
+                b"x-basic-type" => header.kind = short_string(value),
                 _ => {}
             }
         }
+
         let [durable, priority, ttl] = sections.header.unwrap_or_default().fields();
         header.delivery_mode = match durable {
-            Value::Bool(is_durable) => Some(1 + u8::from(is_durable)),
-            _ => header.delivery_mode.or_else(|| sections.header.map(|_| 1)),
+            Value::Bool(true) => Some(PERSISTENT),
+            Value::Bool(false) => Some(TRANSIENT),
+            _ if sections.header.is_some() => header.delivery_mode.or(Some(TRANSIENT)),
+            _ => header.delivery_mode,
         };
         if let Value::U8(priority) = priority {
             header.priority = Some(priority);
@@ -167,13 +181,13 @@ fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
     let [
         id,
         user,
-        _,
-        _,
+        _to,
+        _subject,
         reply_to,
         correlation,
-        kind,
+        content_type,
         encoding,
-        _,
+        _expiry_time,
         created,
         group,
     ] = sections.properties.fields();
@@ -181,14 +195,14 @@ fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
     write_headers(sections, &mut headers);
     let message_id = identifier(id, b"x-message-id", &mut headers);
     let correlation_id = identifier(correlation, b"x-correlation-id", &mut headers);
-    let reply_to = short(reply_to).map(|address| match address.strip_prefix(b"/queues/") {
+    let reply_to = short_string(reply_to).map(|address| match address.strip_prefix(b"/queues/") {
         Some(queue) => percent_decode(queue).into(),
         None => Cow::Borrowed(address),
     });
     let expiration = header.ttl.map(|ttl| ttl.to_string());
     let properties = Properties {
-        content_type: short(kind),
-        content_encoding: short(encoding),
+        content_type: short_string(content_type),
+        content_encoding: short_string(encoding),
         headers: Some(headers.as_slice()).filter(|headers| !headers.is_empty()),
         delivery_mode: header.delivery_mode,
         priority: header.priority,
@@ -201,32 +215,26 @@ fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
         } else {
             None
         },
-        kind: sections
-            .is_encoded
-            .then_some(ENCODED_BODY_TYPE)
-            .or(header.kind),
-        // Whatever it is, the core has to compare it with the user.
+        kind: if sections.is_encoded {
+            Some(ENCODED_BODY_TYPE)
+        } else {
+            header.kind
+        },
+        // An overlong ID is truncated instead of omitted, because the core must check it.
         user_id: bytes(user).map(|user| user.get(..Name::BYTES_MAX).unwrap_or(user)),
-        app_id: short(group),
+        app_id: short_string(group),
         cluster_id: None,
     };
     properties.write(out);
 }
 
-/// Annotations that begin with `x-`, then application properties, which never add routing keys.
+/// Appends as headers the annotations that begin with `x-`, and then the application properties.
+/// The properties `CC` and `BCC` are omitted, because they would add routing keys.
 pub(crate) fn write_headers(sections: &Sections<'_>, out: &mut Vec<u8>) {
-    let annotations = named(sections.message_annotations).filter_map(|(name, value)| match name {
-        b"x-cc" => Some((&b"CC"[..], value)),
-        b"x-exchange" | b"x-routing-key" => None,
-        RECEIVED_TIME => Some(if let Value::Timestamp(at_ms) = value {
-            (RECEIVED_TIME_HEADER, Value::I64(at_ms))
-        } else {
-            (name, value)
-        }),
-        _ => (name.starts_with(b"x-") && !name.starts_with(b"x-basic-")).then_some((name, value)),
-    });
-    let properties =
-        named(sections.application_properties).filter(|(name, _)| !matches!(*name, b"CC" | b"BCC"));
+    let annotations = named_entries(sections.message_annotations)
+        .filter_map(|(name, value)| annotation_as_header(name, value));
+    let properties = named_entries(sections.application_properties)
+        .filter(|(name, _)| !matches!(*name, b"CC" | b"BCC"));
     for (name, value) in annotations.chain(properties) {
         if name == DEATHS
             && let Some(entries) = death_entries(value)
@@ -239,45 +247,60 @@ pub(crate) fn write_headers(sections: &Sections<'_>, out: &mut Vec<u8>) {
     }
 }
 
-/// The entries of a map whose keys can be field names.
-fn named(map: Items<'_>) -> impl Iterator<Item = (&[u8], Value<'_>)> {
-    map.pairs()
-        .filter_map(|(key, value)| Some((short(key)?, value)))
+/// Returns the name and value of the header for an annotation, or `None` if it gets no header.
+#[inline]
+fn annotation_as_header<'a>(name: &'a [u8], value: Value<'a>) -> Option<(&'a [u8], Value<'a>)> {
+    match (name, value) {
+        (b"x-cc", _) => Some((b"CC", value)),
+        (b"x-exchange" | b"x-routing-key", _) => None,
+        (RECEIVED_TIME, Value::Timestamp(at_ms)) => Some((RECEIVED_TIME_HEADER, Value::I64(at_ms))),
+        _ if name.starts_with(b"x-") && !name.starts_with(b"x-basic-") => Some((name, value)),
+        _ => None,
+    }
 }
 
-/// A message or correlation identifier as a short string. Others become the header `name`.
+/// The entries of a map whose keys can be field names.
+fn named_entries(map: Items<'_>) -> impl Iterator<Item = (&[u8], Value<'_>)> {
+    map.pairs()
+        .filter_map(|(key, value)| Some((short_string(key)?, value)))
+}
+
+/// Converts a message or correlation identifier to a short string. A binary or overlong one is
+/// appended to `headers` under `name` instead.
 fn identifier<'a>(value: Value<'a>, name: &[u8], headers: &mut Vec<u8>) -> Option<Cow<'a, [u8]>> {
-    let field = if let Value::Uuid(uuid) = value {
-        return Some(urn(uuid).into_bytes().into());
-    } else if let Value::U64(number) = value {
-        return Some(number.to_string().into_bytes().into());
-    } else if let Value::Binary(bytes) = value {
-        Field::Binary(bytes)
-    } else if let Some(text) = short(value) {
-        return Some(text.into());
-    } else {
-        Field::LongString(value.text()?)
+    let field = match value {
+        Value::Uuid(uuid) => return Some(urn(uuid).into_bytes().into()),
+        Value::U64(number) => return Some(number.to_string().into_bytes().into()),
+        Value::Binary(bytes) => Field::Binary(bytes),
+        Value::String(text) | Value::Symbol(text) => {
+            if text.len() <= Name::BYTES_MAX {
+                return Some(text.into());
+            }
+            Field::LongString(text)
+        }
+        _ => return None,
     };
     headers.put_short_string(name);
     table::write_value(headers, field);
     None
 }
 
-/// Values that field tables lack, and those that nest too deeply, become void.
+/// Appends a value as a table field. It becomes void if field tables lack its type, or if it nests
+/// too deeply.
 pub(crate) fn write_field(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
     let text;
     let field = match value {
         Value::List(_) | Value::Array(_) | Value::Map(_) if depth + 2 >= NESTING_MAX => Field::Void,
         Value::List(items) | Value::Array(items) => {
-            return nested(out, b'A', |out| {
-                items.for_each(|one| write_field(out, one, depth + 1));
+            return write_nested(out, ARRAY_TAG, |out| {
+                items.for_each(|item| write_field(out, item, depth + 1));
             });
         }
         Value::Map(items) => {
-            return nested(out, b'F', |out| {
-                for (name, one) in named(items) {
+            return write_nested(out, TABLE_TAG, |out| {
+                for (name, item) in named_entries(items) {
                     out.put_short_string(name);
-                    write_field(out, one, depth + 1);
+                    write_field(out, item, depth + 1);
                 }
             });
         }
@@ -305,18 +328,19 @@ pub(crate) fn write_field(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
     table::write_value(out, field);
 }
 
-pub(crate) fn nested(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
+/// Appends an array or table field whose content `write` appends.
+pub(crate) fn write_nested(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
     out.put(&[tag, 0, 0, 0, 0]);
     let start = out.len();
     write(out);
     let length = u32::try_from(out.len() - start).unwrap_or(u32::MAX);
-    if let Some(place) = out.get_mut(start - 4..start) {
-        place.copy_from_slice(&length.to_be_bytes());
+    if let Some(length_field) = out.get_mut(start - size_of::<u32>()..start) {
+        length_field.copy_from_slice(&length.to_be_bytes());
     }
 }
 
 /// A string, symbol or binary that fits into a short string.
-pub(crate) fn short(value: Value<'_>) -> Option<&[u8]> {
+pub(crate) fn short_string(value: Value<'_>) -> Option<&[u8]> {
     bytes(value).filter(|bytes| bytes.len() <= Name::BYTES_MAX)
 }
 
@@ -332,9 +356,10 @@ fn seconds(at_ms: i64) -> u64 {
     u64::try_from(at_ms / 1000).unwrap_or_default()
 }
 
-/// RFC 9562 §4.
+/// Formats a UUID as a URN (RFC 9562 §4).
 pub(crate) fn urn(uuid: u128) -> String {
     let mut text = format!("urn:uuid:{uuid:032x}");
+    // Hyphens divide the digits into groups of 8, 4, 4, 4 and 12.
     for at in [17, 22, 27, 32] {
         text.insert(at, '-');
     }

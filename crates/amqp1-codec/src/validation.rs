@@ -11,14 +11,17 @@ use crate::value::{Malformed, Value, WIDE};
 /// stored properties.
 pub fn check_extension(message: &Message) -> Result<(), Malformed> {
     let stored = message.properties();
-    if Properties::split(stored).0.is_empty() {
+    let (extension, _) = Properties::split(stored);
+    if extension.is_empty() {
         return Ok(());
     }
+
     let (annotations, rest) = split_annotations(stored).ok_or(Malformed)?;
     annotations.check()?;
     if rest.is_empty() {
         return Ok(());
     }
+
     let original = Original::of(stored).ok_or(Malformed)?;
     check_bare(original.bare, Properties::of_stored(stored).user_id)?;
     require(Sections::read(original.footer)?.footer.len() == original.footer.len())?;
@@ -31,16 +34,17 @@ pub fn check_extension(message: &Message) -> Result<(), Malformed> {
     }
 }
 
+/// Checks that `bare` holds only properties and application properties, with a matching `user-id`.
 fn check_bare(bare: &[u8], user_id: Option<&[u8]>) -> Result<(), Malformed> {
     let sections = Sections::read(bare)?;
     sections.check()?;
     let [properties, application_properties] = sections.bare;
     require(properties.len() + application_properties.len() == bare.len())?;
-    match sections.properties.fields::<2>() {
-        [
-            _,
-            Value::Binary(user) | Value::String(user) | Value::Symbol(user),
-        ] => require(user == user_id.unwrap_or_default()),
+    let [_message_id, original_user] = sections.properties.fields();
+    match original_user {
+        Value::Binary(user) | Value::String(user) | Value::Symbol(user) => {
+            require(user == user_id.unwrap_or_default())
+        }
         _ => Ok(()),
     }
 }
@@ -55,6 +59,7 @@ fn check_framing(framing: &[u8], mut body_bytes: u64) -> Result<(), Malformed> {
     loop {
         let (constructor, code) = read_constructor(&mut reader).ok_or(Malformed)?;
         let is_wide = code & WIDE != 0;
+        // The constructor is valid if it forms a data section together with a size of zero.
         let no_size: &[u8] = if is_wide { &[0; 4] } else { &[0] };
         let empty_section = [constructor, no_size].concat();
         require(Sections::read(&empty_section)?.only_data.is_some())?;

@@ -3,7 +3,10 @@
 
 use menzil_model::wire::{Reader, Truncated};
 
-/// An array of elements without width, such as nulls, could otherwise claim billions of them.
+use crate::format;
+
+/// The longest array whose elements take no bytes, such as nulls. Without a limit, a few bytes
+/// could claim billions of elements.
 const EMPTY_ELEMENTS_MAX: u32 = 16;
 
 /// How deep lists, maps and arrays may nest in frames, annotations and properties.
@@ -72,7 +75,10 @@ impl<'a> Iterator for Items<'a> {
             None => read_value(&mut reader),
         };
         self.bytes = reader.rest();
-        value.inspect_err(|_| self.count = 0).ok()
+        if value.is_err() {
+            self.count = 0;
+        }
+        value.ok()
     }
 }
 
@@ -91,12 +97,12 @@ impl<'a> Items<'a> {
         self.next().ok_or(Malformed)
     }
 
-    /// As [`Items::field`], but as it is encoded, with its descriptors.
+    /// Like [`Items::field`], but returns the encoded field with its descriptors.
     #[inline]
     pub fn encoded_field(&mut self) -> Result<&'a [u8], Malformed> {
         let before = self.bytes;
-        if self.field()? == Value::Null && before.first() != Some(&0) {
-            return Ok(&[0x40]);
+        if self.field()? == Value::Null && before.first() != Some(&format::DESCRIBED) {
+            return Ok(&[format::NULL]);
         }
         before
             .get(..before.len() - self.bytes.len())
@@ -105,7 +111,11 @@ impl<'a> Items<'a> {
 
     /// As [`Items::pairs`], with each value as it is encoded.
     pub fn encoded_pairs(mut self) -> impl Iterator<Item = (Value<'a>, &'a [u8])> {
-        std::iter::from_fn(move || self.next().zip(self.encoded_field().ok()))
+        std::iter::from_fn(move || {
+            let key = self.next()?;
+            let value = self.encoded_field().ok()?;
+            Some((key, value))
+        })
     }
 
     /// Checks that all elements are well formed, to a depth of [`DEPTH_MAX`].
@@ -124,17 +134,25 @@ impl<'a> Items<'a> {
                 items.check_to(depth)?;
             }
         }
-        self.bytes.is_empty().then_some(()).ok_or(Malformed)
+        if self.bytes.is_empty() {
+            Ok(())
+        } else {
+            Err(Malformed)
+        }
     }
 
     /// The keys and values of a map.
     pub fn pairs(mut self) -> impl Iterator<Item = (Value<'a>, Value<'a>)> {
-        std::iter::from_fn(move || self.next().zip(self.next()))
+        std::iter::from_fn(move || {
+            let key = self.next()?;
+            let value = self.next()?;
+            Some((key, value))
+        })
     }
 
     /// The value of a map for a string or symbol; null if there is none.
     pub fn get(self, key: &[u8]) -> Value<'a> {
-        let found = self.pairs().find(|(one, _)| one.text() == Some(key));
+        let found = self.pairs().find(|(item, _)| item.text() == Some(key));
         found.map_or(Value::Null, |(_, value)| value)
     }
 
@@ -186,13 +204,13 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Whether a field that holds a symbol or an array of them has that one.
+    /// Whether the value is `symbol`, or an array or list that contains it.
     pub fn has_symbol(self, symbol: &str) -> bool {
         match self {
-            Self::Array(mut all) | Self::List(mut all) => {
-                all.any(|one| one == Value::symbol(symbol))
+            Self::Array(mut items) | Self::List(mut items) => {
+                items.any(|item| item == Value::symbol(symbol))
             }
-            one => one == Value::symbol(symbol),
+            item => item == Value::symbol(symbol),
         }
     }
 }
@@ -207,7 +225,7 @@ pub fn read_value<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> {
 /// Reads a described value, and returns its descriptor first.
 #[inline]
 pub fn read_described<'a>(reader: &mut Reader<'a>) -> Result<[Value<'a>; 2], Malformed> {
-    if reader.u8()? != 0 {
+    if reader.u8()? != format::DESCRIBED {
         return Err(Malformed);
     }
     Ok([read_descriptor(reader)?, read_value(reader)?])
@@ -216,16 +234,21 @@ pub fn read_described<'a>(reader: &mut Reader<'a>) -> Result<[Value<'a>; 2], Mal
 #[inline]
 fn read_descriptor<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> {
     match reader.u8()? {
-        code @ (0x44 | 0x53 | 0x80 | 0xA3 | 0xB3) => read_data(code, reader),
+        code @ (format::ULONG0
+        | format::SMALL_ULONG
+        | format::ULONG
+        | format::SYMBOL8
+        | format::SYMBOL32) => read_data(code, reader),
         _ => Err(Malformed),
     }
 }
 
+/// Skips the descriptors of a value, and returns its format code.
 #[inline]
 pub(crate) fn read_constructor(reader: &mut Reader<'_>) -> Result<u8, Malformed> {
     loop {
         match reader.u8()? {
-            0 => read_descriptor(reader)?,
+            format::DESCRIBED => read_descriptor(reader)?,
             code => return Ok(code),
         };
     }
@@ -234,37 +257,37 @@ pub(crate) fn read_constructor(reader: &mut Reader<'_>) -> Result<u8, Malformed>
 #[inline]
 fn read_data<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> {
     Ok(match code {
-        0x40 => Value::Null,
-        0x41 | 0x42 => Value::Bool(code == 0x41),
-        0x56 => Value::Bool(reader.u8()? != 0),
-        0x50 => Value::U8(reader.u8()?),
-        0x60 => Value::U16(reader.u16()?),
-        0x43 => Value::U32(0),
-        0x52 => Value::U32(reader.u8()?.into()),
-        0x70 => Value::U32(reader.u32()?),
-        0x44 => Value::U64(0),
-        0x53 => Value::U64(reader.u8()?.into()),
-        0x80 => Value::U64(reader.u64()?),
-        0x51 => Value::I8(reader.i8()?),
-        0x61 => Value::I16(reader.i16()?),
-        0x54 => Value::I32(reader.i8()?.into()),
-        0x71 => Value::I32(reader.i32()?),
-        0x55 => Value::I64(reader.i8()?.into()),
-        0x81 => Value::I64(reader.i64()?),
-        0x72 => Value::F32(reader.f32()?),
-        0x82 => Value::F64(reader.f64()?),
-        0x83 => Value::Timestamp(reader.i64()?),
-        0x98 => Value::Uuid(u128::from(reader.u64()?) << 64 | u128::from(reader.u64()?)),
-        0x73 | 0x74 => Value::Other(code, reader.bytes(4)?),
-        0x84 => Value::Other(code, reader.bytes(8)?),
-        0x94 => Value::Other(code, reader.bytes(16)?),
-        0xA0 | 0xB0 => Value::Binary(read_sized(code, reader)?),
-        0xA1 | 0xB1 => Value::String(read_sized(code, reader)?),
-        0xA3 | 0xB3 => Value::Symbol(read_sized(code, reader)?),
-        0x45 => Value::List(Items::default()),
-        0xC0 | 0xD0 => Value::List(read_items(code, reader)?),
-        0xC1 | 0xD1 => Value::Map(read_items(code, reader)?),
-        0xE0 | 0xF0 => Value::Array(read_items(code, reader)?),
+        format::NULL => Value::Null,
+        format::TRUE | format::FALSE => Value::Bool(code == format::TRUE),
+        format::BOOLEAN => Value::Bool(reader.u8()? != 0),
+        format::UBYTE => Value::U8(reader.u8()?),
+        format::USHORT => Value::U16(reader.u16()?),
+        format::UINT0 => Value::U32(0),
+        format::SMALL_UINT => Value::U32(reader.u8()?.into()),
+        format::UINT => Value::U32(reader.u32()?),
+        format::ULONG0 => Value::U64(0),
+        format::SMALL_ULONG => Value::U64(reader.u8()?.into()),
+        format::ULONG => Value::U64(reader.u64()?),
+        format::BYTE => Value::I8(reader.i8()?),
+        format::SHORT => Value::I16(reader.i16()?),
+        format::SMALL_INT => Value::I32(reader.i8()?.into()),
+        format::INT => Value::I32(reader.i32()?),
+        format::SMALL_LONG => Value::I64(reader.i8()?.into()),
+        format::LONG => Value::I64(reader.i64()?),
+        format::FLOAT => Value::F32(reader.f32()?),
+        format::DOUBLE => Value::F64(reader.f64()?),
+        format::TIMESTAMP => Value::Timestamp(reader.i64()?),
+        format::UUID => Value::Uuid(u128::from(reader.u64()?) << 64 | u128::from(reader.u64()?)),
+        format::CHAR | format::DECIMAL32 => Value::Other(code, reader.bytes(4)?),
+        format::DECIMAL64 => Value::Other(code, reader.bytes(8)?),
+        format::DECIMAL128 => Value::Other(code, reader.bytes(16)?),
+        format::BINARY8 | format::BINARY32 => Value::Binary(read_sized(code, reader)?),
+        format::STRING8 | format::STRING32 => Value::String(read_sized(code, reader)?),
+        format::SYMBOL8 | format::SYMBOL32 => Value::Symbol(read_sized(code, reader)?),
+        format::LIST0 => Value::List(Items::default()),
+        format::LIST8 | format::LIST32 => Value::List(read_items(code, reader)?),
+        format::MAP8 | format::MAP32 => Value::Map(read_items(code, reader)?),
+        format::ARRAY8 | format::ARRAY32 => Value::Array(read_items(code, reader)?),
         _ => return Err(Malformed),
     })
 }
@@ -287,15 +310,22 @@ fn read_items<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Items<'a>, Malfor
     } else {
         content.u32()?
     };
-    if code & !WIDE == 0xC1 && count % 2 == 1 {
+    if matches!(code, format::MAP8 | format::MAP32) && count % 2 == 1 {
         return Err(Malformed);
     }
-    let code = (code >= 0xE0)
-        .then(|| read_constructor(&mut content))
-        .transpose()?;
+
+    let element_code = match code {
+        format::ARRAY8 | format::ARRAY32 => Some(read_constructor(&mut content)?),
+        _ => None,
+    };
     let bytes = content.rest();
-    if code.is_some_and(|code| code < 0x50) && count > EMPTY_ELEMENTS_MAX {
+    if element_code.is_some_and(format::has_no_data) && count > EMPTY_ELEMENTS_MAX {
         return Err(Malformed);
     }
-    Ok(Items { count, code, bytes })
+
+    Ok(Items {
+        count,
+        code: element_code,
+        bytes,
+    })
 }

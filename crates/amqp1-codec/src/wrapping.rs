@@ -13,6 +13,7 @@ use crate::annotations::LAST_DEATHS;
 use crate::deaths::{DEATHS, write_deaths};
 use crate::descriptor::code::{HEADER, MESSAGE_ANNOTATIONS};
 use crate::encode::{Compound, write_descriptor, write_list, write_size, write_value};
+use crate::format;
 use crate::from_basic::{CORRELATION_HEADER, REPLY_KEY_HEADER, text, write_bare, write_field};
 use crate::original::{Original, read_constructor, split_annotations};
 use crate::sections::{ENCODED_BODY_TYPE, Sections};
@@ -20,18 +21,20 @@ use crate::to_basic::{OMITTED_HEADER, RECEIVED_TIME, RECEIVED_TIME_HEADER, write
 use crate::value::{Items, Value, WIDE};
 
 /// The descriptor of a data section.
-const DATA: [u8; 3] = [0x00, 0x53, 0x75];
+const DATA: [u8; 3] = [format::DESCRIBED, format::SMALL_ULONG, 0x75];
+/// The most bytes before the content of a data section: descriptor, format code and size.
+const DATA_PREFIX_BYTES_MAX: usize = DATA.len() + 1 + size_of::<u32>();
 
-/// What a delivery has besides its body.
+/// The parts of a delivery other than its body.
 #[derive(Clone, Copy, Debug)]
 pub struct Envelope<'a> {
-    /// The exchange that it was published to.
+    /// The exchange that the message was published to.
     pub exchange: &'a [u8],
-    /// Its routing key.
+    /// The routing key.
     pub routing_key: &'a [u8],
-    /// Its stored properties.
+    /// The stored properties.
     pub properties: &'a [u8],
-    /// `None` if the protocol does not redeliver.
+    /// Whether this is a redelivery; `None` if the protocol does not redeliver.
     pub is_redelivered: Option<bool>,
 }
 
@@ -48,7 +51,7 @@ pub struct Wrapping {
 /// How a stored body becomes sections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Form {
-    /// It is sections already.
+    /// The body already consists of encoded sections.
     #[default]
     Encoded,
     /// One data section.
@@ -57,7 +60,8 @@ enum Form {
     Original { is_wide: bool },
     /// Several data sections.
     Sections,
-    /// Its publisher says that it is sections. If it is not, it becomes one data section.
+    /// The `type` property says that the body consists of sections. If it does not, it becomes one
+    /// data section.
     Claimed,
 }
 
@@ -72,10 +76,12 @@ impl Wrapping {
     pub fn fill_with_count(&mut self, envelope: &Envelope<'_>, failures: u32) {
         let properties = Properties::of_stored(envelope.properties);
         let original = Original::of(envelope.properties);
-        let annotations = original
-            .map(|original| original.annotations)
-            .or_else(|| Some(split_annotations(envelope.properties)?.0))
-            .unwrap_or_default();
+        let annotations = if let Some(original) = original {
+            original.annotations
+        } else {
+            let (annotations, _) = split_annotations(envelope.properties).unwrap_or_default();
+            annotations
+        };
         self.head.clear();
         self.footer.clear();
         let added = added_headers(&properties, original, annotations);
@@ -86,7 +92,11 @@ impl Wrapping {
             failures,
             &mut self.head,
         );
-        let basic_type = properties.kind.filter(|_| original.is_none());
+        let basic_type = if original.is_none() {
+            properties.kind
+        } else {
+            None
+        };
         write_annotations(envelope, basic_type, annotations, &added, &mut self.head);
         let Some(original) = original else {
             write_bare(&properties, envelope.exchange, &mut self.head);
@@ -97,6 +107,7 @@ impl Wrapping {
             };
             return;
         };
+
         self.head.put(original.bare);
         self.footer.put(original.footer);
         let mut reader = Reader::new(original.framing);
@@ -121,10 +132,10 @@ impl Wrapping {
         !matches!(self.form, Form::Sections | Form::Claimed)
     }
 
-    /// At least the size of a message without its stored body.
+    /// Returns an upper bound of the bytes that are added to the stored body.
     #[inline]
     pub fn bytes_max(&self) -> usize {
-        self.head.len() + self.framing.len() + self.footer.len() + 8
+        self.head.len() + self.framing.len() + self.footer.len() + DATA_PREFIX_BYTES_MAX
     }
 
     /// Appends what precedes a body of that size, if the wrapping [is plain](Wrapping::is_plain).
@@ -136,12 +147,12 @@ impl Wrapping {
             Form::Original { is_wide } => write_length(body_bytes, is_wide, out),
             Form::Data | Form::Claimed => {
                 out.put(&DATA);
-                write_size(out, 0xA0, body_bytes);
+                write_size(out, format::BINARY8, body_bytes);
             }
         }
     }
 
-    /// What follows the body.
+    /// Returns the encoded footer, which follows the body.
     pub fn footer(&self) -> &[u8] {
         &self.footer
     }
@@ -179,14 +190,12 @@ impl Wrapping {
                 .ok()
                 .and_then(|size| body.split_at_checked(size as usize));
             out.put(constructor);
-            write_length(
-                parts.map_or(body.len(), |(content, _)| content.len()),
-                is_wide,
-                out,
-            );
             if let Some((content, rest)) = parts {
+                write_length(content.len(), is_wide, out);
                 out.put(content);
                 body = rest;
+            } else {
+                write_length(body.len(), is_wide, out);
             }
         }
         body
@@ -219,8 +228,8 @@ fn write_length(length: usize, is_wide: bool, out: &mut Vec<u8>) {
 
 type Headers<'a> = Vec<(&'a [u8], Field<'a>)>;
 
-/// The headers that become annotations, except those that follow from the stored `annotations`.
-/// For an original message, those that the broker has added or changed since it was published.
+/// Returns the headers that become annotations, except those derived from the stored `annotations`.
+/// For a message published in AMQP 1.0, these are the headers that the broker has added or changed.
 fn added_headers<'a>(
     properties: &Properties<'a>,
     original: Option<Original<'_>>,
@@ -250,6 +259,8 @@ fn added_headers<'a>(
         .zip(fields.encoded())
         .filter(|((name, field), _)| is_annotation(name, *field))
         .peekable();
+
+    // Derive the headers of the message as it was published, in order to leave them out.
     let mut published = Vec::new();
     if (original.is_some() || !annotations.is_empty()) && candidates.peek().is_some() {
         let bare = original.and_then(|original| Sections::read(original.bare).ok());
@@ -261,12 +272,13 @@ fn added_headers<'a>(
             &mut published,
         );
     }
-    let published: BTreeSet<_> = Fields::of(&published)
+
+    let unchanged: BTreeSet<_> = Fields::of(&published)
         .encoded()
         .filter(|(name, _)| name.starts_with(b"x-") || *name == RECEIVED_TIME_HEADER)
         .collect();
     candidates
-        .filter(|(_, encoded)| !published.contains(encoded))
+        .filter(|(_, encoded)| !unchanged.contains(encoded))
         .map(|((name, field), _)| (annotation_name(name, field), field))
         .collect()
 }
@@ -291,6 +303,7 @@ fn write_header(
         .expiration
         .and_then(|text| str::from_utf8(text).ok()?.parse::<u64>().ok());
     let is_new = failures == 0 && added.iter().all(|(name, _)| *name != DEATHS);
+    // The fields are durable, priority, ttl, first-acquirer and delivery-count.
     let fields = [
         Some(Value::Bool(properties.is_persistent())),
         properties.priority.map(Value::U8),
@@ -301,6 +314,8 @@ fn write_header(
     write_list(out, HEADER, &fields.map(Option::unwrap_or_default));
 }
 
+/// Appends the message annotations: the broker's own, the `added` headers, and the `stored`
+/// annotations that these do not replace.
 fn write_annotations(
     envelope: &Envelope<'_>,
     basic_type: Option<&[u8]>,
@@ -311,22 +326,27 @@ fn write_annotations(
     write_descriptor(out, MESSAGE_ANNOTATIONS);
     let map = Compound::map(out);
     let mut count = 0;
-    let own = [
+    let broker_annotations = [
         ("x-routing-key", Some(envelope.routing_key)),
         ("x-exchange", Some(envelope.exchange)),
         ("x-basic-type", basic_type),
     ];
-    for (name, value) in own
-        .into_iter()
-        .filter_map(|(name, value)| Some((name, value?)))
-    {
+    for (name, value) in broker_annotations {
+        let Some(value) = value else {
+            continue;
+        };
         write_value(out, Value::symbol(name));
         write_value(out, text(value));
         count += 2;
     }
+
     // A map with a repeated key is invalid, and a field table may have one.
     let mut names = BTreeSet::new();
-    for (name, field) in added.iter().filter(|(name, _)| names.insert(*name)) {
+    for (name, field) in added {
+        let is_first = names.insert(*name);
+        if !is_first {
+            continue;
+        }
         write_value(out, Value::Symbol(name));
         match field {
             Field::Array(deaths) if *name == DEATHS => write_deaths(*deaths, stored, out),
@@ -337,12 +357,15 @@ fn write_annotations(
         }
         count += 2;
     }
+
     for (key, value) in stored.encoded_pairs() {
-        if !key.text().is_some_and(|name| {
-            matches!(name, b"x-routing-key" | b"x-exchange" | LAST_DEATHS)
-                || name == b"x-basic-type" && basic_type.is_some()
-                || names.contains(name)
-        }) {
+        let is_omitted = match key.text() {
+            Some(b"x-routing-key" | b"x-exchange" | LAST_DEATHS) => true,
+            Some(b"x-basic-type") if basic_type.is_some() => true,
+            Some(name) => names.contains(name),
+            None => false,
+        };
+        if !is_omitted {
             write_value(out, key);
             out.put(value);
             count += 2;

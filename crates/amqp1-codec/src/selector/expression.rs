@@ -22,7 +22,7 @@ pub(super) const PROPERTY_NAMES: [&str; 13] = [
     "reply-to-group-id",
 ];
 
-/// AMQP 1.0 §3.2.1.
+/// The priority of a message that has none (AMQP 1.0 §3.2.1).
 const DEFAULT_PRIORITY: u8 = 4;
 
 /// Once a message has taken this many steps, `LIKE` is unknown for it.
@@ -31,12 +31,16 @@ const WORK_MAX: u64 = 1 << 20;
 /// After this many steps, application properties are found through an index.
 const UNINDEXED_WORK_MAX: u64 = 1 << 14;
 
-/// Its depth is limited by the number of tokens.
+/// The steps that are charged for evaluating one node or reading one application property.
+const WORK_PER_VALUE: u64 = 8;
+
+/// An expression tree. Its depth is limited by the number of tokens.
 #[derive(Clone, Debug)]
 pub(super) enum Expression {
     Literal(Literal),
-    /// By its position in [`PROPERTY_NAMES`].
+    /// A field of the properties section, by its position in [`PROPERTY_NAMES`].
     Property(usize),
+    /// The application property with this name.
     Application(Box<[u8]>),
     /// Whether there is such an application property, even if it is null.
     Has(Box<[u8]>),
@@ -83,7 +87,7 @@ pub(super) enum Literal {
 }
 
 impl Literal {
-    /// `None` unless the value is of a simple type.
+    /// Converts a value. Returns `None` unless the value is of a simple type.
     pub(super) fn of(value: Value<'_>) -> Option<Self> {
         Some(Self::Scalar(match Scalar::from(value) {
             Scalar::Unknown => return None,
@@ -137,8 +141,8 @@ impl Scalar<'_> {
 
     fn compare(self, other: Self) -> Option<Ordering> {
         match (self, other) {
-            (Self::Integer(one), Self::Integer(other)) => Some(one.cmp(&other)),
-            (Self::Bytes(one), Self::Bytes(other)) => Some(one.cmp(other)),
+            (Self::Integer(left), Self::Integer(right)) => Some(left.cmp(&right)),
+            (Self::Bytes(left), Self::Bytes(right)) => Some(left.cmp(right)),
             _ => self.float()?.partial_cmp(&other.float()?),
         }
     }
@@ -153,14 +157,14 @@ pub(super) struct Subject<'a> {
     pub(super) sections: Sections<'a>,
     pub(super) priority: Option<u8>,
     pub(super) now_ms: u64,
-    /// Steps so far.
+    /// The number of steps taken so far.
     pub(super) work: u64,
     /// The application properties, sorted by name.
     pub(super) index: Option<Vec<(&'a [u8], Value<'a>)>>,
 }
 
 impl<'a> Subject<'a> {
-    fn application(&mut self, name: &[u8]) -> Option<Value<'a>> {
+    fn application_property(&mut self, name: &[u8]) -> Option<Value<'a>> {
         let pairs = self.sections.application_properties.pairs();
         if self.work > UNINDEXED_WORK_MAX {
             let index = self.index.get_or_insert_with(|| {
@@ -168,31 +172,40 @@ impl<'a> Subject<'a> {
                     .filter_map(|(key, value)| Some((key.text()?, value)))
                     .collect();
                 index.sort_by_key(|(key, _)| *key);
-                self.work += 8 * index.len() as u64;
+                self.work += WORK_PER_VALUE * index.len() as u64;
                 index
             });
             let first = index.get(index.partition_point(|(key, _)| *key < name));
-            return first.filter(|(key, _)| *key == name).map(|(_, it)| *it);
+            return first
+                .filter(|(key, _)| *key == name)
+                .map(|(_, value)| *value);
         }
-        let found = pairs
-            .inspect(|_| self.work += 8)
-            .find(|(key, _)| key.text() == Some(name));
-        found.map(|(_, value)| value)
+
+        for (key, value) in pairs {
+            self.work += WORK_PER_VALUE;
+            if key.text() == Some(name) {
+                return Some(value);
+            }
+        }
+        None
     }
 }
 
 impl Expression {
     pub(super) fn evaluate<'a>(&'a self, subject: &mut Subject<'a>) -> Scalar<'a> {
-        subject.work += 8;
+        subject.work += WORK_PER_VALUE;
         match self {
             Self::Literal(Literal::Scalar(scalar)) => *scalar,
             Self::Literal(Literal::Bytes(bytes)) => Scalar::Bytes(bytes),
-            Self::Property(at) => { subject.sections.properties }
-                .nth(*at)
+            Self::Property(position) => {
+                let mut fields = subject.sections.properties;
+                fields.nth(*position).unwrap_or_default().into()
+            }
+            Self::Application(name) => subject
+                .application_property(name)
                 .unwrap_or_default()
                 .into(),
-            Self::Application(name) => subject.application(name).unwrap_or_default().into(),
-            Self::Has(name) => Scalar::Bool(subject.application(name).is_some()),
+            Self::Has(name) => Scalar::Bool(subject.application_property(name).is_some()),
             Self::Priority => Scalar::Integer(subject.priority.unwrap_or(DEFAULT_PRIORITY).into()),
             Self::Now => Scalar::Integer(subject.now_ms.into()),
             Self::IsNull(operand) => Scalar::Bool(operand.evaluate(subject) == Scalar::Unknown),
@@ -223,9 +236,11 @@ impl Expression {
 
 impl Operator {
     fn apply<'a>(self, left: Scalar<'a>, right: Scalar<'a>) -> Scalar<'a> {
-        let is = |holds: fn(Ordering) -> bool| Scalar::Bool(left.compare(right).is_some_and(holds));
+        let compare =
+            |holds: fn(Ordering) -> bool| Scalar::Bool(left.compare(right).is_some_and(holds));
         match (self, left, right) {
             (Self::And | Self::Or, ..) => {
+                // One true operand decides OR, and one false operand decides AND.
                 let decisive = Scalar::Bool(self == Self::Or);
                 match (left, right) {
                     _ if left == decisive || right == decisive => decisive,
@@ -236,18 +251,19 @@ impl Operator {
             (_, Scalar::Unknown, _) | (_, _, Scalar::Unknown) => Scalar::Unknown,
             (Self::Equal, ..) => Scalar::Bool(left.equals(right)),
             (Self::Unequal, ..) => Scalar::Bool(!left.equals(right)),
-            (Self::Less, ..) => is(Ordering::is_lt),
-            (Self::LessOrEqual, ..) => is(Ordering::is_le),
-            (Self::Greater, ..) => is(Ordering::is_gt),
-            (Self::GreaterOrEqual, ..) => is(Ordering::is_ge),
+            (Self::Less, ..) => compare(Ordering::is_lt),
+            (Self::LessOrEqual, ..) => compare(Ordering::is_le),
+            (Self::Greater, ..) => compare(Ordering::is_gt),
+            (Self::GreaterOrEqual, ..) => compare(Ordering::is_ge),
             _ => self.calculate(left, right).unwrap_or(Scalar::Unknown),
         }
     }
 
-    /// `None` for operands that are not numbers, for an overflow and for a division by zero.
+    /// Applies an arithmetic operator. Returns `None` for operands that are not numbers, for an
+    /// overflow and for a division by zero.
     fn calculate(self, left: Scalar<'_>, right: Scalar<'_>) -> Option<Scalar<'static>> {
-        if let (Scalar::Integer(left), Scalar::Integer(right), false) =
-            (left, right, self == Self::Divide)
+        if self != Self::Divide
+            && let (Scalar::Integer(left), Scalar::Integer(right)) = (left, right)
         {
             let result = match self {
                 Self::Add => left.checked_add(right),
@@ -257,6 +273,7 @@ impl Operator {
             };
             return result.map(Scalar::Integer);
         }
+
         let left = left.float()?;
         let right = right.float()?;
         let result = match self {
@@ -270,29 +287,41 @@ impl Operator {
     }
 }
 
-/// After a mismatch, the last [`Wildcard::Any`] takes one more character.
-fn like(text: &[u8], pattern: &[Wildcard], work: &mut u64) -> Option<bool> {
-    let mut rest = text;
-    let mut wanted = pattern;
-    let mut retry = None;
+/// Matches a text against a `LIKE` pattern, or returns `None` if that exceeds [`WORK_MAX`]. After a
+/// mismatch, the last [`Wildcard::Any`] takes one more character.
+fn like(mut text: &[u8], mut pattern: &[Wildcard], work: &mut u64) -> Option<bool> {
+    // The text and the pattern after the last `Any`.
+    let mut backtrack = None;
     while *work < WORK_MAX {
         *work += 1;
-        (rest, wanted) = match (rest, wanted) {
+        match (text, pattern) {
             ([], []) | (_, [Wildcard::Any]) => return Some(true),
-            (_, [Wildcard::Any, after @ ..]) => *retry.insert((rest, after)),
-            ([_, ..], [Wildcard::One, after @ ..]) => (skip_character(rest), after),
-            ([byte, more @ ..], [Wildcard::Byte(other), after @ ..]) if byte == other => {
-                (more, after)
+            (_, [Wildcard::Any, rest @ ..]) => {
+                pattern = rest;
+                backtrack = Some((text, pattern));
             }
-            _ => match retry {
-                Some((from @ [_, ..], after)) => *retry.insert((skip_character(from), after)),
-                _ => return Some(false),
-            },
-        };
+            ([_, ..], [Wildcard::One, rest @ ..]) => {
+                text = skip_character(text);
+                pattern = rest;
+            }
+            ([byte, tail @ ..], [Wildcard::Byte(expected), rest @ ..]) if byte == expected => {
+                text = tail;
+                pattern = rest;
+            }
+            _ => {
+                let Some((saved_text @ [_, ..], saved_pattern)) = backtrack else {
+                    return Some(false);
+                };
+                text = skip_character(saved_text);
+                pattern = saved_pattern;
+                backtrack = Some((text, pattern));
+            }
+        }
     }
     None
 }
 
+/// Skips one UTF-8 character: a byte and up to three continuation bytes.
 fn skip_character(text: &[u8]) -> &[u8] {
     let continuation = text
         .iter()

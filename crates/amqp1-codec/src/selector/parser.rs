@@ -42,6 +42,7 @@ pub(super) fn parse(sql: &str) -> Parsed {
 }
 
 struct Parser<'a> {
+    /// The remaining tokens, each with its position.
     rest: &'a [(usize, Token)],
 }
 
@@ -56,25 +57,37 @@ impl<'a> Parser<'a> {
     /// Takes the next token if `read` accepts it.
     fn take<T>(&mut self, read: impl FnOnce(&'a Token) -> Option<T>) -> Option<T> {
         let ((_, token), rest) = self.rest.split_first()?;
-        read(token).inspect(|_| self.rest = rest)
+        let value = read(token)?;
+        self.rest = rest;
+        Some(value)
     }
 
+    /// Takes the next token if it is this keyword or sign, and returns whether it was.
     fn skip(&mut self, word: &str) -> bool {
-        self.take(|token| matches!(token, Token::Word(one) if *one == word).then_some(()))
-            .is_some()
+        match self.rest {
+            [(_, Token::Word(next)), rest @ ..] if *next == word => {
+                self.rest = rest;
+                true
+            }
+            _ => false,
+        }
     }
 
     fn expect(&mut self, word: &str) -> Result<(), String> {
-        self.skip(word)
-            .then_some(())
-            .ok_or_else(|| self.expected(word))
+        if self.skip(word) {
+            Ok(())
+        } else {
+            Err(self.expected(word))
+        }
     }
 
     fn operator(&mut self, operators: &[(&str, Operator)]) -> Option<Operator> {
-        operators
-            .iter()
-            .find(|(word, _)| self.skip(word))
-            .map(|(_, operator)| *operator)
+        for (word, operator) in operators {
+            if self.skip(word) {
+                return Some(*operator);
+            }
+        }
+        None
     }
 
     fn text(&mut self) -> Option<&'a str> {
@@ -87,7 +100,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    /// Operands with left-associative operators between them.
+    /// Parses operands with left-associative operators between them.
     fn chain(
         &mut self,
         operators: &[(&str, Operator)],
@@ -101,9 +114,11 @@ impl<'a> Parser<'a> {
     }
 
     fn or(&mut self) -> Parsed {
-        self.chain(&[("OR", Operator::Or)], |parser| {
-            parser.chain(&[("AND", Operator::And)], Self::not)
-        })
+        self.chain(&[("OR", Operator::Or)], Self::and)
+    }
+
+    fn and(&mut self) -> Parsed {
+        self.chain(&[("AND", Operator::And)], Self::not)
     }
 
     fn not(&mut self) -> Parsed {
@@ -145,34 +160,28 @@ impl<'a> Parser<'a> {
         while self.skip(",") {
             choices.push(self.sum()?);
         }
-        self.expect(")").map(|()| choices)
+        self.expect(")")?;
+        Ok(choices)
     }
 
     fn pattern(&mut self) -> Result<Vec<Wildcard>, String> {
+        // The error is built first, so that it has the position of the pattern.
         let unfinished = self.expected("a character after the last escape character");
         let mut characters = self
             .text()
             .ok_or_else(|| self.expected("a pattern in quotes"))?
             .chars();
-        let mut escape = None;
-        if self.skip("ESCAPE") {
-            let invalid = self.expected("one character in quotes");
-            escape = Some(
-                self.text()
-                    .and_then(|text| text.parse::<char>().ok())
-                    .ok_or(invalid)?,
-            );
-        }
+        let escape = self.escape()?;
+
         let mut pattern = Vec::new();
         while let Some(mut character) = characters.next() {
             if Some(character) == escape {
                 character = characters.next().ok_or_else(|| unfinished.clone())?;
-            } else if let '%' | '_' = character {
-                pattern.push(if character == '%' {
-                    Wildcard::Any
-                } else {
-                    Wildcard::One
-                });
+            } else if character == '%' {
+                pattern.push(Wildcard::Any);
+                continue;
+            } else if character == '_' {
+                pattern.push(Wildcard::One);
                 continue;
             }
             pattern.extend(
@@ -185,8 +194,25 @@ impl<'a> Parser<'a> {
         Ok(pattern)
     }
 
+    /// Parses the optional `ESCAPE` clause.
+    fn escape(&mut self) -> Result<Option<char>, String> {
+        if !self.skip("ESCAPE") {
+            return Ok(None);
+        }
+        let invalid = self.expected("one character in quotes");
+        let character = self
+            .text()
+            .and_then(|text| text.parse().ok())
+            .ok_or(invalid)?;
+        Ok(Some(character))
+    }
+
     fn sum(&mut self) -> Parsed {
-        self.chain(&SUMS, |parser| parser.chain(&PRODUCTS, Self::unary))
+        self.chain(&SUMS, Self::product)
+    }
+
+    fn product(&mut self) -> Parsed {
+        self.chain(&PRODUCTS, Self::unary)
     }
 
     fn unary(&mut self) -> Parsed {
@@ -204,11 +230,13 @@ impl<'a> Parser<'a> {
     fn primary(&mut self) -> Parsed {
         if self.skip("(") {
             let inner = self.or()?;
-            return self.expect(")").map(|()| inner);
+            self.expect(")")?;
+            return Ok(inner);
         }
         if self.skip("UTC") {
             self.expect("(")?;
-            return self.expect(")").map(|()| Expression::Now);
+            self.expect(")")?;
+            return Ok(Expression::Now);
         }
         let operand = self.take(|token| match token {
             Token::Operand(operand) => Some(operand.clone()),

@@ -6,12 +6,12 @@ use super::expression::{Expression, Literal, PROPERTY_NAMES, Scalar};
 const CHARACTERS_MAX: usize = 4096;
 const TOKENS_MAX: usize = 200;
 
-/// Longer ones first.
+/// The operators and punctuation. Longer signs come first, so that `<=` is not read as `<`.
 const SIGNS: [&str; 15] = [
     "<>", "!=", "<=", ">=", "=", "<", ">", "+", "-", "*", "/", "%", "(", ")", ",",
 ];
 
-/// Those from `EXISTS` on are only reserved.
+/// The keywords. Those from `EXISTS` on are reserved, but not implemented.
 const KEYWORDS: [&str; 18] = [
     "AND",
     "OR",
@@ -44,11 +44,11 @@ pub(super) enum Token {
 }
 
 /// An error message with the position of a character, counted from 1.
-pub(super) fn error(position: usize, why: &str) -> String {
-    format!("at position {position}: {why}")
+pub(super) fn error(position: usize, reason: &str) -> String {
+    format!("at position {position}: {reason}")
 }
 
-/// Each token with its position. The last is [`Token::End`].
+/// Splits an expression into tokens, each with its position. The last is [`Token::End`].
 pub(super) fn tokenize(sql: &str) -> Result<Vec<(usize, Token)>, String> {
     if sql.chars().count() > CHARACTERS_MAX {
         return Err(error(
@@ -56,16 +56,13 @@ pub(super) fn tokenize(sql: &str) -> Result<Vec<(usize, Token)>, String> {
             "the expression is longer than 4096 characters",
         ));
     }
+
     let mut tokens = Vec::new();
     let mut rest = sql;
     loop {
         rest = rest.trim_ascii_start();
-        let position = sql
-            .get(..sql.len() - rest.len())
-            .unwrap_or_default()
-            .chars()
-            .count()
-            + 1;
+        let consumed = sql.get(..sql.len() - rest.len()).unwrap_or_default();
+        let position = consumed.chars().count() + 1;
         if rest.is_empty() {
             tokens.push((position, Token::End));
             return Ok(tokens);
@@ -73,21 +70,19 @@ pub(super) fn tokenize(sql: &str) -> Result<Vec<(usize, Token)>, String> {
         if tokens.len() == TOKENS_MAX {
             return Err(error(position, "the expression has more than 200 tokens"));
         }
-        tokens.push((
-            position,
-            read(&mut rest).map_err(|why| error(position, why))?,
-        ));
+        let token = read(&mut rest).map_err(|reason| error(position, reason))?;
+        tokens.push((position, token));
     }
 }
 
 fn read(rest: &mut &str) -> Result<Token, &'static str> {
-    if let Some((sign, after)) = SIGNS
-        .iter()
-        .find_map(|sign| Some((*sign, rest.strip_prefix(sign)?)))
-    {
-        *rest = after;
-        return Ok(Token::Word(sign));
+    for sign in SIGNS {
+        if let Some(after) = rest.strip_prefix(sign) {
+            *rest = after;
+            return Ok(Token::Word(sign));
+        }
     }
+
     match rest.chars().next().unwrap_or_default() {
         quote @ ('\'' | '"') => quoted(rest, quote)
             .map(Token::Text)
@@ -103,21 +98,26 @@ fn read(rest: &mut &str) -> Result<Token, &'static str> {
         '0'..='9' => number(rest)
             .map(|literal| Token::Operand(Expression::Literal(literal)))
             .ok_or("the number is invalid"),
-        'a'..='z' | 'A'..='Z' => word(take_while(rest, |_, one| {
-            one.is_ascii_alphanumeric() || matches!(one, '_' | '.')
+        'a'..='z' | 'A'..='Z' => word(take_while(rest, |_, current| {
+            current.is_ascii_alphanumeric() || matches!(current, '_' | '.')
         })),
         _ => Err("unexpected character; put a name with other characters in [ ]"),
     }
 }
 
-/// `holds` gets the previous character and the current one.
-fn take_while<'a>(rest: &mut &'a str, holds: impl Fn(char, char) -> bool) -> &'a str {
+/// Takes characters while `accepts` is true for the previous character and the current one.
+fn take_while<'a>(rest: &mut &'a str, accepts: impl Fn(char, char) -> bool) -> &'a str {
     let mut previous = ' ';
-    let end = rest.find(|one| !holds(std::mem::replace(&mut previous, one), one));
-    let taken;
-    (taken, *rest) = rest
-        .split_at_checked(end.unwrap_or(rest.len()))
-        .unwrap_or_default();
+    let mut end = 0;
+    for current in rest.chars() {
+        if !accepts(previous, current) {
+            break;
+        }
+        previous = current;
+        end += current.len_utf8();
+    }
+    let (taken, after) = rest.split_at_checked(end).unwrap_or_default();
+    *rest = after;
     taken
 }
 
@@ -140,30 +140,34 @@ fn quoted(rest: &mut &str, close: char) -> Option<String> {
 fn number(rest: &mut &str) -> Option<Literal> {
     if let Some(after) = rest.strip_prefix("0x") {
         *rest = after;
-        let (pairs, odd) = take_while(rest, |_, one| one.is_ascii_hexdigit())
-            .as_bytes()
-            .as_chunks::<2>();
-        let bytes = pairs
-            .iter()
-            .map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok());
-        return bytes
-            .collect::<Option<_>>()
-            .filter(|_| odd.is_empty() && !pairs.is_empty())
-            .map(Literal::Bytes);
+        let digits = take_while(rest, |_, current| current.is_ascii_hexdigit());
+        return decode_hex(digits).map(Literal::Bytes);
     }
-    let text = take_while(rest, |previous, one| {
+    let text = take_while(rest, |previous, current| {
         matches!(
-            (previous, one),
+            (previous, current),
             (_, '0'..='9' | '.' | 'e' | 'E') | ('e' | 'E', '+' | '-')
         )
     });
-    let scalar = text
-        .parse()
-        .map(Scalar::Integer)
-        .or_else(|_| text.parse().map(Scalar::Float));
-    scalar.ok().map(Literal::Scalar)
+    let scalar = match text.parse() {
+        Ok(integer) => Scalar::Integer(integer),
+        Err(_) => Scalar::Float(text.parse().ok()?),
+    };
+    Some(Literal::Scalar(scalar))
 }
 
+fn decode_hex(digits: &str) -> Option<Box<[u8]>> {
+    let (pairs, remainder) = digits.as_bytes().as_chunks::<2>();
+    if pairs.is_empty() || !remainder.is_empty() {
+        return None;
+    }
+    pairs
+        .iter()
+        .map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok())
+        .collect()
+}
+
+/// Classifies a word as a keyword, a boolean or the name of a field.
 fn word(text: &str) -> Result<Token, &'static str> {
     if let Some(keyword) = KEYWORDS
         .iter()
@@ -171,6 +175,7 @@ fn word(text: &str) -> Result<Token, &'static str> {
     {
         return Ok(Token::Word(keyword));
     }
+
     let application = |name: &str| Expression::Application(name.as_bytes().into());
     Ok(Token::Operand(match text.split_once('.') {
         None => match text.to_ascii_lowercase().parse() {
@@ -180,13 +185,11 @@ fn word(text: &str) -> Result<Token, &'static str> {
         Some(("a" | "application_properties", name)) if !name.is_empty() => application(name),
         Some(("h" | "header", "priority")) => Expression::Priority,
         Some(("p" | "properties", name)) => {
-            let found = PROPERTY_NAMES
+            let position = PROPERTY_NAMES
                 .iter()
-                .position(|known| known.replace('-', "_") == name);
-            Expression::Property(
-                found
-                    .ok_or("there is no such field of properties; use one such as p.message_id")?,
-            )
+                .position(|known| known.replace('-', "_") == name)
+                .ok_or("there is no such field of properties; use one such as p.message_id")?;
+            Expression::Property(position)
         }
         Some(_) => return Err("unknown field; use p.FIELD, a.NAME or h.priority"),
     }))
