@@ -1,4 +1,4 @@
-//! What the address of a link stands for, in both versions of RabbitMQ's addresses.
+//! Parses link addresses, in versions 1 and 2 of RabbitMQ's address format.
 
 use menzil_amqp1_codec::Address;
 use menzil_model::{Name, text_of};
@@ -17,7 +17,7 @@ pub(crate) enum Node {
 }
 
 impl Node {
-    /// An error is the description for the client.
+    /// Parses the address of a source or target. An error holds the description for the client.
     pub(crate) fn parse(text: &[u8], is_source: bool, permits_v1: bool) -> Result<Self, String> {
         match Address::parse(text) {
             Some(Address { exchange, key }) if exchange.is_empty() => {
@@ -43,6 +43,7 @@ impl Node {
         }
     }
 
+    /// Parses an address of version 1, such as `/queue/NAME` or `/exchange/NAME/KEY`.
     fn parse_v1(text: &[u8], is_source: bool) -> Option<Self> {
         let parts: Vec<_> = str::from_utf8(text).ok()?.splitn(5, '/').collect();
         let name = |part: &str| {

@@ -1,34 +1,35 @@
-//! Attaches links: from the client's source or target to a terminus of the shard, and back to the
-//! broker's `attach`.
+//! Handles a client's `attach`: resolves its source or target, asks the shard to attach the link,
+//! and answers the client when the shard has done so.
+
+mod reply;
 
 use menzil_amqp1_codec::{
     Address, Compound, Items, Selector, Value, code, read_composite, read_described, read_value,
-    to_table, write_array, write_list, write_map, write_value,
+    to_table, write_array, write_value,
 };
 use menzil_core::{Consume, DIRECT_REPLY_TO, LinkRequest, QueueBind, Terminus, forwarding};
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Name, Table, text_of};
 
+use self::reply::{AttachReply, encode_terminus};
 use crate::address::Node;
-use crate::context::{Context, Place};
+use crate::context::{Context, LinkLocation};
 use crate::fault::{Fault, condition};
-use crate::frame::{Frame, encoded};
+use crate::frame::{AMQP, Frame, encoded};
 use crate::incoming::{Incoming, Target};
 use crate::management::ADDRESS as MANAGEMENT;
 use crate::outgoing::Outgoing;
 use crate::performative::{Attach, SETTLED};
 use crate::session::{Link, Session, Slot};
-use crate::wire::RELEASED;
 
 /// The capability of a dynamic source that asks for direct replies.
 const VOLATILE: &str = "rabbitmq:volatile-queue";
 
-const OUTCOMES: [&str; 4] = [
-    "amqp:accepted:list",
-    "amqp:rejected:list",
-    "amqp:released:list",
-    "amqp:modified:list",
-];
+const ENCODED_NULL: [u8; 1] = [0x40];
+
+/// The `rcv-settle-mode` of a receiver that settles without waiting for the sender.
+const SETTLE_FIRST: u8 = 0;
+
 const STREAM_CAPABILITIES: [&str; 2] = ["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"];
 
 /// The most filters of one link.
@@ -40,7 +41,7 @@ const BARE_FILTER_TEXT: &str = "the value has no descriptor: add one, or set amq
 /// An attach that awaits the shard's answer.
 #[derive(Debug)]
 pub(crate) struct Attaching {
-    pub(crate) place: Place,
+    pub(crate) location: LinkLocation,
     /// The body of the client's frame.
     body: Vec<u8>,
     /// The encoded map of the filters that apply, or nothing.
@@ -49,19 +50,18 @@ pub(crate) struct Attaching {
 
 impl Attaching {
     fn read(&self) -> Option<Attach<'_>> {
-        let (_, fields, _) = Frame {
-            kind: 0,
+        let frame = Frame {
+            kind: AMQP,
             channel: 0,
             body: &self.body,
-        }
-        .read()
-        .ok()?;
+        };
+        let (_, fields, _) = frame.read().ok()?;
         Attach::read(fields).ok()
     }
 }
 
-/// The fields of the source or target at the broker's end.
-struct End<'a> {
+/// The source or target that the client requests for the broker's end of a link.
+struct RequestedTerminus<'a> {
     fields: Items<'a>,
     address: Option<&'a [u8]>,
     is_dynamic: bool,
@@ -69,17 +69,20 @@ struct End<'a> {
     is_durable: bool,
 }
 
-impl<'a> End<'a> {
+impl<'a> RequestedTerminus<'a> {
     fn of(attach: &Attach<'a>) -> Result<Self, Fault> {
-        let (encoded, wanted) = if attach.is_receiver {
+        let (encoded, expected_code) = if attach.is_receiver {
             (attach.source, code::SOURCE)
         } else {
             (attach.target, code::TARGET)
         };
-        let found = (encoded != [0x40])
-            .then(|| read_composite(encoded))
-            .transpose()?;
-        let fields = match found.map(|(code, fields, _)| (code, fields)) {
+        let composite = if encoded == ENCODED_NULL {
+            None
+        } else {
+            let (code, fields, _) = read_composite(encoded)?;
+            Some((code, fields))
+        };
+        let fields = match composite {
             Some((Some(code::COORDINATOR), _)) => {
                 return Err(Fault::link(
                     condition::NOT_IMPLEMENTED,
@@ -92,7 +95,7 @@ impl<'a> End<'a> {
                     "links cannot be resumed",
                 ));
             }
-            Some((code, fields)) if code == Some(wanted) => fields,
+            Some((code, fields)) if code == Some(expected_code) => fields,
             _ => {
                 return Err(Fault::link(
                     condition::INVALID_FIELD,
@@ -107,6 +110,7 @@ impl<'a> End<'a> {
                 "an address must be a string",
             ));
         }
+
         let is_dynamic = dynamic == Value::Bool(true);
         if is_dynamic && address != Value::Null {
             return Err(Fault::link(
@@ -114,6 +118,7 @@ impl<'a> End<'a> {
                 "a dynamic source or target must have no address",
             ));
         }
+
         Ok(Self {
             fields,
             address: address.text(),
@@ -127,17 +132,15 @@ impl<'a> End<'a> {
         self.address == Some(MANAGEMENT.as_bytes())
     }
 
-    /// `None` for the management node and for an anonymous target.
+    /// Resolves the address to a node. Returns `None` for the management node and for an anonymous
+    /// target.
     fn resolve(&self, cx: &Context, attach: &Attach<'_>) -> Result<Option<Node>, Fault> {
-        let invalid = |why: String| Fault::link(condition::INVALID_FIELD, why);
+        let invalid = |description: String| Fault::link(condition::INVALID_FIELD, description);
         let node = match self.address {
-            Some(_)
-                if self.is_management()
-                    && attach.properties.get(b"paired") == Value::Bool(true) =>
-            {
-                return Ok(None);
-            }
             Some(_) if self.is_management() => {
+                if attach.properties.get(b"paired") == Value::Bool(true) {
+                    return Ok(None);
+                }
                 return Err(invalid(format!(
                     "a link to {MANAGEMENT} needs the property paired = true"
                 )));
@@ -176,7 +179,8 @@ impl<'a> End<'a> {
         }
     }
 
-    /// Asks the shard to attach to `terminus`, which stands for `node`.
+    /// Builds the shard request that attaches to `terminus`, and declares or binds a queue if
+    /// `node` needs that.
     fn request(&self, node: Option<Node>, terminus: Terminus) -> LinkRequest {
         let terminus = Box::new(terminus);
         match (node, &*terminus) {
@@ -207,18 +211,23 @@ fn temporary_name(cx: &Context, prefix: &str) -> Name {
     Name::cut(format!("{prefix}-{:032x}", (cx.terms.entropy)()).as_bytes())
 }
 
-/// What the filters and the properties of a receiver ask for.
+/// The consumer options that a receiver sets through its filters and link properties.
 #[derive(Default)]
-struct Wishes<'a> {
+struct ReceiverOptions<'a> {
     arguments: Vec<(Value<'a>, Value<'a>)>,
     selector: Selector,
     /// The encoded map of the filters that are understood.
-    effective: Vec<u8>,
-    shown: Vec<(String, String)>,
+    applied_filters: Vec<u8>,
+    /// The name and value of each of those filters, for the management API.
+    filter_texts: Vec<(String, String)>,
 }
 
-impl<'a> Wishes<'a> {
-    fn of(cx: &Context, end: &End<'a>, properties: Items<'a>) -> Result<Self, Fault> {
+impl<'a> ReceiverOptions<'a> {
+    fn of(
+        cx: &Context,
+        requested: &RequestedTerminus<'a>,
+        properties: Items<'a>,
+    ) -> Result<Self, Fault> {
         let arguments = properties
             .pairs()
             .filter_map(|(key, value)| match key.text()? {
@@ -226,37 +235,46 @@ impl<'a> Wishes<'a> {
                 b"rabbitmq:consumer-timeout" => Some((Value::symbol("x-consumer-timeout"), value)),
                 name => name.starts_with(b"x-").then_some((key, value)),
             });
-        let mut wishes = Self {
+        let mut options = Self {
             arguments: arguments.collect(),
             ..Self::default()
         };
-        let [.., Value::Map(filters)] = end.fields.fields::<8>() else {
-            return Ok(wishes);
+        // The filter set is the eighth field of a source.
+        let [.., Value::Map(filters)] = requested.fields.fields::<8>() else {
+            return Ok(options);
         };
-        let map = Compound::map(&mut wishes.effective);
+
+        let map = Compound::map(&mut options.applied_filters);
         for (key, filter) in filters.encoded_pairs() {
             let name = Name::cut(key.text().unwrap_or_default());
-            let wrong =
-                |why| Fault::link(condition::INVALID_FIELD, format!("filter '{name}': {why}"));
+            let invalid = |description| {
+                Fault::link(
+                    condition::INVALID_FIELD,
+                    format!("filter '{name}': {description}"),
+                )
+            };
             let [descriptor, value] = match read_described(&mut Reader::new(filter)) {
                 Ok(described) => described,
                 Err(_) if stream_argument(key).is_none() => continue,
                 Err(_) if cx.features.bare_filters => [key, read_value(&mut Reader::new(filter))?],
-                Err(_) => return Err(wrong(BARE_FILTER_TEXT.to_owned())),
+                Err(_) => return Err(invalid(BARE_FILTER_TEXT.to_owned())),
             };
-            if wishes.add(descriptor, value).map_err(wrong)? {
-                write_value(&mut wishes.effective, key);
-                wishes.effective.put(filter);
-                wishes.shown.push((name.to_string(), shown(value)));
+            if options.add(descriptor, value).map_err(invalid)? {
+                write_value(&mut options.applied_filters, key);
+                options.applied_filters.put(filter);
+                options
+                    .filter_texts
+                    .push((name.to_string(), filter_text(value)));
             }
         }
-        map.end(&mut wishes.effective, 2 * wishes.shown.len());
-        Ok(wishes)
+        map.end(&mut options.applied_filters, 2 * options.filter_texts.len());
+        Ok(options)
     }
 
-    /// Returns false for an unknown filter, which the standard says to leave out of the reply.
+    /// Adds a filter. Returns false for an unknown filter, which the standard says to leave out of
+    /// the reply.
     fn add(&mut self, descriptor: Value<'_>, value: Value<'a>) -> Result<bool, String> {
-        if self.shown.len() >= FILTERS_MAX {
+        if self.filter_texts.len() >= FILTERS_MAX {
             return Err(format!("a link may have at most {FILTERS_MAX} filters"));
         }
         let Some(argument) = stream_argument(descriptor) else {
@@ -277,13 +295,19 @@ fn stream_argument(descriptor: Value<'_>) -> Option<&'static str> {
     }
 }
 
-fn shown(value: Value<'_>) -> String {
-    let text = value.text().map(|text| Name::cut(text).to_string());
-    text.or_else(|| value.integer().map(|number| number.to_string()))
-        .unwrap_or_default()
+/// Formats a filter's value for the management API. Only texts and integers are shown.
+fn filter_text(value: Value<'_>) -> String {
+    if let Some(text) = value.text() {
+        Name::cut(text).to_string()
+    } else if let Some(number) = value.integer() {
+        number.to_string()
+    } else {
+        String::new()
+    }
 }
 
 impl Session {
+    /// Handles an `attach` frame. The reply follows when the shard has answered.
     pub(crate) fn attach(
         &mut self,
         cx: &mut Context,
@@ -292,12 +316,13 @@ impl Session {
     ) -> Result<(), Fault> {
         let handle = attach.handle;
         if handle > self.handle_max {
-            let why = format!(
+            let description = format!(
                 "handle {handle} exceeds the handle-max of {}: see amqp1_links_max",
                 self.handle_max
             );
-            return Err(Fault::session(condition::FRAMING_ERROR, why));
+            return Err(Fault::session(condition::FRAMING_ERROR, description));
         }
+
         self.slots
             .resize_with(self.slots.len().max(handle as usize + 1), Slot::default);
         if matches!(
@@ -309,34 +334,36 @@ impl Session {
                 format!("handle {handle} is in use"),
             ));
         }
-        let place = (self.window.channel, handle);
+
+        let location = self.location(handle);
         cx.attaching = Some(Attaching {
-            place,
+            location,
             body: body.to_vec(),
             filters: Vec::new(),
         });
-        let opened = open(cx, place, attach)?;
+        let opened = open(cx, location, attach)?;
         if let Some(slot) = self.slots.get_mut(handle as usize) {
             *slot = opened;
         }
         Ok(())
     }
 
-    /// If the link is being attached, answers with a null terminus, as a `detach` is to follow.
+    /// Answers a pending `attach` with a null terminus, which announces a `detach`.
     pub(crate) fn refuse_attach(&self, cx: &mut Context, handle: u32) {
         let attaching = cx
             .attaching
-            .take_if(|one| one.place == (self.window.channel, handle));
+            .take_if(|attaching| attaching.location == self.location(handle));
         if let Some(attach) = attaching.as_ref().and_then(Attaching::read) {
-            cx.wire.perform(
+            cx.wire.send_performative(
                 self.window.channel,
                 code::ATTACH,
-                &reply(&attach, Value::Null),
+                &AttachReply::new(&attach, Value::Null).fields(),
             );
         }
     }
 
-    /// The shard has attached the link.
+    /// Answers the client's `attach` after the shard has attached the link. Returns `None` if no
+    /// such attach is pending.
     pub(crate) fn accept_attach(
         &mut self,
         cx: &mut Context,
@@ -346,9 +373,9 @@ impl Session {
     ) -> Option<()> {
         let attaching = cx
             .attaching
-            .take_if(|one| one.place == (self.window.channel, handle))?;
+            .take_if(|attaching| attaching.location == self.location(handle))?;
         let attach = attaching.read()?;
-        let end = End::of(&attach).ok()?;
+        let requested = RequestedTerminus::of(&attach).ok()?;
         let slot = self.slots.get_mut(handle as usize)?;
         let link = match slot {
             Slot::Incoming(incoming) => &mut incoming.link,
@@ -358,21 +385,32 @@ impl Session {
         if let Some(name) = reply_name {
             link.address = Address::queue(name.as_bytes()).to_string();
         }
-        let own = terminus(&attach, &end, &link.address, &attaching.filters, is_stream);
+
+        let terminus = encode_terminus(
+            &attach,
+            &requested,
+            &link.address,
+            &attaching.filters,
+            is_stream,
+        );
         let capabilities = encoded(|out| write_array(out, true, STREAM_CAPABILITIES));
-        let mut fields = reply(&attach, Value::encoded(&own));
+        let mut reply = AttachReply::new(&attach, Value::encoded(&terminus));
         if let Slot::Outgoing(outgoing) = slot {
-            fields[3] = Value::U8(outgoing.sends_settled.into());
-            fields[10] = attach.message_bytes_max.map(Value::U64).unwrap_or_default();
+            reply.sender_mode = Value::U8(outgoing.sends_settled.into());
+            reply.max_message_size = attach.message_bytes_max.map_or(Value::Null, Value::U64);
         } else {
-            (fields[4], fields[10]) = (Value::U8(0), Value::U64(cx.terms.message_bytes_max));
+            reply.receiver_mode = Value::U8(SETTLE_FIRST);
+            reply.max_message_size = Value::U64(cx.terms.message_bytes_max);
         }
+
         if is_stream {
-            fields[11] = Value::encoded(&capabilities);
-        } else if end.is_management() {
-            fields[13] = Value::Map(attach.properties);
+            reply.offered_capabilities = Value::encoded(&capabilities);
+        } else if requested.is_management() {
+            reply.properties = Value::Map(attach.properties);
         }
-        cx.wire.perform(self.window.channel, code::ATTACH, &fields);
+
+        cx.wire
+            .send_performative(self.window.channel, code::ATTACH, &reply.fields());
         if let Slot::Incoming(incoming) = slot {
             incoming.grant(cx, &mut self.window);
         }
@@ -381,71 +419,78 @@ impl Session {
 }
 
 /// Asks the shard to attach a link.
-fn open(cx: &mut Context, place: Place, attach: &Attach<'_>) -> Result<Slot, Fault> {
-    let end = End::of(attach)?;
-    let node = end.resolve(cx, attach)?;
-    let wishes = if attach.is_receiver {
-        Wishes::of(cx, &end, attach.properties)?
+fn open(cx: &mut Context, location: LinkLocation, attach: &Attach<'_>) -> Result<Slot, Fault> {
+    let requested = RequestedTerminus::of(attach)?;
+    let node = requested.resolve(cx, attach)?;
+    let options = if attach.is_receiver {
+        ReceiverOptions::of(cx, &requested, attach.properties)?
     } else {
-        Wishes::default()
+        ReceiverOptions::default()
     };
-    let id = cx.allocate(place)?;
-    let name = Name::cut(attach.name);
-    let link = Link {
-        id,
+    let mut link = Link {
+        id: cx.allocate(location)?,
         handle: attach.handle,
-        name,
-        address: end.address_of(node.as_ref()),
+        name: Name::cut(attach.name),
+        address: requested.address_of(node.as_ref()),
         delivery_count: 0,
         credit: 0,
     };
-    if !attach.is_receiver {
-        let (terminus, target) = target_of(node.as_ref(), end.is_management());
-        cx.open_link(id, end.request(node, terminus));
-        let link = Link {
-            delivery_count: attach.delivery_count,
-            ..link
-        };
-        return Ok(Slot::Incoming(Box::new(Incoming::new(
-            cx,
-            link,
-            target,
-            attach.sender_mode,
-        ))));
+    if attach.is_receiver {
+        return Ok(open_outgoing(cx, link, attach, &requested, node, options));
     }
-    let sends_settled = attach.sender_mode == Some(SETTLED) || end.is_management();
-    let consume = |queue| Consume {
-        queue,
-        consumer_tag: link.name.clone(),
-        no_local: false,
-        no_ack: sends_settled,
-        exclusive: false,
-        nowait: true,
-        arguments: to_table(wishes.arguments),
-        entropy: (cx.terms.entropy)(),
-        reply_entropy: if end.is_volatile {
-            (cx.terms.entropy)()
-        } else {
-            0
-        },
-    };
-    let queue = node.as_ref().map(|node| match node {
-        Node::Queue(name) | Node::DeclaredQueue(name) => name.clone(),
-        Node::Exchange(..) => temporary_name(cx, "amq.gen"),
-    });
-    let terminus = queue.map_or(Terminus::Unbound, |queue| {
-        Terminus::Source(consume(queue), wishes.selector)
-    });
-    cx.open_link(id, end.request(node, terminus));
-    if let Some(attaching) = &mut cx.attaching {
-        attaching.filters = wishes.effective;
-    }
-    let mut outgoing = Outgoing::new(link, sends_settled, attach.message_bytes_max);
-    outgoing.filters = wishes.shown;
-    outgoing.has_ids = attach.properties.get(forwarding::ARGUMENT.as_bytes()) != Value::Null;
-    Ok(Slot::Outgoing(Box::new(outgoing)))
+
+    let (terminus, target) = target_of(node.as_ref(), requested.is_management());
+    cx.open_link(link.id, requested.request(node, terminus));
+    link.delivery_count = attach.delivery_count;
+    let incoming = Incoming::new(cx, link, target, attach.sender_mode);
+    Ok(Slot::Incoming(Box::new(incoming)))
 }
 
+/// Asks the shard to attach a link on which the client receives.
+fn open_outgoing(
+    cx: &mut Context,
+    link: Link,
+    attach: &Attach<'_>,
+    requested: &RequestedTerminus<'_>,
+    node: Option<Node>,
+    options: ReceiverOptions<'_>,
+) -> Slot {
+    let sends_settled = attach.sender_mode == Some(SETTLED) || requested.is_management();
+    let terminus = if let Some(node) = &node {
+        let queue = match node {
+            Node::Queue(name) | Node::DeclaredQueue(name) => name.clone(),
+            Node::Exchange(..) => temporary_name(cx, "amq.gen"),
+        };
+        let consume = Consume {
+            queue,
+            consumer_tag: link.name.clone(),
+            no_local: false,
+            no_ack: sends_settled,
+            exclusive: false,
+            nowait: true,
+            arguments: to_table(options.arguments),
+            entropy: (cx.terms.entropy)(),
+            reply_entropy: if requested.is_volatile {
+                (cx.terms.entropy)()
+            } else {
+                0
+            },
+        };
+        Terminus::Source(consume, options.selector)
+    } else {
+        Terminus::Unbound
+    };
+    cx.open_link(link.id, requested.request(node, terminus));
+    if let Some(attaching) = &mut cx.attaching {
+        attaching.filters = options.applied_filters;
+    }
+    let mut outgoing = Outgoing::new(link, sends_settled, attach.message_bytes_max);
+    outgoing.filters = options.filter_texts;
+    outgoing.has_ids = attach.properties.get(forwarding::ARGUMENT.as_bytes()) != Value::Null;
+    Slot::Outgoing(Box::new(outgoing))
+}
+
+/// Returns the shard's terminus and the publish target for a link on which the client sends.
 fn target_of(node: Option<&Node>, is_management: bool) -> (Terminus, Target) {
     let fixed = |exchange: &Name, key: &Name| Target::Fixed {
         exchange: exchange.clone(),
@@ -458,110 +503,11 @@ fn target_of(node: Option<&Node>, is_management: bool) -> (Terminus, Target) {
             (Terminus::Queue(name.clone()), fixed(&Name::empty(), name))
         }
         Some(Node::Exchange(name, key)) => {
-            let by_subject = || Target::BySubject(name.clone());
-            let target = key.as_ref().map_or_else(by_subject, |key| fixed(name, key));
+            let target = match key {
+                Some(key) => fixed(name, key),
+                None => Target::BySubject(name.clone()),
+            };
             (Terminus::Exchange(name.clone()), target)
         }
     }
-}
-
-/// The fields of the broker's `attach` with `own` at its end.
-fn reply<'a>(attach: &Attach<'a>, own: Value<'a>) -> [Value<'a>; 14] {
-    let mode = |mode: Option<u32>| {
-        mode.and_then(|mode| mode.try_into().ok())
-            .map(Value::U8)
-            .unwrap_or_default()
-    };
-    let mut fields = [Value::Null; 14];
-    (fields[0], fields[1], fields[2]) = (
-        Value::String(attach.name),
-        Value::U32(attach.handle),
-        Value::Bool(!attach.is_receiver),
-    );
-    (fields[3], fields[4]) = (mode(attach.sender_mode), mode(attach.receiver_mode));
-    if attach.is_receiver {
-        (fields[5], fields[6], fields[9]) = (own, Value::encoded(attach.target), Value::U32(0));
-    } else {
-        (fields[5], fields[6]) = (Value::encoded(attach.source), own);
-    }
-    fields
-}
-
-/// The encoded source or target of the broker's `attach`.
-fn terminus(
-    attach: &Attach<'_>,
-    end: &End<'_>,
-    address: &str,
-    filters: &[u8],
-    is_stream: bool,
-) -> Vec<u8> {
-    if end.is_management() || !attach.is_receiver && !end.is_dynamic {
-        return if attach.is_receiver {
-            attach.source
-        } else {
-            attach.target
-        }
-        .to_vec();
-    }
-    let lifetime = encoded(|out| write_list(out, code::DELETE_ON_CLOSE, &[]));
-    let modes = encoded(|out| write_array(out, true, ["move"]));
-    let node = [
-        ("lifetime-policy", &lifetime),
-        ("supported-dist-modes", &modes),
-    ];
-    let node = encoded(|out| {
-        write_map(
-            out,
-            node.map(|(key, value)| (Value::symbol(key), Value::encoded(value))),
-        );
-    });
-    let kind = encoded(|out| {
-        write_array(
-            out,
-            true,
-            [if end.is_volatile {
-                VOLATILE
-            } else {
-                "temporary-queue"
-            }],
-        );
-    });
-    let outcomes = encoded(|out| write_array(out, true, OUTCOMES));
-    let mut fields = [Value::Null; 11];
-    if end.is_dynamic {
-        (fields[0], fields[1], fields[2]) = (
-            Value::string(address),
-            Value::U32(0),
-            Value::symbol("link-detach"),
-        );
-        (fields[3], fields[4], fields[5]) =
-            (Value::U32(0), Value::Bool(true), Value::encoded(&node));
-        *(if attach.is_receiver {
-            &mut fields[10]
-        } else {
-            &mut fields[6]
-        }) = Value::encoded(&kind);
-    } else {
-        [fields[0], fields[1], fields[2], fields[3], fields[4]] = end.fields.fields();
-    }
-    if attach.is_receiver {
-        (fields[6], fields[7]) = (
-            Value::symbol(if is_stream { "copy" } else { "move" }),
-            Value::encoded(filters),
-        );
-    }
-    if attach.is_receiver && !end.is_volatile {
-        (fields[8], fields[9]) = (Value::encoded(&RELEASED), Value::encoded(&outcomes));
-    }
-    encoded(|out| {
-        write_list(
-            out,
-            if attach.is_receiver {
-                code::SOURCE
-            } else {
-                code::TARGET
-            },
-            &fields,
-        );
-    })
 }

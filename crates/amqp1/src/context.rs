@@ -1,4 +1,4 @@
-//! What the sessions and links of a connection share.
+//! The state that all sessions and links of a connection share, and the actions for its driver.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use menzil_core::{ChannelKey, Command, LinkRequest, Object, Refusal, Request};
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Name};
 
 use crate::attach::Attaching;
-use crate::fault::{Fault, condition};
+use crate::fault::{Fault, condition, reply_code};
 use crate::frame::{encoded, write_performative};
 use crate::management::Pending;
 use crate::wire::Wire;
@@ -41,7 +41,7 @@ pub struct Terms {
     pub entropy: fn() -> u128,
 }
 
-/// What depends on the broker's settings and on its cluster.
+/// The optional behaviour that depends on the broker's settings and on its cluster.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct Features {
@@ -63,16 +63,17 @@ impl Default for Features {
     }
 }
 
-/// What the driver is to do, in order, before it passes on the next frame.
+/// An action for the driver, which performs all of them in order before it passes on the next
+/// frame.
 #[derive(Debug)]
 pub enum Action {
-    /// Execute it if the user is permitted to.
+    /// Execute the command if the user has permission.
     Command(Command),
     /// Acknowledge these deliveries.
     Acknowledge(ChannelKey, Vec<DeliveryTag>),
     /// Count a session against the user's limit of channels.
     Begin(ChannelId),
-    /// Stop counting it.
+    /// Stop counting a session against that limit.
     End(ChannelId),
     /// Check a new token, and then call [`crate::Endpoint::accept_token`] or close.
     Token(Vec<u8>),
@@ -83,15 +84,27 @@ pub enum Action {
 #[derive(Debug)]
 pub(crate) enum Queued {
     Action(Action),
-    /// It is sent when the actions before it are done.
+    /// An encoded frame, which is sent when the actions before it are done.
     Frame(Vec<u8>),
 }
 
-/// The channel of a session and the handle of a link.
-pub(crate) type Place = (u16, u32);
+/// Identifies a link by the channel of its session and its handle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LinkLocation {
+    pub(crate) channel: u16,
+    pub(crate) handle: u32,
+}
 
-/// See the module. Since actions are done before the next frame is read, at most one attach and
-/// one management request are in progress.
+/// A session window or a link credit that is half used, and is renewed by the next flush.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Renewal {
+    pub(crate) channel: u16,
+    /// The handle of the link, or `None` for the window of the session.
+    pub(crate) handle: Option<u32>,
+}
+
+/// The shared state of a connection. Since actions are done before the next frame is read, at most
+/// one attach and one management request are in progress.
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) terms: Terms,
@@ -100,17 +113,16 @@ pub(crate) struct Context {
     pub(crate) client_frame_max: u32,
     pub(crate) wire: Wire,
     pub(crate) queue: VecDeque<Queued>,
-    /// By the number of the link's channel in the shard, minus one.
-    pub(crate) places: Vec<Option<Place>>,
+    /// The location of each link, indexed by the number of its channel in the shard minus one.
+    pub(crate) locations: Vec<Option<LinkLocation>>,
     pub(crate) attaching: Option<Attaching>,
     pub(crate) request: Option<Pending>,
-    /// Links, and sessions without a handle, that have used half of their credit or window.
-    pub(crate) running_low: Vec<(u16, Option<u32>)>,
+    pub(crate) renewals: Vec<Renewal>,
     pub(crate) is_alarmed: bool,
     /// How many links the client has attached to send on.
     pub(crate) senders: u64,
     pub(crate) assembling_bytes: u64,
-    /// Of deliveries that wait for the window of a session.
+    /// The memory of the deliveries that wait for the window of a session.
     pub(crate) blocked_bytes: usize,
 }
 
@@ -123,91 +135,97 @@ impl Context {
         }
     }
 
-    pub(crate) fn act(&mut self, action: Action) {
+    pub(crate) fn push_action(&mut self, action: Action) {
         self.queue.push_back(Queued::Action(action));
     }
 
-    pub(crate) fn ask(&mut self, link: ChannelId, request: Request) {
-        self.act(Action::Command(Command::Request {
+    /// Queues a request on the link's channel in the shard.
+    pub(crate) fn push_request(&mut self, link: ChannelId, request: Request) {
+        self.push_action(Action::Command(Command::Request {
             channel: self.key(link),
             request,
         }));
     }
 
     /// Sends a frame after the actions that are queued.
-    pub(crate) fn then_send(&mut self, channel: u16, code: u16, fields: &[Value<'_>]) {
+    pub(crate) fn push_frame(&mut self, channel: u16, code: u16, fields: &[Value<'_>]) {
         let frame = encoded(|out| write_performative(out, channel, code, fields));
         self.queue.push_back(Queued::Frame(frame));
     }
 
-    /// The encoded error, or nothing.
-    pub(crate) fn error(&self, fault: Option<&Fault>) -> Vec<u8> {
+    /// Encodes a fault to fit into the client's frames. Without a fault, the result is empty.
+    pub(crate) fn encode_error(&self, fault: Option<&Fault>) -> Vec<u8> {
         fault
             .map(|fault| fault.encode(self.client_frame_max))
             .unwrap_or_default()
     }
 
     #[inline]
-    pub(crate) fn place_of(&self, link: ChannelId) -> Option<Place> {
-        *self.places.get(usize::from(link.number()) - 1)?
+    pub(crate) fn location_of(&self, link: ChannelId) -> Option<LinkLocation> {
+        *self.locations.get(usize::from(link.number()) - 1)?
     }
 
     /// Takes the lowest free channel of the shard for a link.
-    pub(crate) fn allocate(&mut self, place: Place) -> Result<ChannelId, Fault> {
+    pub(crate) fn allocate(&mut self, location: LinkLocation) -> Result<ChannelId, Fault> {
         let free = self
-            .places
+            .locations
             .iter()
             .position(Option::is_none)
-            .unwrap_or(self.places.len());
-        let link = u16::try_from(free + 1).ok().and_then(ChannelId::new);
-        let link = link.ok_or_else(|| {
-            Fault::link(
+            .unwrap_or(self.locations.len());
+        let Some(link) = u16::try_from(free + 1).ok().and_then(ChannelId::new) else {
+            return Err(Fault::link(
                 condition::RESOURCE_LIMIT_EXCEEDED,
                 "a connection may have at most 65535 links",
-            )
-        })?;
-        match self.places.get_mut(free) {
-            Some(entry) => *entry = Some(place),
-            None => self.places.push(Some(place)),
+            ));
+        };
+        match self.locations.get_mut(free) {
+            Some(entry) => *entry = Some(location),
+            None => self.locations.push(Some(location)),
         }
         Ok(link)
     }
 
-    /// `attach` is one of the requests that attach a link.
+    /// Opens the link's channel in the shard, and queues the request that attaches it.
     pub(crate) fn open_link(&mut self, link: ChannelId, attach: LinkRequest) {
-        self.act(Action::Command(Command::ChannelOpened(self.key(link))));
-        self.ask(link, Request::Link(attach));
+        self.push_action(Action::Command(Command::ChannelOpened(self.key(link))));
+        self.push_request(link, Request::Link(attach));
     }
 
     pub(crate) fn close_link(&mut self, link: ChannelId) {
-        if let Some(entry) = self.places.get_mut(usize::from(link.number()) - 1) {
+        if let Some(entry) = self.locations.get_mut(usize::from(link.number()) - 1) {
             *entry = None;
         }
-        self.act(Action::Command(Command::ChannelClosed(self.key(link))));
+        self.push_action(Action::Command(Command::ChannelClosed(self.key(link))));
     }
 
-    /// As in RabbitMQ, a missing permission ends the session, and any other refusal the link.
-    pub(crate) fn fault_of(&self, refusal: &Refusal, place: Place) -> Fault {
+    /// Converts a refusal of the shard into a fault. As in RabbitMQ, a missing permission ends the
+    /// session, and any other refusal the link.
+    pub(crate) fn fault_of(&self, refusal: &Refusal, location: LinkLocation) -> Fault {
         let (code, text) = (self.terms.describe)(refusal, &self.terms.virtual_host);
         let condition = match (refusal, code) {
             (Refusal::Access { .. }, _) => {
                 return Fault::session(condition::UNAUTHORIZED_ACCESS, text);
             }
             (Refusal::NotFound(Object::Queue(name)), _)
-                if self.attaching.as_ref().is_none_or(|one| one.place != place) =>
+                if self
+                    .attaching
+                    .as_ref()
+                    .is_none_or(|attaching| attaching.location != location) =>
             {
                 return Fault::link(
                     condition::RESOURCE_DELETED,
                     format!("queue '{name}' was deleted"),
                 );
             }
-            (Refusal::UserId { .. }, _) | (_, 403) => condition::UNAUTHORIZED_ACCESS,
+            (Refusal::UserId { .. }, _) | (_, reply_code::ACCESS_REFUSED) => {
+                condition::UNAUTHORIZED_ACCESS
+            }
             (Refusal::QueueLimit { .. } | Refusal::LimitReached { .. } | Refusal::NoRoom, _) => {
                 condition::RESOURCE_LIMIT_EXCEEDED
             }
-            (_, 404) => condition::NOT_FOUND,
-            (_, 405) => condition::RESOURCE_LOCKED,
-            (_, 540) => condition::NOT_IMPLEMENTED,
+            (_, reply_code::NOT_FOUND) => condition::NOT_FOUND,
+            (_, reply_code::RESOURCE_LOCKED) => condition::RESOURCE_LOCKED,
+            (_, reply_code::NOT_IMPLEMENTED) => condition::NOT_IMPLEMENTED,
             _ => condition::PRECONDITION_FAILED,
         };
         Fault::link(condition, text)

@@ -1,4 +1,4 @@
-//! One connection: its sessions by their channels, and the frames that the client sends.
+//! The state machine of one connection, which dispatches the client's frames to its sessions.
 
 use std::collections::VecDeque;
 
@@ -7,12 +7,12 @@ use menzil_core::{LinkRequest, Request, SendBuffer};
 use menzil_model::ChannelId;
 use menzil_model::wire::Writer as _;
 
-use crate::context::{Action, Context, Features, Queued, Terms};
+use crate::context::{Action, Context, Features, Queued, Renewal, Terms};
 use crate::envelope::{Scratch, Transfer};
 use crate::fault::{Fault, Scope, condition};
-use crate::frame::{AMQP, FRAME_BYTES_LEAST, Frame, HEARTBEAT, encoded, write_performative};
+use crate::frame::{AMQP, FRAME_BYTES_MIN, Frame, HEARTBEAT, encoded, write_performative};
 use crate::handshake::{Open, write_open};
-use crate::performative::{Attach, Disposition, Flow, Part};
+use crate::performative::{Attach, Disposition, Flow, TransferFrame};
 use crate::session::{Buffers, Session, Slot};
 use crate::window::WINDOW;
 use crate::wire::Wire;
@@ -28,18 +28,18 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// A connection in its handshake.
+    /// Creates the endpoint of a connection whose handshake is not complete.
     pub fn new(terms: Terms) -> Self {
         let cx = Context {
             terms,
             features: Features::default(),
-            client_frame_max: FRAME_BYTES_LEAST,
+            client_frame_max: FRAME_BYTES_MIN,
             wire: Wire::default(),
             queue: VecDeque::new(),
-            places: Vec::new(),
+            locations: Vec::new(),
             attaching: None,
             request: None,
-            running_low: Vec::new(),
+            renewals: Vec::new(),
             is_alarmed: false,
             senders: 0,
             assembling_bytes: 0,
@@ -87,9 +87,9 @@ impl Endpoint {
         terms.channel_max
     }
 
-    /// Sends the last frame, behind the outcomes that wait for their commit.
+    /// Sends `close`, after the outcomes that wait for their commit.
     pub fn close(&mut self, fault: Option<&Fault>) {
-        let error = self.cx.error(fault);
+        let error = self.cx.encode_error(fault);
         self.cx.wire.write_in_order(&encoded(|out| {
             write_performative(out, 0, code::CLOSE, &[Value::encoded(&error)]);
         }));
@@ -98,8 +98,8 @@ impl Endpoint {
         self.heartbeat_ms = 0;
     }
 
-    /// Takes a frame. Unless it [is a disposition](Frame::is_disposition), the actions so far must
-    /// have been done.
+    /// Handles a frame, and returns the message to publish if the frame completes one. Unless the
+    /// frame [is a disposition](Frame::is_disposition), all earlier actions must have been done.
     #[inline]
     pub fn receive<'a>(
         &mut self,
@@ -111,7 +111,12 @@ impl Endpoint {
             joined,
             envelope,
         } = scratch;
-        match self.dispatch(frame, (envelope, assembled, joined)) {
+        let buffers = Buffers {
+            envelope,
+            assembled,
+            joined,
+        };
+        match self.dispatch(frame, buffers) {
             Ok(body) => envelope.transfer(body?),
             Err(fault) => {
                 self.fail(frame.channel, fault);
@@ -120,6 +125,7 @@ impl Endpoint {
         }
     }
 
+    /// Passes a frame to its session. Returns the body of the message that it completes, if any.
     #[inline]
     fn dispatch<'a>(
         &mut self,
@@ -135,61 +141,60 @@ impl Endpoint {
         if frame.body.is_empty() {
             return Ok(None);
         }
-        let ((code, fields, payload), cx) = (frame.read()?, &mut self.cx);
+
+        let (code, fields, payload) = frame.read()?;
+        let cx = &mut self.cx;
         match (code, self.sessions.get_mut(usize::from(frame.channel))) {
             (code::TRANSFER, Some(Some(session))) => {
-                let part = Part::read(fields, payload)?;
+                let part = TransferFrame::read(fields, payload)?;
                 let transfer = session.transfer(cx, &part, buffers);
-                return session.contain(cx, part.handle, transfer);
+                return session.detach_on_link_error(cx, part.handle, transfer);
             }
             (code::DISPOSITION, Some(Some(session))) => {
-                session
-                    .window
-                    .unsettled
-                    .dispose(cx, frame.channel, &Disposition::read(fields)?)?;
+                session.window.unsettled.apply_disposition(
+                    cx,
+                    frame.channel,
+                    &Disposition::read(fields)?,
+                )?;
             }
-            _ => self.control(frame, code, fields)?,
+            _ => self.dispatch_control(frame, code, fields)?,
         }
         Ok(None)
     }
 
+    /// Handles the frames that are not on the path of a message.
     #[inline(never)]
-    fn control(&mut self, frame: Frame<'_>, code: u16, fields: Items<'_>) -> Result<(), Fault> {
+    fn dispatch_control(
+        &mut self,
+        frame: Frame<'_>,
+        code: u16,
+        fields: Items<'_>,
+    ) -> Result<(), Fault> {
         let channel = frame.channel;
         let cx = &mut self.cx;
         if channel > cx.terms.channel_max {
-            let why = format!(
+            let description = format!(
                 "channel {channel} exceeds the channel-max of {}: see amqp1_sessions_max",
                 cx.terms.channel_max
             );
-            return Err(Fault::new(condition::FRAMING_ERROR, why));
+            return Err(Fault::new(condition::FRAMING_ERROR, description));
         }
-        match (
-            code,
-            self.sessions
-                .get_mut(usize::from(channel))
-                .and_then(Option::as_mut),
-        ) {
+
+        let session = self
+            .sessions
+            .get_mut(usize::from(channel))
+            .and_then(Option::as_mut);
+        match (code, session) {
             (code::FLOW, Some(session)) => session.flow(cx, &Flow::read(fields)?)?,
             (code::ATTACH, Some(session)) => {
                 let attach = Attach::read(fields)?;
                 let attached = session.attach(cx, frame.body, &attach);
-                session.contain(cx, attach.handle, attached)?;
+                session.detach_on_link_error(cx, attach.handle, attached)?;
             }
             (code::DETACH, Some(session)) => session.detach(cx, fields)?,
             (code::END, Some(_)) => self.end(channel, None),
-            (code::BEGIN, None) => {
-                cx.act(Action::Begin(counted(channel)));
-                let session = Box::new(Session::begin(cx, channel, fields)?);
-                self.sessions.resize_with(
-                    self.sessions.len().max(usize::from(channel) + 1),
-                    Option::default,
-                );
-                if let Some(place) = self.sessions.get_mut(usize::from(channel)) {
-                    *place = Some(session);
-                }
-            }
-            (code::CLOSE, _) => cx.act(Action::Close(None)),
+            (code::BEGIN, None) => self.begin(channel, fields)?,
+            (code::CLOSE, _) => cx.push_action(Action::Close(None)),
             // The broker has ended the session, and the client did not know it yet.
             (code::ATTACH..=code::END, None) => {}
             (code::OPEN | code::BEGIN, _) => {
@@ -208,16 +213,31 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Ends the session, or the connection.
+    fn begin(&mut self, channel: u16, fields: Items<'_>) -> Result<(), Fault> {
+        self.cx.push_action(Action::Begin(channel_id(channel)));
+        let session = Box::new(Session::begin(&mut self.cx, channel, fields)?);
+
+        let index = usize::from(channel);
+        if index >= self.sessions.len() {
+            self.sessions.resize_with(index + 1, || None);
+        }
+        if let Some(slot) = self.sessions.get_mut(index) {
+            *slot = Some(session);
+        }
+        Ok(())
+    }
+
+    /// Ends the session on `channel` with an error, or closes the connection if that is its scope.
     #[cold]
     pub(crate) fn fail(&mut self, channel: u16, fault: Fault) {
         if fault.scope() == Scope::Connection {
-            self.cx.act(Action::Close(Some(fault)));
+            self.cx.push_action(Action::Close(Some(fault)));
         } else {
             self.end(channel, Some(&fault));
         }
     }
 
+    /// Removes a session with its links, and sends `end`.
     fn end(&mut self, channel: u16, fault: Option<&Fault>) {
         let Some(mut session) = self
             .sessions
@@ -226,28 +246,33 @@ impl Endpoint {
         else {
             return;
         };
+
         let cx = &mut self.cx;
+        // The queues of receivers that lose their session to a permission or limit are put on hold.
         if matches!(
             fault.map(Fault::condition),
             Some(condition::UNAUTHORIZED_ACCESS | condition::RESOURCE_LIMIT_EXCEEDED)
         ) {
             for slot in &session.slots {
                 if let Slot::Outgoing(outgoing) = slot {
-                    cx.ask(outgoing.link.id, Request::Link(LinkRequest::Hold));
+                    cx.push_request(outgoing.link.id, Request::Link(LinkRequest::Hold));
                 }
             }
         }
+
         for handle in (0..).take(session.slots.len()) {
             session.remove(cx, handle, Slot::Free);
         }
-        cx.attaching.take_if(|one| one.place.0 == channel);
-        cx.request.take_if(|one| one.place.0 == channel);
-        cx.act(Action::End(counted(channel)));
-        let error = cx.error(fault);
-        cx.then_send(channel, code::END, &[Value::encoded(&error)]);
+        cx.attaching
+            .take_if(|pending| pending.location.channel == channel);
+        cx.request
+            .take_if(|pending| pending.location.channel == channel);
+        cx.push_action(Action::End(channel_id(channel)));
+        let error = cx.encode_error(fault);
+        cx.push_frame(channel, code::END, &[Value::encoded(&error)]);
     }
 
-    /// What the driver is to do next.
+    /// Returns the driver's next action, and sends the frames that were queued before it.
     #[inline]
     pub fn next_action(&mut self) -> Option<Action> {
         loop {
@@ -258,13 +283,15 @@ impl Endpoint {
         }
     }
 
-    /// Whether [`Endpoint::next_action`] is to be called. Effects can cause that too.
+    /// Whether the driver must call [`Endpoint::next_action`]. Both frames and effects can queue
+    /// actions.
     #[inline]
     pub fn has_actions(&self) -> bool {
         !self.cx.queue.is_empty()
     }
 
-    /// While there is an alarm, the windows of all sessions are closed.
+    /// Sets whether a resource alarm is active. An alarm closes the incoming windows of all
+    /// sessions.
     pub fn set_alarm(&mut self, is_alarmed: bool) {
         self.cx.is_alarmed = is_alarmed;
         for session in self.sessions.iter_mut().flatten() {
@@ -277,7 +304,7 @@ impl Endpoint {
         self.cx.assembling_bytes
     }
 
-    /// The journal has committed up to that index.
+    /// Records that the journal has committed up to `index`.
     pub fn committed(&mut self, index: u64) {
         self.cx.wire.committed = self.cx.wire.committed.max(index);
     }
@@ -285,23 +312,21 @@ impl Endpoint {
     /// Renews credit and windows, and encodes the outcomes that are due. Called once for a batch.
     pub fn flush(&mut self) {
         self.cx.wire.flush();
-        while let Some((channel, handle)) = self.cx.running_low.pop() {
+        while let Some(Renewal { channel, handle }) = self.cx.renewals.pop() {
             let Some(Some(session)) = self.sessions.get_mut(usize::from(channel)) else {
                 continue;
             };
-            match handle.map(|handle| session.slots.get_mut(handle as usize)) {
-                Some(Some(Slot::Incoming(incoming))) => {
+            if let Some(handle) = handle {
+                if let Some(Slot::Incoming(incoming)) = session.slots.get_mut(handle as usize) {
                     incoming.grant(&mut self.cx, &mut session.window);
                 }
-                None if session.window.incoming <= WINDOW / 2 && !self.cx.is_alarmed => {
-                    session.window.send_flow(&mut self.cx, &[]);
-                }
-                _ => {}
+            } else if session.window.incoming <= WINDOW / 2 && !self.cx.is_alarmed {
+                session.window.send_flow(&mut self.cx, &[]);
             }
         }
     }
 
-    /// The smallest index that output waits for.
+    /// Returns the lowest journal index that output waits for.
     pub fn waits_for(&self) -> Option<u64> {
         self.cx.wire.waits_for()
     }
@@ -311,7 +336,7 @@ impl Endpoint {
         self.cx.wire.discard_waiting();
     }
 
-    /// Moves what is to be sent to `sending`, if that is empty.
+    /// Moves the pending bytes to `sending`, if that buffer is empty.
     pub fn hand_over(&mut self, sending: &mut SendBuffer) {
         sending.take_over(&mut self.cx.wire.outbox);
     }
@@ -321,7 +346,7 @@ impl Endpoint {
         self.last_sent_ms = now_ms;
     }
 
-    /// The credit of deliveries that were dropped, or that wait for a window.
+    /// Takes the credit of deliveries that were dropped, or that wait for a window.
     pub fn take_credit(&mut self) -> u64 {
         std::mem::take(&mut self.cx.wire.credit)
     }
@@ -331,12 +356,12 @@ impl Endpoint {
         self.cx.wire.pending_bytes()
     }
 
-    /// The messages from that link whose outcomes wait for a commit.
+    /// Returns the number of the link's publishes whose outcomes wait for a commit.
     pub fn unconfirmed(&self, link: ChannelId) -> u64 {
         self.cx.wire.unconfirmed(link)
     }
 
-    /// When [`Endpoint::rest`] is to be called.
+    /// Returns the time at which to call [`Endpoint::rest`] for a heartbeat.
     pub fn heartbeat_due(&self) -> Option<u64> {
         (self.heartbeat_ms > 0).then_some(self.last_sent_ms + self.heartbeat_ms)
     }
@@ -363,7 +388,7 @@ impl Endpoint {
     }
 }
 
-/// The number under which a session counts as a channel.
-fn counted(channel: u16) -> ChannelId {
+/// Returns the ID under which a session counts against the channel limit. IDs start at 1.
+fn channel_id(channel: u16) -> ChannelId {
     ChannelId(std::num::NonZeroU16::MIN.saturating_add(channel))
 }

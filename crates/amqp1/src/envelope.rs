@@ -24,22 +24,24 @@ pub struct Scratch {
 impl Scratch {
     /// Frees the buffers that are as large as a message.
     pub fn trim(&mut self) {
-        (self.assembled, self.joined) = Default::default();
+        self.assembled = Vec::new();
+        self.joined = Vec::new();
     }
 }
 
 /// A message that the driver is to publish before it passes on the next frame.
 #[derive(Clone, Copy, Debug)]
 pub struct Transfer<'a> {
-    /// Its link.
+    /// The link's channel in the shard.
     pub channel: ChannelKey,
-    /// Its delivery number, unless the client wants no outcome.
+    /// The delivery number, or `None` if the client wants no outcome.
     pub delivery: Option<u32>,
     /// The message.
     pub publish: PublishRef<'a>,
 }
 
-/// All of the last publish but its body.
+/// The route and the converted properties of the last publish. They are reused for the next message
+/// if only its body differs.
 #[derive(Debug, Default)]
 pub(crate) struct Envelope {
     channel: Option<ChannelKey>,
@@ -47,25 +49,29 @@ pub(crate) struct Envelope {
     exchange: Vec<u8>,
     key: Vec<u8>,
     properties: Vec<u8>,
-    /// It also fits the messages from the link with this serial number that begin with `head`.
+    /// The serial number of the link on which the last message arrived.
     serial: u64,
+    /// The bytes of the last message before the size of its body; empty if they cannot be reused.
     head: Vec<u8>,
 }
 
 impl Envelope {
     #[inline]
-    pub(crate) fn address(&mut self, channel: ChannelKey, delivery: Option<u32>) {
+    pub(crate) fn set_delivery(&mut self, channel: ChannelKey, delivery: Option<u32>) {
         self.channel = Some(channel);
         self.delivery = delivery;
     }
 
-    /// The body of a message that differs from the last in nothing else.
+    /// Returns the body of `message` if its link and its other sections match the last message's.
     #[inline]
-    pub(crate) fn repeat<'a>(&self, serial: u64, message: &'a [u8]) -> Option<&'a [u8]> {
-        content_after(&self.head, message).filter(|_| self.serial == serial)
+    pub(crate) fn body_if_unchanged<'a>(&self, serial: u64, message: &'a [u8]) -> Option<&'a [u8]> {
+        if self.serial != serial {
+            return None;
+        }
+        content_after(&self.head, message)
     }
 
-    /// Returns the body.
+    /// Sets the route and the properties from a new message, and returns its body.
     #[inline(never)]
     pub(crate) fn fill<'a>(
         &mut self,
@@ -89,34 +95,25 @@ impl Envelope {
         };
         (*address.exchange).clone_into(&mut self.exchange);
         (*address.key).clone_into(&mut self.key);
-        let is_keys = match sections.message_annotations.get(b"x-cc") {
-            Value::List(mut keys) | Value::Array(mut keys) => {
-                keys.all(|key| matches!(key, Value::String(_)))
-            }
-            other => other == Value::Null,
-        };
-        if !is_keys {
-            return Err(Fault::link(
-                condition::INVALID_FIELD,
-                "the annotation x-cc must be a list of strings",
-            ));
-        }
+        check_cc(sections)?;
+
         self.properties.clear();
         write_stored(sections, &mut self.properties);
         let (original, converted) = Properties::split(&self.properties);
         if original.len().max(converted.len()) > SECTIONS_BYTES_MAX {
-            let why = format!(
+            let description = format!(
                 "the properties and annotations of a message exceed {SECTIONS_BYTES_MAX} bytes"
             );
-            return Err(Fault::link(condition::RESOURCE_LIMIT_EXCEEDED, why));
+            return Err(Fault::link(condition::RESOURCE_LIMIT_EXCEEDED, description));
         }
+
         self.serial = serial;
-        self.head.extend_from_slice(
-            sections
-                .head(message)
-                .filter(|head| head.len() <= SECTIONS_BYTES_MAX)
-                .unwrap_or_default(),
-        );
+        if let Some(head) = sections.head(message)
+            && head.len() <= SECTIONS_BYTES_MAX
+        {
+            self.head.extend_from_slice(head);
+        }
+
         Ok(match sections.payload() {
             Cow::Borrowed(body) => body,
             Cow::Owned(body) => {
@@ -126,10 +123,12 @@ impl Envelope {
         })
     }
 
+    /// Combines the envelope with a body.
     #[inline]
     pub(crate) fn transfer<'a>(&'a self, body: &'a [u8]) -> Option<Transfer<'a>> {
         let publish = PublishRef {
-            // Comparing the dangling pointer of an empty vector is slow on some processors.
+            // An empty name borrows from `properties`, because comparing the dangling pointer of
+            // an empty vector is slow on some processors.
             exchange: if self.exchange.is_empty() {
                 self.properties.get(..0)?
             } else {
@@ -152,29 +151,59 @@ impl Envelope {
     }
 }
 
-/// The sections of a message, with all but the body checked.
+/// Splits a message into its sections, and checks all of them except the body.
 #[inline(never)]
 pub(crate) fn read_message(message: &[u8]) -> Result<Sections<'_>, Fault> {
-    let why = "a message is malformed, or nests values more than 32 deep";
-    let sections = Sections::read(message).and_then(|sections| sections.check().map(|()| sections));
-    sections.map_err(|_| Fault::link(condition::DECODE_ERROR, why))
+    match Sections::read(message) {
+        Ok(sections) if sections.check().is_ok() => Ok(sections),
+        _ => Err(Fault::link(
+            condition::DECODE_ERROR,
+            "a message is malformed, or nests values more than 32 deep",
+        )),
+    }
 }
 
+/// Checks that the annotation `x-cc` is absent or a list of strings.
+#[inline]
+fn check_cc(sections: &Sections<'_>) -> Result<(), Fault> {
+    let is_valid = match sections.message_annotations.get(b"x-cc") {
+        Value::List(mut keys) | Value::Array(mut keys) => {
+            keys.all(|key| matches!(key, Value::String(_)))
+        }
+        Value::Null => true,
+        _ => false,
+    };
+    if !is_valid {
+        return Err(Fault::link(
+            condition::INVALID_FIELD,
+            "the annotation x-cc must be a list of strings",
+        ));
+    }
+    Ok(())
+}
+
+/// Parses the `to` property of a message that is sent to an anonymous target.
 fn address_of<'a>(sections: &Sections<'a>) -> Result<Address<'a>, Fault> {
-    let [_, _, to] = sections.properties.fields();
-    let why = "a message on a link without a target address needs the property to";
-    let to = to
-        .text()
-        .ok_or_else(|| Fault::link(condition::PRECONDITION_FAILED, why))?;
+    let [_message_id, _user_id, to] = sections.properties.fields();
+    let Some(to) = to.text() else {
+        return Err(Fault::link(
+            condition::PRECONDITION_FAILED,
+            "a message on a link without a target address needs the property to",
+        ));
+    };
     Address::parse(to).ok_or_else(|| Fault::link(condition::PRECONDITION_FAILED, bad_address(to)))
 }
 
 fn subject_of<'a>(sections: &Sections<'a>) -> Result<&'a [u8], Fault> {
-    let [_, _, _, subject] = sections.properties.fields();
-    let why = "the subject is the routing key, and must not exceed 255 bytes";
-    Some(subject.text().unwrap_or_default())
-        .filter(|key| key.len() <= Name::BYTES_MAX)
-        .ok_or_else(|| Fault::link(condition::PRECONDITION_FAILED, why))
+    let [_message_id, _user_id, _to, subject] = sections.properties.fields();
+    let key = subject.text().unwrap_or_default();
+    if key.len() > Name::BYTES_MAX {
+        return Err(Fault::link(
+            condition::PRECONDITION_FAILED,
+            "the subject is the routing key, and must not exceed 255 bytes",
+        ));
+    }
+    Ok(key)
 }
 
 pub(crate) fn bad_address(address: &[u8]) -> String {

@@ -1,4 +1,4 @@
-//! Errors (AMQP 1.0 §2.8.14), and what each of them ends.
+//! Errors (AMQP 1.0 §2.8.14), each of which closes a link, a session or the connection.
 
 use std::fmt;
 
@@ -29,7 +29,16 @@ pub mod condition {
     pub const MESSAGE_SIZE_EXCEEDED: &str = "amqp:link:message-size-exceeded";
 }
 
-/// What an error ends.
+/// The reply codes of AMQP 0-9-1 by which [`crate::Terms::describe`] classifies refusals.
+pub(crate) mod reply_code {
+    pub(crate) const ACCESS_REFUSED: u16 = 403;
+    pub(crate) const NOT_FOUND: u16 = 404;
+    pub(crate) const RESOURCE_LOCKED: u16 = 405;
+    pub(crate) const PRECONDITION_FAILED: u16 = 406;
+    pub(crate) const NOT_IMPLEMENTED: u16 = 540;
+}
+
+/// The part of a connection that an error closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
     Link,
@@ -46,7 +55,7 @@ struct Details {
     scope: Scope,
     condition: &'static str,
     description: String,
-    /// An encoded map, or nothing.
+    /// The encoded `info` map, which is empty if the error has none.
     info: Vec<u8>,
 }
 
@@ -60,10 +69,10 @@ impl Fault {
     /// An error that closes the connection, with one of [`condition`].
     #[cold]
     pub fn new(condition: &'static str, description: impl Into<String>) -> Self {
-        Self::of(Scope::Connection, condition, description.into())
+        Self::with_scope(Scope::Connection, condition, description.into())
     }
 
-    fn of(scope: Scope, condition: &'static str, description: String) -> Self {
+    fn with_scope(scope: Scope, condition: &'static str, description: String) -> Self {
         Self(Box::new(Details {
             scope,
             condition,
@@ -75,11 +84,10 @@ impl Fault {
     /// Whether a connection that is refused with this error may succeed later without a change.
     #[doc(hidden)]
     pub fn is_temporary(&self) -> bool {
-        [
-            condition::CONNECTION_FORCED,
-            condition::RESOURCE_LIMIT_EXCEEDED,
-        ]
-        .contains(&self.0.condition)
+        matches!(
+            self.condition(),
+            condition::CONNECTION_FORCED | condition::RESOURCE_LIMIT_EXCEEDED
+        )
     }
 
     pub(crate) fn scope(&self) -> Scope {
@@ -92,12 +100,12 @@ impl Fault {
 
     #[cold]
     pub(crate) fn session(condition: &'static str, description: impl Into<String>) -> Self {
-        Self::of(Scope::Session, condition, description.into())
+        Self::with_scope(Scope::Session, condition, description.into())
     }
 
     #[cold]
     pub(crate) fn link(condition: &'static str, description: impl Into<String>) -> Self {
-        Self::of(Scope::Link, condition, description.into())
+        Self::with_scope(Scope::Link, condition, description.into())
     }
 
     pub(crate) fn with_info(mut self, entries: &[(&str, Value<'_>)]) -> Self {
@@ -110,7 +118,7 @@ impl Fault {
         self
     }
 
-    /// The description is shortened so that the error fits into a frame of that size.
+    /// Encodes the error. Its description is shortened to fit into a frame of `frame_max` bytes.
     pub(crate) fn encode(&self, frame_max: u32) -> Vec<u8> {
         let Details {
             condition,
@@ -143,5 +151,5 @@ impl From<Malformed> for Fault {
 
 const DESCRIPTION_BYTES_MAX: usize = 1024;
 
-/// For the frame around an error, and its condition.
+/// The space reserved for an error's condition and for the frame around it.
 const FRAME_RESERVE_BYTES: usize = 128;

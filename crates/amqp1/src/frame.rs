@@ -1,4 +1,8 @@
 //! Protocol headers and frames (AMQP 1.0 §2.2, §2.3).
+//!
+//! ```text
+//! frame := size:u32 data_offset:u8 type:u8 channel:u16 [extended header] body
+//! ```
 
 use menzil_amqp1_codec::{Items, Malformed, Value, code, read_composite, write_list};
 use menzil_model::wire::Writer as _;
@@ -7,14 +11,25 @@ use crate::fault::{Fault, condition::FRAMING_ERROR};
 
 pub(crate) const AMQP_HEADER: [u8; 8] = *b"AMQP\x00\x01\x00\x00";
 pub(crate) const SASL_HEADER: [u8; 8] = *b"AMQP\x03\x01\x00\x00";
-pub(crate) const HEARTBEAT: [u8; 8] = [0, 0, 0, 8, 2, 0, 0, 0];
+pub(crate) const HEARTBEAT: [u8; 8] = [0, 0, 0, 8, DATA_OFFSET, AMQP, 0, 0];
+
+/// The size of a frame header without an extension.
+const HEADER_BYTES: u32 = 8;
+/// The data offset counts words of this size.
+const WORD_BYTES: u32 = 4;
+/// The data offset of a frame without an extended header.
+const DATA_OFFSET: u8 = 2;
+
+/// The first bytes of a performative whose descriptor is a one-byte number.
+const DESCRIBED: u8 = 0x00;
+const SMALL_ULONG: u8 = 0x53;
 
 /// The types of frames.
 pub(crate) const AMQP: u8 = 0;
 pub(crate) const SASL: u8 = 1;
 
 /// The frame size that every peer accepts.
-pub(crate) const FRAME_BYTES_LEAST: u32 = 512;
+pub(crate) const FRAME_BYTES_MIN: u32 = 512;
 
 /// Whether the input begins with a protocol header of AMQP 1.0.
 pub fn is_protocol_header(input: &[u8]) -> bool {
@@ -31,13 +46,17 @@ pub struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// Whether it may be received while the actions of earlier frames still wait.
+    /// Whether the frame is a `disposition`, which may be handled while the actions of earlier
+    /// frames still wait.
     #[inline]
     pub fn is_disposition(&self) -> bool {
-        matches!(self.body, [0, 0x53, number, ..] if u16::from(*number) == code::DISPOSITION)
+        match *self.body {
+            [DESCRIBED, SMALL_ULONG, number, ..] => u16::from(number) == code::DISPOSITION,
+            _ => false,
+        }
     }
 
-    /// The descriptor and the fields of its performative, and its payload.
+    /// Returns the descriptor and the fields of the frame's performative, and the payload after it.
     #[inline]
     pub(crate) fn read(&self) -> Result<(u16, Items<'a>, &'a [u8]), Malformed> {
         let (code, fields, payload) = read_composite(self.body)?;
@@ -49,29 +68,28 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// The first frame and the input behind it; `None` if it is incomplete. Its size is checked as soon
-/// as its header is there.
+/// Splits the first frame from the rest of the input, or returns `None` if it is incomplete. The
+/// size is checked as soon as the header has arrived.
 #[inline]
 pub fn split_frame(input: &[u8], bytes_max: u32) -> Result<Option<(Frame<'_>, &[u8])>, Fault> {
-    let Some(&[a, b, c, d, offset, kind, high, low]) = input.first_chunk() else {
+    let Some(&[s0, s1, s2, s3, data_offset, kind, high, low]) = input.first_chunk() else {
         return Ok(None);
     };
-    let size = u32::from_be_bytes([a, b, c, d]);
-    let offset = u32::from(offset) * 4;
-    if size > bytes_max || !(8..=size).contains(&offset) {
+    let size = u32::from_be_bytes([s0, s1, s2, s3]);
+    let body_start = u32::from(data_offset) * WORD_BYTES;
+    if size > bytes_max || !(HEADER_BYTES..=size).contains(&body_start) {
         return Err(bad_header(size, bytes_max));
     }
-    Ok(input.split_at_checked(size as usize).map(|(frame, rest)| {
-        let body = frame.get(offset as usize..).unwrap_or_default();
-        (
-            Frame {
-                kind,
-                channel: u16::from_be_bytes([high, low]),
-                body,
-            },
-            rest,
-        )
-    }))
+
+    let Some((bytes, rest)) = input.split_at_checked(size as usize) else {
+        return Ok(None);
+    };
+    let frame = Frame {
+        kind,
+        channel: u16::from_be_bytes([high, low]),
+        body: bytes.get(body_start as usize..).unwrap_or_default(),
+    };
+    Ok(Some((frame, rest)))
 }
 
 #[cold]
@@ -99,11 +117,11 @@ pub(crate) fn write_frame(
 ) {
     let start = out.len();
     let [high, low] = channel.to_be_bytes();
-    out.put(&[0, 0, 0, 0, 2, kind, high, low]);
+    out.put(&[0, 0, 0, 0, DATA_OFFSET, kind, high, low]);
     body(out);
     let size = u32::try_from(out.len() - start).unwrap_or(u32::MAX);
-    if let Some(place) = out.get_mut(start..start + 4) {
-        place.copy_from_slice(&size.to_be_bytes());
+    if let Some(size_field) = out.get_mut(start..start + 4) {
+        size_field.copy_from_slice(&size.to_be_bytes());
     }
 }
 
@@ -117,7 +135,7 @@ pub(crate) fn write_performative(out: &mut Vec<u8>, channel: u16, code: u16, fie
     write_frame(out, kind, channel, |out| write_list(out, code, fields));
 }
 
-/// What `write` appends to an empty buffer.
+/// Returns the bytes that `write` appends to an empty buffer.
 pub(crate) fn encoded(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut out = Vec::new();
     write(&mut out);

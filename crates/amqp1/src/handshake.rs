@@ -7,13 +7,18 @@ use menzil_model::{Name, Table};
 use crate::context::Terms;
 use crate::fault::{Fault, condition};
 use crate::frame::{
-    AMQP, AMQP_HEADER, FRAME_BYTES_LEAST, SASL, SASL_HEADER, encoded, split_frame,
-    write_performative,
+    AMQP, AMQP_HEADER, FRAME_BYTES_MIN, SASL, SASL_HEADER, encoded, split_frame, write_performative,
 };
 use crate::performative::Fields;
 
-/// As in RabbitMQ. A shorter one would have the broker send little but heartbeats.
-const IDLE_MS_LEAST: u32 = 1000;
+/// The shortest idle timeout that a client may request, as in RabbitMQ. It limits the rate of
+/// heartbeats.
+const IDLE_MS_MIN: u32 = 1000;
+
+/// The positions and the number of the fields of `open`.
+const OPEN_CONTAINER_ID: usize = 0;
+const OPEN_PROPERTIES: usize = 9;
+const OPEN_FIELD_COUNT: usize = 10;
 
 /// The state of a connection until its `open`.
 #[derive(Debug)]
@@ -23,6 +28,7 @@ pub struct Handshake {
     frame_max: u32,
 }
 
+/// The header or frame that the client must send next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     SaslHeader,
@@ -33,21 +39,21 @@ enum Stage {
     Open,
 }
 
-/// What the input has asked for.
+/// The result of one step of the handshake.
 #[derive(Debug)]
 pub enum Progress<'a> {
     /// More input is needed.
     Incomplete,
-    /// Nothing; the next step can follow.
+    /// The driver can take the next step at once.
     Continue,
-    /// To be answered with [`Handshake::write_outcome`].
+    /// The client has sent its credentials. Answer with [`Handshake::write_outcome`].
     Login {
-        /// One of those that are offered.
+        /// The SASL mechanism that the client chose from those offered.
         mechanism: &'static str,
-        /// The credentials in its format.
+        /// The credentials, in the mechanism's format.
         response: &'a [u8],
     },
-    /// To be answered with [`crate::Endpoint::open`] or [`write_close`].
+    /// The client has sent `open`. Answer with [`crate::Endpoint::open`] or [`write_close`].
     Open(Open),
 }
 
@@ -58,29 +64,29 @@ pub enum Login {
     Accepted = 0,
     /// The credentials are wrong.
     Refused = 1,
-    /// They cannot be checked now.
+    /// The credentials cannot be checked now.
     Later = 4,
 }
 
-/// What a client has sent in `open`.
+/// The fields of a client's `open`.
 #[derive(Clone, Debug)]
 pub struct Open {
     /// The client's name for itself.
     pub container: Name,
-    /// `None` for the default one.
+    /// The requested virtual host, or `None` for the default.
     pub virtual_host: Option<Name>,
     /// The largest frame that the client accepts.
     pub frame_max: u32,
-    /// The highest channel number that it accepts.
+    /// The highest channel number that the client accepts.
     pub channel_max: u32,
-    /// It expects a frame at least this often; 0 is never.
+    /// The client expects a frame at least this often; 0 disables its timeout.
     pub idle_ms: u32,
-    /// Its properties.
+    /// The client's connection properties.
     pub properties: Table,
 }
 
 impl Handshake {
-    /// `frame_max` limits the frames before `open` and that one.
+    /// Starts a handshake. `frame_max` limits the size of the frames up to and including `open`.
     pub fn new(mechanisms: Vec<&'static str>, frame_max: u32) -> Self {
         Self {
             stage: Stage::SaslHeader,
@@ -106,8 +112,10 @@ impl Handshake {
                 return Ok(Progress::Incomplete);
             };
             *input = rest;
-            return self.header(*header, out).map(|()| Progress::Continue);
+            self.header(*header, out)?;
+            return Ok(Progress::Continue);
         }
+
         let Some((frame, rest)) = split_frame(input, self.frame_max)? else {
             return Ok(Progress::Incomplete);
         };
@@ -115,10 +123,11 @@ impl Handshake {
         if frame.body.is_empty() {
             return Ok(Progress::Continue);
         }
+
         match (self.stage, frame.kind, frame.read()?) {
             (Stage::Init, SASL, (code::SASL_INIT, fields, _)) => self.init(fields, out),
             (Stage::Response, SASL, (code::SASL_RESPONSE, fields, _)) => {
-                Ok(self.login("PLAIN", Fields(fields).bytes()?.unwrap_or_default()))
+                Ok(self.login("PLAIN", Fields::new(fields).bytes()?.unwrap_or_default()))
             }
             (Stage::Open, AMQP, (code::OPEN, fields, _)) => Open::read(fields).map(Progress::Open),
             _ => Err(Fault::new(
@@ -133,13 +142,14 @@ impl Handshake {
         let expected = if is_sasl { SASL_HEADER } else { AMQP_HEADER };
         out.put(&expected);
         if header != expected {
-            let why = if is_sasl {
+            let description = if is_sasl {
                 "the client did not start with SASL: enable SASL in it"
             } else {
                 "the protocol header after SASL is wrong"
             };
-            return Err(Fault::new(condition::NOT_ALLOWED, why));
+            return Err(Fault::new(condition::NOT_ALLOWED, description));
         }
+
         self.stage = if is_sasl { Stage::Init } else { Stage::Open };
         if is_sasl {
             let mechanisms = encoded(|out| write_array(out, true, &self.mechanisms));
@@ -154,13 +164,13 @@ impl Handshake {
     }
 
     fn init<'a>(&mut self, fields: Items<'a>, out: &mut Vec<u8>) -> Result<Progress<'a>, Fault> {
-        let mut fields = Fields(fields);
+        let mut fields = Fields::new(fields);
         let chosen = fields.bytes()?;
         let response = fields.bytes()?.unwrap_or_default();
         let Some(&mechanism) = self
             .mechanisms
             .iter()
-            .find(|one| Some(one.as_bytes()) == chosen)
+            .find(|offered| Some(offered.as_bytes()) == chosen)
         else {
             Self::write_outcome(Login::Refused, out);
             return Err(Fault::new(
@@ -192,7 +202,7 @@ impl Handshake {
 
 impl Open {
     fn read(fields: Items<'_>) -> Result<Self, Fault> {
-        let mut fields = Fields(fields);
+        let mut fields = Fields::new(fields);
         let container = Name::cut(fields.bytes()?.ok_or(Malformed)?);
         let virtual_host = fields
             .bytes()?
@@ -200,24 +210,26 @@ impl Open {
         let open = Self {
             container,
             virtual_host: virtual_host.map(|name| Name::new(name).unwrap_or_else(Name::empty)),
-            frame_max: fields.optional()?.unwrap_or(u32::MAX),
-            channel_max: fields.optional()?.unwrap_or(0xFFFF),
-            idle_ms: fields.optional()?.unwrap_or_default(),
+            frame_max: fields.optional_number()?.unwrap_or(u32::MAX),
+            channel_max: fields.optional_number()?.unwrap_or(0xFFFF),
+            idle_ms: fields.optional_number()?.unwrap_or_default(),
+            // The locales and capabilities are ignored.
             properties: to_table(fields.skip(4)?.map()?.pairs()),
         };
-        if open.frame_max < FRAME_BYTES_LEAST {
-            let why = format!(
-                "max-frame-size is {}; it must be at least {FRAME_BYTES_LEAST}",
+        if open.frame_max < FRAME_BYTES_MIN {
+            let description = format!(
+                "max-frame-size is {}; it must be at least {FRAME_BYTES_MIN}",
                 open.frame_max
             );
-            return Err(Fault::new(condition::FRAME_SIZE_TOO_SMALL, why));
+            return Err(Fault::new(condition::FRAME_SIZE_TOO_SMALL, description));
         }
-        if (1..IDLE_MS_LEAST).contains(&open.idle_ms) {
-            let why = format!(
-                "idle-time-out is {} ms; it must be 0 or at least {IDLE_MS_LEAST}",
+
+        if (1..IDLE_MS_MIN).contains(&open.idle_ms) {
+            let description = format!(
+                "idle-time-out is {} ms; it must be 0 or at least {IDLE_MS_MIN}",
                 open.idle_ms
             );
-            return Err(Fault::new(condition::NOT_ALLOWED, why));
+            return Err(Fault::new(condition::NOT_ALLOWED, description));
         }
         Ok(open)
     }
@@ -225,29 +237,33 @@ impl Open {
 
 /// Appends the broker's `open`.
 pub(crate) fn write_open(terms: &Terms, properties: &[(&str, &str)], out: &mut Vec<u8>) {
-    let message_ids = menzil_core::forwarding::CAPABILITY;
-    let capabilities = ["LINK_PAIR_V1_0", "ANONYMOUS-RELAY", message_ids];
-    let capabilities = encoded(|out| write_array(out, true, capabilities));
+    let names = [
+        "LINK_PAIR_V1_0",
+        "ANONYMOUS-RELAY",
+        menzil_core::forwarding::CAPABILITY,
+    ];
+    let capabilities = encoded(|out| write_array(out, true, names));
     let entries = properties
         .iter()
         .map(|(key, value)| (Value::symbol(key), Value::string(value)));
     let properties = encoded(|out| write_map(out, entries));
     let fields = [
         Value::string(&terms.container),
-        Value::Null,
+        Value::Null, // hostname
         Value::U32(terms.frame_max),
         Value::U16(terms.channel_max),
         Value::U32(terms.idle_ms),
-        Value::Null,
-        Value::Null,
+        Value::Null, // outgoing-locales
+        Value::Null, // incoming-locales
         Value::encoded(&capabilities),
-        Value::Null,
+        Value::Null, // desired-capabilities
         Value::encoded(&properties),
     ];
     write_performative(out, 0, code::OPEN, &fields);
 }
 
-/// Appends a `close` with an error, after the `open` that must precede it unless that is sent.
+/// Appends a `close` with an error. Unless `is_open`, the `open` that the protocol requires is
+/// appended first.
 pub fn write_close(fault: &Fault, is_open: bool, out: &mut Vec<u8>) {
     if !is_open {
         let properties = encoded(|out| {
@@ -259,14 +275,16 @@ pub fn write_close(fault: &Fault, is_open: bool, out: &mut Vec<u8>) {
                 )],
             );
         });
-        let mut fields = [Value::Null; 10];
-        (fields[0], fields[9]) = (Value::string("menzil"), Value::encoded(&properties));
+        let mut fields = [Value::Null; OPEN_FIELD_COUNT];
+        fields[OPEN_CONTAINER_ID] = Value::string("menzil");
+        fields[OPEN_PROPERTIES] = Value::encoded(&properties);
         write_performative(out, 0, code::OPEN, &fields);
     }
+
     write_performative(
         out,
         0,
         code::CLOSE,
-        &[Value::encoded(&fault.encode(FRAME_BYTES_LEAST))],
+        &[Value::encoded(&fault.encode(FRAME_BYTES_MIN))],
     );
 }

@@ -4,16 +4,16 @@ use menzil_amqp1_codec::{Value, code, write_list};
 use menzil_core::Refusal;
 use menzil_model::Name;
 
-use crate::context::Context;
+use crate::context::{Context, LinkLocation, Renewal};
 use crate::envelope::{Envelope, read_message};
 use crate::fault::{Fault, Scope, condition};
 use crate::frame::encoded;
-use crate::performative::{Part, SETTLED, UNSETTLED};
+use crate::performative::{SETTLED, TransferFrame, UNSETTLED};
 use crate::session::Link;
 use crate::window::Window;
 use crate::wire::{Outcome, RELEASED};
 
-/// The messages that a client may send before it hears from the broker.
+/// The link credit that the broker grants to a sender.
 const CREDIT: u32 = 1000;
 const MANAGEMENT_CREDIT: u32 = 8;
 
@@ -34,24 +34,25 @@ pub(crate) enum Target {
     Management,
 }
 
-/// See the module.
+/// The state of an incoming link, and of the delivery that is in progress on it.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     pub(crate) link: Link,
-    /// Tells it from all other links that its connection has had.
+    /// A number that no other link of this connection has had.
     serial: u64,
     pub(crate) target: Target,
     pub(crate) sender_mode: Option<u32>,
-    /// The delivery that is being received or published.
+    /// The number of the current delivery, which is being received or published.
     id: u32,
     is_settled: bool,
-    /// Its tag, if the target is anonymous.
+    /// The tag of the current delivery. It is kept only if the target is anonymous.
     tag: Vec<u8>,
-    /// Its bytes so far, while more frames are to come.
+    /// The payload received so far, while more frames of the delivery are expected.
     partial: Option<Vec<u8>>,
-    /// It has matched no queue.
+    /// Whether the current delivery has matched no queue.
     pub(crate) is_unroutable: bool,
-    /// Outcomes for negative confirms that are about to come, by their sequences.
+    /// The sequence number and encoded outcome of each refused publish whose confirm has not
+    /// arrived yet.
     rejections: Vec<(u64, Box<[u8]>)>,
 }
 
@@ -86,76 +87,89 @@ impl Incoming {
         }
     }
 
+    /// Restores the link's full credit, and tells the client.
     pub(crate) fn grant(&mut self, cx: &mut Context, window: &mut Window) {
         self.link.credit = self.full_credit();
         window.send_flow(cx, &self.link.flow_fields());
     }
 
-    /// Takes one frame. Returns the message if that is complete.
+    /// Adds a frame to the current delivery, and returns the message if it is complete.
     #[inline]
     pub(crate) fn assemble<'a>(
         &mut self,
         cx: &mut Context,
         channel: u16,
-        part: &Part<'a>,
-        whole: &'a mut Vec<u8>,
+        frame: &TransferFrame<'a>,
+        assembled: &'a mut Vec<u8>,
     ) -> Result<Option<&'a [u8]>, Fault> {
         if self.partial.is_none() {
-            self.begin(part)?;
-        } else if part.id.is_some_and(|id| id != self.id) {
+            self.begin(frame)?;
+        } else if frame.id.is_some_and(|id| id != self.id) {
             return Err(Fault::link(
                 condition::INVALID_FIELD,
                 "the frames of one delivery have different delivery-ids",
             ));
         }
-        self.is_settled |= part.is_settled;
-        let size = (self.partial.as_ref().map_or(0, Vec::len) + part.payload.len()) as u64;
-        if size > cx.terms.message_bytes_max && !part.is_aborted {
-            let why = format!(
+
+        self.is_settled |= frame.is_settled;
+        let size = (self.partial.as_ref().map_or(0, Vec::len) + frame.payload.len()) as u64;
+        if size > cx.terms.message_bytes_max && !frame.is_aborted {
+            let description = format!(
                 "a message exceeds the limit of {} bytes: see message_bytes_max",
                 cx.terms.message_bytes_max
             );
-            return Err(Fault::link(condition::MESSAGE_SIZE_EXCEEDED, why));
+            return Err(Fault::link(condition::MESSAGE_SIZE_EXCEEDED, description));
         }
-        if part.has_more && !part.is_aborted {
-            return self.append(cx, part.payload).map(|()| None);
-        }
-        self.link.count_delivery();
-        if self.link.credit == self.full_credit() / 2 {
-            cx.running_low.push((channel, Some(self.link.handle)));
-        }
-        let begun = self.take_partial(cx);
-        if part.is_aborted {
+        if frame.has_more && !frame.is_aborted {
+            self.append(cx, frame.payload)?;
             return Ok(None);
         }
-        if self.sender_mode == Some(if self.is_settled { UNSETTLED } else { SETTLED }) {
+
+        self.link.count_delivery();
+        if self.link.credit == self.full_credit() / 2 {
+            cx.renewals.push(Renewal {
+                channel,
+                handle: Some(self.link.handle),
+            });
+        }
+
+        let earlier_payload = self.take_partial(cx);
+        if frame.is_aborted {
+            return Ok(None);
+        }
+        let conflicting_mode = if self.is_settled { UNSETTLED } else { SETTLED };
+        if self.sender_mode == Some(conflicting_mode) {
             return Err(Fault::link(
                 condition::INVALID_FIELD,
                 "the settled flag of a transfer contradicts the snd-settle-mode of its link",
             ));
         }
-        Ok(Some(begun.map_or(part.payload, |begun| {
-            *whole = begun;
-            whole.extend_from_slice(part.payload);
-            whole
-        })))
+
+        let Some(earlier_payload) = earlier_payload else {
+            return Ok(Some(frame.payload));
+        };
+        *assembled = earlier_payload;
+        assembled.extend_from_slice(frame.payload);
+        Ok(Some(assembled))
     }
 
+    /// Checks the first frame of a delivery, and makes that delivery the current one.
     #[inline]
-    fn begin(&mut self, part: &Part<'_>) -> Result<(), Fault> {
+    fn begin(&mut self, frame: &TransferFrame<'_>) -> Result<(), Fault> {
         if self.link.credit == 0 {
             return Err(Fault::link(
                 condition::TRANSFER_LIMIT_EXCEEDED,
                 "a transfer exceeds the credit of its link",
             ));
         }
-        if part.format != 0 {
+        if frame.format != 0 {
             return Err(Fault::link(
                 condition::NOT_IMPLEMENTED,
                 "message-format must be 0",
             ));
         }
-        self.id = part.id.ok_or_else(|| {
+
+        self.id = frame.id.ok_or_else(|| {
             Fault::link(
                 condition::INVALID_FIELD,
                 "the first frame of a delivery has no delivery-id",
@@ -164,9 +178,10 @@ impl Incoming {
         self.is_settled = false;
         self.is_unroutable = false;
         if matches!(self.target, Target::Anonymous) {
-            part.tag
+            frame
+                .tag
                 .get(..TAG_BYTES_MAX)
-                .unwrap_or(part.tag)
+                .unwrap_or(frame.tag)
                 .clone_into(&mut self.tag);
         }
         Ok(())
@@ -174,9 +189,9 @@ impl Incoming {
 
     fn append(&mut self, cx: &mut Context, payload: &[u8]) -> Result<(), Fault> {
         if cx.assembling_bytes + payload.len() as u64 > cx.terms.assembling_bytes_max {
-            let why =
+            let description =
                 "the incomplete messages of this connection exceed assembling_bytes_per_connection";
-            return Err(Fault::link(condition::RESOURCE_LIMIT_EXCEEDED, why));
+            return Err(Fault::link(condition::RESOURCE_LIMIT_EXCEEDED, description));
         }
         cx.assembling_bytes += payload.len() as u64;
         self.partial
@@ -187,12 +202,13 @@ impl Incoming {
 
     #[inline]
     pub(crate) fn take_partial(&mut self, cx: &mut Context) -> Option<Vec<u8>> {
-        self.partial
-            .take()
-            .inspect(|bytes| cx.assembling_bytes -= bytes.len() as u64)
+        let bytes = self.partial.take()?;
+        cx.assembling_bytes -= bytes.len() as u64;
+        Some(bytes)
     }
 
-    /// Prepares `envelope` for a complete message and returns its body, or refuses it.
+    /// Prepares `envelope` for a complete message and returns its body. Returns `None` if the
+    /// message is rejected and the link stays attached.
     #[inline]
     pub(crate) fn convert<'a>(
         &self,
@@ -202,8 +218,8 @@ impl Incoming {
         envelope: &mut Envelope,
         joined: &'a mut Vec<u8>,
     ) -> Result<Option<&'a [u8]>, Fault> {
-        envelope.address(cx.key(self.link.id), (!self.is_settled).then_some(self.id));
-        if let Some(body) = envelope.repeat(self.serial, message) {
+        envelope.set_delivery(cx.key(self.link.id), (!self.is_settled).then_some(self.id));
+        if let Some(body) = envelope.body_if_unchanged(self.serial, message) {
             return Ok(Some(body));
         }
         match envelope.fill(
@@ -218,37 +234,43 @@ impl Incoming {
         }
     }
 
-    /// The shard has refused the current delivery.
-    pub(crate) fn refuse_for(
+    /// Handles the shard's refusal of the current delivery.
+    pub(crate) fn handle_refusal(
         &self,
         cx: &mut Context,
         channel: u16,
         refusal: &Refusal,
     ) -> Result<(), Fault> {
-        let fault = cx.fault_of(refusal, (channel, self.link.handle));
+        let fault = cx.fault_of(
+            refusal,
+            LinkLocation {
+                channel,
+                handle: self.link.handle,
+            },
+        );
         if fault.scope() == Scope::Link && fault.condition() != condition::UNAUTHORIZED_ACCESS {
             return self.refuse(cx, channel, fault);
         }
         Err(fault)
     }
 
-    /// As in RabbitMQ, only a link with an anonymous target outlives a message that it cannot take.
+    /// Refuses the current delivery. As in RabbitMQ, the link stays attached only if its target is
+    /// anonymous and the delivery is unsettled.
     #[cold]
     fn refuse(&self, cx: &mut Context, channel: u16, fault: Fault) -> Result<(), Fault> {
-        match (self.target == Target::Anonymous, self.is_settled) {
-            (true, true) => {
-                return Err(fault.with_info(&[("delivery-tag", Value::Binary(&self.tag))]));
-            }
-            (true, false) => {
-                self.settle_current(cx, channel, Some(rejected(cx, &fault)));
-                return Ok(());
-            }
-            (false, _) => self.settle_current(cx, channel, Some(RELEASED.into())),
+        if self.target != Target::Anonymous {
+            self.settle_current(cx, channel, Some(RELEASED.into()));
+            return Err(fault);
         }
-        Err(fault)
+        if self.is_settled {
+            return Err(fault.with_info(&[("delivery-tag", Value::Binary(&self.tag))]));
+        }
+        self.settle_current(cx, channel, Some(rejected(cx, &fault)));
+        Ok(())
     }
 
-    /// Gives the current delivery an outcome, if it wants one.
+    /// Sends the outcome of the current delivery, unless the client has settled it. A `state` of
+    /// `None` means `accepted`.
     pub(crate) fn settle_current(&self, cx: &mut Context, channel: u16, state: Option<Box<[u8]>>) {
         if !self.is_settled {
             cx.wire.settle(Outcome {
@@ -262,9 +284,9 @@ impl Incoming {
         }
     }
 
-    /// A queue has refused the publish with that sequence.
+    /// Records why a queue has refused a publish, for the negative confirm that follows.
     pub(crate) fn reject(&mut self, cx: &Context, sequence: u64, queue: &Name, is_disk_full: bool) {
-        let (condition, reason, why) = if is_disk_full {
+        let (condition, reason, description) = if is_disk_full {
             (
                 condition::PRECONDITION_FAILED,
                 "unavailable",
@@ -281,10 +303,12 @@ impl Incoming {
             ("queue", Value::String(queue.as_bytes())),
             ("reason", Value::symbol(reason)),
         ];
-        let fault = Fault::link(condition, format!("queue '{queue}' {why}")).with_info(&info);
+        let fault =
+            Fault::link(condition, format!("queue '{queue}' {description}")).with_info(&info);
         self.rejections.push((sequence, rejected(cx, &fault)));
     }
 
+    /// Converts the shard's confirm into an outcome, which is sent once index `after` is committed.
     #[inline]
     pub(crate) fn confirm(
         &mut self,
@@ -294,21 +318,14 @@ impl Incoming {
         sequence: u64,
         accepted: bool,
     ) {
+        // The shard's sequence number is the delivery number plus one.
         let id = u32::try_from(sequence - 1).unwrap_or_default();
-        let state = if accepted {
-            (self.is_unroutable && id == self.id).then(|| RELEASED.into())
+        let state = if !accepted {
+            Some(self.take_rejection(cx, sequence))
+        } else if self.is_unroutable && id == self.id {
+            Some(RELEASED.into())
         } else {
-            let at = self.rejections.iter().position(|(of, _)| *of == sequence);
-            let unexplained = || {
-                rejected(
-                    cx,
-                    &Fault::link(
-                        condition::RESOURCE_LIMIT_EXCEEDED,
-                        "a queue has refused the message",
-                    ),
-                )
-            };
-            Some(at.map_or_else(unexplained, |at| self.rejections.remove(at).1))
+            None
         };
         cx.wire.settle(Outcome {
             after,
@@ -319,15 +336,27 @@ impl Incoming {
             state,
         });
     }
+
+    /// Takes the outcome that [`Incoming::reject`] has recorded, or else encodes a general one.
+    fn take_rejection(&mut self, cx: &Context, sequence: u64) -> Box<[u8]> {
+        if let Some(index) = self
+            .rejections
+            .iter()
+            .position(|(number, _)| *number == sequence)
+        {
+            let (_, outcome) = self.rejections.remove(index);
+            return outcome;
+        }
+        let fault = Fault::link(
+            condition::RESOURCE_LIMIT_EXCEEDED,
+            "a queue has refused the message",
+        );
+        rejected(cx, &fault)
+    }
 }
 
+/// Encodes the outcome `rejected` with an error.
 fn rejected(cx: &Context, fault: &Fault) -> Box<[u8]> {
-    encoded(|out| {
-        write_list(
-            out,
-            code::REJECTED,
-            &[Value::encoded(&cx.error(Some(fault)))],
-        );
-    })
-    .into()
+    let error = cx.encode_error(Some(fault));
+    encoded(|out| write_list(out, code::REJECTED, &[Value::encoded(&error)])).into()
 }

@@ -4,38 +4,47 @@ mod request;
 
 use menzil_amqp1_codec::{
     Compound, Sections, Value, code, escape, write_array, write_descriptor, write_list, write_map,
-    write_table,
+    write_table, write_value,
 };
 use menzil_core::{Object, QueueInfo, Refusal, Reply};
 use menzil_model::table::{Fields, Value as Field};
 use menzil_model::wire::Writer as _;
 use menzil_model::{Name, Table, TableBuilder};
 
-use self::request::Asked;
-use crate::context::{Action, Context, Place};
-use crate::fault::{Fault, condition};
+use self::request::{InvalidRequest, ParsedRequest};
+use crate::context::{Action, Context, LinkLocation};
+use crate::fault::{Fault, condition, reply_code};
 use crate::frame::encoded;
 use crate::outgoing::Outgoing;
 use crate::session::{Session, Slot};
-use crate::window::{BLOCKED_BYTES_MAX, Head};
+use crate::window::{BLOCKED_BYTES_MAX, DeliveryHead};
 
 pub(crate) const ADDRESS: &str = "/management";
+
+// The HTTP statuses of responses.
+const OK: u16 = 200;
+const CREATED: u16 = 201;
+const NO_CONTENT: u16 = 204;
+const BAD_REQUEST: u16 = 400;
+const FORBIDDEN: u16 = 403;
+const NOT_FOUND: u16 = 404;
+const CONFLICT: u16 = 409;
 
 /// A request that awaits its answer.
 #[derive(Debug)]
 pub(crate) struct Pending {
-    /// Of the link that it came on.
-    pub(crate) place: Place,
+    /// The link on which the request arrived.
+    pub(crate) location: LinkLocation,
     /// The handle of the link for the response.
-    partner: u32,
-    /// The encoded identifier of its message.
+    response_link: u32,
+    /// The encoded `message-id` of the request.
     id: Vec<u8>,
-    subject: Subject,
+    operation: Operation,
 }
 
-/// What the answer depends on.
+/// The kind of request, as far as the response depends on it.
 #[derive(Debug)]
-enum Subject {
+enum Operation {
     Other,
     Bind,
     Unbind,
@@ -46,20 +55,21 @@ enum Subject {
     },
 }
 
-/// What the shard or the driver has answered.
+/// The result of a request, from the shard or the driver.
 pub(crate) enum Answer<'a> {
     Reply(&'a Reply),
     Queue(&'a QueueInfo),
     Bindings(&'a [Table]),
     Refused(&'a Refusal),
     Done,
+    /// The request is invalid. The fields are the HTTP status and a description.
     Invalid(u16, &'a str),
 }
 
 impl Session {
-    /// Takes a request from the link with that handle.
+    /// Handles a management request that has arrived on the link `handle`.
     #[inline(never)]
-    pub(crate) fn manage(
+    pub(crate) fn handle_management_request(
         &mut self,
         cx: &mut Context,
         handle: u32,
@@ -68,24 +78,10 @@ impl Session {
         let Some(Slot::Incoming(incoming)) = self.slots.get(handle as usize) else {
             return Ok(());
         };
-        let is_partner =
-            |one: &&Outgoing| one.link.address == ADDRESS && one.link.name == incoming.link.name;
-        let Some(partner) = self
-            .slots
-            .iter()
-            .filter_map(|slot| {
-                if let Slot::Outgoing(one) = slot {
-                    Some(&**one)
-                } else {
-                    None
-                }
-            })
-            .find(is_partner)
-            .filter(|one| one.link.credit > 0)
-        else {
-            let why =
+        let Some(response_link) = self.response_link(&incoming.link.name) else {
+            let description =
                 "a management request needs a receiver with the same link name, and credit on it";
-            return Err(Fault::session(condition::PRECONDITION_FAILED, why));
+            return Err(Fault::session(condition::PRECONDITION_FAILED, description));
         };
         if cx.blocked_bytes > BLOCKED_BYTES_MAX && !self.window.is_clear() {
             return Err(Fault::session(
@@ -93,21 +89,39 @@ impl Session {
                 "too many responses wait for the window of the session",
             ));
         }
-        let id = { message.properties }.encoded_field()?.to_vec();
+
+        let mut properties = message.properties;
+        let id = properties.encoded_field()?.to_vec();
         let mut pending = Pending {
-            place: (self.window.channel, handle),
-            partner: partner.link.handle,
+            location: self.location(handle),
+            response_link: response_link.link.handle,
             id,
-            subject: Subject::Other,
+            operation: Operation::Other,
         };
-        let asked = request::read(message, &mut pending.subject);
+        let parsed = request::read(message, &mut pending.operation);
         cx.request = Some(pending);
-        match asked {
-            Ok(Asked::Request(request)) => cx.ask(incoming.link.id, request),
-            Ok(Asked::Token(token)) => cx.act(Action::Token(token)),
-            Err((status, why)) => return self.respond(cx, &Answer::Invalid(status, &why)),
+        match parsed {
+            Ok(ParsedRequest::Request(request)) => cx.push_request(incoming.link.id, request),
+            Ok(ParsedRequest::Token(token)) => cx.push_action(Action::Token(token)),
+            Err(InvalidRequest {
+                status,
+                description,
+            }) => return self.respond(cx, &Answer::Invalid(status, &description)),
         }
         Ok(())
+    }
+
+    /// Returns the management link with this name on which the client receives, if it has credit.
+    fn response_link(&self, name: &Name) -> Option<&Outgoing> {
+        for slot in &self.slots {
+            if let Slot::Outgoing(outgoing) = slot
+                && outgoing.link.address == ADDRESS
+                && outgoing.link.name == *name
+            {
+                return (outgoing.link.credit > 0).then_some(outgoing);
+            }
+        }
+        None
     }
 
     /// Sends the response to the pending request.
@@ -115,47 +129,63 @@ impl Session {
         let Some(pending) = cx.request.take() else {
             return Ok(());
         };
-        let Some(Slot::Outgoing(partner)) = self.slots.get_mut(pending.partner as usize) else {
+        let Some(Slot::Outgoing(response_link)) =
+            self.slots.get_mut(pending.response_link as usize)
+        else {
             return Ok(());
         };
-        let mut body = Vec::new();
-        let status = write_body(cx, &pending.subject, answer, &mut body).to_string();
-        let mut message = Vec::new();
-        let mut properties = [Value::Null; 6];
-        (properties[3], properties[5]) = (Value::string(&status), Value::encoded(&pending.id));
-        write_list(&mut message, code::PROPERTIES, &properties);
-        write_descriptor(&mut message, code::APPLICATION_PROPERTIES);
-        write_map(
-            &mut message,
-            [(Value::string("http:response"), Value::string("1.1"))],
-        );
-        write_descriptor(&mut message, code::AMQP_VALUE);
-        message.put(&body);
-        let head = Head {
-            handle: pending.partner,
+        let message = encode_response(cx, &pending, answer);
+        let head = DeliveryHead {
+            handle: pending.response_link,
             unsettled: None,
             after: 0,
             credit: 0,
         };
-        let queued = partner.queue(cx, &mut self.window, head, None, message);
+        let queued = response_link.queue(cx, &mut self.window, head, None, message);
         self.send_blocked(cx);
-        self.contain(cx, pending.partner, queued)
+        self.detach_on_link_error(cx, pending.response_link, queued)
     }
 }
 
-/// Returns the status.
-fn write_body(cx: &Context, subject: &Subject, answer: &Answer<'_>, out: &mut Vec<u8>) -> u16 {
-    let mut plain = |status, value| {
-        menzil_amqp1_codec::write_value(out, value);
-        status
-    };
-    match (answer, subject) {
-        (Answer::Invalid(status, why), _) => plain(*status, Value::string(why)),
-        (Answer::Refused(Refusal::NotFound(_)), Subject::Unbind) => plain(204, Value::Null),
+fn encode_response(cx: &Context, pending: &Pending, answer: &Answer<'_>) -> Vec<u8> {
+    let mut body = Vec::new();
+    let status = write_body(cx, &pending.operation, answer, &mut body).to_string();
+    let properties = [
+        Value::Null,                 // message-id
+        Value::Null,                 // user-id
+        Value::Null,                 // to
+        Value::string(&status),      // subject
+        Value::Null,                 // reply-to
+        Value::encoded(&pending.id), // correlation-id
+    ];
+
+    let mut message = Vec::new();
+    write_list(&mut message, code::PROPERTIES, &properties);
+    write_descriptor(&mut message, code::APPLICATION_PROPERTIES);
+    write_map(
+        &mut message,
+        [(Value::string("http:response"), Value::string("1.1"))],
+    );
+    write_descriptor(&mut message, code::AMQP_VALUE);
+    message.put(&body);
+    message
+}
+
+/// Appends the body of a response, and returns its HTTP status.
+fn write_body(cx: &Context, operation: &Operation, answer: &Answer<'_>, out: &mut Vec<u8>) -> u16 {
+    match (answer, operation) {
+        (Answer::Invalid(status, description), _) => {
+            write_value(out, Value::string(description));
+            *status
+        }
+        (Answer::Refused(Refusal::NotFound(_)), Operation::Unbind) => {
+            write_value(out, Value::Null);
+            NO_CONTENT
+        }
         (Answer::Refused(refusal), _) => {
             let (code, text) = (cx.terms.describe)(refusal, &cx.terms.virtual_host);
-            menzil_amqp1_codec::write_value(out, Value::string(&text));
-            status_of(refusal, code, subject)
+            write_value(out, Value::string(&text));
+            status_of(refusal, code, operation)
         }
         (
             Answer::Reply(
@@ -167,47 +197,48 @@ fn write_body(cx: &Context, subject: &Subject, answer: &Answer<'_>, out: &mut Ve
                 out,
                 &[("message_count", Value::U64((*message_count).into()))],
             );
-            200
+            OK
         }
         (Answer::Queue(queue), _) => {
             write_queue(cx, queue, out);
-            200 + u16::from(queue.is_new)
+            if queue.is_new { CREATED } else { OK }
         }
         (
-            Answer::Bindings(all),
-            Subject::Bindings {
+            Answer::Bindings(bindings),
+            Operation::Bindings {
                 source,
                 destination,
                 key,
             },
         ) => {
             let list = Compound::list(out);
-            all.iter()
-                .for_each(|arguments| write_binding(source, destination, key, arguments, out));
-            list.end(out, all.len());
-            200
+            for arguments in *bindings {
+                write_binding(source, destination, key, arguments, out);
+            }
+            list.end(out, bindings.len());
+            OK
         }
-        _ => plain(204, Value::Null),
+        _ => {
+            write_value(out, Value::Null);
+            NO_CONTENT
+        }
     }
 }
 
 /// RabbitMQ's status for a refusal with that reply code of AMQP 0-9-1.
-fn status_of(refusal: &Refusal, code: u16, subject: &Subject) -> u16 {
-    match (refusal, code) {
-        (
-            Refusal::QueueLimit { .. }
-            | Refusal::ClusterLimit {
-                object: Object::Queue(_),
-                ..
-            },
-            _,
-        )
-        | (_, 403) => 403,
-        _ if !matches!(subject, Subject::Other) => 400,
-        (Refusal::InvalidProperty { .. } | Refusal::UnknownExchangeType(_), _) => 400,
-        (_, 404) => 404,
-        (_, 406) => 409,
-        _ => 400,
+fn status_of(refusal: &Refusal, code: u16, operation: &Operation) -> u16 {
+    match refusal {
+        Refusal::QueueLimit { .. }
+        | Refusal::ClusterLimit {
+            object: Object::Queue(_),
+            ..
+        } => FORBIDDEN,
+        _ if code == reply_code::ACCESS_REFUSED => FORBIDDEN,
+        _ if !matches!(operation, Operation::Other) => BAD_REQUEST,
+        Refusal::InvalidProperty { .. } | Refusal::UnknownExchangeType(_) => BAD_REQUEST,
+        _ if code == reply_code::NOT_FOUND => NOT_FOUND,
+        _ if code == reply_code::PRECONDITION_FAILED => CONFLICT,
+        _ => BAD_REQUEST,
     }
 }
 
@@ -226,6 +257,7 @@ fn write_queue(cx: &Context, queue: &QueueInfo, out: &mut Vec<u8>) {
         let kind = TableBuilder::new().field("x-queue-type", Field::LongString(b"classic"));
         fields.put(kind.build().as_bytes());
     }
+
     let arguments = encoded(|out| write_table(out, Fields::of(&fields)));
     let replicas = encoded(|out| write_array(out, false, [&cx.terms.node]));
     let entries = [
@@ -247,12 +279,15 @@ fn write_queue(cx: &Context, queue: &QueueInfo, out: &mut Vec<u8>) {
     write_entries(out, &entries);
 }
 
-/// RabbitMQ's JavaScript client recognizes only this encoding of true.
+/// Encodes a boolean in two bytes. RabbitMQ's JavaScript client recognizes only this encoding of
+/// true.
 fn wide_boolean(flag: bool) -> Value<'static> {
-    Value::Other(0x56, if flag { &[1] } else { &[0] })
+    const BOOLEAN: u8 = 0x56;
+    Value::Other(BOOLEAN, if flag { &[1] } else { &[0] })
 }
 
-/// The location holds the encoded arguments, so that it names the binding without a search.
+/// Appends the description of a binding. The location holds the encoded arguments, so that it names
+/// the binding without a search.
 fn write_binding(
     source: &Name,
     destination: &Object,
@@ -264,21 +299,20 @@ fn write_binding(
         Object::Queue(name) => ("destination_queue", 'q', name),
         Object::Exchange(name) => ("destination_exchange", 'e', name),
     };
-    let [from, to, by, with] = [
-        source.as_bytes(),
-        name.as_bytes(),
-        key.as_bytes(),
-        arguments.as_bytes(),
-    ]
-    .map(escape);
-    let location = format!("/bindings/src={from};dst{letter}={to};key={by};args={with}");
+    let binding_path = format!(
+        "/bindings/src={};dst{letter}={};key={};args={}",
+        escape(source.as_bytes()),
+        escape(name.as_bytes()),
+        escape(key.as_bytes()),
+        escape(arguments.as_bytes())
+    );
     let arguments = encoded(|out| write_table(out, arguments.fields()));
     let entries = [
         ("source", Value::String(source.as_bytes())),
         (field, Value::String(name.as_bytes())),
         ("binding_key", Value::String(key.as_bytes())),
         ("arguments", Value::encoded(&arguments)),
-        ("location", Value::string(&location)),
+        ("location", Value::string(&binding_path)),
     ];
     write_entries(out, &entries);
 }

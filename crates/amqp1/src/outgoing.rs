@@ -11,43 +11,46 @@ use crate::fault::{Fault, condition::MESSAGE_SIZE_EXCEEDED};
 use crate::frame::encoded;
 use crate::performative::Flow;
 use crate::session::Link;
-use crate::window::{HEAD_BYTES, Head, Window, remaining};
+use crate::window::{DeliveryHead, HEAD_BYTES, Window, remaining};
 
-/// See the module.
+/// The state of an outgoing link.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     pub(crate) link: Link,
     pub(crate) sends_settled: bool,
     pub(crate) message_bytes_max: u64,
-    /// The names of its filters, and the text of those that are strings.
+    /// The name and value of each filter, for the management API.
     pub(crate) filters: Vec<(String, String)>,
-    /// Its delivery tags are message identifiers.
+    /// Whether the delivery tags are message identifiers.
     pub(crate) has_ids: bool,
     drains: bool,
-    /// Its deliveries that wait for the session's window.
+    /// The number of deliveries that wait for the session's window.
     blocked: usize,
-    /// A flow that is to follow them.
-    report: Option<Report>,
-    last: Option<Box<Last>>,
+    /// A `flow` that is sent after the blocked deliveries.
+    report: Option<FlowReport>,
+    cache: Option<Box<SectionCache>>,
 }
 
+/// The state of the link's queue and consumer, as a `flow` reports it.
 #[derive(Clone, Copy, Debug)]
-struct Report {
+struct FlowReport {
     available: u64,
     is_active: Option<bool>,
 }
 
 /// The sections of the last envelope, which the next message often shares.
 #[derive(Debug, Default)]
-struct Last {
-    /// That of a passing message, or else the lengths and the bytes of a stored one.
+struct SectionCache {
+    /// The envelope number, if the last message passed through without being stored.
     number: Option<u64>,
+    /// The lengths of the exchange, routing key and properties, if the last message was stored.
     lengths: (usize, usize, usize),
+    /// The envelope of that stored message.
     bytes: Vec<u8>,
     wrapping: Wrapping,
 }
 
-impl Last {
+impl SectionCache {
     /// Returns the sections and the body of a delivery.
     #[inline]
     fn wrap<'a>(&mut self, delivery: &Delivering<'a>) -> (&Wrapping, Body<'a>) {
@@ -58,14 +61,12 @@ impl Last {
             DeliveryContent::Stored(message) => {
                 let is_same = self.lengths == message.envelope_lengths().into()
                     && self.bytes == message.envelope();
-                (
-                    is_same,
-                    if message.chunks().is_empty() {
-                        Body::Whole(message.inline_body())
-                    } else {
-                        Body::Parts(message.chunks())
-                    },
-                )
+                let body = if message.chunks().is_empty() {
+                    Body::Whole(message.inline_body())
+                } else {
+                    Body::Parts(message.chunks())
+                };
+                (is_same, body)
             }
         };
         if !is_same || delivery.redelivered || delivery.properties.is_some() {
@@ -74,19 +75,20 @@ impl Last {
         (&self.wrapping, body)
     }
 
+    /// Encodes the sections for a delivery, and remembers its envelope if they can be reused.
     #[inline(never)]
     fn fill(&mut self, delivery: &Delivering<'_>) {
         // Properties are never empty, so no envelope has these lengths.
         self.number = None;
         self.lengths = (0, 0, 0);
-        let is_usual = !delivery.redelivered && delivery.properties.is_none();
+        let is_reusable = !delivery.redelivered && delivery.properties.is_none();
         let (exchange, routing_key, properties) = match delivery.content {
             DeliveryContent::Passing { publish, envelope } => {
-                self.number = is_usual.then_some(envelope);
+                self.number = is_reusable.then_some(envelope);
                 (publish.exchange, publish.routing_key, publish.properties)
             }
             DeliveryContent::Stored(message) => {
-                if is_usual {
+                if is_reusable {
                     self.lengths = message.envelope_lengths().into();
                     message.envelope().clone_into(&mut self.bytes);
                 }
@@ -98,14 +100,16 @@ impl Last {
             }
         };
         // The shard replaces the properties of a redelivery only in a queue that counts failures.
-        let counted = delivery.properties.filter(|_| delivery.redelivered);
+        let failures = match delivery.properties {
+            Some(replaced) if delivery.redelivered => delivery_count(replaced).unwrap_or(0),
+            _ => 0,
+        };
         let envelope = Envelope {
             exchange,
             routing_key,
             properties: delivery.properties.unwrap_or(properties),
             is_redelivered: Some(delivery.redelivered),
         };
-        let failures = counted.and_then(delivery_count).unwrap_or_default();
         self.wrapping.fill_with_count(&envelope, failures);
     }
 }
@@ -124,10 +128,11 @@ impl Outgoing {
             drains: false,
             blocked: 0,
             report: None,
-            last: None,
+            cache: None,
         }
     }
 
+    /// Updates the link credit from a client's `flow`, and passes it to the shard.
     pub(crate) fn receive_flow(&mut self, cx: &mut Context, flow: &Flow) {
         if let Some(granted) = flow.credit {
             let seen = flow.delivery_count.unwrap_or_default();
@@ -140,10 +145,10 @@ impl Outgoing {
             drains: flow.drains,
             echoes: flow.echoes,
         };
-        cx.ask(self.link.id, Request::Link(request));
+        cx.push_request(self.link.id, Request::Link(request));
     }
 
-    /// Returns whether the message waits for [`Window::send_next`].
+    /// Sends or queues a delivery. Returns true if it was queued for [`Window::send_next`].
     #[inline]
     pub(crate) fn deliver(
         &mut self,
@@ -151,9 +156,9 @@ impl Outgoing {
         window: &mut Window,
         delivery: &Delivering<'_>,
     ) -> Result<bool, Fault> {
-        let (wrapping, body) = self.last.get_or_insert_default().wrap(delivery);
+        let (wrapping, body) = self.cache.get_or_insert_default().wrap(delivery);
         let unsettled = (!self.sends_settled).then_some((self.link.id, delivery.delivery_tag));
-        let head = Head {
+        let head = DeliveryHead {
             handle: self.link.handle,
             unsettled,
             after: delivery.after,
@@ -171,10 +176,13 @@ impl Outgoing {
             window.send_whole(cx, head, |out| wrapping.write(body, out));
             return Ok(false);
         }
+
         let message = encoded(|out| write_message(wrapping, body, out));
-        let id = delivery.consumer_tag;
-        let tag = (self.has_ids && MessageId::of_tag(id.as_bytes()).is_some()).then(|| id.clone());
-        self.queue(cx, window, head, tag, message).map(|()| true)
+        // On a link with message identifiers, the shard passes each one as the consumer tag.
+        let has_id = self.has_ids && MessageId::of_tag(delivery.consumer_tag.as_bytes()).is_some();
+        let tag = has_id.then(|| delivery.consumer_tag.clone());
+        self.queue(cx, window, head, tag, message)?;
+        Ok(true)
     }
 
     /// Queues a message for [`Window::send_next`].
@@ -182,7 +190,7 @@ impl Outgoing {
         &mut self,
         cx: &mut Context,
         window: &mut Window,
-        head: Head,
+        head: DeliveryHead,
         tag: Option<Name>,
         message: Vec<u8>,
     ) -> Result<(), Fault> {
@@ -190,10 +198,10 @@ impl Outgoing {
             cx.wire.credit += head.credit;
             let size = message.len();
             let limit = self.message_bytes_max;
-            let why = format!(
+            let description = format!(
                 "a message of {size} bytes exceeds the receiver's max-message-size of {limit}"
             );
-            return Err(Fault::link(MESSAGE_SIZE_EXCEEDED, why));
+            return Err(Fault::link(MESSAGE_SIZE_EXCEEDED, description));
         }
         self.link.count_delivery();
         self.blocked += 1;
@@ -201,13 +209,13 @@ impl Outgoing {
         Ok(())
     }
 
-    /// A queued message has been sent.
+    /// Records that a queued message has been sent.
     pub(crate) fn unblock(&mut self, cx: &mut Context, window: &mut Window) {
         self.blocked -= 1;
         self.send_report(cx, window);
     }
 
-    /// Sends the state of the link behind its deliveries.
+    /// Sends a `flow` with the state of the link, after the deliveries that are queued.
     pub(crate) fn report(
         &mut self,
         cx: &mut Context,
@@ -217,12 +225,10 @@ impl Outgoing {
         is_drained: bool,
     ) {
         if is_drained {
-            self.link.delivery_count = self
-                .link
-                .delivery_count
-                .wrapping_add(std::mem::take(&mut self.link.credit));
+            self.link.delivery_count = self.link.delivery_count.wrapping_add(self.link.credit);
+            self.link.credit = 0;
         }
-        self.report = Some(Report {
+        self.report = Some(FlowReport {
             available,
             is_active: is_active.or_else(|| self.report.and_then(|before| before.is_active)),
         });
@@ -230,13 +236,19 @@ impl Outgoing {
     }
 
     fn send_report(&mut self, cx: &mut Context, window: &mut Window) {
-        let Some(report) = self.report.take_if(|_| self.blocked == 0) else {
+        if self.blocked > 0 {
+            return;
+        }
+        let Some(report) = self.report.take() else {
             return;
         };
-        let active = |flag| {
-            encoded(|out| write_map(out, [(Value::symbol("rabbitmq:active"), Value::Bool(flag))]))
-        };
-        let properties = report.is_active.map(active).unwrap_or_default();
+
+        let mut properties = Vec::new();
+        if let Some(is_active) = report.is_active {
+            let entry = (Value::symbol("rabbitmq:active"), Value::Bool(is_active));
+            write_map(&mut properties, [entry]);
+        }
+
         let [handle, count, credit] = self.link.flow_fields();
         let available = Value::U32(report.available.try_into().unwrap_or(u32::MAX));
         window.send_flow(
@@ -247,14 +259,14 @@ impl Outgoing {
                 credit,
                 available,
                 Value::Bool(self.drains),
-                Value::Bool(false),
+                Value::Bool(false), // echo
                 Value::encoded(&properties),
             ],
         );
     }
 
     pub(crate) fn shrink(&mut self) {
-        self.last = None;
+        self.cache = None;
     }
 }
 

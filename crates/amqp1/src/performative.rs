@@ -4,31 +4,39 @@ use menzil_amqp1_codec::{Items, Malformed, Value};
 use menzil_core::forwarding::{self, Identify};
 
 /// The fields of a list, read in order. A field of the wrong type is malformed.
-pub(crate) struct Fields<'a>(pub(crate) Items<'a>);
+pub(crate) struct Fields<'a> {
+    items: Items<'a>,
+}
 
 impl<'a> Fields<'a> {
     #[inline]
-    pub(crate) fn optional(&mut self) -> Result<Option<u32>, Malformed> {
-        self.0.next_number()
+    pub(crate) fn new(items: Items<'a>) -> Self {
+        Self { items }
+    }
+
+    #[inline]
+    pub(crate) fn optional_number(&mut self) -> Result<Option<u32>, Malformed> {
+        self.items.next_number()
     }
 
     #[inline]
     pub(crate) fn number(&mut self) -> Result<u32, Malformed> {
-        self.optional()?.ok_or(Malformed)
+        self.optional_number()?.ok_or(Malformed)
     }
 
+    /// Reads a boolean that defaults to false.
     #[inline]
     pub(crate) fn flag(&mut self) -> Result<bool, Malformed> {
-        Ok(self.0.next_flag()?.unwrap_or_default())
+        Ok(self.items.next_flag()?.unwrap_or_default())
     }
 
     #[inline]
     pub(crate) fn bytes(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
-        self.0.next_bytes()
+        self.items.next_bytes()
     }
 
     pub(crate) fn map(&mut self) -> Result<Items<'a>, Malformed> {
-        match self.0.field()? {
+        match self.items.field()? {
             Value::Null => Ok(Items::default()),
             Value::Map(entries) => Ok(entries),
             _ => Err(Malformed),
@@ -38,7 +46,7 @@ impl<'a> Fields<'a> {
     #[inline]
     pub(crate) fn skip(&mut self, count: usize) -> Result<&mut Self, Malformed> {
         for _ in 0..count {
-            self.0.field()?;
+            self.items.field()?;
         }
         Ok(self)
     }
@@ -54,9 +62,11 @@ pub(crate) struct Attach<'a> {
     pub(crate) is_receiver: bool,
     pub(crate) sender_mode: Option<u32>,
     pub(crate) receiver_mode: Option<u32>,
-    /// As they are encoded.
+    /// The encoded source.
     pub(crate) source: &'a [u8],
+    /// The encoded target.
     pub(crate) target: &'a [u8],
+    /// Whether the client tries to resume a link with unsettled deliveries.
     pub(crate) resumes: bool,
     pub(crate) delivery_count: u32,
     pub(crate) message_bytes_max: Option<u64>,
@@ -65,22 +75,27 @@ pub(crate) struct Attach<'a> {
 
 impl<'a> Attach<'a> {
     pub(crate) fn read(items: Items<'a>) -> Result<Self, Malformed> {
-        let mut fields = Fields(items);
+        let mut fields = Fields::new(items);
         Ok(Self {
             name: fields.bytes()?.ok_or(Malformed)?,
             handle: fields.number()?,
-            is_receiver: fields.0.next_flag()?.ok_or(Malformed)?,
-            sender_mode: fields.optional()?,
-            receiver_mode: fields.optional()?,
-            source: fields.0.encoded_field()?,
-            target: fields.0.encoded_field()?,
-            resumes: !fields.map()?.is_empty() | fields.flag()?,
-            delivery_count: fields.optional()?.unwrap_or_default(),
+            is_receiver: fields.items.next_flag()?.ok_or(Malformed)?,
+            sender_mode: fields.optional_number()?,
+            receiver_mode: fields.optional_number()?,
+            source: fields.items.encoded_field()?,
+            target: fields.items.encoded_field()?,
+            resumes: {
+                let unsettled = fields.map()?;
+                let is_incomplete = fields.flag()?;
+                !unsettled.is_empty() || is_incomplete
+            },
+            delivery_count: fields.optional_number()?.unwrap_or_default(),
             message_bytes_max: fields
-                .0
+                .items
                 .field()?
                 .integer()
                 .and_then(|size| size.try_into().ok()),
+            // The offered and desired capabilities are ignored.
             properties: fields.skip(2)?.map()?,
         })
     }
@@ -101,15 +116,16 @@ pub(crate) struct Flow {
 
 impl Flow {
     pub(crate) fn read(items: Items<'_>) -> Result<Self, Malformed> {
-        let mut fields = Fields(items);
+        let mut fields = Fields::new(items);
         Ok(Self {
-            next_incoming_id: fields.optional()?,
+            next_incoming_id: fields.optional_number()?,
             incoming_window: fields.number()?,
             next_outgoing_id: fields.number()?,
             outgoing_window: fields.number()?,
-            handle: fields.optional()?,
-            delivery_count: fields.optional()?,
-            credit: fields.optional()?,
+            handle: fields.optional_number()?,
+            delivery_count: fields.optional_number()?,
+            credit: fields.optional_number()?,
+            // The field `available` is ignored.
             drains: fields.skip(1)?.flag()?,
             echoes: fields.flag()?,
             identify: match fields.map()?.get(forwarding::ARGUMENT.as_bytes()) {
@@ -122,7 +138,7 @@ impl Flow {
 }
 
 /// One frame of a delivery.
-pub(crate) struct Part<'a> {
+pub(crate) struct TransferFrame<'a> {
     pub(crate) handle: u32,
     pub(crate) id: Option<u32>,
     pub(crate) tag: &'a [u8],
@@ -133,18 +149,19 @@ pub(crate) struct Part<'a> {
     pub(crate) payload: &'a [u8],
 }
 
-impl<'a> Part<'a> {
+impl<'a> TransferFrame<'a> {
     #[inline]
     pub(crate) fn read(items: Items<'a>, payload: &'a [u8]) -> Result<Self, Malformed> {
-        let mut fields = Fields(items);
+        let mut fields = Fields::new(items);
         Ok(Self {
             handle: fields.number()?,
-            id: fields.optional()?,
+            id: fields.optional_number()?,
             tag: fields.bytes()?.unwrap_or_default(),
-            format: fields.optional()?.unwrap_or_default(),
+            format: fields.optional_number()?.unwrap_or_default(),
             is_settled: fields.flag()?,
             has_more: fields.flag()?,
-            is_aborted: !fields.0.is_empty() && fields.skip(3)?.flag()?,
+            // The fields `rcv-settle-mode`, `state` and `resume` are ignored.
+            is_aborted: !fields.items.is_empty() && fields.skip(3)?.flag()?,
             payload,
         })
     }
@@ -155,20 +172,20 @@ pub(crate) struct Disposition<'a> {
     pub(crate) first: u32,
     pub(crate) last: Option<u32>,
     pub(crate) is_settled: bool,
-    /// The fields that begin with the state.
+    /// The remaining fields, of which the first is the delivery state.
     pub(crate) rest: Items<'a>,
 }
 
 impl<'a> Disposition<'a> {
     #[inline]
     pub(crate) fn read(items: Items<'a>) -> Result<Self, Malformed> {
-        let mut fields = Fields(items);
+        let mut fields = Fields::new(items);
         Ok(Self {
-            is_receiver: fields.0.next_flag()?.ok_or(Malformed)?,
+            is_receiver: fields.items.next_flag()?.ok_or(Malformed)?,
             first: fields.number()?,
-            last: fields.optional()?,
+            last: fields.optional_number()?,
             is_settled: fields.flag()?,
-            rest: fields.0,
+            rest: fields.items,
         })
     }
 }

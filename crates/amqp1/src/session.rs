@@ -4,15 +4,15 @@ use menzil_amqp1_codec::{Items, Value, code};
 use menzil_core::{LinkRequest, Request, forwarding};
 use menzil_model::{ChannelId, Name};
 
-use crate::context::Context;
+use crate::context::{Context, LinkLocation, Renewal};
 use crate::envelope::{Envelope, read_message};
 use crate::fault::{Fault, Scope, condition};
 use crate::incoming::{Incoming, Target};
 use crate::outgoing::Outgoing;
-use crate::performative::{Fields, Flow, Part};
+use crate::performative::{Fields, Flow, TransferFrame};
 use crate::window::Window;
 
-/// See the module. The broker uses the client's channel and handle numbers as its own.
+/// The state of a session. The broker uses the client's channel and handle numbers as its own.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) window: Window,
@@ -20,31 +20,36 @@ pub(crate) struct Session {
     pub(crate) slots: Vec<Slot>,
 }
 
+/// The state of one link handle.
 #[derive(Debug, Default)]
 pub(crate) enum Slot {
     #[default]
     Free,
-    /// The broker has detached it. Frames that the client sent before it knew are ignored.
+    /// The broker has detached the link. Frames that the client sent before it knew are ignored.
     Detached,
     Incoming(Box<Incoming>),
     Outgoing(Box<Outgoing>),
 }
 
-/// What the links of both directions have.
+/// The state that incoming and outgoing links have in common.
 #[derive(Debug)]
 pub(crate) struct Link {
-    /// Its channel in the shard.
+    /// The link's channel in the shard.
     pub(crate) id: ChannelId,
     pub(crate) handle: u32,
     pub(crate) name: Name,
-    /// Of the broker's end; empty for an anonymous target.
+    /// The address of the broker's end, which is empty for an anonymous target.
     pub(crate) address: String,
     pub(crate) delivery_count: u32,
     pub(crate) credit: u32,
 }
 
 /// The parts of a [`crate::Scratch`].
-pub(crate) type Buffers<'e, 'a> = (&'e mut Envelope, &'a mut Vec<u8>, &'a mut Vec<u8>);
+pub(crate) struct Buffers<'e, 'a> {
+    pub(crate) envelope: &'e mut Envelope,
+    pub(crate) assembled: &'a mut Vec<u8>,
+    pub(crate) joined: &'a mut Vec<u8>,
+}
 
 impl Link {
     #[inline]
@@ -59,29 +64,33 @@ impl Link {
 }
 
 impl Session {
+    /// Creates a session from the client's `begin`, and queues the reply.
     pub(crate) fn begin(cx: &mut Context, channel: u16, fields: Items<'_>) -> Result<Self, Fault> {
-        let mut fields = Fields(fields);
-        if fields.optional()?.is_some() {
+        let mut fields = Fields::new(fields);
+        if fields.optional_number()?.is_some() {
             return Err(Fault::new(
                 condition::ILLEGAL_STATE,
                 "begin names a remote channel, but the broker begins no sessions",
             ));
         }
-        let mut window = Window::new(
-            channel,
-            [fields.number()?, fields.number()?, fields.number()?],
-        );
+
+        let next_outgoing_id = fields.number()?;
+        let incoming_window = fields.number()?;
+        let outgoing_window = fields.number()?;
+        let mut window = Window::new(channel, next_outgoing_id, incoming_window, outgoing_window);
         let handle_max = cx
             .terms
             .handle_max
-            .min(fields.optional()?.unwrap_or(u32::MAX));
-        let [next_id, incoming, outgoing, handles] =
-            [0, window.grant(cx), u32::MAX, handle_max].map(Value::U32);
-        cx.then_send(
-            channel,
-            code::BEGIN,
-            &[Value::U16(channel), next_id, incoming, outgoing, handles],
-        );
+            .min(fields.optional_number()?.unwrap_or(u32::MAX));
+
+        let reply = [
+            Value::U16(channel),          // remote-channel
+            Value::U32(0),                // next-outgoing-id
+            Value::U32(window.grant(cx)), // incoming-window
+            Value::U32(u32::MAX),         // outgoing-window
+            Value::U32(handle_max),
+        ];
+        cx.push_frame(channel, code::BEGIN, &reply);
         Ok(Self {
             window,
             handle_max,
@@ -89,9 +98,16 @@ impl Session {
         })
     }
 
-    /// Detaches the link if the error concerns no more than that, and passes any other on.
+    pub(crate) fn location(&self, handle: u32) -> LinkLocation {
+        LinkLocation {
+            channel: self.window.channel,
+            handle,
+        }
+    }
+
+    /// Detaches the link if `result` is a link error. Any other result is returned unchanged.
     #[inline]
-    pub(crate) fn contain<T: Default>(
+    pub(crate) fn detach_on_link_error<T: Default>(
         &mut self,
         cx: &mut Context,
         handle: u32,
@@ -107,11 +123,11 @@ impl Session {
     }
 
     #[cold]
-    fn fail_link(&mut self, cx: &mut Context, handle: u32, fault: &Fault) {
+    pub(crate) fn fail_link(&mut self, cx: &mut Context, handle: u32, fault: &Fault) {
         self.refuse_attach(cx, handle);
         self.remove(cx, handle, Slot::Detached);
-        let error = cx.error(Some(fault));
-        cx.then_send(
+        let error = cx.encode_error(Some(fault));
+        cx.push_frame(
             self.window.channel,
             code::DETACH,
             &[
@@ -124,42 +140,45 @@ impl Session {
 
     /// Ends a link and leaves `next` in its place. Returns whether there was one.
     pub(crate) fn remove(&mut self, cx: &mut Context, handle: u32, next: Slot) -> bool {
-        match self
-            .slots
-            .get_mut(handle as usize)
-            .map(|slot| std::mem::replace(slot, next))
-        {
-            Some(Slot::Incoming(mut incoming)) => {
-                cx.running_low
-                    .retain(|low| *low != (self.window.channel, Some(handle)));
+        let Some(slot) = self.slots.get_mut(handle as usize) else {
+            return false;
+        };
+        match std::mem::replace(slot, next) {
+            Slot::Incoming(mut incoming) => {
+                let renewal = Renewal {
+                    channel: self.window.channel,
+                    handle: Some(handle),
+                };
+                cx.renewals.retain(|pending| *pending != renewal);
                 incoming.take_partial(cx);
                 cx.close_link(incoming.link.id);
             }
-            Some(Slot::Outgoing(outgoing)) => {
+            Slot::Outgoing(outgoing) => {
                 self.window.forget(cx, handle, outgoing.link.id);
                 cx.close_link(outgoing.link.id);
             }
-            _ => return false,
+            Slot::Free | Slot::Detached => return false,
         }
         true
     }
 
     pub(crate) fn detach(&mut self, cx: &mut Context, fields: Items<'_>) -> Result<(), Fault> {
-        let mut fields = Fields(fields);
+        let mut fields = Fields::new(fields);
         let handle = fields.number()?;
         let is_closed = fields.flag()?;
         if let Some(Slot::Outgoing(outgoing)) = self.slots.get(handle as usize) {
-            cx.ask(outgoing.link.id, Request::Link(LinkRequest::Release));
+            cx.push_request(outgoing.link.id, Request::Link(LinkRequest::Release));
             if outgoing.has_ids && is_closed {
                 let release = Request::Cancel {
                     consumer_tag: forwarding::RELEASE_TAG.into(),
                     nowait: true,
                 };
-                cx.ask(outgoing.link.id, release);
+                cx.push_request(outgoing.link.id, release);
             }
         }
+
         if self.remove(cx, handle, Slot::Free) {
-            cx.then_send(
+            cx.push_frame(
                 self.window.channel,
                 code::DETACH,
                 &[Value::U32(handle), Value::Bool(is_closed)],
@@ -171,23 +190,27 @@ impl Session {
     pub(crate) fn flow(&mut self, cx: &mut Context, flow: &Flow) -> Result<(), Fault> {
         self.window.receive_flow(flow)?;
         self.send_blocked(cx);
-        match flow
-            .handle
-            .map(|handle| (handle, self.slots.get_mut(handle as usize)))
-        {
-            Some((handle, None | Some(Slot::Free))) => return Err(unattached(handle)),
-            Some((_, Some(Slot::Outgoing(outgoing)))) => outgoing.receive_flow(cx, flow),
-            Some((_, Some(Slot::Incoming(incoming)))) => {
-                // Other targets outlive a refused message, whose identifier would go to the next.
+        let Some(handle) = flow.handle else {
+            if flow.echoes {
+                self.window.send_flow(cx, &[]);
+            }
+            return Ok(());
+        };
+
+        match self.slots.get_mut(handle as usize) {
+            None | Some(Slot::Free) => return Err(unattached(handle)),
+            Some(Slot::Outgoing(outgoing)) => outgoing.receive_flow(cx, flow),
+            Some(Slot::Incoming(incoming)) => {
+                // Identifiers need a fixed target. On a link that survives a refused message, that
+                // message's identifier would be given to the next one.
                 if let (Some(identify), Target::Fixed { .. }) = (&flow.identify, &incoming.target) {
-                    cx.ask(incoming.link.id, Request::Identify(identify.clone()));
+                    cx.push_request(incoming.link.id, Request::Identify(identify.clone()));
                 }
                 if flow.echoes {
                     self.window.send_flow(cx, &incoming.link.flow_fields());
                 }
             }
-            None if flow.echoes => self.window.send_flow(cx, &[]),
-            _ => {}
+            Some(Slot::Detached) => {}
         }
         Ok(())
     }
@@ -201,28 +224,36 @@ impl Session {
         }
     }
 
-    /// Returns the body of a message that is to be published in `envelope`.
+    /// Handles a `transfer` frame. If it completes a message to publish, fills the envelope in
+    /// `buffers` and returns the body.
     #[inline]
     pub(crate) fn transfer<'a>(
         &mut self,
         cx: &mut Context,
-        part: &Part<'a>,
-        (envelope, assembled, joined): Buffers<'_, 'a>,
+        frame: &TransferFrame<'a>,
+        buffers: Buffers<'_, 'a>,
     ) -> Result<Option<&'a [u8]>, Fault> {
+        let Buffers {
+            envelope,
+            assembled,
+            joined,
+        } = buffers;
         self.window.receive_transfer(cx)?;
         let channel = self.window.channel;
-        let incoming = match self.slots.get_mut(part.handle as usize) {
+        let incoming = match self.slots.get_mut(frame.handle as usize) {
             Some(Slot::Incoming(incoming)) => incoming,
             Some(Slot::Detached) => return Ok(None),
-            _ => return Err(unattached(part.handle)),
+            _ => return Err(unattached(frame.handle)),
         };
-        let Some(message) = incoming.assemble(cx, channel, part, assembled)? else {
+
+        let Some(message) = incoming.assemble(cx, channel, frame, assembled)? else {
             return Ok(None);
         };
         if matches!(incoming.target, Target::Management) {
             let sections = read_message(message)?;
             incoming.settle_current(cx, channel, None);
-            return self.manage(cx, part.handle, &sections).map(|()| None);
+            self.handle_management_request(cx, frame.handle, &sections)?;
+            return Ok(None);
         }
         incoming.convert(cx, channel, message, envelope, joined)
     }

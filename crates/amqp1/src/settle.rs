@@ -12,18 +12,22 @@ use crate::performative::{Disposition, Fields};
 
 type Delivery = (ChannelId, DeliveryTag);
 
+/// Settled entries are removed once they outnumber the unsettled ones by more than this.
+const SETTLED_EXCESS_MAX: usize = 16;
+
 /// The unsettled deliveries of a session.
 #[derive(Debug, Default)]
 pub(crate) struct Unsettled {
     /// The number of the next delivery. Frames carry its low 32 bits.
     next: u64,
-    /// By rising number. At most about half of them are settled.
+    /// The deliveries in ascending order of their numbers. A settled one is `None` until it is
+    /// removed; at most about half are settled.
     entries: VecDeque<(u64, Option<Delivery>)>,
     pub(crate) count: usize,
 }
 
-/// What becomes of a delivery that is not accepted.
-struct Return {
+/// The outcome `rejected`, `released` or `modified`, in the terms of the shard.
+struct NegativeOutcome {
     requeue: bool,
     /// `Reject` counts as a failed delivery.
     method: Rejection,
@@ -44,14 +48,19 @@ impl Unsettled {
         number as u32
     }
 
-    /// Removes the deliveries of a range, in order.
+    /// Widens a 32-bit delivery number to the 64-bit number that is nearest to the next delivery's.
+    /// Returns `None` if that would precede the first delivery.
     #[inline]
-    fn take(&mut self, first: u32, last: u32, mut each: impl FnMut(Delivery)) {
-        let full = |id: u32| {
-            self.next
-                .checked_add_signed(id.wrapping_sub(self.next as u32).cast_signed().into())
-        };
-        let (first, Some(last)) = (full(first).unwrap_or_default(), full(last)) else {
+    fn widen(&self, id: u32) -> Option<u64> {
+        let distance = id.wrapping_sub(self.next as u32).cast_signed();
+        self.next.checked_add_signed(distance.into())
+    }
+
+    /// Removes the deliveries from `first` to `last`, and passes them to `visit` in order.
+    #[inline]
+    fn take(&mut self, first: u32, last: u32, mut visit: impl FnMut(Delivery)) {
+        let first = self.widen(first).unwrap_or(0);
+        let Some(last) = self.widen(last) else {
             return;
         };
         let is_front = self
@@ -63,27 +72,28 @@ impl Unsettled {
         } else {
             self.entries.partition_point(|(number, _)| *number < first)
         };
-        let range = self
-            .entries
-            .range_mut(start..)
-            .take_while(|(number, _)| *number <= last);
-        self.count -= range
-            .filter_map(|(_, delivery)| delivery.take())
-            .map(&mut each)
-            .count();
-        while self
-            .entries
-            .pop_front_if(|(_, delivery)| delivery.is_none())
-            .is_some()
-        {}
-        if self.entries.len() > 2 * self.count + 16 {
+        for (number, entry) in self.entries.range_mut(start..) {
+            if *number > last {
+                break;
+            }
+            if let Some(delivery) = entry.take() {
+                self.count -= 1;
+                visit(delivery);
+            }
+        }
+
+        while let Some((_, None)) = self.entries.front() {
+            self.entries.pop_front();
+        }
+        if self.entries.len() > 2 * self.count + SETTLED_EXCESS_MAX {
             self.entries.retain(|(_, delivery)| delivery.is_some());
         }
     }
 
+    /// Drops the deliveries of a link that has ended.
     pub(crate) fn forget(&mut self, link: ChannelId) {
         self.entries
-            .retain(|(_, delivery)| delivery.is_some_and(|(of, _)| of != link));
+            .retain(|(_, delivery)| delivery.is_some_and(|(owner, _)| owner != link));
         self.count = self.entries.len();
     }
 
@@ -91,20 +101,25 @@ impl Unsettled {
         self.entries.shrink_to_fit();
     }
 
-    /// Applies the outcome that a client gives. If the client leaves the settling to the broker,
-    /// that follows once the outcome is on disk.
+    /// Applies a client's `disposition`. If the client has not settled the deliveries, the broker
+    /// settles them once the outcome is on disk.
     #[inline]
-    pub(crate) fn dispose(
+    pub(crate) fn apply_disposition(
         &mut self,
         cx: &mut Context,
         channel: u16,
         frame: &Disposition<'_>,
     ) -> Result<(), Fault> {
-        let back = match { frame.rest }.next_composite()? {
-            _ if !frame.is_receiver => return Ok(()),
+        let mut rest = frame.rest;
+        let state = rest.next_composite()?;
+        if !frame.is_receiver {
+            return Ok(());
+        }
+
+        let negative_outcome = match state {
             Some((Some(code::ACCEPTED), _)) => None,
             None | Some((Some(code::RECEIVED), _)) if !frame.is_settled => return Ok(()),
-            state => Some(Box::new(Return::of(cx, state)?)),
+            state => Some(Box::new(NegativeOutcome::parse(cx, state)?)),
         };
         let mut last_link = None;
         self.take(
@@ -112,48 +127,68 @@ impl Unsettled {
             frame.last.unwrap_or(frame.first),
             |(link, tag)| {
                 last_link = Some(link);
-                match (&back, cx.queue.back_mut()) {
-                    (Some(back), _) => back.ask(cx, link, tag),
-                    (None, Some(Queued::Action(Action::Acknowledge(key, tags))))
-                        if key.channel == link =>
-                    {
-                        tags.push(tag);
-                    }
-                    (None, _) => cx.act(Action::Acknowledge(cx.key(link), vec![tag])),
+                match &negative_outcome {
+                    Some(outcome) => outcome.apply(cx, link, tag),
+                    None => acknowledge(cx, link, tag),
                 }
             },
         );
-        if let Some(link) = last_link.filter(|_| !frame.is_settled) {
-            cx.ask(link, Request::Link(LinkRequest::Sync));
-            let last = frame.last.map(Value::U32).unwrap_or_default();
-            let fields = [
-                Value::Bool(false),
-                Value::U32(frame.first),
-                last,
-                Value::Bool(true),
-                Value::encoded({ frame.rest }.encoded_field()?),
-            ];
-            cx.then_send(channel, code::DISPOSITION, &fields);
+
+        if !frame.is_settled
+            && let Some(link) = last_link
+        {
+            cx.push_request(link, Request::Link(LinkRequest::Sync));
+            send_settlement(cx, channel, frame)?;
         }
         Ok(())
     }
 }
 
-impl Return {
-    /// A delivery that is settled without an outcome is released.
+/// Queues an acknowledgement, which joins the last action if that acknowledges on the same link.
+#[inline]
+fn acknowledge(cx: &mut Context, link: ChannelId, tag: DeliveryTag) {
+    match cx.queue.back_mut() {
+        Some(Queued::Action(Action::Acknowledge(key, tags))) if key.channel == link => {
+            tags.push(tag);
+        }
+        _ => cx.push_action(Action::Acknowledge(cx.key(link), vec![tag])),
+    }
+}
+
+/// Answers an unsettled disposition with a settled one that has the same range and state.
+#[inline]
+fn send_settlement(cx: &mut Context, channel: u16, frame: &Disposition<'_>) -> Result<(), Fault> {
+    let mut rest = frame.rest;
+    let fields = [
+        Value::Bool(false), // role: sender
+        Value::U32(frame.first),
+        frame.last.map_or(Value::Null, Value::U32),
+        Value::Bool(true), // settled
+        Value::encoded(rest.encoded_field()?),
+    ];
+    cx.push_frame(channel, code::DISPOSITION, &fields);
+    Ok(())
+}
+
+impl NegativeOutcome {
+    /// Parses a delivery state. A delivery that is settled without an outcome is released.
     #[inline(never)]
-    fn of(cx: &Context, state: Option<(Option<u16>, Items<'_>)>) -> Result<Self, Fault> {
-        state.map_or(Ok(()), |(_, fields)| fields.check())?;
+    fn parse(cx: &Context, state: Option<(Option<u16>, Items<'_>)>) -> Result<Self, Fault> {
+        if let Some((_, fields)) = state {
+            fields.check()?;
+        }
+
         let mut has_failed = false;
-        let mut is_dead = false;
+        let mut is_undeliverable = false;
         let mut annotations = Items::default();
         match state {
             None | Some((Some(code::RECEIVED | code::RELEASED), _)) => {}
-            Some((Some(code::REJECTED), _)) => is_dead = true,
+            Some((Some(code::REJECTED), _)) => is_undeliverable = true,
             Some((Some(code::MODIFIED), fields)) => {
-                let mut fields = Fields(fields);
-                (has_failed, is_dead, annotations) =
-                    (fields.flag()?, fields.flag()?, fields.map()?);
+                let mut fields = Fields::new(fields);
+                has_failed = fields.flag()?;
+                is_undeliverable = fields.flag()?;
+                annotations = fields.map()?;
             }
             Some(_) => {
                 return Err(Fault::session(
@@ -162,6 +197,7 @@ impl Return {
                 ));
             }
         }
+
         if !annotations
             .pairs()
             .all(|(key, _)| key.text().is_some_and(|key| key.starts_with(b"x-")))
@@ -171,13 +207,14 @@ impl Return {
                 "the annotations of the outcome modified must begin with x-",
             ));
         }
-        let method = if has_failed || is_dead {
+
+        let method = if has_failed || is_undeliverable {
             Rejection::Reject
         } else {
             Rejection::Nack
         };
         Ok(Self {
-            requeue: !is_dead,
+            requeue: !is_undeliverable,
             method,
             headers: if cx.features.exact_annotations {
                 to_kept_annotations(annotations)
@@ -187,9 +224,10 @@ impl Return {
         })
     }
 
-    fn ask(&self, cx: &mut Context, link: ChannelId, delivery_tag: DeliveryTag) {
+    /// Queues the requests that apply the outcome to one delivery.
+    fn apply(&self, cx: &mut Context, link: ChannelId, delivery_tag: DeliveryTag) {
         if !self.headers.is_empty() {
-            cx.ask(
+            cx.push_request(
                 link,
                 Request::Link(LinkRequest::Annotate {
                     delivery_tag,
@@ -197,7 +235,7 @@ impl Return {
                 }),
             );
         }
-        cx.ask(
+        cx.push_request(
             link,
             Request::Reject {
                 delivery_tag,

@@ -1,3 +1,5 @@
+//! Tests of an endpoint together with a shard.
+
 mod rig;
 
 use menzil_amqp1_codec::{
@@ -23,16 +25,12 @@ fn attach(handle: u32, is_receiver: bool, address: &str) -> Vec<u8> {
         .map(|end| encoded(|out| write_list(out, end, &[Value::string(address)])));
     let paired = encoded(|out| write_map(out, [(Value::symbol("paired"), Value::Bool(true))]));
     let mut fields = [Value::Null; 14];
-    (fields[0], fields[1], fields[2]) = (
-        Value::string("n"),
-        Value::U32(handle),
-        Value::Bool(is_receiver),
-    );
-    (fields[5], fields[6], fields[13]) = (
-        Value::encoded(&source),
-        Value::encoded(&target),
-        Value::encoded(&paired),
-    );
+    fields[0] = Value::string("n");
+    fields[1] = Value::U32(handle);
+    fields[2] = Value::Bool(is_receiver);
+    fields[5] = Value::encoded(&source);
+    fields[6] = Value::encoded(&target);
+    fields[13] = Value::encoded(&paired);
     frame(code::ATTACH, &fields, &[])
 }
 
@@ -92,12 +90,13 @@ fn opening() -> Vec<Vec<u8>> {
 }
 
 fn codes(mut output: &[u8]) -> Vec<u16> {
-    let next = || {
-        let (frame, rest) = split_frame(output, u32::MAX).unwrap()?;
+    let mut codes = Vec::new();
+    while let Some((frame, rest)) = split_frame(output, u32::MAX).unwrap() {
+        let (code, _, _) = frame.read().unwrap();
+        codes.push(code);
         output = rest;
-        Some(frame.read().unwrap().0)
-    };
-    std::iter::from_fn(next).collect()
+    }
+    codes
 }
 
 #[test]
@@ -163,20 +162,21 @@ proptest! {
             *at.get_mut(&mut frame.get_mut(&mut frames)[8..]) = byte;
         }
         let mut rig = Rig::new();
-        for one in frames.iter().chain([&frame(code::END, &[], &[])]) {
-            rig.receive(one);
+        for bytes in frames.iter().chain([&frame(code::END, &[], &[])]) {
+            rig.receive(bytes);
             codes(&rig.output(rig.log.0.saturating_sub(1)));
         }
         codes(&rig.output(u64::MAX));
         let cx = &rig.endpoint.cx;
         prop_assert_eq!(rig.endpoint.pending_bytes(), 0);
-        prop_assert!(rig.is_closed || (cx.blocked_bytes, cx.assembling_bytes) == (0, 0) && cx.places.iter().all(Option::is_none));
+        prop_assert!(rig.is_closed || (cx.blocked_bytes, cx.assembling_bytes) == (0, 0) && cx.locations.iter().all(Option::is_none));
     }
 
     #[test]
     fn any_bytes_end_the_handshake_or_are_consumed(bytes in prop::collection::vec(prop_oneof![0..3_u8, any::<u8>()], 0..60)) {
         let input = [b"AMQP\x03\x01\0\0\0\0\0", bytes.as_slice()].concat();
-        let (mut handshake, mut rest) = (Handshake::new(vec!["PLAIN"], 512), input.as_slice());
+        let mut handshake = Handshake::new(vec!["PLAIN"], 512);
+        let mut rest = input.as_slice();
         while let (before, Ok(Progress::Continue)) = (rest.len(), handshake.step(&mut rest, &mut Vec::new())) {
             prop_assert!(rest.len() < before);
         }
@@ -188,7 +188,7 @@ proptest! {
         let mut selector = Selector::default();
         match selector.add(Value::U64(code::SQL_FILTER.into()), Value::string(&sql)) {
             Ok(_) => prop_assert!(selector.matches((b"", b"\0\0"), 0, &mut 0) == selector.matches((b"x", b"\0\0"), 0, &mut 0)),
-            Err(why) => prop_assert!(why.contains("position"), "{}", why),
+            Err(error) => prop_assert!(error.contains("position"), "{}", error),
         }
     }
 }

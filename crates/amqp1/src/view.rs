@@ -27,13 +27,13 @@ pub struct SessionView {
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "named as in the standard")]
 pub struct LinkView {
-    /// Its channel in the shard.
+    /// The link's channel in the shard.
     pub id: ChannelId,
     pub handle: u32,
     pub name: Name,
     /// Empty for an anonymous target.
     pub address: String,
-    /// The client sends on it.
+    /// Whether the client sends on this link.
     pub is_incoming: bool,
     pub sender_settle_mode: &'static str,
     pub message_bytes_max: Option<u64>,
@@ -44,17 +44,36 @@ pub struct LinkView {
 }
 
 impl LinkView {
-    /// The queue that its address names; empty if that is something else.
+    fn new(link: &Link, sender_mode: Option<u32>, message_bytes_max: u64) -> Self {
+        Self {
+            id: link.id,
+            handle: link.handle,
+            name: link.name.clone(),
+            address: link.address.clone(),
+            is_incoming: false,
+            sender_settle_mode: match sender_mode {
+                Some(UNSETTLED) => "unsettled",
+                Some(SETTLED) => "settled",
+                _ => "mixed",
+            },
+            message_bytes_max: (message_bytes_max < u64::MAX).then_some(message_bytes_max),
+            delivery_count: link.delivery_count,
+            credit: link.credit,
+            filters: Vec::new(),
+        }
+    }
+
+    /// Returns the queue that the address names, or an empty string if it names none.
     pub fn queue(&self) -> String {
-        Address::parse(self.address.as_bytes())
-            .filter(|one| one.exchange.is_empty())
-            .map(|one| text_of(&one.key))
-            .unwrap_or_default()
+        match Address::parse(self.address.as_bytes()) {
+            Some(address) if address.exchange.is_empty() => text_of(&address.key),
+            _ => String::new(),
+        }
     }
 }
 
 impl Endpoint {
-    /// In the order of their channels.
+    /// Returns the sessions in the order of their channels.
     pub fn sessions(&self) -> Vec<SessionView> {
         let views = self.sessions.iter().flatten().map(|session| SessionView {
             channel: session.window.channel,
@@ -79,35 +98,26 @@ impl Endpoint {
     }
 
     fn link_view(&self, slot: &Slot) -> Option<LinkView> {
-        let view = |link: &Link, mode, bytes_max: u64, filters: Option<&Vec<_>>| LinkView {
-            id: link.id,
-            handle: link.handle,
-            name: link.name.clone(),
-            address: link.address.clone(),
-            is_incoming: filters.is_none(),
-            sender_settle_mode: match mode {
-                Some(UNSETTLED) => "unsettled",
-                Some(SETTLED) => "settled",
-                _ => "mixed",
-            },
-            message_bytes_max: (bytes_max < u64::MAX).then_some(bytes_max),
-            delivery_count: link.delivery_count,
-            credit: link.credit,
-            filters: filters.cloned().unwrap_or_default(),
-        };
         match slot {
-            Slot::Incoming(one) => Some(view(
-                &one.link,
-                one.sender_mode,
-                self.cx.terms.message_bytes_max,
-                None,
-            )),
-            Slot::Outgoing(one) => Some(view(
-                &one.link,
-                Some(one.sends_settled.into()),
-                one.message_bytes_max,
-                Some(&one.filters),
-            )),
+            Slot::Incoming(incoming) => Some(LinkView {
+                is_incoming: true,
+                ..LinkView::new(
+                    &incoming.link,
+                    incoming.sender_mode,
+                    self.cx.terms.message_bytes_max,
+                )
+            }),
+            Slot::Outgoing(outgoing) => {
+                let mode = if outgoing.sends_settled {
+                    SETTLED
+                } else {
+                    UNSETTLED
+                };
+                Some(LinkView {
+                    filters: outgoing.filters.clone(),
+                    ..LinkView::new(&outgoing.link, Some(mode), outgoing.message_bytes_max)
+                })
+            }
             Slot::Free | Slot::Detached => None,
         }
     }

@@ -6,30 +6,31 @@ use menzil_amqp1_codec::{Value, code, write_list};
 use menzil_model::wire::Writer as _;
 use menzil_model::{ChannelId, DeliveryTag, Name};
 
-use crate::context::Context;
+use crate::context::{Context, Renewal};
 use crate::fault::{Fault, condition};
 use crate::frame::{AMQP, encoded, write_frame, write_performative};
 use crate::performative::Flow;
 use crate::settle::Unsettled;
 
-/// The transfer frames that a client may send before it hears from the broker.
+/// The incoming window that the broker grants, in transfer frames.
 pub(crate) const WINDOW: u32 = 2000;
 
 /// The bytes of a transfer frame before its payload.
 pub(crate) const HEAD_BYTES: usize = 33;
-/// The most with a message identifier as the delivery tag.
+/// The upper bound of those bytes if the delivery tag is a message identifier.
 const TAGGED_HEAD_BYTES: usize = 64;
 
-/// Up to this much, deliveries that wait for a window do not hold up the other sessions.
+/// Deliveries that wait for a window return their credit at once up to this total size, so that
+/// they do not hold up the other sessions.
 pub(crate) const BLOCKED_BYTES_MAX: usize = 4 << 20;
 
-/// See the module.
+/// The windows of a session, with its unsettled and its blocked deliveries.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     pub(crate) channel: u16,
     pub(crate) next_incoming_id: u32,
-    /// What is left of the last window that was granted. An alarm announces none, but frames that
-    /// are already on their way are no violation.
+    /// The remainder of the last window that was granted. During an alarm the broker announces a
+    /// window of 0, but still accepts this many frames, which may be on their way.
     pub(crate) incoming: u32,
     pub(crate) next_outgoing_id: u32,
     pub(crate) remote_incoming: u32,
@@ -40,27 +41,29 @@ pub(crate) struct Window {
 
 /// One delivery, apart from its content.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Head {
+pub(crate) struct DeliveryHead {
     pub(crate) handle: u32,
-    /// `None` if it is sent settled.
+    /// The link and the shard's delivery tag, or `None` if the delivery is sent settled.
     pub(crate) unsettled: Option<(ChannelId, DeliveryTag)>,
+    /// The journal index that must be committed before the delivery is sent.
     pub(crate) after: u64,
-    /// What the shard gets back when it has left.
+    /// The credit that is returned to the shard when the delivery has been sent.
     pub(crate) credit: u64,
 }
 
+/// A delivery that waits for the client's incoming window.
 #[derive(Debug)]
 struct Blocked {
-    head: Head,
-    /// It replaces the delivery number as the delivery tag.
+    head: DeliveryHead,
+    /// The delivery tag, if it is not the delivery number.
     tag: Option<Name>,
     message: Vec<u8>,
-    /// Its delivery number and the bytes that are sent, once it has begun.
+    /// The delivery number and the number of bytes sent, once the first frame has been sent.
     progress: Option<(u32, usize)>,
 }
 
-/// What is left of a grant that was made when `seen` of `sent` had arrived; `None` if more have
-/// arrived than were sent.
+/// Returns what remains of a grant that the peer made when it had seen `seen` of the `sent`
+/// transfers. Returns `None` if it claims to have seen more than were sent.
 pub(crate) fn remaining(granted: u32, seen: u32, sent: u32) -> Option<u32> {
     let in_flight = sent.wrapping_sub(seen);
     (in_flight.cast_signed() >= 0).then(|| granted.saturating_sub(in_flight))
@@ -69,7 +72,9 @@ pub(crate) fn remaining(granted: u32, seen: u32, sent: u32) -> Option<u32> {
 impl Window {
     pub(crate) fn new(
         channel: u16,
-        [next_incoming_id, remote_incoming, remote_outgoing]: [u32; 3],
+        next_incoming_id: u32,
+        remote_incoming: u32,
+        remote_outgoing: u32,
     ) -> Self {
         Self {
             channel,
@@ -82,15 +87,20 @@ impl Window {
 
     #[inline]
     pub(crate) fn receive_transfer(&mut self, cx: &mut Context) -> Result<(), Fault> {
-        let why = "a transfer exceeds the incoming window of the session";
-        self.incoming = self
-            .incoming
-            .checked_sub(1)
-            .ok_or_else(|| Fault::session(condition::WINDOW_VIOLATION, why))?;
+        if self.incoming == 0 {
+            return Err(Fault::session(
+                condition::WINDOW_VIOLATION,
+                "a transfer exceeds the incoming window of the session",
+            ));
+        }
+        self.incoming -= 1;
         self.next_incoming_id = self.next_incoming_id.wrapping_add(1);
         self.remote_outgoing = self.remote_outgoing.saturating_sub(1);
         if self.incoming == WINDOW / 2 {
-            cx.running_low.push((self.channel, None));
+            cx.renewals.push(Renewal {
+                channel: self.channel,
+                handle: None,
+            });
         }
         Ok(())
     }
@@ -99,17 +109,17 @@ impl Window {
         let seen = flow.next_incoming_id.unwrap_or_default();
         let sent = self.next_outgoing_id;
         self.remote_incoming = remaining(flow.incoming_window, seen, sent).ok_or_else(|| {
-            let why = format!(
+            let description = format!(
                 "next-incoming-id is {seen}, but the next transfer of the broker is {sent}"
             );
-            Fault::session(condition::WINDOW_VIOLATION, why)
+            Fault::session(condition::WINDOW_VIOLATION, description)
         })?;
         self.next_incoming_id = flow.next_outgoing_id;
         self.remote_outgoing = flow.outgoing_window;
         Ok(())
     }
 
-    /// Opens the incoming window unless there is an alarm. Returns what the client is to be told.
+    /// Opens the incoming window unless there is an alarm. Returns the window size to announce.
     pub(crate) fn grant(&mut self, cx: &Context) -> u32 {
         if cx.is_alarmed {
             return 0;
@@ -120,7 +130,7 @@ impl Window {
 
     /// Sends the state of the session, followed by the fields of a link.
     pub(crate) fn send_flow(&mut self, cx: &mut Context, link: &[Value<'_>]) {
-        let own = [
+        let session = [
             self.next_incoming_id,
             self.grant(cx),
             self.next_outgoing_id,
@@ -128,7 +138,7 @@ impl Window {
         ]
         .map(Value::U32);
         cx.wire.write(0, 0, |out| {
-            write_performative(out, self.channel, code::FLOW, &[&own, link].concat());
+            write_performative(out, self.channel, code::FLOW, &[&session, link].concat());
         });
     }
 
@@ -143,7 +153,7 @@ impl Window {
     pub(crate) fn send_whole(
         &mut self,
         cx: &mut Context,
-        head: Head,
+        head: DeliveryHead,
         message: impl FnOnce(&mut Vec<u8>),
     ) {
         let id = self.unsettled.add(head.unsettled);
@@ -154,27 +164,27 @@ impl Window {
     fn send_part(
         &mut self,
         cx: &mut Context,
-        head: Head,
+        head: DeliveryHead,
         has_more: bool,
         transfer: &[u8],
         payload: impl FnOnce(&mut Vec<u8>),
     ) {
         self.remote_incoming -= 1;
         self.next_outgoing_id = self.next_outgoing_id.wrapping_add(1);
-        cx.wire
-            .write(head.after, if has_more { 0 } else { head.credit }, |out| {
-                write_frame(out, AMQP, self.channel, |out| {
-                    out.put(transfer);
-                    payload(out);
-                });
+        let credit = if has_more { 0 } else { head.credit };
+        cx.wire.write(head.after, credit, |out| {
+            write_frame(out, AMQP, self.channel, |out| {
+                out.put(transfer);
+                payload(out);
             });
+        });
     }
 
     /// Queues a message for [`Window::send_next`].
     pub(crate) fn block(
         &mut self,
         cx: &mut Context,
-        mut head: Head,
+        mut head: DeliveryHead,
         tag: Option<Name>,
         message: Vec<u8>,
     ) {
@@ -191,14 +201,19 @@ impl Window {
     }
 
     /// Sends as much of the first queued message as the window allows. Returns the handle of its
-    /// link if that was all of it.
+    /// link if the message is now completely sent.
     pub(crate) fn send_next(&mut self, cx: &mut Context) -> Option<u32> {
         let mut first = self.blocked.pop_front()?;
         while self.remote_incoming > 0 {
-            let (id, sent) = first
-                .progress
-                .unwrap_or_else(|| (self.unsettled.add(first.head.unsettled), 0));
-            let head_bytes = first.tag.as_ref().map_or(HEAD_BYTES, |_| TAGGED_HEAD_BYTES);
+            let (id, sent) = match first.progress {
+                Some(progress) => progress,
+                None => (self.unsettled.add(first.head.unsettled), 0),
+            };
+            let head_bytes = if first.tag.is_some() {
+                TAGGED_HEAD_BYTES
+            } else {
+                HEAD_BYTES
+            };
             let end = first
                 .message
                 .len()
@@ -223,30 +238,48 @@ impl Window {
     /// Drops the deliveries of a link that has ended.
     pub(crate) fn forget(&mut self, cx: &mut Context, handle: u32, link: ChannelId) {
         self.unsettled.forget(link);
-        self.blocked.retain(|one| {
-            if one.head.handle == handle {
-                cx.blocked_bytes -= one.message.len() + size_of::<Blocked>();
-                cx.wire.credit += one.head.credit;
+        self.blocked.retain(|blocked| {
+            if blocked.head.handle == handle {
+                cx.blocked_bytes -= blocked.message.len() + size_of::<Blocked>();
+                cx.wire.credit += blocked.head.credit;
             }
-            one.head.handle != handle
+            blocked.head.handle != handle
         });
     }
 }
 
-/// The performative of a transfer. The delivery number is also the delivery tag.
+/// Encodes a `transfer` performative whose delivery tag is the delivery number.
 #[inline]
-fn transfer(head: Head, id: u32, has_more: bool) -> [u8; HEAD_BYTES - 8] {
+fn transfer(head: DeliveryHead, id: u32, has_more: bool) -> [u8; HEAD_BYTES - 8] {
+    const UINT: u8 = 0x70;
+    const UINT_ZERO: u8 = 0x43;
+    const BINARY8: u8 = 0xA0;
+    const LIST8: u8 = 0xC0;
+    const TRUE: u8 = 0x41;
+    const FALSE: u8 = 0x42;
+
     let [h0, h1, h2, h3] = head.handle.to_be_bytes();
     let [i0, i1, i2, i3] = id.to_be_bytes();
-    let [settled, more] = [head.unsettled.is_none(), has_more].map(|flag| 0x42 - u8::from(flag));
+    let settled = if head.unsettled.is_none() {
+        TRUE
+    } else {
+        FALSE
+    };
+    let more = if has_more { TRUE } else { FALSE };
     #[rustfmt::skip]
     return [
-        0x00, 0x53, 0x14, 0xC0, 20, 6,
-        0x70, h0, h1, h2, h3, 0x70, i0, i1, i2, i3, 0xA0, 4, i0, i1, i2, i3, 0x43, settled, more,
+        0x00, 0x53, 0x14,           // descriptor
+        LIST8, 20, 6,               // size and number of fields
+        UINT, h0, h1, h2, h3,       // handle
+        UINT, i0, i1, i2, i3,       // delivery-id
+        BINARY8, 4, i0, i1, i2, i3, // delivery-tag
+        UINT_ZERO,                  // message-format
+        settled,
+        more,
     ];
 }
 
-fn tagged_transfer(head: Head, id: u32, tag: &Name, has_more: bool) -> Vec<u8> {
+fn tagged_transfer(head: DeliveryHead, id: u32, tag: &Name, has_more: bool) -> Vec<u8> {
     let fields = [
         Value::U32(head.handle),
         Value::U32(id),

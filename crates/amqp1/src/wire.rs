@@ -13,13 +13,14 @@ use menzil_model::wire::Writer as _;
 
 use crate::frame::write_performative;
 
+/// The encoded outcomes `accepted` and `released`.
 const ACCEPTED: [u8; 4] = [0x00, 0x53, 0x24, 0x45];
 pub(crate) const RELEASED: [u8; 4] = [0x00, 0x53, 0x26, 0x45];
 
 /// What a waiting outcome counts for in [`Wire::pending_bytes`].
 const OUTCOME_BYTES: usize = 64;
 
-/// See the module.
+/// The output of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Wire {
     pub(crate) outbox: Outbox,
@@ -27,13 +28,14 @@ pub(crate) struct Wire {
     /// The delivery credit of messages that will not pass through the outbox.
     pub(crate) credit: u64,
     /// All further output waits for this index.
-    floor: u64,
+    required_index: u64,
+    /// The encoded frames that wait for a commit.
     held: Vec<u8>,
-    /// The parts of `held`, with rising indexes.
+    /// The consecutive parts of `held`, in ascending order of the journal index that they wait for.
     parts: VecDeque<Held>,
     outcomes: VecDeque<Outcome>,
-    /// The last outcome is of the current batch, so it may be extended.
-    is_gathering: bool,
+    /// Whether the last outcome belongs to the current batch, so that it may be extended.
+    can_extend_outcome: bool,
 }
 
 #[derive(Debug)]
@@ -51,7 +53,7 @@ pub(crate) struct Outcome {
     pub(crate) link: ChannelId,
     pub(crate) first: u32,
     pub(crate) last: u32,
-    /// As it is encoded; `None` is `accepted`.
+    /// The encoded delivery state; `None` means `accepted`.
     pub(crate) state: Option<Box<[u8]>>,
 }
 
@@ -71,10 +73,10 @@ impl Outcome {
         };
         let state = Value::encoded(self.state.as_deref().unwrap_or(&ACCEPTED));
         let fields = [
-            Value::Bool(true),
+            Value::Bool(true), // role: receiver
             Value::U32(self.first),
             last,
-            Value::Bool(true),
+            Value::Bool(true), // settled
             state,
         ];
         write_performative(out, self.channel, code::DISPOSITION, &fields);
@@ -84,14 +86,14 @@ impl Outcome {
 impl Wire {
     /// Makes all further output wait for that index.
     pub(crate) fn wait_for(&mut self, index: u64) {
-        self.floor = self.floor.max(index);
+        self.required_index = self.required_index.max(index);
     }
 
     /// Sends the frames that `encode` appends once `after` is committed. When they have left, the
     /// shard gets `credit` back.
     #[inline]
     pub(crate) fn write(&mut self, after: u64, credit: u64, encode: impl FnOnce(&mut Vec<u8>)) {
-        let after = after.max(self.floor);
+        let after = after.max(self.required_index);
         if after <= self.committed && self.parts.is_empty() {
             return put(&mut self.outbox, credit, encode);
         }
@@ -100,7 +102,8 @@ impl Wire {
         let bytes = self.held.len() - start;
         match self.parts.back_mut() {
             Some(last) if last.after >= after => {
-                (last.bytes, last.credit) = (last.bytes + bytes, last.credit + credit);
+                last.bytes += bytes;
+                last.credit += credit;
             }
             _ => self.parts.push_back(Held {
                 after,
@@ -111,7 +114,7 @@ impl Wire {
     }
 
     /// Sends a frame that no later outcome may overtake.
-    pub(crate) fn perform(&mut self, channel: u16, code: u16, fields: &[Value<'_>]) {
+    pub(crate) fn send_performative(&mut self, channel: u16, code: u16, fields: &[Value<'_>]) {
         self.write(0, 0, |out| write_performative(out, channel, code, fields));
         self.wait_for(self.parts.back().map_or(0, |last| last.after));
     }
@@ -126,41 +129,44 @@ impl Wire {
         self.wait_for(self.parts.back().map_or(0, |last| last.after));
     }
 
+    /// Queues an outcome, merged with the previous one if it continues that range.
     #[inline]
     pub(crate) fn settle(&mut self, mut outcome: Outcome) {
-        outcome.after = outcome.after.max(self.floor);
+        outcome.after = outcome.after.max(self.required_index);
         match self.outcomes.back_mut() {
-            Some(last)
-                if self.is_gathering
-                    && last.link == outcome.link
-                    && last.is_continued_by(&outcome) =>
+            Some(previous)
+                if self.can_extend_outcome
+                    && previous.link == outcome.link
+                    && previous.is_continued_by(&outcome) =>
             {
-                (last.last, last.after) = (outcome.last, last.after.max(outcome.after));
+                previous.last = outcome.last;
+                previous.after = previous.after.max(outcome.after);
             }
             _ => self.outcomes.push_back(outcome),
         }
-        self.is_gathering = true;
+        self.can_extend_outcome = true;
     }
 
-    /// Moves what is committed to the outbox.
+    /// Moves the frames and outcomes whose index is committed to the outbox.
     pub(crate) fn flush(&mut self) {
         let committed = self.committed;
         let mut bytes = 0;
         let mut credit = 0;
         while let Some(part) = self.parts.pop_front_if(|part| part.after <= committed) {
-            bytes = bytes + part.bytes;
-            credit = credit + part.credit;
+            bytes += part.bytes;
+            credit += part.credit;
         }
         if bytes > 0 {
             put(&mut self.outbox, credit, |out| {
                 out.put(self.held.drain(..bytes).as_slice());
             });
         }
-        self.is_gathering = false;
-        while let Some(mut outcome) = self.outcomes.pop_front_if(|one| one.after <= committed) {
+
+        self.can_extend_outcome = false;
+        while let Some(mut outcome) = self.outcomes.pop_front_if(|next| next.after <= committed) {
             while let Some(next) = self
                 .outcomes
-                .pop_front_if(|one| one.after <= committed && outcome.is_continued_by(one))
+                .pop_front_if(|next| next.after <= committed && outcome.is_continued_by(next))
             {
                 outcome.last = next.last;
             }
@@ -169,25 +175,21 @@ impl Wire {
     }
 
     pub(crate) fn waits_for(&self) -> Option<u64> {
-        let outcome = self.outcomes.front().map(|one| one.after);
-        self.parts
-            .front()
-            .map(|part| part.after)
-            .into_iter()
-            .chain(outcome)
-            .min()
+        let frames = self.parts.front().map(|part| part.after);
+        let outcomes = self.outcomes.front().map(|outcome| outcome.after);
+        frames.into_iter().chain(outcomes).min()
     }
 
     pub(crate) fn pending_bytes(&self) -> usize {
         self.outbox.pending_bytes() + self.held.len() + OUTCOME_BYTES * self.outcomes.len()
     }
 
-    /// The deliveries from that link whose outcomes wait.
+    /// Returns the number of the link's deliveries whose outcomes have not been sent.
     pub(crate) fn unconfirmed(&self, link: ChannelId) -> u64 {
         self.outcomes
             .iter()
-            .filter(|one| one.link == link)
-            .map(|one| u64::from(one.last - one.first) + 1)
+            .filter(|outcome| outcome.link == link)
+            .map(|outcome| u64::from(outcome.last - outcome.first) + 1)
             .sum()
     }
 

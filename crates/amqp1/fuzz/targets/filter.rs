@@ -7,7 +7,8 @@ use menzil_model::wire::Reader;
 
 fuzz_target!(|input: &[u8]| {
     let mut parts = input.splitn(2, |byte| *byte == b'\n');
-    let (filter, message) = (parts.next().unwrap(), parts.next().unwrap_or_default());
+    let filter = parts.next().unwrap();
+    let message = parts.next().unwrap_or_default();
     let stored = to_basic(message, b"key");
     let map = read_value(&mut Reader::new(filter)).unwrap_or_default();
     for (descriptor, value) in [

@@ -7,63 +7,79 @@ use menzil_core::{
 use menzil_model::{Name, Table};
 use percent_encoding::percent_decode_str;
 
-use super::Subject;
+use super::{BAD_REQUEST, FORBIDDEN, Operation};
 
-pub(super) enum Asked {
+/// A request for the shard, or a new token for the driver to check.
+pub(super) enum ParsedRequest {
     Request(Request),
     Token(Vec<u8>),
 }
 
-/// A status and what is wrong.
-type Invalid = (u16, String);
-
-fn bad(why: impl Into<String>) -> Invalid {
-    (400, why.into())
+/// The reason that a request cannot be parsed.
+pub(super) struct InvalidRequest {
+    /// The HTTP status of the response.
+    pub(super) status: u16,
+    pub(super) description: String,
 }
 
-pub(super) fn read(message: &Sections<'_>, subject: &mut Subject) -> Result<Asked, Invalid> {
-    let [_, _, to, method] = message
+fn bad_request(description: impl Into<String>) -> InvalidRequest {
+    InvalidRequest {
+        status: BAD_REQUEST,
+        description: description.into(),
+    }
+}
+
+/// Parses a management request. For a request about bindings, it also sets `operation`.
+pub(super) fn read(
+    message: &Sections<'_>,
+    operation: &mut Operation,
+) -> Result<ParsedRequest, InvalidRequest> {
+    let [_message_id, _user_id, to, method] = message
         .properties
         .fields()
         .map(|field| str::from_utf8(field.text()?).ok());
-    let (to, method) = to
-        .zip(method)
-        .ok_or_else(|| bad("a request needs its path in to, and its method in subject"))?;
+    let (Some(to), Some(method)) = (to, method) else {
+        return Err(bad_request(
+            "a request needs its path in to, and its method in subject",
+        ));
+    };
     let (path, query) = to.split_once('?').unwrap_or((to, ""));
     let body = message.value().unwrap_or_default();
     let segments: Vec<_> = path.splitn(5, '/').collect();
-    Ok(Asked::Request(match (method, segments.as_slice(), body) {
-        ("GET", ["", "queues", queue], _) => declare_queue(name(queue)?, None)?,
-        ("PUT", ["", "queues", queue], _) => declare_queue(name(queue)?, Some(body))?,
+
+    let request = match (method, segments.as_slice(), body) {
+        ("GET", ["", "queues", queue], _) => declare_queue(parse_name(queue)?, None)?,
+        ("PUT", ["", "queues", queue], _) => declare_queue(parse_name(queue)?, Some(body))?,
         ("DELETE", ["", "queues", queue], _) => Request::QueueDelete {
-            queue: name(queue)?,
+            queue: parse_name(queue)?,
             if_unused: false,
             if_empty: false,
             nowait: false,
         },
         ("DELETE", ["", "queues", queue, "messages"], _) => Request::QueuePurge {
-            queue: name(queue)?,
+            queue: parse_name(queue)?,
             nowait: false,
         },
         ("PUT" | "DELETE", ["", "exchanges", ""], _) => {
-            return Err((
-                403,
-                "operation not permitted on the default exchange".to_owned(),
-            ));
+            return Err(InvalidRequest {
+                status: FORBIDDEN,
+                description: "operation not permitted on the default exchange".to_owned(),
+            });
         }
-        ("PUT", ["", "exchanges", exchange], _) => declare_exchange(name(exchange)?, body)?,
+        ("PUT", ["", "exchanges", exchange], _) => declare_exchange(parse_name(exchange)?, body)?,
         ("DELETE", ["", "exchanges", exchange], _) => Request::ExchangeDelete {
-            exchange: name(exchange)?,
+            exchange: parse_name(exchange)?,
             if_unused: false,
             nowait: false,
         },
         ("POST", ["", "bindings"], _) => {
-            *subject = Subject::Bind;
-            Binding::of_body(body)?.request(Request::QueueBind, Request::ExchangeBind)
+            *operation = Operation::Bind;
+            Binding::from_body(body)?.request(Request::QueueBind, Request::ExchangeBind)
         }
         ("DELETE", ["", "bindings", location], _) => {
-            *subject = Subject::Unbind;
-            Binding::of_pairs(location, ';')?.request(Request::QueueUnbind, Request::ExchangeUnbind)
+            *operation = Operation::Unbind;
+            Binding::from_pairs(location, ';')?
+                .request(Request::QueueUnbind, Request::ExchangeUnbind)
         }
         ("GET", ["", "bindings"], _) => {
             let Binding {
@@ -71,8 +87,8 @@ pub(super) fn read(message: &Sections<'_>, subject: &mut Subject) -> Result<Aske
                 destination,
                 key,
                 ..
-            } = Binding::of_pairs(&query.replace('+', " "), '&')?;
-            *subject = Subject::Bindings {
+            } = Binding::from_pairs(&query.replace('+', " "), '&')?;
+            *operation = Operation::Bindings {
                 source: source.clone(),
                 destination: destination.clone(),
                 key: key.clone(),
@@ -84,75 +100,76 @@ pub(super) fn read(message: &Sections<'_>, subject: &mut Subject) -> Result<Aske
             })
         }
         ("PUT", ["", "auth", "tokens"], Value::Binary(token) | Value::String(token)) => {
-            return Ok(Asked::Token(token.to_vec()));
+            return Ok(ParsedRequest::Token(token.to_vec()));
         }
         _ => {
-            return Err(bad(format!(
+            return Err(bad_request(format!(
                 "there is no management operation {} {}",
                 Name::cut(method.as_bytes()),
                 Name::cut(to.as_bytes())
             )));
         }
-    }))
+    };
+    Ok(ParsedRequest::Request(request))
 }
 
-fn name(segment: &str) -> Result<Name, Invalid> {
-    checked(unescape(segment.as_bytes()).as_deref())
+fn parse_name(segment: &str) -> Result<Name, InvalidRequest> {
+    validate_name(unescape(segment.as_bytes()).as_deref())
 }
 
-fn checked(name: Option<&[u8]>) -> Result<Name, Invalid> {
-    let name =
-        name.filter(|name| !name.is_empty() && !name.contains(&b'\n') && !name.contains(&b'\r'));
-    name.and_then(Name::new)
-        .ok_or_else(|| bad("a name must have 1 to 255 bytes and no line break"))
+fn validate_name(name: Option<&[u8]>) -> Result<Name, InvalidRequest> {
+    name.filter(|name| !name.is_empty() && !name.contains(&b'\n') && !name.contains(&b'\r'))
+        .and_then(Name::new)
+        .ok_or_else(|| bad_request("a name must have 1 to 255 bytes and no line break"))
 }
 
 /// The map in the body of a request.
 struct Entries<'a>(Items<'a>);
 
 impl<'a> Entries<'a> {
-    fn of(body: Value<'a>, known: &[&str]) -> Result<Self, Invalid> {
-        let is_known = |key: Value<'_>| known.iter().any(|one| key.text() == Some(one.as_bytes()));
+    fn parse(body: Value<'a>, known: &[&str]) -> Result<Self, InvalidRequest> {
+        let is_known =
+            |key: Value<'_>| known.iter().any(|name| key.text() == Some(name.as_bytes()));
         match body {
             Value::Map(entries)
                 if entries.check().is_ok() && entries.pairs().all(|(key, _)| is_known(key)) =>
             {
                 Ok(Self(entries))
             }
-            _ => Err(bad(format!(
+            _ => Err(bad_request(format!(
                 "the body must be a map with no other keys than {}",
                 known.join(", ")
             ))),
         }
     }
 
-    fn flag(&self, key: &str, default: bool) -> Result<bool, Invalid> {
+    fn flag(&self, key: &str, default: bool) -> Result<bool, InvalidRequest> {
         match self.0.get(key.as_bytes()) {
             Value::Null => Ok(default),
             Value::Bool(flag) => Ok(flag),
-            _ => Err(bad(format!("{key} must be a boolean"))),
+            _ => Err(bad_request(format!("{key} must be a boolean"))),
         }
     }
 
-    fn text(&self, key: &str) -> Result<Option<&'a [u8]>, Invalid> {
+    fn text(&self, key: &str) -> Result<Option<&'a [u8]>, InvalidRequest> {
         match self.0.get(key.as_bytes()) {
             Value::Null => Ok(None),
             value => value
                 .text()
                 .filter(|text| text.len() <= Name::BYTES_MAX)
                 .map(Some)
-                .ok_or_else(|| bad(format!("{key} must be a string of at most 255 bytes"))),
+                .ok_or_else(|| bad_request(format!("{key} must be a string of at most 255 bytes"))),
         }
     }
 
-    fn arguments(&self) -> Result<Table, Invalid> {
+    fn arguments(&self) -> Result<Table, InvalidRequest> {
         let table = match self.0.get(b"arguments") {
             Value::Null => Table::empty(),
             Value::Map(entries) => to_table(entries.pairs()),
-            _ => return Err(bad("arguments must be a map")),
+            _ => return Err(bad_request("arguments must be a map")),
         };
         if table.as_bytes().len() > ARGUMENTS_BYTES_MAX {
-            return Err(bad(format!(
+            return Err(bad_request(format!(
                 "the arguments exceed {ARGUMENTS_BYTES_MAX} bytes"
             )));
         }
@@ -160,12 +177,12 @@ impl<'a> Entries<'a> {
     }
 }
 
-/// What fits into a frame of AMQP 0-9-1.
+/// The size limit of arguments, which must fit into a frame of AMQP 0-9-1.
 const ARGUMENTS_BYTES_MAX: usize = 120 << 10;
 
-/// Without a body the queue is only looked up.
-fn declare_queue(queue: Name, body: Option<Value<'_>>) -> Result<Request, Invalid> {
-    let entries = Entries::of(
+/// Builds a queue declaration, which is passive if the request has no body.
+fn declare_queue(queue: Name, body: Option<Value<'_>>) -> Result<Request, InvalidRequest> {
+    let entries = Entries::parse(
         body.unwrap_or_else(|| Value::Map(Items::default())),
         &["durable", "exclusive", "auto_delete", "arguments"],
     )?;
@@ -183,8 +200,8 @@ fn declare_queue(queue: Name, body: Option<Value<'_>>) -> Result<Request, Invali
     ))))
 }
 
-fn declare_exchange(exchange: Name, body: Value<'_>) -> Result<Request, Invalid> {
-    let entries = Entries::of(
+fn declare_exchange(exchange: Name, body: Value<'_>) -> Result<Request, InvalidRequest> {
+    let entries = Entries::parse(
         body,
         &["type", "durable", "auto_delete", "internal", "arguments"],
     )?;
@@ -209,19 +226,22 @@ struct Binding {
 
 impl Binding {
     fn new(
-        [source, queue, exchange, key]: [Option<&[u8]>; 4],
+        source: Option<&[u8]>,
+        queue: Option<&[u8]>,
+        exchange: Option<&[u8]>,
+        key: Option<&[u8]>,
         arguments: Table,
-    ) -> Result<Self, Invalid> {
+    ) -> Result<Self, InvalidRequest> {
         let destination = match (queue, exchange) {
-            (Some(_), None) => Object::Queue(checked(queue)?),
+            (Some(_), None) => Object::Queue(validate_name(queue)?),
             (None, Some(name)) => Object::Exchange(Name::cut(name)),
             _ => {
-                return Err(bad(
+                return Err(bad_request(
                     "a binding needs either a queue or an exchange as its destination",
                 ));
             }
         };
-        let source = Name::cut(source.ok_or_else(|| bad("a binding needs a source"))?);
+        let source = Name::cut(source.ok_or_else(|| bad_request("a binding needs a source"))?);
         Ok(Self {
             source,
             destination,
@@ -230,7 +250,7 @@ impl Binding {
         })
     }
 
-    fn of_body(body: Value<'_>) -> Result<Self, Invalid> {
+    fn from_body(body: Value<'_>) -> Result<Self, InvalidRequest> {
         let keys = [
             "source",
             "destination_queue",
@@ -238,13 +258,18 @@ impl Binding {
             "binding_key",
             "arguments",
         ];
-        let entries = Entries::of(body, &keys)?;
-        let [source, queue, exchange, key, _] = keys.map(|key| entries.text(key));
-        Self::new([source?, queue?, exchange?, key?], entries.arguments()?)
+        let entries = Entries::parse(body, &keys)?;
+        Self::new(
+            entries.text("source")?,
+            entries.text("destination_queue")?,
+            entries.text("destination_exchange")?,
+            entries.text("binding_key")?,
+            entries.arguments()?,
+        )
     }
 
-    /// From a query or a location.
-    fn of_pairs(text: &str, separator: char) -> Result<Self, Invalid> {
+    /// Parses the `key=value` pairs of a query string or of a binding's location.
+    fn from_pairs(text: &str, separator: char) -> Result<Self, InvalidRequest> {
         let find = |wanted: &str| {
             text.split(separator)
                 .filter_map(|pair| pair.split_once('='))
@@ -252,18 +277,24 @@ impl Binding {
                 .map(|(_, value)| percent_decode_str(value).collect::<Vec<u8>>())
         };
         let names = ["src", "dstq", "dste", "key"].map(find);
-        let arguments = Table::copy_from(&find("args").unwrap_or_default())
-            .ok()
-            .filter(|_| {
-                names
-                    .iter()
-                    .flatten()
-                    .all(|name| name.len() <= Name::BYTES_MAX)
-            })
-            .ok_or_else(|| bad("no binding has that location: take it from GET /bindings"))?;
-        Self::new(names.each_ref().map(Option::as_deref), arguments)
+        let names_fit = names
+            .iter()
+            .flatten()
+            .all(|name| name.len() <= Name::BYTES_MAX);
+        let arguments = match Table::copy_from(&find("args").unwrap_or_default()) {
+            Ok(arguments) if names_fit => arguments,
+            _ => {
+                return Err(bad_request(
+                    "no binding has that location: take it from GET /bindings",
+                ));
+            }
+        };
+
+        let [source, queue, exchange, key] = names.each_ref().map(Option::as_deref);
+        Self::new(source, queue, exchange, key, arguments)
     }
 
+    /// Builds the request with the constructor that matches the kind of destination.
     fn request(
         self,
         to_queue: fn(QueueBind) -> Request,

@@ -101,13 +101,13 @@ impl Rig {
                     &mut self.effects,
                 );
             }
-            self.act();
+            self.run_actions();
         }
         self.shard.finish(&mut self.log);
         self.shard.check_invariants();
     }
 
-    fn act(&mut self) {
+    fn run_actions(&mut self) {
         loop {
             self.effects
                 .drain(..)
@@ -137,7 +137,8 @@ impl Rig {
             .execute(0, command, &mut self.log, &mut self.effects);
     }
 
-    /// What is sent once the journal has committed that index. It must be whole frames.
+    /// Returns the bytes that are sent once index `committed` is committed, and checks that they
+    /// are whole frames.
     pub(crate) fn output(&mut self, committed: u64) -> Vec<u8> {
         self.endpoint.committed(committed);
         self.endpoint.flush();
