@@ -1,4 +1,4 @@
-//! What a session needs from its virtual host.
+//! The interface through which a session uses its virtual host.
 
 use menzil_core::{PublishRef, Request};
 use menzil_model::{DeliveryTag, Table};
@@ -14,10 +14,10 @@ pub trait Broker {
     /// Checks the user's permissions for a request, without executing it.
     fn permit(&mut self, request: &Request) -> Result<(), Stop>;
 
-    /// As [`Broker::permit`] for a publish, which an alarm also stops.
+    /// Checks the user's permissions for a publish. It also fails during a resource alarm.
     fn permit_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop>;
 
-    /// Whether the user is known to lack a permission for a request. Nothing is refused.
+    /// Whether the user is known to lack a permission for a request. The check causes no refusal.
     fn is_forbidden(&mut self, request: &Request) -> bool;
 
     /// Keeps a durable queue from being deleted with a subscription that has lost its permission.
@@ -27,14 +27,15 @@ pub trait Broker {
     /// Executes a request without checking permissions. It never has to wait.
     fn request(&mut self, request: Request) -> Result<(), Stop>;
 
-    /// As [`Broker::request`], for a publish. Returns false if a queue or a full disk refuses it.
+    /// Publishes a message. Like [`Broker::request`], it checks no permissions and never waits.
+    /// Returns false if a queue or a full disk refuses the message.
     fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, Stop>;
 
-    /// As [`Broker::request`], for acknowledgements.
+    /// Acknowledges deliveries. Like [`Broker::request`], it never waits.
     fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop>;
 
-    /// Has the next publish confirmed with the sequence `number + 1`. `None` turns confirms and
-    /// transactions off.
+    /// Requests a confirm with the sequence number `number + 1` for the next publish. `None` turns
+    /// confirms and transactions off.
     fn set_confirm(&mut self, number: Option<u32>);
 
     /// Sets the prefetch limit of the next consumer; 0 is none.
@@ -49,7 +50,7 @@ pub trait Broker {
     /// The arguments of a queue, if it exists.
     fn queue_arguments(&mut self, name: &[u8]) -> Option<Table>;
 
-    /// Uses the connection's outbound.
+    /// Runs `work` on the connection's [`Outbound`], or returns `None` if that is not available.
     fn outbound<T>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T>;
 
     /// Returns unpredictable bits.
@@ -61,7 +62,7 @@ pub trait Broker {
 pub enum Stop {
     /// A backend has yet to decide on a permission. The frame stays in the input.
     Permissions,
-    /// An alarm or the channel holds back the input. The frame stays in it.
+    /// A resource alarm or a busy channel holds back the frame, which stays in the input.
     Room,
     /// The client has sent DISCONNECT, with that `receipt` header.
     Disconnect(Option<Box<[u8]>>),

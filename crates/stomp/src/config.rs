@@ -7,13 +7,13 @@ use menzil_model::Name;
 pub struct Config {
     /// The exchange of `/topic/` destinations.
     pub topic_exchange: Name,
-    /// A first frame other than CONNECT connects without a login.
+    /// Whether a first frame other than CONNECT connects without a login.
     pub connects_implicitly: bool,
     /// The default of the `requeue` header of NACK.
     pub nack_requeues: bool,
     /// The largest frame before the login.
     pub initial_frame_bytes_max: usize,
-    /// The largest frame after it.
+    /// The largest frame after the login.
     pub frame_bytes_max: usize,
     /// The largest body.
     pub message_bytes_max: usize,

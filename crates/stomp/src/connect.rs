@@ -27,7 +27,7 @@ impl Version {
     }
 }
 
-/// What a client asks for when it connects.
+/// The parameters of a client's CONNECT frame.
 #[derive(Default)]
 pub struct Connect {
     /// The highest version that both sides have.
@@ -40,9 +40,9 @@ pub struct Connect {
     pub host: Option<Vec<u8>>,
     /// The interval of the client's heart-beats; 0 is none.
     pub receive_ms: u64,
-    /// The interval at which it wants the server's.
+    /// The interval at which the client wants the server's heart-beats.
     pub(crate) send_ms: u64,
-    /// The client has not sent CONNECT, and so gets no CONNECTED.
+    /// Whether the client has not sent CONNECT, and so gets no CONNECTED.
     pub(crate) is_implicit: bool,
 }
 
@@ -50,8 +50,9 @@ impl Connect {
     pub(crate) fn of(mut frame: Frame<'_>) -> Result<Self, Fault> {
         let offered = frame.header("accept-version").unwrap_or(b"1.0");
         let is_offered = |version: &Version| {
-            let mut all = offered.split(|byte| *byte == b',');
-            all.any(|one| one.trim_ascii() == version.name().as_bytes())
+            offered
+                .split(|byte| *byte == b',')
+                .any(|name| name.trim_ascii() == version.name().as_bytes())
         };
         let version = Version::ALL.into_iter().rfind(is_offered).ok_or_else(|| {
             Fault::fatal("Version mismatch", "Supported versions are 1.0,1.1,1.2\n")
@@ -59,14 +60,13 @@ impl Connect {
         if version == Version::V1_0 {
             frame.trim();
         }
+
         let heart_beat = frame.header("heart-beat").unwrap_or(b"0,0");
-        let mut intervals = heart_beat.split(|byte| *byte == b',').map(milliseconds);
-        let (Some(Some(receive_ms)), Some(Some(send_ms)), None) =
-            (intervals.next(), intervals.next(), intervals.next())
-        else {
+        let Some((receive_ms, send_ms)) = parse_heart_beat(heart_beat) else {
             let detail = "'heart-beat' must be two numbers of milliseconds, such as 10000,10000.\n";
             return Err(Fault::fatal("Bad CONNECT", detail));
         };
+
         let text = |name| frame.header(name).map(<[u8]>::to_vec);
         Ok(Self {
             version,
@@ -80,14 +80,23 @@ impl Connect {
     }
 }
 
+/// Parses the two intervals of a `heart-beat` header: the client's, and then the server's.
+fn parse_heart_beat(header: &[u8]) -> Option<(u64, u64)> {
+    let mut parts = header.split(|byte| *byte == b',');
+    let client_ms = milliseconds(parts.next()?)?;
+    let server_ms = milliseconds(parts.next()?)?;
+    parts.next().is_none().then_some((client_ms, server_ms))
+}
+
 fn milliseconds(text: &[u8]) -> Option<u64> {
     number::<i64>(text).map(|number| number.clamp(0, u32::MAX.into()).unsigned_abs())
 }
 
-/// The interval that the server announces: whole seconds, as in RabbitMQ, but not zero.
-pub(crate) fn announced_ms(asked_ms: u64) -> u64 {
-    match asked_ms {
+/// Returns the interval that the server announces. It is rounded down to whole seconds, as in
+/// RabbitMQ, but a positive interval never becomes zero.
+pub(crate) fn announced_ms(requested_ms: u64) -> u64 {
+    match requested_ms {
         1..1000 => 1000,
-        _ => asked_ms / 1000 * 1000,
+        _ => requested_ms / 1000 * 1000,
     }
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use menzil_model::Name;
 
-use crate::fault::{Fault, shown};
+use crate::fault::{Fault, excerpt};
 use crate::frame::{Frame, put_escaped};
 
 const TOPIC_EXCHANGE: &[u8] = b"amq.topic";
@@ -33,14 +33,14 @@ pub(crate) enum Kind {
 impl<'a> Destination<'a> {
     /// The destination of a SEND or SUBSCRIBE.
     pub(crate) fn of(frame: &'a Frame<'_>) -> Result<Self, Fault> {
-        let command = || shown(frame.command);
+        let command = || excerpt(frame.command);
         let Some(text) = frame.header("destination") else {
             let detail = format!("\"{}\" must include a 'destination' header\n", command());
             return Err(Fault::new("Missing destination", detail));
         };
         let destination = Self::parse(text)?;
         if destination.kind == Kind::TemporaryQueue {
-            let text = shown(text);
+            let text = excerpt(text);
             let command = command();
             return Err(invalid(format!(
                 "'{text}' is not a valid destination for '{command}'\n"
@@ -50,23 +50,24 @@ impl<'a> Destination<'a> {
     }
 
     pub(crate) fn parse(text: &'a [u8]) -> Result<Self, Fault> {
-        let after = |prefix: &[u8]| {
+        let after_prefix = |prefix: &[u8]| {
             let rest = text.strip_prefix(prefix)?;
             matches!(rest, [] | [b'/', ..]).then_some(rest)
         };
-        let (kind, name, rest) = if let Some(rest) = after(b"/queue") {
+        let (kind, name, rest) = if let Some(rest) = after_prefix(b"/queue") {
             (Kind::Queue, "queue", rest)
-        } else if let Some(rest) = after(b"/topic") {
+        } else if let Some(rest) = after_prefix(b"/topic") {
             (Kind::Topic, "topic", rest)
-        } else if let Some(rest) = after(b"/exchange") {
+        } else if let Some(rest) = after_prefix(b"/exchange") {
             (Kind::Exchange, "exchange", rest)
-        } else if let Some(rest) = after(b"/amq/queue") {
+        } else if let Some(rest) = after_prefix(b"/amq/queue") {
             (Kind::ExistingQueue, "amqqueue", rest)
-        } else if let Some(rest) = after(b"/temp-queue") {
+        } else if let Some(rest) = after_prefix(b"/temp-queue") {
             (Kind::TemporaryQueue, "temp_queue", rest)
         } else {
             return Self::parse_other(text);
         };
+
         let mut parts = rest.split(|byte| *byte == b'/').skip(1);
         match (kind, parts.next(), parts.next(), parts.next()) {
             (Kind::Exchange, Some(exchange @ [_, ..]), key, None) => {
@@ -75,11 +76,12 @@ impl<'a> Destination<'a> {
             (_, Some(key @ [_, ..]), None, _) => Self::new(kind, b"", key),
             _ => Err(invalid(format!(
                 "'{}' is not a valid {name} destination\n",
-                shown(rest)
+                excerpt(rest)
             ))),
         }
     }
 
+    /// Parses a reply queue or a bare queue name.
     fn parse_other(text: &'a [u8]) -> Result<Self, Fault> {
         match text.strip_prefix(b"/reply-queue/") {
             Some([]) => Err(invalid("'/' is not a valid reply_queue destination\n")),
@@ -92,7 +94,7 @@ impl<'a> Destination<'a> {
                 format!(
                     "'{}' is not a valid destination.\nValid destination types are: /temp-queue, \
                      /exchange, /topic, /queue, /amq/queue, /reply-queue/.\n",
-                    shown(text)
+                    excerpt(text)
                 ),
             )),
         }
@@ -113,8 +115,8 @@ impl<'a> Destination<'a> {
         })
     }
 
-    /// The exchange; it is empty for a queue. As in RabbitMQ, `topic_exchange` replaces `amq.topic`
-    /// also where the destination names that.
+    /// Returns the exchange, which is empty for a queue. As in RabbitMQ, `topic_exchange` replaces
+    /// `amq.topic` even if the destination names it explicitly.
     pub(crate) fn exchange<'b>(&'b self, topic_exchange: &'b Name) -> &'b [u8] {
         if self.kind == Kind::Topic || *self.exchange == *TOPIC_EXCHANGE {
             topic_exchange.as_bytes()
@@ -162,6 +164,7 @@ pub(crate) fn put_destination(out: &mut Vec<u8>, exchange: &[u8], key: &[u8]) {
     put_encoded(out, key);
 }
 
+/// Writes a name, percent-encoding `/`, `%`, bytes below 32 and non-ASCII bytes.
 fn put_encoded(out: &mut Vec<u8>, text: &[u8]) {
     let is_encoded = |byte: &u8| matches!(byte, b'/' | b'%' | ..32 | 128..);
     for part in text.split_inclusive(is_encoded) {
@@ -221,7 +224,8 @@ mod tests {
         ) {
             let mut text = Vec::new();
             put_destination(&mut text, exchange.as_bytes(), key.as_bytes());
-            let (parsed, topics) = (Destination::parse(&text).unwrap(), Name::from("amq.topic"));
+            let parsed = Destination::parse(&text).unwrap();
+            let topics = Name::from("amq.topic");
             prop_assert_eq!(parsed.exchange(&topics), exchange.as_bytes());
             prop_assert_eq!(&*parsed.key, key.as_bytes());
         }

@@ -52,16 +52,16 @@ impl Fault {
         }
     }
 
-    /// The value of a header is not what `wanted` describes.
+    /// An error for a header whose value is not what `expected` describes.
     #[cold]
-    pub(crate) fn invalid_header(name: &str, wanted: &str) -> Self {
-        Self::new("Invalid header", format!("'{name}' must be {wanted}.\n"))
+    pub(crate) fn invalid_header(name: &str, expected: &str) -> Self {
+        Self::new("Invalid header", format!("'{name}' must be {expected}.\n"))
     }
 
-    /// A message was not stored. `more` is added to the reason.
+    /// An error for a message that was not stored. `note` is appended to the reason.
     #[cold]
-    pub(crate) fn refused(more: &str) -> Self {
-        let detail = format!("A queue has reached its length limit, or the disk is full.{more}\n");
+    pub(crate) fn refused(note: &str) -> Self {
+        let detail = format!("A queue has reached its length limit, or the disk is full.{note}\n");
         Self::new("Message refused", detail)
     }
 
@@ -85,7 +85,7 @@ impl Fault {
     }
 }
 
-/// For the log.
+/// Formats the error for the log.
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let detail = Escaped(self.detail.trim_end().as_bytes());
@@ -93,9 +93,9 @@ impl fmt::Display for Fault {
     }
 }
 
-/// The start of a client's text, for an error.
-pub(crate) fn shown(text: &[u8]) -> String {
-    text_of(text.get(..SHOWN_BYTES_MAX).unwrap_or(text))
+/// Returns the start of a client's text, to be quoted in an error.
+pub(crate) fn excerpt(text: &[u8]) -> String {
+    text_of(text.get(..EXCERPT_BYTES_MAX).unwrap_or(text))
 }
 
-const SHOWN_BYTES_MAX: usize = 512;
+const EXCERPT_BYTES_MAX: usize = 512;

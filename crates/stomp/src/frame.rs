@@ -13,7 +13,7 @@ use std::str::FromStr;
 use memchr::{memchr, memchr2, memchr2_iter};
 use smallvec::SmallVec;
 
-use crate::fault::{Fault, shown};
+use crate::fault::{Fault, excerpt};
 
 /// The most distinct headers of a frame, as in RabbitMQ.
 const HEADERS_MAX: usize = 100;
@@ -41,18 +41,20 @@ impl Frame<'_> {
     /// The value of a header.
     #[inline]
     pub(crate) fn header(&self, name: &str) -> Option<&[u8]> {
-        let found = self.headers().find(|(one, _)| *one == name.as_bytes());
-        found.map(|(_, value)| value)
+        self.headers()
+            .find(|(key, _)| *key == name.as_bytes())
+            .map(|(_, value)| value)
     }
 
-    /// A Boolean header. Any other value counts as none.
+    /// Returns a boolean header, or `None` if it is absent or has another value.
     pub(crate) fn flag(&self, name: &str) -> Option<bool> {
         flag(self.header(name)?)
     }
 
     pub(crate) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Fault> {
-        let value = self.header(name);
-        value.map(|value| number_of(name, value)).transpose()
+        self.header(name)
+            .map(|value| number_of(name, value))
+            .transpose()
     }
 
     /// Removes the spaces before values, which STOMP 1.0 allows.
@@ -61,7 +63,9 @@ impl Frame<'_> {
             let spaces = value.iter().take_while(|byte| **byte == b' ').count();
             match value {
                 Cow::Borrowed(text) => *text = text.get(spaces..).unwrap_or_default(),
-                Cow::Owned(text) => drop(text.drain(..spaces)),
+                Cow::Owned(text) => {
+                    text.drain(..spaces);
+                }
             }
         }
     }
@@ -90,37 +94,45 @@ pub(crate) struct Decoder {
     awaited: Option<Awaited>,
 }
 
-/// What an incomplete frame lacks.
+/// The part that an incomplete frame lacks. `searched` counts the bytes that are known not to
+/// contain it.
 #[derive(Clone, Copy, Debug)]
 enum Awaited {
+    /// The empty line that ends the headers.
     EmptyLine { searched: usize },
+    /// The NUL that ends a body of unknown length.
     Nul { searched: usize },
+    /// The rest of a frame that has this size in total.
     Length(usize),
 }
 
 impl Decoder {
     /// Takes the next frame from the input. After `None`, the next call must get the remaining
-    /// input again, with whatever has arrived since. `limit` is the size of the largest frame, and
-    /// the name of its setting.
+    /// input again, with whatever has arrived since. `setting` names the limit `bytes_max` in
+    /// errors.
     pub(crate) fn decode<'a>(
         &mut self,
         input: &mut &'a [u8],
-        (bytes_max, setting): (usize, &str),
+        bytes_max: usize,
+        setting: &str,
     ) -> Result<Option<Frame<'a>>, Fault> {
+        // Skip heart-beats and padding between frames.
         while let [b'\n' | b'\r' | 0, rest @ ..] = *input {
             *input = rest;
         }
         if input.is_empty() {
             return Ok(None);
         }
-        let all = *input;
-        if let Some((frame, bytes)) = self.find(all.get(..bytes_max).unwrap_or(all))? {
-            *input = all.get(bytes..).unwrap_or_default();
+
+        let available = *input;
+        if let Some((frame, bytes)) = self.find(available.get(..bytes_max).unwrap_or(available))? {
+            *input = available.get(bytes..).unwrap_or_default();
             return Ok(Some(frame));
         }
-        let is_announced =
+
+        let will_be_too_large =
             matches!(self.awaited, Some(Awaited::Length(bytes)) if bytes > bytes_max);
-        if is_announced || all.len() >= bytes_max {
+        if will_be_too_large || available.len() >= bytes_max {
             return Err(too_large(format!(
                 "The frame is larger than {bytes_max} bytes: send a smaller one, or raise {setting}."
             )));
@@ -146,6 +158,7 @@ impl Decoder {
         let Some((head, rest)) = split_head(input, from)? else {
             return Ok(self.wait_for(Awaited::EmptyLine { searched }));
         };
+
         let mut frame = parse_head(head)?;
         let length = match frame.header("content-length") {
             Some(value) if frame.command == b"SEND" => number(value)
@@ -169,16 +182,17 @@ impl Decoder {
         Ok(Some((frame, bytes)))
     }
 
+    /// Records what the frame lacks, and returns `None`.
     fn wait_for<T>(&mut self, awaited: Awaited) -> Option<T> {
         self.awaited = Some(awaited);
         None
     }
 }
 
-type Halves<'a> = (&'a [u8], &'a [u8]);
+type HeadAndRest<'a> = (&'a [u8], &'a [u8]);
 
-/// Splits the input after its first empty line, which does not end before `from`.
-fn split_head(input: &[u8], from: usize) -> Result<Option<Halves<'_>>, Fault> {
+/// Splits the input after its first empty line. The search starts at offset `from`.
+fn split_head(input: &[u8], from: usize) -> Result<Option<HeadAndRest<'_>>, Fault> {
     let new = input.get(from..input.len().min(HEAD_BYTES_MAX));
     for at in memchr2_iter(b'\n', 0, new.unwrap_or_default()) {
         match input.split_at_checked(from + at + 1) {
@@ -193,6 +207,7 @@ fn split_head(input: &[u8], from: usize) -> Result<Option<Halves<'_>>, Fault> {
             _ => {}
         }
     }
+
     if input.len() >= HEAD_BYTES_MAX {
         return Err(too_large(format!(
             "The headers are larger than {HEAD_BYTES_MAX} bytes: move the data into the body."
@@ -215,22 +230,22 @@ fn parse_head(mut head: &[u8]) -> Result<Frame<'_>, Fault> {
         }
         let colon = line.iter().position(|byte| *byte == b':');
         let Some((name, [_, value @ ..])) = colon.and_then(|at| line.split_at_checked(at)) else {
-            let line = shown(line);
+            let line = excerpt(line);
             return Err(malformed(format!("The header '{line}' has no colon.")));
         };
-        let header = if is_plain {
+        let (name, value) = if is_plain {
             (name.into(), value.into())
         } else {
             (unescape(name)?, unescape(value)?)
         };
-        if frame.headers.iter().any(|(name, _)| *name == header.0) {
+        if frame.headers.iter().any(|(earlier, _)| *earlier == name) {
             continue;
         }
         if frame.headers.len() == HEADERS_MAX {
             let detail = format!("The frame has more than {HEADERS_MAX} headers.");
             return Err(too_large(detail));
         }
-        frame.headers.push(header);
+        frame.headers.push((name, value));
     }
 }
 
@@ -241,7 +256,8 @@ fn take_line<'a>(input: &mut &'a [u8]) -> &'a [u8] {
     line.strip_suffix(b"\r").unwrap_or(line)
 }
 
-/// As in RabbitMQ, escapes apply in every version and to every command.
+/// Decodes the escapes in a header. As in RabbitMQ, escapes apply in every version and to every
+/// command.
 fn unescape(text: &[u8]) -> Result<Cow<'_, [u8]>, Fault> {
     if memchr2(b'\\', b'\r', text).is_none() {
         return Ok(text.into());
@@ -307,9 +323,11 @@ pub(crate) fn put_number(out: &mut Vec<u8>, mut number: u64) {
         out.push(b'0' + (number % 10) as u8);
         number /= 10;
         if number == 0 {
-            return out.get_mut(start..).unwrap_or_default().reverse();
+            break;
         }
     }
+    // The digits were written with the least significant one first.
+    out.get_mut(start..).unwrap_or_default().reverse();
 }
 
 /// Ends the headers of a frame whose body has that size.
@@ -339,7 +357,7 @@ mod tests {
             input.extend_from_slice(piece);
             let mut rest = input.as_slice();
             loop {
-                match decoder.decode(&mut rest, (bytes_max, "the limit")) {
+                match decoder.decode(&mut rest, bytes_max, "the limit") {
                     Ok(Some(frame)) => {
                         let headers = frame.headers().map(|(a, b)| (a.to_vec(), b.to_vec()));
                         frames.push((frame.command.into(), headers.collect(), frame.body.into()));
@@ -394,7 +412,7 @@ mod tests {
             body in prop::collection::vec(any::<u8>(), 1..50),
             piece in 1_usize..200,
         ) {
-            let mut headers: Vec<_> = (headers.into_iter())
+            let mut headers: Vec<_> = headers.into_iter()
                 .map(|(name, value)| (name.into_bytes(), value.into_bytes()))
                 .collect();
             let mut bytes = b"SEND\n".to_vec();

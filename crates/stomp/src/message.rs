@@ -7,8 +7,11 @@ use menzil_model::wire::Writer as _;
 use menzil_model::{Name, Properties, Value};
 
 use crate::destination::has_prefix;
-use crate::fault::{Fault, shown};
+use crate::fault::{Fault, excerpt};
 use crate::frame::{Frame, number_of, put_escaped, put_header, put_number};
+
+/// The delivery mode of a persistent message.
+const PERSISTENT: u8 = 2;
 
 /// Encodes the properties of a SEND. It keeps its buffers for the next one.
 #[derive(Debug, Default)]
@@ -18,7 +21,8 @@ pub(crate) struct PropertyEncoder {
 }
 
 impl PropertyEncoder {
-    /// `reply_queue` replaces the header `reply-to`.
+    /// Returns the encoded properties for the frame's headers. `reply_queue` replaces the header
+    /// `reply-to`.
     pub(crate) fn encode<'a>(
         &mut self,
         frame: &'a Frame<'_>,
@@ -27,7 +31,7 @@ impl PropertyEncoder {
         let mut properties = Properties::default();
         self.table.clear();
         for (name, value) in frame.headers() {
-            let text = || short(name, value).map(Some);
+            let text = || short_string(name, value).map(Some);
             match name {
                 b"destination" => {}
                 b"content-type" => properties.content_type = text()?,
@@ -43,11 +47,12 @@ impl PropertyEncoder {
                 b"user-id" => properties.user_id = text()?,
                 b"app-id" => properties.app_id = text()?,
                 _ => {
-                    self.table.put_short_string(short(name, name)?);
+                    self.table.put_short_string(short_string(name, name)?);
                     write_value(&mut self.table, Value::LongString(value));
                 }
             }
         }
+
         self.properties.clear();
         let properties = Properties {
             headers: Some(&self.table),
@@ -59,23 +64,24 @@ impl PropertyEncoder {
     }
 }
 
-/// A client that means true must never get a receipt for a transient message.
+/// Parses the `persistent` header. An unknown value is an error, so that a client that means true
+/// never gets a receipt for a transient message.
 fn delivery_mode(persistent: &[u8]) -> Result<Option<u8>, Fault> {
-    let is = |word: &[u8]| persistent.trim_ascii().eq_ignore_ascii_case(word);
-    if is(b"true") || is(b"1") {
-        Ok(Some(2))
-    } else if is(b"false") || is(b"0") {
+    let equals = |word: &[u8]| persistent.trim_ascii().eq_ignore_ascii_case(word);
+    if equals(b"true") || equals(b"1") {
+        Ok(Some(PERSISTENT))
+    } else if equals(b"false") || equals(b"0") {
         Ok(None)
     } else {
         Err(Fault::invalid_header("persistent", "true or false"))
     }
 }
 
-/// `text` is the name or the value of the header `name`.
-fn short<'a>(name: &[u8], text: &'a [u8]) -> Result<&'a [u8], Fault> {
+/// Checks that `text`, the name or the value of the header `name`, fits into a short string.
+fn short_string<'a>(name: &[u8], text: &'a [u8]) -> Result<&'a [u8], Fault> {
     if text.len() > Name::BYTES_MAX {
         return Err(Fault::invalid_header(
-            &shown(name),
+            &excerpt(name),
             "at most 255 bytes long",
         ));
     }
@@ -97,6 +103,7 @@ pub(crate) fn put_properties(out: &mut Vec<u8>, stored: &[u8]) {
             put_integer(out, name, Some(number));
         }
     }
+
     put_text(out, b"app-id", properties.app_id);
     put_text(out, b"user-id", properties.user_id);
     put_text(out, b"type", properties.kind);
@@ -109,6 +116,7 @@ pub(crate) fn put_properties(out: &mut Vec<u8>, stored: &[u8]) {
         }
         destination => put_text(out, b"reply-to", destination),
     }
+
     put_text(out, b"correlation-id", properties.correlation_id);
     put_integer(out, b"priority", properties.priority.map(i128::from));
     if properties.is_persistent() {
@@ -118,7 +126,8 @@ pub(crate) fn put_properties(out: &mut Vec<u8>, stored: &[u8]) {
     put_text(out, b"content-type", properties.content_type);
 }
 
-/// Whether the server writes a header of that name itself, or no publisher may forge it.
+/// Whether a stored header is omitted, because the server writes that header itself or because
+/// publishers must not forge it.
 fn is_reserved(name: &[u8], properties: &Properties<'_>) -> bool {
     match name {
         b"subscription" | b"destination" | b"message-id" | b"redelivered" | b"ack"
@@ -138,7 +147,8 @@ fn is_reserved(name: &[u8], properties: &Properties<'_>) -> bool {
     }
 }
 
-/// STOMP has no escape for NUL, at which clients would end the frame.
+/// Writes a header unless its value is absent or contains NUL. STOMP has no escape for NUL, at
+/// which clients would end the frame.
 #[inline]
 fn put_text(out: &mut Vec<u8>, name: &[u8], value: Option<&[u8]>) {
     if let Some(value) = value.filter(|value| !value.contains(&0)) {

@@ -13,14 +13,14 @@ use menzil_model::{DeliveryTag, Map, Name};
 
 use crate::connect::{Connect, Version, announced_ms};
 use crate::destination::put_destination;
-use crate::fault::{Fault, shown};
+use crate::fault::{Fault, excerpt};
 use crate::frame::{put_escaped, put_header, put_length, put_number};
 use crate::message::put_properties;
 use crate::sender::{Framing, Sender};
 
-/// A consumer tag begins with this if the `id` of its subscription follows.
+/// The prefix of a consumer tag that continues with the `id` of its subscription.
 pub(crate) const ID_PREFIX: &[u8] = b"T_";
-/// The same for a subscription without an `id`, whose destination follows.
+/// The prefix for a subscription without an `id`, whose tag continues with its destination.
 pub(crate) const DESTINATION_PREFIX: &[u8] = b"Q_";
 /// Separates the consumer tag, the session and the delivery tag in a `message-id`.
 pub(crate) const SEPARATOR: &[u8] = b"@@";
@@ -33,7 +33,7 @@ pub struct Outbound {
     sender: Sender,
     version: Version,
     session: String,
-    /// By consumer tag.
+    /// The subscriptions, by consumer tag.
     subscriptions: Map<Name, Subscription>,
     /// The receipts that the next reply to a consume, cancel, delete or commit releases.
     reply_receipts: Vec<Box<[u8]>>,
@@ -49,7 +49,7 @@ pub struct Outbound {
 pub(crate) struct Subscription {
     pub(crate) mode: AckMode,
     pub(crate) queue: Name,
-    /// For a topic or an exchange.
+    /// The binding of the queue, if the destination is a topic or an exchange.
     pub(crate) binding: Option<Box<QueueBind>>,
     pub(crate) is_topic: bool,
     /// A cancelled subscription is kept while a transaction may still settle its deliveries.
@@ -66,7 +66,7 @@ pub(crate) enum AckMode {
 }
 
 impl Outbound {
-    /// The outbound of a new connection.
+    /// Creates the sending half of a new connection.
     pub fn new(framing: Framing) -> Self {
         Self {
             sender: Sender::new(framing),
@@ -119,6 +119,7 @@ impl Outbound {
             Effect::Connection { after, .. } => return self.sender.wait_for(after),
             Effect::Session { .. } | Effect::Stream { .. } | Effect::Fetch { .. } => return,
         };
+
         self.sender.wait_for(after);
         match output {
             Output::Deliver {
@@ -163,6 +164,7 @@ impl Outbound {
                 subscription.unacknowledged.push_back(delivery.delivery_tag);
             }
         }
+
         self.sender.wait_for(delivery.after);
         let credit = delivery.credit_bytes();
         let head = |out: &mut Vec<u8>| put_message_head(out, delivery, &self.session, has_ack);
@@ -188,11 +190,11 @@ impl Outbound {
 
     /// Answers a SEND that has a receipt, once the journal has committed `after`.
     pub fn confirm(&mut self, after: u64, sequence: u64, accepted: bool) {
-        let at = self
+        let index = self
             .confirm_receipts
             .iter()
-            .rposition(|(one, _)| *one == sequence);
-        let Some((_, receipt)) = at.and_then(|at| self.confirm_receipts.remove(at)) else {
+            .rposition(|(expected, _)| *expected == sequence);
+        let Some((_, receipt)) = index.and_then(|index| self.confirm_receipts.remove(index)) else {
             return;
         };
         self.sender.wait_for(after);
@@ -222,7 +224,7 @@ impl Outbound {
         self.sender.raw(bytes);
     }
 
-    /// An ERROR frame for a connection whose output bypasses its outbound.
+    /// Encodes an ERROR frame that the caller writes to the socket directly.
     pub fn encode_error(fault: &Fault, framing: Framing) -> Vec<u8> {
         let mut bytes = Vec::new();
         framing.put_frame(&mut bytes, |out| fault.write(out));
@@ -317,23 +319,36 @@ impl Outbound {
 
     /// A subscription that is not cancelled, with its consumer tag.
     pub(crate) fn subscription(&self, consumer_tag: &[u8]) -> Option<(&Name, &Subscription)> {
-        let found = self.subscriptions.get_key_value(consumer_tag);
-        found.filter(|(_, one)| !one.is_cancelled)
+        self.subscriptions
+            .get_key_value(consumer_tag)
+            .filter(|(_, subscription)| !subscription.is_cancelled)
+    }
+
+    /// Returns the queue of a subscription that is not cancelled.
+    pub(crate) fn subscribed_queue(&self, consumer_tag: &Name) -> Option<Name> {
+        let (_, subscription) = self.subscription(consumer_tag.as_bytes())?;
+        Some(subscription.queue.clone())
     }
 
     /// The bindings of the subscriptions, by consumer tag.
     pub(crate) fn bindings(&self) -> Vec<(Name, QueueBind)> {
         self.subscriptions
             .iter()
-            .filter(|one| !one.1.is_cancelled)
-            .filter_map(|(tag, one)| Some((tag.clone(), one.binding.as_deref()?.clone())))
+            .filter(|(_, subscription)| !subscription.is_cancelled)
+            .filter_map(|(tag, subscription)| {
+                Some((tag.clone(), subscription.binding.as_deref()?.clone()))
+            })
             .collect()
     }
 
     pub(crate) fn cancel(&mut self, consumer_tag: &Name) {
         match self.subscriptions.get_mut(consumer_tag) {
-            Some(one) if !one.unacknowledged.is_empty() => one.is_cancelled = true,
-            _ => drop(self.subscriptions.remove(consumer_tag)),
+            Some(subscription) if !subscription.unacknowledged.is_empty() => {
+                subscription.is_cancelled = true;
+            }
+            _ => {
+                self.subscriptions.remove(consumer_tag);
+            }
         }
     }
 
@@ -365,9 +380,9 @@ impl Outbound {
     }
 }
 
-/// How errors name the subscription with that consumer tag.
+/// Describes a subscription for an error text, by its `id` or its destination.
 pub(crate) fn describe(consumer_tag: &[u8]) -> String {
-    let name = shown(consumer_tag.get(ID_PREFIX.len()..).unwrap_or_default());
+    let name = excerpt(consumer_tag.get(ID_PREFIX.len()..).unwrap_or_default());
     if consumer_tag.starts_with(ID_PREFIX) {
         format!("id='{name}'")
     } else {
@@ -377,17 +392,17 @@ pub(crate) fn describe(consumer_tag: &[u8]) -> String {
 
 fn put_message_head(out: &mut Vec<u8>, delivery: &Delivering<'_>, session: &str, has_ack: bool) {
     let (exchange, key, properties, body_bytes) = match delivery.content {
-        DeliveryContent::Stored(one) => (
-            one.exchange(),
-            one.routing_key(),
-            one.properties(),
-            one.body_bytes(),
+        DeliveryContent::Stored(message) => (
+            message.exchange(),
+            message.routing_key(),
+            message.properties(),
+            message.body_bytes(),
         ),
-        DeliveryContent::Passing { publish: one, .. } => (
-            one.exchange,
-            one.routing_key,
-            one.properties,
-            one.body_bytes(),
+        DeliveryContent::Passing { publish, .. } => (
+            publish.exchange,
+            publish.routing_key,
+            publish.properties,
+            publish.body_bytes(),
         ),
     };
     let consumer_tag = delivery.consumer_tag.as_bytes();
@@ -397,6 +412,7 @@ fn put_message_head(out: &mut Vec<u8>, delivery: &Delivering<'_>, session: &str,
         put_escaped(out, id);
         out.push(b'\n');
     }
+
     out.extend_from_slice(b"destination:");
     put_destination(out, exchange, key);
     out.extend_from_slice(b"\nmessage-id:");
@@ -405,6 +421,7 @@ fn put_message_head(out: &mut Vec<u8>, delivery: &Delivering<'_>, session: &str,
     for part in [SEPARATOR, session.as_bytes(), SEPARATOR] {
         out.extend_from_slice(part);
     }
+
     put_number(out, delivery.delivery_tag.0);
     out.push(b'\n');
     let message_id = start..out.len();

@@ -1,4 +1,4 @@
-//! The queue declarations and consumer arguments that headers ask for.
+//! Builds queue declarations, queue names and consumer arguments from the headers of a frame.
 
 use base64ct::{Base64UrlUnpadded, Encoding as _};
 use md5::{Digest as _, Md5};
@@ -63,7 +63,7 @@ pub(crate) fn declaration(
     queue: Name,
     existing: Option<&Table>,
 ) -> Result<QueueDeclare, Fault> {
-    let mut table = add(TableBuilder::new(), frame, QUEUE_ARGUMENTS)?;
+    let mut table = add_arguments(TableBuilder::new(), frame, QUEUE_ARGUMENTS)?;
     if let Some(existing) = existing {
         for (name, _) in NEW_QUEUE_ARGUMENTS {
             if let Some(value) = existing.find(name.as_bytes()) {
@@ -71,10 +71,13 @@ pub(crate) fn declaration(
             }
         }
     } else {
-        table = add(table, frame, NEW_QUEUE_ARGUMENTS)?;
+        table = add_arguments(table, frame, NEW_QUEUE_ARGUMENTS)?;
     }
-    let asked = frame.flag("durable").or_else(|| frame.flag("persistent"));
-    let durable = asked.unwrap_or(kind == Kind::Queue);
+
+    let durable = frame
+        .flag("durable")
+        .or_else(|| frame.flag("persistent"))
+        .unwrap_or(kind == Kind::Queue);
     let exclusive = frame.flag("exclusive");
     let queue_type = frame.header("x-queue-type").map(<[u8]>::trim_ascii);
     let is_replicated = matches!(queue_type, Some(b"quorum" | b"stream"));
@@ -98,37 +101,46 @@ pub(crate) fn redeclaration(
     frame: &Frame<'_>,
     first: &QueueDeclare,
 ) -> Result<QueueDeclare, Fault> {
-    let own = declaration(frame, Kind::Queue, first.queue.clone(), None)?;
-    let changes_flag =
-        |name, asked: bool, before: bool| frame.flag(name).is_some() && asked != before;
-    if let Some(asked) = own.arguments.find(b"x-queue-type") {
-        let before = first.arguments.find(b"x-queue-type");
-        if !matches!((asked, before), (Value::LongString(new), Some(Value::LongString(old))) if new == old)
-        {
-            return Ok(own);
-        }
+    let requested = declaration(frame, Kind::Queue, first.queue.clone(), None)?;
+    if changes_queue_type(&requested.arguments, &first.arguments) {
+        return Ok(requested);
     }
+
     let mut table = TableBuilder::new();
     for (name, _) in QUEUE_ARGUMENTS.iter().chain(NEW_QUEUE_ARGUMENTS) {
-        let asked = own.arguments.find(name.as_bytes());
-        if let Some(value) = asked.or_else(|| first.arguments.find(name.as_bytes())) {
+        let new_value = requested.arguments.find(name.as_bytes());
+        if let Some(value) = new_value.or_else(|| first.arguments.find(name.as_bytes())) {
             table = table.field(name, value);
         }
     }
+
+    let changes_flag = |name, new: bool, old: bool| frame.flag(name).is_some() && new != old;
     // `persistent:false` describes one message, and must not make a durable queue transient.
-    let differs = frame.flag("persistent") == Some(true) && !first.durable
-        || changes_flag("durable", own.durable, first.durable)
-        || changes_flag("exclusive", own.exclusive, first.exclusive)
-        || changes_flag("auto-delete", own.auto_delete, first.auto_delete);
-    let mut declare = if differs { own } else { first.clone() };
+    let uses_new_flags = frame.flag("persistent") == Some(true) && !first.durable
+        || changes_flag("durable", requested.durable, first.durable)
+        || changes_flag("exclusive", requested.exclusive, first.exclusive)
+        || changes_flag("auto-delete", requested.auto_delete, first.auto_delete);
+    let mut declare = if uses_new_flags {
+        requested
+    } else {
+        first.clone()
+    };
     declare.arguments = table.build();
     Ok(declare)
+}
+
+fn changes_queue_type(new: &Table, old: &Table) -> bool {
+    match (new.find(b"x-queue-type"), old.find(b"x-queue-type")) {
+        (None, _) => false,
+        (Some(Value::LongString(new)), Some(Value::LongString(old))) => new != old,
+        (Some(_), _) => true,
+    }
 }
 
 pub(crate) fn consumer_arguments(frame: &Frame<'_>) -> Result<Table, Fault> {
     const OFFSET: &str = "x-stream-offset";
     const FILTER: &str = "x-stream-filter";
-    let mut table = add(TableBuilder::new(), frame, CONSUMER_ARGUMENTS)?;
+    let mut table = add_arguments(TableBuilder::new(), frame, CONSUMER_ARGUMENTS)?;
     if let Some(text) = frame.header(OFFSET) {
         let start = if let Some(offset) = text.strip_prefix(b"offset=") {
             Value::I64(number_of(OFFSET, offset)?)
@@ -145,7 +157,8 @@ pub(crate) fn consumer_arguments(frame: &Frame<'_>) -> Result<Table, Fault> {
     Ok(table.build())
 }
 
-fn add(
+/// Adds those of the `arguments` that the frame has as headers.
+fn add_arguments(
     mut table: TableBuilder,
     frame: &Frame<'_>,
     arguments: &[(&str, Type)],
@@ -171,19 +184,24 @@ pub(crate) fn durable_id<'a>(frame: &'a Frame<'_>) -> Result<Option<&'a [u8]>, F
     if frame.flag("durable") != Some(true) && frame.flag("persistent") != Some(true) {
         return Ok(None);
     }
-    let detail = "Header 'id' is required for durable subscriptions";
-    let id = frame.header("id");
-    id.map(Some)
-        .ok_or_else(|| Fault::new("Missing Header", detail))
+    match frame.header("id") {
+        Some(id) => Ok(Some(id)),
+        None => Err(Fault::new(
+            "Missing Header",
+            "Header 'id' is required for durable subscriptions",
+        )),
+    }
 }
 
 /// The name that the client has chosen for the queue of a subscription.
 pub(crate) fn chosen_name(frame: &Frame<'_>) -> Result<Option<Name>, Fault> {
     const HEADER: &str = "x-queue-name";
-    let name = frame.header(HEADER).filter(|name| !name.is_empty());
-    let too_long = || Fault::invalid_header(HEADER, "at most 255 bytes long");
-    name.map(|name| Name::new(name).ok_or_else(too_long))
-        .transpose()
+    let Some(text) = frame.header(HEADER).filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let name =
+        Name::new(text).ok_or_else(|| Fault::invalid_header(HEADER, "at most 255 bytes long"))?;
+    Ok(Some(name))
 }
 
 /// RabbitMQ's name for the queue of a durable subscription. It is a hash of the pair of two strings

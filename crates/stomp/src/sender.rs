@@ -13,7 +13,14 @@ use menzil_model::Message;
 /// Ends a frame. Like RabbitMQ, the server adds a line feed.
 const END: &[u8] = b"\0\n";
 
-/// How frames travel. Many WebSocket clients expect exactly one frame in each message.
+/// The first byte of an unfragmented WebSocket message.
+const FINAL_TEXT: u8 = 0x81;
+const FINAL_BINARY: u8 = 0x82;
+/// The values of the second byte that announce an extended length.
+const LENGTH_16_BITS: u8 = 126;
+const LENGTH_64_BITS: u8 = 127;
+
+/// The transport of frames. Many WebSocket clients expect exactly one frame in each message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Framing {
     /// Directly on the socket.
@@ -25,7 +32,8 @@ pub enum Framing {
 }
 
 impl Framing {
-    /// Appends what `write` produces. A `body` and the end of the frame will follow it.
+    /// Appends what `write` produces, after a WebSocket header if one is needed. If `body` is
+    /// given, that header also covers the body and the frame's end, which the caller sends next.
     #[inline]
     fn wrap(self, out: &mut Vec<u8>, body: Option<&Message>, write: impl FnOnce(&mut Vec<u8>)) {
         let start = out.len();
@@ -35,20 +43,23 @@ impl Framing {
         }
     }
 
-    /// RFC 6455 §5.2.
+    /// Inserts the header for the message that begins at offset `start` (RFC 6455 §5.2).
     fn insert_websocket_header(self, out: &mut Vec<u8>, start: usize, body: Option<&Message>) {
         let written = out.get(start..).unwrap_or_default();
         let is_text =
             self == Self::Text && str::from_utf8(written).is_ok() && body.is_none_or(is_utf8);
-        let first = if is_text { 0x81 } else { 0x82 };
+        let opcode = if is_text { FINAL_TEXT } else { FINAL_BINARY };
         let following = body.map_or(0, |body| body.body_bytes() + END.len() as u64);
         let length = written.len() as u64 + following;
-        let (code, extended): (u8, &[u8]) = match (u8::try_from(length), u16::try_from(length)) {
-            (Ok(short @ ..126), _) => (short, &[]),
-            (_, Ok(medium)) => (126, &medium.to_be_bytes()),
-            (_, Err(_)) => (127, &length.to_be_bytes()),
-        };
-        let header = [first, code].into_iter().chain(extended.iter().copied());
+        let (length_byte, extended): (u8, &[u8]) =
+            match (u8::try_from(length), u16::try_from(length)) {
+                (Ok(short @ ..LENGTH_16_BITS), _) => (short, &[]),
+                (_, Ok(medium)) => (LENGTH_16_BITS, &medium.to_be_bytes()),
+                (_, Err(_)) => (LENGTH_64_BITS, &length.to_be_bytes()),
+            };
+        let header = [opcode, length_byte]
+            .into_iter()
+            .chain(extended.iter().copied());
         out.splice(start..start, header);
     }
 
@@ -69,6 +80,7 @@ fn is_utf8(message: &Message) -> bool {
     }
 }
 
+/// The output of one connection.
 #[derive(Debug)]
 pub(crate) struct Sender {
     pub(crate) outbox: Outbox,
@@ -82,6 +94,7 @@ pub(crate) struct Sender {
     awaited: u64,
 }
 
+/// A frame that waits until journal index `after` is committed.
 #[derive(Debug)]
 struct Held {
     after: u64,
@@ -109,7 +122,8 @@ impl Sender {
         self.awaited = self.awaited.max(index);
     }
 
-    /// Sends a frame, of which `write` produces all but the end. Sending returns the `credit`.
+    /// Sends the frame that `write` produces, and adds its end. The shard gets `credit` back when
+    /// the frame has been sent.
     #[inline]
     pub(crate) fn frame(&mut self, credit: u64, write: impl FnOnce(&mut Vec<u8>)) {
         let framing = self.framing;
@@ -174,7 +188,8 @@ impl Sender {
     }
 
     pub(crate) fn discard_waiting(&mut self) {
-        (self.held, self.held_bytes) = Default::default();
+        self.held = VecDeque::new();
+        self.held_bytes = Vec::new();
         self.held_body_bytes = 0;
         self.awaited = 0;
     }
@@ -188,7 +203,8 @@ impl Sender {
     pub(crate) fn shrink(&mut self) {
         self.outbox.shrink();
         if self.held.is_empty() {
-            (self.held, self.held_bytes) = Default::default();
+            self.held = VecDeque::new();
+            self.held_bytes = Vec::new();
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::broker::{Broker, Stop};
 use crate::config::Config;
 use crate::connect::{Connect, Version};
 use crate::declared::DeclaredQueues;
-use crate::fault::{Fault, shown};
+use crate::fault::{Fault, excerpt};
 use crate::frame::{Decoder, Frame};
 use crate::message::PropertyEncoder;
 use crate::transaction::Transactions;
@@ -36,26 +36,27 @@ pub struct Session {
     confirms: send::Confirms,
     /// Whether a SEND without a receipt has been refused.
     has_reported_refusal: bool,
-    progress: Progress,
+    retry: RetryState,
 }
 
-/// What a frame keeps while it waits, so that it asks a backend about the same names again.
+/// The state that is kept while a frame waits for a permission, so that its next attempt uses the
+/// same queue names.
 #[derive(Debug, Default)]
-struct Progress {
+struct RetryState {
     /// The randomness for the name of a new queue.
     entropy: Option<u128>,
     /// A temporary queue that is declared, but has no consumer yet.
     reply_queue: Option<Name>,
 }
 
-impl Progress {
+impl RetryState {
     fn entropy(&mut self, broker: &mut impl Broker) -> u128 {
         *self.entropy.get_or_insert_with(|| broker.entropy())
     }
 }
 
 impl Session {
-    /// The session of a new connection.
+    /// Creates the session of a new connection.
     pub fn new(config: Arc<Config>) -> Self {
         Self {
             config,
@@ -66,18 +67,18 @@ impl Session {
             transactions: Transactions::default(),
             confirms: send::Confirms::default(),
             has_reported_refusal: false,
-            progress: Progress::default(),
+            retry: RetryState::default(),
         }
     }
 
     /// Reads the first frame, and advances the input past it unless it connects implicitly.
     pub fn connect(&mut self, input: &mut &[u8]) -> Result<Option<Connect>, Fault> {
-        let limit = (
-            self.config.initial_frame_bytes_max,
-            "stomp_initial_frame_max",
-        );
+        let bytes_max = self.config.initial_frame_bytes_max;
         let before = *input;
-        let connect = match self.decoder.decode(input, limit)? {
+        let connect = match self
+            .decoder
+            .decode(input, bytes_max, "stomp_initial_frame_max")?
+        {
             None => return Ok(None),
             Some(frame) if matches!(frame.command, b"CONNECT" | b"STOMP") => Connect::of(frame)?,
             Some(frame)
@@ -102,11 +103,11 @@ impl Session {
     /// Executes the complete frames of a client that has logged in, and advances the input past
     /// them. A fault that it returns is fatal.
     pub fn execute(&mut self, input: &mut &[u8], broker: &mut impl Broker) -> Result<(), Stop> {
-        let limit = (self.config.frame_bytes_max, "stomp_frame_max");
+        let bytes_max = self.config.frame_bytes_max;
         loop {
             broker.check_room()?;
             let before = *input;
-            let Some(mut frame) = self.decoder.decode(input, limit)? else {
+            let Some(mut frame) = self.decoder.decode(input, bytes_max, "stomp_frame_max")? else {
                 return Ok(());
             };
             if self.version == Version::V1_0 {
@@ -121,7 +122,7 @@ impl Session {
                     return Err(stop);
                 }
             }
-            self.progress = Progress::default();
+            self.retry = RetryState::default();
         }
     }
 
@@ -162,7 +163,7 @@ impl Session {
                 Err(Fault::fatal("Bad CONNECT", "The client is already connected").into())
             }
             other => {
-                let detail = format!("Could not interpret command \"{}\"\n", shown(other));
+                let detail = format!("Could not interpret command \"{}\"\n", excerpt(other));
                 Err(Fault::new("Bad command", detail).into())
             }
         }
@@ -193,7 +194,7 @@ impl Session {
 
 fn transaction_of<'a>(frame: &'a Frame<'_>) -> Result<&'a [u8], Fault> {
     frame.header("transaction").ok_or_else(|| {
-        let command = shown(frame.command);
+        let command = excerpt(frame.command);
         let detail = format!("\"{command}\" must include a 'transaction' header\n");
         Fault::new("Missing transaction", detail)
     })
@@ -203,7 +204,7 @@ fn receipt_of(frame: &Frame<'_>) -> Option<Box<[u8]>> {
     frame.header("receipt").map(Box::from)
 }
 
-/// For a frame that changes nothing in the shard.
+/// Sends the requested receipt for a frame that changes nothing in the shard.
 fn send_receipt(frame: &Frame<'_>, broker: &mut impl Broker) {
     if let Some(id) = frame.header("receipt") {
         broker.outbound(|outbound| outbound.receipt(id));

@@ -91,7 +91,8 @@ proptest! {
         piece in 1_usize..300,
     ) {
         let input = frames.concat();
-        let (mut plain, mut slow) = (Rig::new(false), Rig::new(true));
+        let mut plain = Rig::new(false);
+        let mut slow = Rig::new(true);
         plain.receive(&input);
         input.chunks(piece).for_each(|piece| slow.receive(piece));
         prop_assert_eq!(plain.output(plain.records()), slow.output(slow.records()));

@@ -3,7 +3,7 @@
 use menzil_core::Publish;
 use menzil_model::{DeliveryTag, Map, Name};
 
-use crate::fault::{Fault, shown};
+use crate::fault::{Fault, excerpt};
 
 /// The memory that a transaction or an operation takes beside its content.
 const OVERHEAD_BYTES: u64 = 128;
@@ -19,15 +19,19 @@ pub(crate) struct Transaction {
     pub(crate) operations: Vec<Operation>,
     /// The receipts of its SEND frames, which wait for the commit.
     pub(crate) receipts: Vec<Box<[u8]>>,
-    /// One of its frames got an ERROR, so committing the others would not be atomic.
+    /// Whether a frame of the transaction got an ERROR, so that committing the others would not be
+    /// atomic.
     pub(crate) has_failed: bool,
     bytes: u64,
 }
 
 #[derive(Debug)]
 pub(crate) enum Operation {
-    /// The flag is set if the routing key names a queue that the SEND has declared.
-    Publish(Publish, bool),
+    Publish {
+        publish: Publish,
+        /// Whether the routing key names a queue that the SEND has declared.
+        is_to_declared_queue: bool,
+    },
     Settle(Settlement),
 }
 
@@ -36,7 +40,7 @@ pub(crate) enum Operation {
 pub(crate) struct Settlement {
     pub(crate) consumer_tag: Name,
     pub(crate) delivery_tag: DeliveryTag,
-    /// `None` for an ACK.
+    /// Whether a NACK requeues the message; `None` for an ACK.
     pub(crate) requeue: Option<bool>,
     /// Whether the requeue counts as a failed delivery.
     pub(crate) has_failed: bool,
@@ -63,11 +67,12 @@ impl Transactions {
 
     pub(crate) fn begin(&mut self, id: &[u8], bytes_max: u64) -> Result<(), Fault> {
         if self.open.contains_key(id) {
-            let detail = format!("Transaction \"{}\" has already begun\n", shown(id));
+            let detail = format!("Transaction \"{}\" has already begun\n", excerpt(id));
             return Err(Fault::new("Bad transaction", detail));
         }
         self.open.insert(id.into(), Transaction::default());
-        self.grow(id, id.len() as u64, bytes_max).map(drop)
+        self.grow(id, id.len() as u64, bytes_max)?;
+        Ok(())
     }
 
     pub(crate) fn get(&mut self, id: &[u8]) -> Result<&mut Transaction, Fault> {
@@ -103,6 +108,6 @@ impl Transactions {
 
 #[cold]
 fn unknown(id: &[u8]) -> Fault {
-    let detail = format!("Invalid transaction identifier: \"{}\"\n", shown(id));
+    let detail = format!("Invalid transaction identifier: \"{}\"\n", excerpt(id));
     Fault::new("Bad transaction", detail)
 }

@@ -1,4 +1,4 @@
-//! SEND, and the queues that it declares.
+//! Handles SEND, and declares the queues that it needs.
 
 use bytes::Bytes;
 use menzil_core::{Body, PublishRef, QueueDeclare, Request};
@@ -43,6 +43,7 @@ impl Session {
         if destination.kind == Kind::Queue {
             self.declare_once(frame, &destination.key, broker)?;
         }
+
         let reply_queue = self.reply_queue(frame, broker)?;
         let parts: Vec<_>;
         let publish = PublishRef {
@@ -62,20 +63,26 @@ impl Session {
         let receipt = frame.header("receipt");
         let Some(id) = frame.header("transaction") else {
             self.confirms.prepare(receipt, broker);
-            let is_lost = !broker.publish(&publish)? && receipt.is_none();
-            // A client that reads nothing would be blocked by an ERROR for each message.
-            if is_lost && !std::mem::replace(&mut self.has_reported_refusal, true) {
+            let is_accepted = broker.publish(&publish)?;
+            // Without a receipt, only the first refusal is reported: an ERROR for each message
+            // would block a client that reads nothing.
+            if !is_accepted && receipt.is_none() && !self.has_reported_refusal {
+                self.has_reported_refusal = true;
                 return Err(
                     Fault::refused(" Further refusals are reported only with a receipt.").into(),
                 );
             }
             return Ok(());
         };
+
         let bytes = publish.total_bytes() + receipt.map_or(0, <[u8]>::len) as u64;
         let transaction = self
             .transactions
             .grow(id, bytes, self.config.transaction_bytes_max)?;
-        let operation = Operation::Publish(publish.to_owned(), destination.kind == Kind::Queue);
+        let operation = Operation::Publish {
+            publish: publish.to_owned(),
+            is_to_declared_queue: destination.kind == Kind::Queue,
+        };
         transaction.add(operation, self.config.transaction_frames_max)?;
         transaction.receipts.extend(receipt.map(Box::from));
         Ok(())
@@ -132,14 +139,18 @@ impl Session {
         };
         let id = [TEMPORARY_PREFIX, &Destination::parse(reply_to)?.key].concat();
         let tag = consumer_tag(ID_PREFIX, &id, "reply-to")?;
-        let known = |outbound: &mut Outbound| {
-            let (_, subscription) = outbound.subscription(tag.as_bytes())?;
-            Some(subscription.queue.clone())
-        };
-        if let Some(queue) = broker.outbound(known).flatten() {
+        if let Some(queue) = broker
+            .outbound(|outbound| outbound.subscribed_queue(&tag))
+            .flatten()
+        {
             return Ok(Some(queue));
         }
-        if self.progress.reply_queue.is_none() {
+        self.create_reply_queue(tag, broker).map(Some)
+    }
+
+    /// Declares a temporary queue, subscribes to it, and returns its generated name.
+    fn create_reply_queue(&mut self, tag: Name, broker: &mut impl Broker) -> Result<Name, Stop> {
+        if self.retry.reply_queue.is_none() {
             let request = Request::QueueDeclare(QueueDeclare {
                 queue: Name::empty(),
                 passive: false,
@@ -148,22 +159,19 @@ impl Session {
                 auto_delete: true,
                 nowait: false,
                 arguments: Table::empty(),
-                entropy: self.progress.entropy(broker),
+                entropy: self.retry.entropy(broker),
             });
             broker.permit(&request)?;
             broker.request(request)?;
-            self.progress.reply_queue = broker.outbound(Outbound::take_declared_queue).flatten();
+            self.retry.reply_queue = broker.outbound(Outbound::take_declared_queue).flatten();
         }
-        let queue = self
-            .progress
-            .reply_queue
-            .clone()
-            .unwrap_or_else(Name::empty);
+
+        let queue = self.retry.reply_queue.clone().unwrap_or_else(Name::empty);
         let subscription = subscription(AckMode::Automatic, queue.clone());
         let request = consume(&tag, &subscription, Table::empty(), broker);
         broker.permit(&request)?;
         broker.outbound(|outbound| outbound.subscribe(tag, subscription));
         broker.request(request)?;
-        Ok(Some(queue))
+        Ok(queue)
     }
 }

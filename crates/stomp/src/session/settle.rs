@@ -1,4 +1,4 @@
-//! ACK, NACK and COMMIT.
+//! Handles ACK, NACK and COMMIT.
 
 use memchr::memrchr;
 use menzil_core::{Rejection, Request};
@@ -7,13 +7,13 @@ use menzil_model::{DeliveryTag, Name};
 use super::{Session, receipt_of, send_receipt};
 use crate::broker::{Broker, Stop};
 use crate::connect::Version;
-use crate::fault::{Fault, shown};
+use crate::fault::{Fault, excerpt};
 use crate::frame::{Frame, number};
 use crate::outbound::{Outbound, SEPARATOR};
 use crate::transaction::{Operation, Settlement, Transaction};
 
 impl Session {
-    /// `requeue` is `None` for an ACK.
+    /// Handles an ACK or a NACK. `requeue` is `None` for an ACK.
     pub(super) fn settle(
         &mut self,
         frame: &Frame<'_>,
@@ -49,29 +49,29 @@ impl Session {
             Version::V1_0 | Version::V1_1 => "message-id",
             Version::V1_2 => "id",
         };
-        let lacks = |message, which| {
-            let command = shown(frame.command);
-            let detail = format!("\"{command}\" must include {which} \"{header}\" header\n");
+        let header_fault = |message, article| {
+            let command = excerpt(frame.command);
+            let detail = format!("\"{command}\" must include {article} \"{header}\" header\n");
             Fault::new(message, detail)
         };
         let id = frame
             .header(header)
-            .ok_or_else(|| lacks("Missing header", "the"))?;
-        let (tag, session, delivery_tag) =
-            parse_message_id(id).ok_or_else(|| lacks("Invalid header", "a valid"))?;
+            .ok_or_else(|| header_fault("Missing header", "the"))?;
+        let message_id =
+            parse_message_id(id).ok_or_else(|| header_fault("Invalid header", "a valid"))?;
         // A delivery tag of an earlier connection would settle another message.
         let find = |outbound: &mut Outbound| {
-            let (tag, _) = outbound.subscription(tag)?;
-            (outbound.session() == session).then(|| tag.clone())
+            let (tag, _) = outbound.subscription(message_id.consumer_tag)?;
+            (outbound.session() == message_id.session).then(|| tag.clone())
         };
         let consumer_tag = broker.outbound(find).flatten().ok_or_else(|| {
-            let detail = format!("Message with id \"{}\" has no subscription", shown(id));
+            let detail = format!("Message with id \"{}\" has no subscription", excerpt(id));
             Fault::new("Subscription not found", detail)
         })?;
         Ok(Settlement {
             has_failed: requeue == Some(true) && reports_failure(frame, &consumer_tag, broker),
             consumer_tag,
-            delivery_tag,
+            delivery_tag: message_id.delivery_tag,
             requeue,
         })
     }
@@ -84,13 +84,16 @@ impl Session {
     ) -> Result<(), Stop> {
         // Permissions may have changed since the SEND.
         for operation in &self.transactions.get(id)?.operations {
-            if let Operation::Publish(publish, _) = operation {
+            if let Operation::Publish { publish, .. } = operation {
                 broker.permit_publish(&publish.borrowed())?;
             }
         }
         let transaction = self.transactions.end(id)?;
-        if let Some(why) = why_not_committed(&transaction, broker) {
-            let detail = format!("Transaction \"{}\" is aborted, because {why}\n", shown(id));
+        if let Some(reason) = abort_reason(&transaction, broker) {
+            let detail = format!(
+                "Transaction \"{}\" is aborted, because {reason}\n",
+                excerpt(id)
+            );
             return Err(Fault::new("Bad transaction", detail).into());
         }
         let receipts = transaction.receipts.into_iter().chain(receipt_of(frame));
@@ -109,7 +112,9 @@ impl Session {
         for operation in operations {
             match operation {
                 // The commit reports a refusal.
-                Operation::Publish(publish, _) => broker.publish(&publish.borrowed()).map(drop)?,
+                Operation::Publish { publish, .. } => {
+                    broker.publish(&publish.borrowed())?;
+                }
                 Operation::Settle(settlement) => apply(settlement, broker)?,
             }
         }
@@ -126,30 +131,32 @@ fn reports_failure(frame: &Frame<'_>, consumer_tag: &Name, broker: &mut impl Bro
     if let Some(has_failed) = frame.flag("delivery-failed") {
         return has_failed;
     }
-    let queue_of = |outbound: &mut Outbound| {
-        let (_, subscription) = outbound.subscription(consumer_tag.as_bytes())?;
-        Some(subscription.queue.clone())
-    };
     broker
-        .outbound(queue_of)
+        .outbound(|outbound| outbound.subscribed_queue(consumer_tag))
         .flatten()
         .is_some_and(|queue| broker.has_explicit_delivery_limit(queue.as_bytes()))
 }
 
-fn why_not_committed(transaction: &Transaction, broker: &mut impl Broker) -> Option<String> {
+/// Returns the reason that a transaction cannot commit, if there is one.
+fn abort_reason(transaction: &Transaction, broker: &mut impl Broker) -> Option<String> {
     if transaction.has_failed {
         return Some("one of its frames failed".to_owned());
     }
-    transaction.operations.iter().find_map(|operation| {
-        let Operation::Publish(publish, true) = operation else {
-            return None;
-        };
-        let queue = &publish.routing_key;
-        (!broker.has_queue(queue.as_bytes())).then(|| format!("queue '{queue}' has been deleted"))
-    })
+    for operation in &transaction.operations {
+        if let Operation::Publish {
+            publish,
+            is_to_declared_queue: true,
+        } = operation
+            && !broker.has_queue(publish.routing_key.as_bytes())
+        {
+            return Some(format!("queue '{}' has been deleted", publish.routing_key));
+        }
+    }
+    None
 }
 
-/// Names each delivery, because the channel's own `multiple` would cover other subscriptions too.
+/// Settles the deliveries one by one, because the channel's `multiple` flag would also cover those
+/// of other subscriptions.
 fn apply(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), Stop> {
     let Settlement {
         consumer_tag,
@@ -157,14 +164,15 @@ fn apply(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), Stop> 
         requeue,
         has_failed,
     } = settlement;
-    let all = broker
+    let cumulative = broker
         .outbound(|outbound| outbound.take_up_to(consumer_tag, *delivery_tag))
         .flatten();
-    let one = [*delivery_tag];
-    let tags = all.as_deref().unwrap_or(&one);
+    let single = [*delivery_tag];
+    let tags = cumulative.as_deref().unwrap_or(&single);
     let Some(requeue) = *requeue else {
         return broker.acknowledge(tags);
     };
+
     let method = if *has_failed {
         Rejection::Reject
     } else {
@@ -180,11 +188,22 @@ fn apply(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), Stop> 
     })
 }
 
-/// The consumer tag, the session and the delivery tag. Only the first can contain `@`.
-fn parse_message_id(id: &[u8]) -> Option<(&[u8], &[u8], DeliveryTag)> {
+/// The parts of the `message-id` header of a MESSAGE.
+struct MessageId<'a> {
+    consumer_tag: &'a [u8],
+    session: &'a [u8],
+    delivery_tag: DeliveryTag,
+}
+
+/// Splits a `message-id` from its end, because only the consumer tag can contain `@`.
+fn parse_message_id(id: &[u8]) -> Option<MessageId<'_>> {
     let (rest, delivery_tag) = split_last(id)?;
     let (consumer_tag, session) = split_last(rest)?;
-    Some((consumer_tag, session, DeliveryTag(number(delivery_tag)?)))
+    Some(MessageId {
+        consumer_tag,
+        session,
+        delivery_tag: DeliveryTag(number(delivery_tag)?),
+    })
 }
 
 fn split_last(text: &[u8]) -> Option<(&[u8], &[u8])> {

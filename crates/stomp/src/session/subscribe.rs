@@ -1,4 +1,4 @@
-//! SUBSCRIBE and UNSUBSCRIBE.
+//! Handles SUBSCRIBE and UNSUBSCRIBE.
 
 use std::collections::VecDeque;
 
@@ -8,14 +8,15 @@ use menzil_model::{Name, Table};
 use super::{Session, receipt_of};
 use crate::broker::{Broker, Stop};
 use crate::destination::{Destination, Kind};
-use crate::fault::{Fault, shown};
+use crate::fault::{Fault, excerpt};
 use crate::frame::Frame;
 use crate::outbound::{AckMode, DESTINATION_PREFIX, ID_PREFIX, Outbound, Subscription, describe};
 use crate::queue::{
     chosen_name, consumer_arguments, declaration, durable_id, durable_name, subscription_name,
 };
 
-/// The destinations of temporary queues, which are also the ids of their subscriptions.
+/// The prefix of the destinations of temporary queues, which are also the ids of their
+/// subscriptions.
 pub(super) const TEMPORARY_PREFIX: &[u8] = b"/temp-queue/";
 
 impl Session {
@@ -30,17 +31,19 @@ impl Session {
         let mode = ack_mode_of(frame)?;
         let prefetch = frame.number("prefetch-count")?.unwrap_or(0);
         let arguments = consumer_arguments(frame)?;
-        if broker.outbound(|one| one.subscription(tag.as_bytes()).is_some()) == Some(true) {
-            let tag = shown(tag.as_bytes());
+        if broker.outbound(|outbound| outbound.subscription(tag.as_bytes()).is_some()) == Some(true)
+        {
+            let tag = excerpt(tag.as_bytes());
             let detail = format!("A subscription identified by '{tag}' already exists.");
             return Err(Fault::fatal("Duplicated subscription identifier", detail).into());
         }
+
         let is_bound = matches!(destination.kind, Kind::Topic | Kind::Exchange);
         let queue = match (is_bound, chosen_name(frame)?, durable_id) {
             (false, ..) => Name::cut(&destination.key),
             (true, Some(name), _) => name,
             (true, None, Some(id)) => durable_name(&destination.key, id),
-            (true, None, None) => subscription_name(&self.progress.entropy(broker).to_be_bytes()),
+            (true, None, None) => subscription_name(&self.retry.entropy(broker).to_be_bytes()),
         };
         let mut subscription = subscription(mode, queue);
         let request = consume(&tag, &subscription, arguments, broker);
@@ -61,6 +64,7 @@ impl Session {
             }
             broker.permit(&request)?;
         }
+
         broker.set_prefetch(prefetch);
         broker.outbound(|outbound| {
             outbound.subscribe(tag, subscription);
@@ -85,7 +89,8 @@ impl Session {
     }
 }
 
-/// Checks the permissions and the exchange first, so that a refusal leaves no queue behind.
+/// Declares and binds the queue of a subscription. It checks the permissions and the exchange
+/// first, so that a refusal leaves no queue behind.
 fn declare_and_bind(
     frame: &Frame<'_>,
     kind: Kind,
@@ -100,6 +105,7 @@ fn declare_and_bind(
     for request in [&declare, consume, &bind] {
         broker.permit(request)?;
     }
+
     broker.request(Request::ExchangeDeclare(ExchangeDeclare {
         exchange: binding.exchange.clone(),
         kind: Name::empty(),
@@ -118,9 +124,12 @@ pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result
     let durable_id = durable_id(frame)?;
     let tag = consumer_tag_of(frame)?;
     let topic_of = |outbound: &mut Outbound| {
-        let (_, one) = outbound.subscription(tag.as_bytes())?;
-        let binding = one.binding.as_ref().filter(|_| one.is_topic);
-        Some(binding.map(|binding| binding.routing_key.clone()))
+        let (_, subscription) = outbound.subscription(tag.as_bytes())?;
+        let topic = match &subscription.binding {
+            Some(binding) if subscription.is_topic => Some(binding.routing_key.clone()),
+            _ => None,
+        };
+        Some(topic)
     };
     let Some(topic) = broker.outbound(topic_of).flatten() else {
         let detail = format!(
@@ -130,8 +139,12 @@ pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result
         );
         return Err(Fault::new("No subscription found", detail).into());
     };
-    let mut last = cancel(&tag);
-    if let Some((topic, id)) = topic.zip(durable_id) {
+
+    // Ending a durable topic subscription also deletes its queue. The receipt follows the reply to
+    // the last request.
+    let last_request = if let Some(topic) = topic
+        && let Some(id) = durable_id
+    {
         let delete = Request::QueueDelete {
             queue: chosen_name(frame)?.unwrap_or_else(|| durable_name(topic.as_bytes(), id)),
             if_unused: false,
@@ -139,10 +152,13 @@ pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result
             nowait: false,
         };
         broker.permit(&delete)?;
-        broker.request(std::mem::replace(&mut last, delete))?;
-    }
+        broker.request(cancel(&tag))?;
+        delete
+    } else {
+        cancel(&tag)
+    };
     broker.outbound(|outbound| outbound.expect_reply(receipt_of(frame)));
-    broker.request(last)?;
+    broker.request(last_request)?;
     broker.outbound(|outbound| outbound.cancel(&tag));
     Ok(())
 }
@@ -184,7 +200,7 @@ fn cancel(consumer_tag: &Name) -> Request {
     }
 }
 
-/// `text` is from the header `header`.
+/// Builds a consumer tag from `text`, the value of the header `header`.
 pub(super) fn consumer_tag(prefix: &[u8], text: &[u8], header: &str) -> Result<Name, Fault> {
     Name::new(&[prefix, text].concat())
         .ok_or_else(|| Fault::invalid_header(header, "at most 253 bytes long"))
@@ -193,7 +209,7 @@ pub(super) fn consumer_tag(prefix: &[u8], text: &[u8], header: &str) -> Result<N
 fn consumer_tag_of(frame: &Frame<'_>) -> Result<Name, Fault> {
     match (frame.header("id"), frame.header("destination")) {
         (Some(id), _) if id.starts_with(TEMPORARY_PREFIX) => {
-            let command = shown(frame.command);
+            let command = excerpt(frame.command);
             let detail = format!("{command} 'id' may not start with /temp-queue/\n");
             Err(Fault::new("Invalid id", detail))
         }

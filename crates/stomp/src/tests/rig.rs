@@ -50,10 +50,10 @@ impl Host {
     fn execute(&mut self, command: Command) -> Result<(), Stop> {
         self.shard
             .execute(0, command, &mut self.log, &mut self.effects);
-        self.outcome()
+        self.handle_effects()
     }
 
-    fn outcome(&mut self) -> Result<(), Stop> {
+    fn handle_effects(&mut self) -> Result<(), Stop> {
         for effect in self.effects.drain(..) {
             self.outbound.handle(effect);
         }
@@ -63,11 +63,14 @@ impl Host {
         }
     }
 
-    fn ask(&mut self, subjects: Vec<String>) -> Result<(), Stop> {
+    fn check_permissions(&mut self, subjects: Vec<String>) -> Result<(), Stop> {
         let Some(answered) = &mut self.answered else {
             return Ok(());
         };
-        let Some(unknown) = subjects.into_iter().find(|one| !answered.contains(one)) else {
+        let Some(unknown) = subjects
+            .into_iter()
+            .find(|subject| !answered.contains(subject))
+        else {
             return Ok(());
         };
         answered.push(unknown);
@@ -86,7 +89,7 @@ impl Broker for Host {
             subjects.push(format!("{subject:?}"));
             true
         });
-        self.ask(subjects)
+        self.check_permissions(subjects)
     }
 
     fn permit_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop> {
@@ -98,22 +101,24 @@ impl Broker for Host {
     }
 
     fn request(&mut self, request: Request) -> Result<(), Stop> {
-        let channel = KEY;
-        self.execute(Command::Request { channel, request })
+        self.execute(Command::Request {
+            channel: KEY,
+            request,
+        })
     }
 
     fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, Stop> {
         let refused = self.shard.counters().refused;
         self.shard
             .publish_in_place(0, KEY, publish, &mut self.log, &mut self.effects);
-        self.outcome()?;
+        self.handle_effects()?;
         Ok(self.shard.counters().refused == refused)
     }
 
     fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop> {
         self.shard
             .acknowledge_each(0, KEY, tags, &mut self.log, &mut self.effects);
-        self.outcome()
+        self.handle_effects()
     }
 
     fn set_confirm(&mut self, number: Option<u32>) {
@@ -241,11 +246,11 @@ impl Rig {
             let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name));
             let end = start + header("content-length:").map_or(0, |text| text.parse().unwrap());
             assert_eq!(rest[end..end + 2], *b"\0\n");
-            let name = header("message:").or_else(|| header("receipt-id:"));
+            let name = header("message:")
+                .or_else(|| header("receipt-id:"))
+                .unwrap_or_default();
             let command = head.lines().next().unwrap();
-            let body = &rest[start..end];
-            let name = name.unwrap_or_default();
-            let body = String::from_utf8_lossy(body);
+            let body = String::from_utf8_lossy(&rest[start..end]);
             frames.push(format!("{command}|{name}|{body}"));
             rest = &rest[end + 2..];
         }
