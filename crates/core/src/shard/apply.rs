@@ -9,7 +9,7 @@ use menzil_model::{Fact, Name, QueueId, Sequence, StorePurpose};
 
 use super::declare::auto_delete;
 use super::declare::policy::PolicyRefresh;
-use super::monitoring::MonitoringState;
+use super::monitoring::Monitoring;
 use super::queues::age;
 use super::replication::resume;
 use super::session::Sessions;
@@ -70,19 +70,21 @@ impl Shard {
             }
             Fact::ExchangeDeleted { id } => {
                 if let Some((slot, publishes)) = self.topology.publish_counters_of(id) {
-                    self.watch.deleted_totals_for_slot(slot).exchange_publishes += publishes;
+                    self.monitoring
+                        .deleted_totals_for_slot(slot)
+                        .exchange_publishes += publishes;
                 }
                 self.topology.delete_exchange(id);
                 self.transiently_bound.remove(&id);
-                self.resume.table.remove_exchange(id);
+                self.resumption.remove_exchange(id);
                 for purpose in [StorePurpose::Retention, StorePurpose::Delay] {
                     self.apply_queue_deleted(QueueId::store_of(id, purpose));
                 }
-                self.watch.forget_exchange(id);
+                self.monitoring.forget_exchange(id);
             }
             Fact::QueueDeclared(queue) => self.apply_queue_declared(queue),
             Fact::QueueDeleted { id } => {
-                self.resume.table.remove_queue(id);
+                self.resumption.remove_queue(id);
                 self.apply_queue_deleted(id);
             }
             Fact::Bound(binding) => {
@@ -129,7 +131,7 @@ impl Shard {
                     .add_message_ids(origin.index, link, keep, &ids);
             }
             Fact::Settled { queue, ranges, why } => self.queues.apply_settled_entries(
-                &mut self.watch,
+                &mut self.monitoring,
                 &self.sessions,
                 &self.settings,
                 queue,
@@ -160,9 +162,7 @@ impl Shard {
                 }
             }
             Fact::Session { session, change } => {
-                if self.resume.table.is_active {
-                    self.resume.table.change_session(session, &change);
-                }
+                self.resumption.change_session(session, &change);
                 self.apply_session_change(origin, session, change);
             }
             Fact::Retained { topic, kept } => {
@@ -229,7 +229,7 @@ impl Shard {
         let settings = Arc::new(queue_settings_with_warnings(
             &definition,
             &self.policies,
-            &mut self.watch.warnings,
+            self.monitoring.warnings_mut(),
         ));
         let entries = self.settings.index_page_entries;
         let page_budget = Arc::clone(&self.queues.page_budget);
@@ -257,7 +257,7 @@ impl Shard {
 
     pub(crate) fn apply_queue_deleted(&mut self, id: QueueId) {
         if let Some((slot, queue)) = self.queues.by_id.get_with_slot(&id) {
-            self.watch
+            self.monitoring
                 .deleted_totals_for_slot(slot)
                 .add_queue_counters(queue);
         }
@@ -277,7 +277,7 @@ impl Shard {
             }
         }
         self.queues.over_limit.forget_queue(id);
-        self.watch.forget_queue(id);
+        self.monitoring.forget_queue(id);
         if let Some(at) = queue.timer {
             self.queues.timers.remove(&(at, id));
         }
@@ -476,14 +476,14 @@ impl Queues {
 
     fn apply_settled_entries(
         &mut self,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         sessions: &Sessions,
         settings: &ShardSettings,
         queue: QueueId,
         ranges: &[Range],
         why: Why,
     ) {
-        if let Some(recorder) = &mut watch.recorder {
+        if let Some(recorder) = monitoring.recorder_mut() {
             recorder.record_removal(self, queue, ranges, why);
         }
         let Some(queue) = self.by_id.get_mut(&queue) else {
@@ -535,10 +535,17 @@ impl Queues {
         // not lost, and those written to an external database, which are not delivered.
         *of_shard += if is_store { 0 } else { count };
         if is_session_limit {
-            watch.record_session_limit_discard(self, sessions, &settings.sessions, id, 0, count);
+            monitoring.record_session_limit_discard(
+                self,
+                sessions,
+                &settings.sessions,
+                id,
+                0,
+                count,
+            );
         }
         for (sequence, shared) in lent.unwrap_or_default() {
-            if let Some(recorder) = &mut watch.recorder {
+            if let Some(recorder) = monitoring.recorder_mut() {
                 let range = single_range(shared.group_sequence);
                 recorder.record_removal(self, shared.group, &[range], why);
             }

@@ -374,7 +374,7 @@ impl Shard {
             bindings: self.topology.snapshot_bindings(),
             retained: self.sessions.snapshot_retained(),
             forwarded: self.forwarded.snapshot(),
-            resume: self.resume.table.snapshot(),
+            resume: self.resumption.snapshot(),
             page_entries: self.settings.index_page_entries.max(1),
         }
     }
@@ -443,7 +443,7 @@ impl Shard {
         let kept = self.sessions.retained_checkpoint_bytes()
             + self.forwarded.checkpoint_bytes()
             + self.audit.checkpoint_bytes()
-            + self.resume.table.checkpoint_bytes();
+            + self.resumption.checkpoint_bytes();
         4096 + kept + 320 * objects + self.topology.arguments_bytes() + policies as u64
     }
 
@@ -452,7 +452,8 @@ impl Shard {
     pub fn stop(&mut self, log: &mut dyn Log) {
         // Deferred requeues are completed first, so that their delivery counts are written.
         for id in self.queues.over_limit.suspended_queues() {
-            self.queues.finish_deferred_requeues(&mut self.watch, id);
+            self.queues
+                .finish_deferred_requeues(&mut self.monitoring, id);
         }
         self.queues.journal_all_dead_letters();
         self.finish(log);

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use menzil_model::{ChannelId, ConnectionId, Map, Name, QueueId};
 
 use super::deliver::fairness::CreditReservation;
+use super::queues::QueueRef;
 use super::replication::resume::Tracker;
 use crate::api::ChannelKey;
 use crate::delivery::{Channel, Consumer, ConsumerId};
@@ -83,7 +84,7 @@ pub(crate) struct Connection {
     /// The exclusive queues, which are deleted when the connection closes.
     pub(crate) owned: BTreeSet<QueueId>,
     /// The MQTT session that the connection is attached to.
-    pub(crate) session: Option<(QueueId, SlotIndex)>,
+    pub(crate) session: Option<QueueRef>,
     /// The queue of the last import in the audit trail. An import that waits for room opens a
     /// channel for each attempt.
     pub(crate) import_queue: Option<Box<(Name, QueueId)>>,

@@ -198,12 +198,12 @@ impl Shard {
                 return DeadLetterResult::Refused(admission.refused_by.clone());
             }
             self.queues.counters.dead_letters_refused += 1;
-            self.watch
+            self.monitoring
                 .record_discard(&self.queues, id, DiscardReason::DeadLetterRefused, 1);
         }
         self.dead_letter_state.schedule_refused_republish(
             &mut self.queues,
-            &mut self.watch,
+            &mut self.monitoring,
             &admission,
             &held,
             None,
@@ -214,7 +214,8 @@ impl Shard {
     }
 
     fn drop_dead_letter(&mut self, now: u64, source: QueueId, route: &DeadLetterRoute) {
-        self.queues.drop_dead_letter(&mut self.watch, source, route);
+        self.queues
+            .drop_dead_letter(&mut self.monitoring, source, route);
         if let DeadLetterRoute::Unroutable {
             viewed: Some(message),
         } = route
@@ -288,22 +289,22 @@ impl Shard {
             .check_admission(cx, &held, atomic, &mut pending);
         if !admission.refused_by.is_empty() {
             self.queues.counters.dead_letters_refused += 1;
-            self.watch
+            self.monitoring
                 .record_discard(&self.queues, id, DiscardReason::DeadLetterRefused, 1);
         }
         self.dead_letter_state.schedule_refused_republish(
             &mut self.queues,
-            &mut self.watch,
+            &mut self.monitoring,
             &admission,
             &held,
             refused.nack_id,
         );
         let nothing = (Vec::new(), false);
-        if let Some(recorder) = &mut self.watch.recorder {
+        if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.begin_refused_dead_letter(&self.queues, id, &refused.message);
         }
         let index = self.enqueue_dead_letter(cx, id, held.message, admission, &pending, nothing);
-        if let Some(recorder) = &mut self.watch.recorder {
+        if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.end_publish(None);
         }
         index

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use self::requeue::properties_for_delivery;
-use super::monitoring::MonitoringState;
+use super::monitoring::Monitoring;
 use super::{Clients, Connection, Queues, Shard, ShardSettings};
 use crate::api::forwarding::SYNC_PERIOD;
 use crate::api::{ChannelKey, Context, Delivering, DeliveryContent, credit_bytes};
@@ -114,7 +114,7 @@ struct DeliveryTarget<'a> {
 struct DeliveryContext<'a> {
     counters: &'a mut Counters,
     unarmed: &'a mut Vec<ConsumerId>,
-    watch: &'a mut MonitoringState,
+    monitoring: &'a mut Monitoring,
     settled: SettleContext<'a>,
 }
 
@@ -179,8 +179,8 @@ impl<'a> DeliveryTarget<'a> {
         let held = || queue.index.unacked_message(item.sequence);
         if let Some(message) = content.as_ref().or_else(held) {
             self.connection.spend_flow_credit(credit_bytes(message));
-            if outcome.watch.observes_deliveries {
-                outcome.watch.observe_delivery(
+            if outcome.monitoring.observes_deliveries() {
+                outcome.monitoring.observe_delivery(
                     &*self.consumer,
                     &self.connection.user,
                     queue,
@@ -249,7 +249,7 @@ impl<'a> DeliveryTarget<'a> {
 pub(crate) struct Dispatcher<'a> {
     pub(crate) queues: &'a mut Queues,
     pub(crate) clients: &'a mut Clients,
-    pub(crate) watch: &'a mut MonitoringState,
+    pub(crate) monitoring: &'a mut Monitoring,
     pub(crate) settings: &'a ShardSettings,
 }
 
@@ -343,7 +343,7 @@ impl Shard {
         Dispatcher {
             queues: &mut self.queues,
             clients: &mut self.clients,
-            watch: &mut self.watch,
+            monitoring: &mut self.monitoring,
             settings: &self.settings,
         }
     }
@@ -407,7 +407,7 @@ impl Dispatcher<'_> {
             let mut outcome = DeliveryContext {
                 counters: &mut self.queues.counters,
                 unarmed: &mut self.clients.pending_ack_timers,
-                watch: self.watch,
+                monitoring: self.monitoring,
                 settled: SettleContext {
                     releases: &mut self.queues.releases,
                     pool: &mut self.queues.pool,
@@ -459,7 +459,7 @@ impl Dispatcher<'_> {
         let mut outcome = DeliveryContext {
             counters: &mut self.queues.counters,
             unarmed: &mut self.clients.pending_ack_timers,
-            watch: self.watch,
+            monitoring: self.monitoring,
             settled: SettleContext {
                 releases: &mut self.queues.releases,
                 pool: &mut self.queues.pool,

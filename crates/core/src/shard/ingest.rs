@@ -304,11 +304,9 @@ impl Shard {
         let _routed = self
             .topology
             .route(exchange.id, keys, properties, &mut targets);
-        let by_topic = self.router().mqtt_recipients(
-            &targets,
-            (keys, properties),
-            &mut TrieScratch::default(),
-        );
+        let by_topic =
+            self.router()
+                .mqtt_recipients(&targets, keys, properties, &mut TrieScratch::default());
         let mut names: Vec<_> = targets
             .queues()
             .iter()
@@ -430,7 +428,7 @@ impl AdmissionChecker<'_> {
             queue.counters.entered += 1;
             queue.counters.overflowed += 1;
             let source = DiscardSource::Collection(queue.definition.name.clone());
-            self.watch
+            self.monitoring
                 .record_discard_from(source, DiscardReason::IngestBacklog, 1);
         } else {
             queue.counters.refused += 1;

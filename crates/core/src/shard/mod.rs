@@ -165,7 +165,7 @@ pub struct Shard {
 
     policies: Policies,
     sweep: declare::policy::PolicyRefresh,
-    watch: monitoring::MonitoringState,
+    monitoring: monitoring::Monitoring,
     dead_letter_state: dead_letter::DeadLetterState,
     /// The journal index of the last topology change. Replies that reveal topology wait for its
     /// commit.
@@ -185,7 +185,7 @@ pub struct Shard {
     /// Durable auto-delete exchanges that have had a transient binding.
     transiently_bound: BTreeSet<ExchangeId>,
     lockout: clients::lockout::Lockout,
-    resume: replication::resume::Resumption,
+    resumption: replication::resume::Resumption,
     audit: operator::audit::AuditOutbox,
 }
 
@@ -209,7 +209,7 @@ impl Shard {
 
             policies: Policies::default(),
             sweep: declare::policy::PolicyRefresh::default(),
-            watch: monitoring::MonitoringState::default(),
+            monitoring: monitoring::Monitoring::default(),
             dead_letter_state: dead_letter::DeadLetterState::default(),
             topology_index: 0,
             targets: Targets::default(),
@@ -224,7 +224,7 @@ impl Shard {
             users_deleted_through: 0,
             transiently_bound: BTreeSet::new(),
             lockout: clients::lockout::Lockout::default(),
-            resume: replication::resume::Resumption::default(),
+            resumption: replication::resume::Resumption::default(),
             audit: operator::audit::AuditOutbox::default(),
         }
     }
@@ -293,7 +293,7 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         if let Some(slot) = self.clients.channel_slot(channel)
-            && (self.watch.must_observe_publishes()
+            && (self.monitoring.must_observe_publishes()
                 || self.settings.rules.stamps.is_some()
                 || !self.try_publish_via_cached_route(&mut cx, channel, slot, publish))
         {
@@ -421,13 +421,13 @@ impl Shard {
             return;
         }
         let method = amqp_method_id_of(&request);
-        let before = self.watch.actor.replace(key.connection);
+        let previous_actor = self.monitoring.replace_actor(Some(key.connection));
         if let Err(refusal) = self.handle_request(cx, key, request) {
             self.refuse_request(cx, key, refusal, method);
         } else if self.clients.tracker.is_some() {
             self.count_request(cx.log, key, method);
         }
-        self.watch.actor = before;
+        self.monitoring.replace_actor(previous_actor);
     }
 
     fn handle_request(
@@ -512,7 +512,7 @@ impl Shard {
             Request::TxSelect => self.clients.enable_transactions(cx, key),
             Request::TxCommit => self.commit_transaction(cx, key),
             Request::TxRollback => {
-                if let Some(recorder) = &mut self.watch.recorder {
+                if let Some(recorder) = self.monitoring.recorder_mut() {
                     recorder.record_rollback(key, "tx.rollback");
                 }
                 self.clients.roll_back_transaction(cx, key)
@@ -530,7 +530,7 @@ impl Shard {
         let index = if durable {
             self.queues.settle_batch.write_to_journal(cx.log);
             cx.log.append(&fact, count_journal_references(&fact))
-        } else if self.resume.table.is_active {
+        } else if self.resumption.is_active() {
             self.record_transient_fact(cx.log, &fact)
         } else {
             0
@@ -538,9 +538,9 @@ impl Shard {
         if durable && fact.class() == menzil_model::Class::Topology {
             self.topology_index = index;
         }
-        self.watch.warn_of_ignored_arguments(&fact);
+        self.monitoring.warn_of_ignored_arguments(&fact);
         if self.settings.emits_events() {
-            self.watch
+            self.monitoring
                 .emit_fact_events(&self.queues, &self.topology, &fact);
         }
         self.apply(if durable { index } else { 0 }, fact);

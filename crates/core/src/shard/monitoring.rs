@@ -10,6 +10,7 @@ mod event;
 mod flow;
 mod frequent;
 mod growth;
+mod invariants;
 mod notice;
 mod progress;
 mod sample;
@@ -30,7 +31,6 @@ use crate::mqtt::{TopicPublish, TopicRoute};
 use crate::routing::Route;
 use crate::shard::ShardSettings;
 use crate::shard::queues::Queues;
-use crate::shard::session::Sessions;
 use crate::statistics::Traffic;
 
 pub use cost::RoutingCost;
@@ -48,45 +48,92 @@ pub use unroutable::{
 
 /// The monitoring state of a shard.
 #[derive(Debug, Default)]
-pub(crate) struct MonitoringState {
+pub(crate) struct Monitoring {
     /// Whether the firehose is on.
-    pub(crate) is_tracing: bool,
+    is_tracing: bool,
     /// `Some` while there are message traces or their stories.
-    pub(crate) recorder: Option<Box<story::Recorder>>,
+    recorder: Option<Box<story::Recorder>>,
     /// Whether the firehose is on, or a trace selects new messages.
     observes_publishes: bool,
     /// Whether the firehose is on, or there is a recorder.
-    pub(crate) observes_deliveries: bool,
+    observes_deliveries: bool,
     /// Whether memory or disk use is near its watermark.
     is_near_watermark: bool,
     /// The smallest size of each queue at a publish, since memory or disk use neared its watermark.
     floors: Map<QueueId, u64>,
+    /// The smallest size of the retained messages in the same period.
     retained_floor: u64,
     /// The bytes by which backlogs have grown since the last call of [`Shard::take_growth_bytes`].
     growth_bytes: u64,
     costs: Map<ExchangeId, RoutingCost>,
-    cost_of_all: RoutingCost,
+    total_cost: RoutingCost,
     /// The traffic counters of deleted queues, exchanges and channels, by their range of table
     /// slots; see [`Shard::traffic`].
-    pub(crate) deleted: Map<usize, Traffic>,
+    deleted: Map<usize, Traffic>,
     /// The connection whose command is being executed.
-    pub(crate) actor: Option<ConnectionId>,
-    /// The number of exchanges and bindings added, and the number removed explicitly.
-    pub(crate) routing_changes: (u64, u64),
+    actor: Option<ConnectionId>,
+    /// The number of exchanges and bindings added.
+    routing_additions: u64,
+    /// The number of exchanges and bindings removed explicitly.
+    routing_removals: u64,
     notices: Vec<Notice>,
-    pub(crate) warnings: Warnings,
+    warnings: Warnings,
     /// Discarded messages by source and reason, since the last call of [`Shard::take_discards`].
     discards: Map<(DiscardSource, DiscardReason), u64>,
     unroutable: unroutable::UnroutableTracker,
 }
 
-impl MonitoringState {
+impl Monitoring {
     /// Whether every publish must be observed, for tracing or to measure the growth of backlogs.
     #[inline]
     pub(crate) fn must_observe_publishes(&self) -> bool {
         self.observes_publishes | self.is_near_watermark
     }
 
+    /// Whether deliveries must be passed to [`Self::observe_delivery`].
+    #[inline]
+    pub(crate) fn observes_deliveries(&self) -> bool {
+        self.observes_deliveries
+    }
+
+    /// Whether the firehose is on.
+    #[inline]
+    pub(crate) fn is_tracing(&self) -> bool {
+        self.is_tracing
+    }
+
+    #[inline]
+    pub(crate) fn has_recorder(&self) -> bool {
+        self.recorder.is_some()
+    }
+
+    /// Returns the recorder, which exists only while there are message traces or their stories.
+    #[inline]
+    pub(crate) fn recorder_mut(&mut self) -> Option<&mut story::Recorder> {
+        self.recorder.as_deref_mut()
+    }
+
+    pub(crate) fn warnings_mut(&mut self) -> &mut Warnings {
+        &mut self.warnings
+    }
+
+    /// Sets the connection that events are attributed to, and returns the previous one.
+    #[inline]
+    pub(crate) fn replace_actor(&mut self, actor: Option<ConnectionId>) -> Option<ConnectionId> {
+        std::mem::replace(&mut self.actor, actor)
+    }
+
+    /// Counts a new exchange or binding.
+    pub(crate) fn count_routing_addition(&mut self) {
+        self.routing_additions += 1;
+    }
+
+    /// Counts the explicit removal of an exchange or binding.
+    pub(crate) fn count_routing_removal(&mut self) {
+        self.routing_removals += 1;
+    }
+
+    /// Recomputes the flags that publishes and deliveries check.
     fn update_flags(&mut self) {
         let recorder = self.recorder.as_deref();
         self.observes_publishes =
@@ -105,21 +152,8 @@ impl MonitoringState {
         self.costs.remove(&id);
         self.unroutable.remove_exchange(id);
     }
-}
 
-impl Shard {
-    /// Returns the number of exchanges and bindings added, and the number removed explicitly.
-    pub fn routing_changes(&self) -> (u64, u64) {
-        self.watch.routing_changes
-    }
-
-    /// Returns the number of queue index pages written to and read from temporary disk space.
-    pub fn index_pages_moved(&self) -> (u64, u64) {
-        self.queues.page_budget.disk_write_and_read_counts()
-    }
-}
-
-impl MonitoringState {
+    /// Passes a publish on a channel to the measurement of growth and to the firehose.
     #[cold]
     pub(crate) fn observe_publish(
         &mut self,
@@ -142,7 +176,8 @@ impl MonitoringState {
             let message = publish.message(settings.chunk_bytes);
             self.trace_publish(
                 queues,
-                (from.connection, from.channel.number()),
+                from.connection,
+                from.channel.number(),
                 &message,
                 route.target_queues(),
             );
@@ -150,33 +185,47 @@ impl MonitoringState {
     }
 }
 
-impl MonitoringState {
+impl Shard {
+    /// Returns the number of exchanges and bindings added, and the number removed explicitly.
+    pub fn routing_changes(&self) -> (u64, u64) {
+        (
+            self.monitoring.routing_additions,
+            self.monitoring.routing_removals,
+        )
+    }
+
+    /// Returns the number of queue index pages written to and read from temporary disk space.
+    pub fn index_pages_moved(&self) -> (u64, u64) {
+        self.queues.page_budget.disk_write_and_read_counts()
+    }
+
+    /// Passes an MQTT publish to the measurement of growth and to the firehose.
     #[cold]
     pub(crate) fn observe_mqtt_publish(
         &mut self,
-        queues: &Queues,
-        sessions: &Sessions,
-        settings: &ShardSettings,
-        (connection, session): (ConnectionId, QueueId),
+        connection: ConnectionId,
+        session: QueueId,
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) {
         let targets = route.queues.iter().copied();
-        if self.is_near_watermark {
+        if self.monitoring.is_near_watermark {
             let subscribers = route.sessions.iter().map(|target| target.session);
             let groups = route.groups.iter().map(|(queue, _)| *queue);
-            self.count_queue_growth(
-                queues,
+            self.monitoring.count_queue_growth(
+                &self.queues,
                 targets.clone().chain(subscribers).chain(groups),
                 publish.payload_bytes(),
             );
             if publish.retain {
-                self.count_retained_message_growth(sessions, publish.payload_bytes());
+                self.monitoring
+                    .count_retained_message_growth(&self.sessions, publish.payload_bytes());
             }
         }
-        if self.is_tracing {
-            let message = message_with_amqp_fields(queues, settings, session, publish);
-            self.trace_publish(queues, (connection, 0), &message, targets);
+        if self.monitoring.is_tracing {
+            let message = message_with_amqp_fields(&self.queues, &self.settings, session, publish);
+            self.monitoring
+                .trace_publish(&self.queues, connection, 0, &message, targets);
         }
     }
 }

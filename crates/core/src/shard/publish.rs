@@ -49,16 +49,21 @@ impl Shard {
         };
         let mut route = self.cached_or_new_route(channel, publish)?;
         self.queues.counters.published += 1;
-        if self.watch.must_observe_publishes() {
-            self.watch
-                .observe_publish(&self.queues, &self.settings, channel.0, publish, &route);
+        if self.monitoring.must_observe_publishes() {
+            self.monitoring.observe_publish(
+                &self.queues,
+                &self.settings,
+                channel.0,
+                publish,
+                &route,
+            );
             self.begin_channel_story(channel.0, publish, &mut route);
         }
         if self.queues.is_replicated {
             self.queues.is_resending = self.begin_replicated_publish(channel.0, &route);
         }
         let done = self.publish_along_route(cx, channel, publish, &route);
-        if self.watch.recorder.is_some() {
+        if self.monitoring.has_recorder() {
             self.end_channel_story(channel.0, &mut route);
         }
         if self.queues.is_resending {
@@ -133,7 +138,7 @@ impl Shard {
         let unroutable = route.is_unroutable() && !is_answered;
         if unroutable && !is_kept {
             self.queues.counters.unroutable_dropped += u64::from(!publish.mandatory);
-            self.watch.record_unroutable(
+            self.monitoring.record_unroutable(
                 &self.clients,
                 &self.topology,
                 &self.settings,
@@ -265,7 +270,7 @@ impl Shard {
         self.dead_letter_state.schedule_refused_publish(
             cx,
             &mut self.queues,
-            &mut self.watch,
+            &mut self.monitoring,
             (key, confirm),
             index,
             (&by, &message),
@@ -283,7 +288,7 @@ impl Shard {
         pending: &PendingEntries,
         (also, is_also_durable): (Vec<Fact>, bool),
     ) -> u64 {
-        if self.watch.recorder.is_some() {
+        if self.monitoring.has_recorder() {
             self.record_enqueue(&message, &admission, &also);
         }
         if admission.is_viewed {

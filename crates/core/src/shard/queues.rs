@@ -13,8 +13,34 @@ use self::length_limit::OverLimitQueues;
 use super::ShardSettings;
 use crate::delivery::SettleBatch;
 use crate::memory::{IndexMemoryBudget, MessagePool, SlotIndex};
-use crate::queue::{JournalReferencesToRelease, MessageMemory, QueueItem, QueueTable};
+use crate::queue::{JournalReferencesToRelease, MessageMemory, Queue, QueueItem, QueueTable};
 use crate::statistics::Counters;
+
+/// A queue's id with its slot in the [`QueueTable`], which makes a lookup cheaper.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QueueRef {
+    pub(crate) id: QueueId,
+    pub(crate) slot: SlotIndex,
+}
+
+impl QueueTable {
+    /// Returns a reference to the queue, if it exists.
+    #[inline]
+    pub(crate) fn ref_of(&self, id: QueueId) -> Option<QueueRef> {
+        let slot = self.slot_of(&id)?;
+        Some(QueueRef { id, slot })
+    }
+
+    #[inline]
+    pub(crate) fn get_by_ref(&self, queue: QueueRef) -> Option<&Queue> {
+        self.get_by_slot(queue.slot, queue.id)
+    }
+
+    #[inline]
+    pub(crate) fn get_by_ref_mut(&mut self, queue: QueueRef) -> Option<&mut Queue> {
+        self.get_by_slot_mut(queue.slot, queue.id)
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Queues {

@@ -31,7 +31,7 @@ impl Shard {
             || !self.streams.unfinished.is_empty()
             || self.replays.can_advance()
             || self.is_applying_policies()
-            || self.resume.has_unclaimed_queues()
+            || self.resumption.has_unclaimed_queues()
             || self.lockout.has_timers_to_restart()
         {
             return Some(0);

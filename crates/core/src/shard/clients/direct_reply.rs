@@ -90,7 +90,7 @@ impl Dispatcher<'_> {
             .is_some_and(|one| one.link.is_some() && !one.has_prefetch_room());
         if connection.credit <= -reply_bytes_max || has_no_credit {
             let source = DiscardSource::Queue(name.clone());
-            self.watch
+            self.monitoring
                 .record_discard_from(source, DiscardReason::ReplyBacklog, 1);
             return None;
         }

@@ -119,7 +119,7 @@ impl Shard {
         self.clients.channels.insert(key, Channel::default());
         self.clients.count_channel_opening(key);
         cx.send_reply(key, false, 0, Reply::ChannelOpened);
-        self.watch
+        self.monitoring
             .emit_channel_event(&self.settings, "channel.created", key);
     }
 
@@ -134,7 +134,7 @@ impl Shard {
             self.remove_consumer(cx, consumer);
         }
         if let Some((slot, channel)) = self.clients.channels.get_with_slot(&key) {
-            self.watch
+            self.monitoring
                 .deleted_totals_for_slot(slot)
                 .add_channel_counters(channel);
         }
@@ -148,10 +148,10 @@ impl Shard {
         self.clients.parked.retain(|parked| *parked != key);
         self.queues.counters.channels_closed += 1;
         self.dead_letter_state.drop_deferred_nacks(key);
-        if let Some(recorder) = &mut self.watch.recorder {
+        if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.record_rollback(key, "the commit was refused, or the channel was closed");
         }
-        self.watch
+        self.monitoring
             .emit_channel_event(&self.settings, "channel.closed", key);
         if let Some(at) = channel.get_timeouts.as_ref().and_then(|gets| gets.timer) {
             self.clients.channel_timers.remove(&(at, key));

@@ -139,7 +139,9 @@ impl Shard {
             && is_at_risk(queue)
         {
             let queue = queue.definition.name.clone();
-            self.watch.warnings.add(Warning::QueueOnHold { queue });
+            self.monitoring
+                .warnings_mut()
+                .add(Warning::QueueOnHold { queue });
         }
     }
 

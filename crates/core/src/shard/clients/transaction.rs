@@ -72,7 +72,7 @@ impl Shard {
             self.clients.restore_unacked_deliveries(key, &transaction);
             return Err(Refusal::TransactionRefused);
         }
-        if self.watch.recorder.is_some() {
+        if self.monitoring.has_recorder() {
             self.record_transaction_commit(key, &transaction, &admissions);
         }
         self.queues.is_resending = self.clients.take_resent_commit(key);

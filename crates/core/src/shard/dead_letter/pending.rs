@@ -9,7 +9,7 @@ use crate::delivery::sequences_to_ranges;
 use crate::headers::DeadLetterReason;
 use crate::memory::SlotIndex;
 use crate::queue::{DeadLetterAttempt, DiskReadLimits, PendingDeadLetters};
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 use crate::shard::{DiscardReason, Queues};
 
 /// The maximum number of messages in one disk read.
@@ -221,7 +221,7 @@ impl Queues {
     /// Counts and reports a dead letter that has no queue to go to.
     pub(super) fn drop_dead_letter(
         &mut self,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         source: QueueId,
         route: &DeadLetterRoute,
     ) {
@@ -232,6 +232,6 @@ impl Queues {
                 DiscardReason::DeadLetterUnroutable
             }
         };
-        watch.record_discard(self, source, reason, 1);
+        monitoring.record_discard(self, source, reason, 1);
     }
 }

@@ -7,7 +7,7 @@ use menzil_model::{ConnectionId, Message, QueueId, Set};
 
 use crate::api::{ChannelKey, Context};
 use crate::delivery::RoutedPublish;
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 use crate::shard::publish::AdmissionResult;
 use crate::shard::{Clients, DiscardReason, Queues};
 
@@ -263,14 +263,14 @@ impl DeadLetterState {
     pub(crate) fn schedule_refused_republish(
         &mut self,
         queues: &mut Queues,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         admission: &AdmissionResult,
         held: &RoutedPublish,
         nack_id: Option<u64>,
     ) {
         self.schedule_dead_letter_copies(
             queues,
-            watch,
+            monitoring,
             &admission.dead_letters,
             &held.message,
             held.persistent,
@@ -283,7 +283,7 @@ impl DeadLetterState {
     pub(crate) fn schedule_dead_letter_copies(
         &mut self,
         queues: &mut Queues,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         by: &[QueueId],
         message: &Arc<Message>,
         was_durable: bool,
@@ -293,7 +293,7 @@ impl DeadLetterState {
             let bytes = self.refused_bytes + message.total_bytes();
             if self.refused.len() >= REFUSED_PUBLISHES_MAX || bytes > REFUSED_BYTES_MAX {
                 queues.counters.dead_letters_dropped += 1;
-                watch.record_discard(queues, *by, DiscardReason::DeadLetterBacklog, 1);
+                monitoring.record_discard(queues, *by, DiscardReason::DeadLetterBacklog, 1);
                 continue;
             }
             self.refused_bytes = bytes;
@@ -315,13 +315,13 @@ impl DeadLetterState {
         &mut self,
         cx: &mut Context<'_>,
         queues: &mut Queues,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         (channel, sequence): (ChannelKey, Option<u64>),
         after: u64,
         (by, message): (&[QueueId], &Arc<Message>),
     ) {
         let Some(sequence) = sequence else {
-            self.schedule_dead_letter_copies(queues, watch, by, message, false, None);
+            self.schedule_dead_letter_copies(queues, monitoring, by, message, false, None);
             return;
         };
         let id = self.next_nack_id;
@@ -333,7 +333,7 @@ impl DeadLetterState {
             copies_left: 1,
         };
         self.held_nacks.insert(id, held);
-        self.schedule_dead_letter_copies(queues, watch, by, message, false, Some(id));
+        self.schedule_dead_letter_copies(queues, monitoring, by, message, false, Some(id));
         self.complete_dead_letter_copy(cx, queues, Some(id), 0);
     }
 

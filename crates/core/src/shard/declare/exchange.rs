@@ -52,7 +52,7 @@ impl Shard {
     pub(crate) fn recover_state(&mut self, cx: &mut Context<'_>, name: &Name) {
         // Reset the counters: what recovery replayed was already counted when it first happened.
         self.queues.counters = Counters::default();
-        self.watch.deleted.clear();
+        self.monitoring.clear_deleted_totals();
         self.take_discards();
         self.queues.releases.enable_reference_release();
         // A follower may be promoted while its checkpoint is being prepared.
@@ -101,7 +101,7 @@ impl Shard {
     /// The second half of [`Shard::start`]: does what is due, and starts the timers.
     pub(crate) fn begin_service(&mut self, cx: &mut Context<'_>) {
         self.delete_unclaimed_queues(cx);
-        self.resume.note_pending_sessions();
+        self.resumption.note_pending_sessions();
         // The `no-ack` consumers of a handoff count as in `basic.consume`.
         self.queues.has_transient_messages |= !self.clients.reply_consumers.is_empty()
             || self.clients.consumers.values().any(|one| one.no_ack);
@@ -170,7 +170,7 @@ impl Shard {
         let definition = build_exchange_definition(ExchangeId(self.next_exchange), kind, declare);
         ensure_disk_space(cx, declare.durable, &declare.arguments)?;
         self.journal_and_apply(cx, Fact::ExchangeDeclared(definition), declare.durable);
-        self.watch.routing_changes.0 += 1;
+        self.monitoring.count_routing_addition();
         Ok(())
     }
 
@@ -199,7 +199,7 @@ impl Shard {
             self.audit_exchange_deletion(cx, key.connection, name.as_bytes());
             let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
             self.record_cascading_deletion(cx, None, &gone);
-            self.watch.routing_changes.1 += 1;
+            self.monitoring.count_routing_removal();
         }
         cx.send_reply(key, nowait, self.topology_index, Reply::ExchangeDeleteOk);
         Ok(())
@@ -265,7 +265,7 @@ impl Shard {
         let from = replay_start_of(&self.topology, &self.settings, &binding, cx.now)?;
         if !self.topology.has_binding(&binding) {
             ensure_disk_space(cx, durable, &binding.arguments)?;
-            self.watch.routing_changes.0 += 1;
+            self.monitoring.count_routing_addition();
             if let Some(from) = from {
                 self.start_replay(cx, binding, durable, from, requester);
                 return Ok(());
@@ -294,7 +294,7 @@ impl Shard {
         let gone =
             cascade_deleted_exchanges(&self.topology, DeletedObject::Binding(binding.source));
         self.record_cascading_deletion(cx, Some((Fact::Unbound(binding), durable)), &gone);
-        self.watch.routing_changes.1 += 1;
+        self.monitoring.count_routing_removal();
     }
 
     /// Writes the deletion of a queue or binding, and the exchange deletions that it causes, as one

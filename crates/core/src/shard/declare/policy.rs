@@ -15,7 +15,7 @@ use crate::policy::{
 };
 use crate::queue::Overflow;
 use crate::retention::Retention;
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 use crate::shard::publish::PendingEntries;
 use crate::shard::{Queues, Shard, ShardSettings};
 use crate::topology::Topology;
@@ -80,7 +80,7 @@ pub(crate) struct PolicyApplier<'a> {
     queues: &'a mut Queues,
     topology: &'a mut Topology,
     sweep: &'a mut PolicyRefresh,
-    watch: &'a mut MonitoringState,
+    monitoring: &'a mut Monitoring,
     policies: &'a Policies,
     settings: &'a ShardSettings,
 }
@@ -92,7 +92,7 @@ impl Shard {
             queues: &mut self.queues,
             topology: &mut self.topology,
             sweep: &mut self.sweep,
-            watch: &mut self.watch,
+            monitoring: &mut self.monitoring,
             policies: &self.policies,
             settings: &self.settings,
         }
@@ -191,7 +191,7 @@ impl Shard {
                 Some(Destination::Queue(id)) => {
                     any |= self.queues.apply_policies_to_queue(
                         &self.policies,
-                        &mut self.watch,
+                        &mut self.monitoring,
                         cx.now,
                         id,
                     );
@@ -232,7 +232,7 @@ impl PolicyApplier<'_> {
                 Some(Destination::Exchange(id)) => self.apply_policies_to_exchange(id),
                 Some(Destination::Queue(id)) => {
                     self.queues
-                        .apply_policies_to_queue(self.policies, self.watch, now, id);
+                        .apply_policies_to_queue(self.policies, self.monitoring, now, id);
                 }
             }
         }
@@ -271,7 +271,7 @@ impl PolicyApplier<'_> {
         let given = self.policies.effective_values_or_warn(
             ObjectKind::Exchange,
             name,
-            &mut self.watch.warnings,
+            self.monitoring.warnings_mut(),
         );
         let alternate = given
             .iter()
@@ -296,7 +296,7 @@ impl Queues {
     fn apply_policies_to_queue(
         &mut self,
         policies: &Policies,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         now: u64,
         id: QueueId,
     ) -> bool {
@@ -304,7 +304,7 @@ impl Queues {
             return false;
         };
         let settings =
-            queue_settings_with_warnings(&queue.definition, policies, &mut watch.warnings);
+            queue_settings_with_warnings(&queue.definition, policies, monitoring.warnings_mut());
         if *queue.settings == settings {
             return false;
         }

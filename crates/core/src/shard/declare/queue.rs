@@ -246,7 +246,8 @@ impl Shard {
             return Ok(());
         }
         let (id, name) = self.find_accessible_queue(key, name)?;
-        self.queues.finish_deferred_requeues(&mut self.watch, id);
+        self.queues
+            .finish_deferred_requeues(&mut self.monitoring, id);
         let Some(queue) = self.queues.by_id.get(&id) else {
             return Ok(());
         };

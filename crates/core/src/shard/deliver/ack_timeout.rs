@@ -27,9 +27,9 @@ impl Shard {
         for (at, id) in due {
             self.clients.consumer_timers.remove(&(at, id));
             let is_late = self.clients.consumers.get_mut(&id).and_then(|consumer| {
-                let watch = consumer.ack_timeout.as_mut()?;
-                watch.timer = None;
-                watch
+                let ack_timeout = consumer.ack_timeout.as_mut()?;
+                ack_timeout.timer = None;
+                ack_timeout
                     .deadline()
                     .filter(|at| *at <= cx.now)
                     .map(|_| consumer.channel)
@@ -75,14 +75,14 @@ impl Shard {
             .filter(|held| is_late(held) || held.is_placeholder())
             .count();
         if !can_notify || void > TIMED_OUT_DELIVERIES_MAX {
-            let watch = self
+            let ack_timeout = self
                 .clients
                 .consumers
                 .get(&first)
                 .and_then(|late| late.ack_timeout.as_ref());
             let refusal = Refusal::ConsumerTimeout {
                 channel: key.channel,
-                timeout: watch.map_or(0, |watch| watch.timeout_ms()),
+                timeout: ack_timeout.map_or(0, |ack_timeout| ack_timeout.timeout_ms()),
             };
             self.refuse_request(cx, key, refusal, NO_METHOD);
             return;
@@ -154,10 +154,18 @@ impl DeliverySettler<'_> {
     /// Removes a consumer and its timer from the shard.
     pub(crate) fn take_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
         let consumer = self.clients.consumers.remove(&id)?;
-        self.watch
-            .emit_consumer_event(self.queues, self.settings, "consumer.deleted", &consumer);
+        self.monitoring.emit_consumer_event(
+            self.queues,
+            self.settings,
+            "consumer.deleted",
+            &consumer,
+        );
         self.streams.cancel_stream_consumer(consumer.queue, id);
-        if let Some(at) = consumer.ack_timeout.as_ref().and_then(|watch| watch.timer) {
+        if let Some(at) = consumer
+            .ack_timeout
+            .as_ref()
+            .and_then(|ack_timeout| ack_timeout.timer)
+        {
             self.clients.consumer_timers.remove(&(at, id));
         }
         Some(consumer)
@@ -174,12 +182,13 @@ impl Clients {
 
     fn start_ack_timer(&mut self, id: ConsumerId) {
         let consumer = self.consumers.get_mut(&id);
-        let Some(watch) = consumer.and_then(|consumer| consumer.ack_timeout.as_mut()) else {
+        let Some(ack_timeout) = consumer.and_then(|consumer| consumer.ack_timeout.as_mut()) else {
             return;
         };
-        watch.timer = watch.deadline();
-        watch.is_armed = watch.timer.is_some();
-        self.consumer_timers.extend(watch.timer.map(|at| (at, id)));
+        ack_timeout.timer = ack_timeout.deadline();
+        ack_timeout.is_armed = ack_timeout.timer.is_some();
+        self.consumer_timers
+            .extend(ack_timeout.timer.map(|at| (at, id)));
     }
 
     /// Starts the acknowledgement timeout for a `basic.get`: that of the queue, or else `usual`.

@@ -84,16 +84,7 @@ impl Shard {
         let reading = queue
             .role
             .stream()
-            .map(|_| {
-                self.queues.check_stream_consumer(
-                    &self.topology,
-                    &self.settings,
-                    cx,
-                    channel,
-                    (&name, no_ack),
-                    &arguments,
-                )
-            })
+            .map(|_| self.check_stream_consumer(cx, channel, &name, no_ack, &arguments))
             .transpose()?;
         let exclusive = exclusive && !queue.is_single_active_quorum() && reading.is_none();
         let is_refused =
@@ -121,7 +112,7 @@ impl Shard {
         ) else {
             return Ok(());
         };
-        self.watch.warn_of_misplaced_arguments(
+        self.monitoring.warn_of_misplaced_arguments(
             ArgumentTarget::Consumer,
             &arguments,
             &Object::Queue(name),
@@ -153,8 +144,12 @@ impl Shard {
             ids,
             arguments,
         };
-        self.watch
-            .emit_consumer_event(&self.queues, &self.settings, "consumer.created", &consumer);
+        self.monitoring.emit_consumer_event(
+            &self.queues,
+            &self.settings,
+            "consumer.created",
+            &consumer,
+        );
         let slot = self.clients.consumers.insert(consumer_id, consumer);
         let recipient = ConsumerRef {
             consumer: consumer_id,

@@ -36,8 +36,8 @@ impl Shard {
         if !was_blocked || connection.credit <= 0 {
             return;
         }
-        if let Some((session, slot)) = connection.session {
-            self.queues.schedule_queue_at_slot(session, slot);
+        if let Some(session) = connection.session {
+            self.queues.schedule_queue_at_slot(session.id, session.slot);
         }
         self.queues
             .schedule_queues_in_order(least_recently_served_queues(

@@ -143,11 +143,11 @@ impl Shard {
         let Some(message) = content.or_else(held) else {
             return;
         };
-        if self.watch.is_tracing {
-            self.watch
+        if self.monitoring.is_tracing() {
+            self.monitoring
                 .trace_delivery(key, &queue.definition.name, &message, item.redelivered);
         }
-        if let Some(recorder) = &mut self.watch.recorder
+        if let Some(recorder) = self.monitoring.recorder_mut()
             && let Some(connection) = self.clients.connections.get(&key.connection)
         {
             let to = Recipient::of_get(key, &connection.user, no_ack);

@@ -12,7 +12,7 @@ use crate::delivery::Delivery;
 use crate::headers::{DeadLetterReason, death};
 use crate::memory::SlotIndex;
 use crate::queue::{DeferredRequeue, DelayedRetry, Queue, QueueItem, RetryKind};
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 use crate::shard::{DiscardReason, Queues, Shard};
 
 /// The most entries that become ready after their retry delay in one call into the shard.
@@ -122,7 +122,7 @@ impl Queues {
     /// of requeues.
     pub(crate) fn requeue(
         &mut self,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         now: u64,
         delivery: &Delivery,
         has_failed: bool,
@@ -141,7 +141,7 @@ impl Queues {
             return;
         }
         if self.over_limit.try_spend_requeue_budget() {
-            self.requeue_entry(watch, now, id, slot, one);
+            self.requeue_entry(monitoring, now, id, slot, one);
         } else {
             queue.defer_requeue(one, now);
             self.over_limit.suspend_deliveries(id);
@@ -153,7 +153,7 @@ impl Queues {
     /// remain.
     pub(crate) fn continue_deferred_requeues(
         &mut self,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         id: QueueId,
         slot: SlotIndex,
     ) -> bool {
@@ -165,14 +165,14 @@ impl Queues {
                 return false;
             }
             if let Some((one, at)) = queue.take_next_deferred_requeue() {
-                self.requeue_entry(watch, at, id, slot, one);
+                self.requeue_entry(monitoring, at, id, slot, one);
             }
         }
         true
     }
 
     /// Completes all deferred requeues of a queue.
-    pub(crate) fn finish_deferred_requeues(&mut self, watch: &mut MonitoringState, id: QueueId) {
+    pub(crate) fn finish_deferred_requeues(&mut self, monitoring: &mut Monitoring, id: QueueId) {
         let Some(slot) = self.by_id.slot_of(&id) else {
             return;
         };
@@ -180,13 +180,13 @@ impl Queues {
             && let Some((one, at)) = queue.take_next_deferred_requeue()
         {
             queue.index.compact_requeued_entries();
-            self.requeue_entry(watch, at, id, slot, one);
+            self.requeue_entry(monitoring, at, id, slot, one);
         }
     }
 
     fn requeue_entry(
         &mut self,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         now: u64,
         id: QueueId,
         slot: SlotIndex,
@@ -196,7 +196,14 @@ impl Queues {
             return;
         };
         let is_back = if queue.settings.counts_requeues {
-            self.requeue_with_delivery_count(watch, now, id, slot, one.sequence, one.has_failed)
+            self.requeue_with_delivery_count(
+                monitoring,
+                now,
+                id,
+                slot,
+                one.sequence,
+                one.has_failed,
+            )
         } else {
             queue.requeue(one.sequence)
         };
@@ -213,7 +220,7 @@ impl Queues {
     /// requeued, for example because it exceeded the delivery limit.
     fn requeue_with_delivery_count(
         &mut self,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         now: u64,
         id: QueueId,
         slot: SlotIndex,
@@ -233,8 +240,8 @@ impl Queues {
                 self.mark_for_dead_letter((id, slot), sequence, DeadLetterReason::DeliveryLimit);
             } else {
                 self.settle((id, slot), sequence, Why::DeliveryLimit);
-                watch.record_discard(self, id, DiscardReason::DeliveryLimit, 1);
-                if let Some(recorder) = &mut watch.recorder {
+                monitoring.record_discard(self, id, DiscardReason::DeliveryLimit, 1);
+                if let Some(recorder) = monitoring.recorder_mut() {
                     recorder.record_drop(id, sequence.0..=sequence.0, "the delivery limit");
                 }
             }

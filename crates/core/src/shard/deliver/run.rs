@@ -43,9 +43,9 @@ impl DeliveryTarget<'_> {
         if room < RUN_MESSAGES_MIN
             || self.consumer.ids.is_some()
             || self.channel.has_size_limit()
-            || outcome.watch.observes_deliveries
+            || outcome.monitoring.observes_deliveries()
                 && outcome
-                    .watch
+                    .monitoring
                     .observes_next_entries(queue, RUN_MESSAGES_MAX as u64)
         {
             return false;

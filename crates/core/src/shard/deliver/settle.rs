@@ -8,7 +8,7 @@ use crate::delivery::{Channel, ChannelMode, Delivery, Settlement, UncommittedSet
 use crate::headers::DeadLetterReason;
 use crate::memory::SlotIndex;
 use crate::queue::{Queue, SettleContext};
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 use crate::shard::{Clients, Queues, Shard, ShardSettings};
 use crate::stream::Streams;
 
@@ -17,7 +17,7 @@ pub(crate) struct DeliverySettler<'a> {
     pub(crate) queues: &'a mut Queues,
     pub(crate) clients: &'a mut Clients,
     pub(crate) streams: &'a mut Streams,
-    pub(crate) watch: &'a mut MonitoringState,
+    pub(crate) monitoring: &'a mut Monitoring,
     pub(crate) settings: &'a ShardSettings,
 }
 
@@ -28,7 +28,7 @@ impl Shard {
             queues: &mut self.queues,
             clients: &mut self.clients,
             streams: &mut self.streams,
-            watch: &mut self.watch,
+            monitoring: &mut self.monitoring,
             settings: &self.settings,
         }
     }
@@ -59,7 +59,7 @@ impl DeliverySettler<'_> {
             }
             return Ok(());
         }
-        if let Some(recorder) = &mut self.watch.recorder {
+        if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.record_delivery_tags(channel, tags);
         }
         let mut rest = tags.iter();
@@ -220,7 +220,7 @@ impl DeliverySettler<'_> {
         delivery: &Delivery,
         verdict: Settlement,
     ) {
-        if let Some(recorder) = &mut self.watch.recorder {
+        if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.record_settlement(self.queues, self.clients, delivery, verdict);
         }
         if self
@@ -243,8 +243,10 @@ impl DeliverySettler<'_> {
                 );
             }
             Settlement::Reject => self.queues.settle(queue, delivery.sequence, Why::Rejected),
-            Settlement::Requeue => self.queues.requeue(self.watch, cx.now, delivery, false),
-            Settlement::Fail => self.queues.requeue(self.watch, cx.now, delivery, true),
+            Settlement::Requeue => self
+                .queues
+                .requeue(self.monitoring, cx.now, delivery, false),
+            Settlement::Fail => self.queues.requeue(self.monitoring, cx.now, delivery, true),
         }
     }
 

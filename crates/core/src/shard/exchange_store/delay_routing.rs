@@ -335,7 +335,7 @@ impl Shard {
         pending.chunks = self.queues.reusable_body_chunks(&item);
         self.dead_letter_state.schedule_refused_republish(
             &mut self.queues,
-            &mut self.watch,
+            &mut self.monitoring,
             &admission,
             held,
             None,
@@ -384,7 +384,7 @@ impl Shard {
             self.delays
                 .sample_undeliverable_message(&self.queues, id, item, message, false);
             let exchange = self.queues.exchange_of_delay_queue(id);
-            self.watch.record_unroutable_delayed(
+            self.monitoring.record_unroutable_delayed(
                 &self.clients,
                 &self.topology,
                 &self.settings,
@@ -393,7 +393,7 @@ impl Shard {
                 message,
             );
             let source = crate::shard::DiscardSource::Exchange(exchange);
-            self.watch.record_discard_from(
+            self.monitoring.record_discard_from(
                 source,
                 crate::shard::DiscardReason::DelayedUnroutable,
                 1,
@@ -433,8 +433,7 @@ impl Router<'_> {
             let keys = keys.with_extra_keys(notes.bcc_keys());
 
             let _routed = self.topology.route(exchange, &keys, &properties, targets);
-            found =
-                self.mqtt_recipients(targets, (&keys, &properties), &mut TrieScratch::default());
+            found = self.mqtt_recipients(targets, &keys, &properties, &mut TrieScratch::default());
             is_viewed = self.is_viewed(targets, &keys);
             let mut queues = [targets.queues(), targets.stores()].concat();
             add_missing_ingest_queues(&mut queues, &found.backlogs);

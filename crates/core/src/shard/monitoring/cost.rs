@@ -3,7 +3,7 @@
 
 use menzil_model::ExchangeId;
 
-use super::Shard;
+use super::{Monitoring, Shard};
 use crate::shard::publish::route::Router;
 use crate::topology::Targets;
 
@@ -23,12 +23,16 @@ crate::add_by_field!(RoutingCost: walks visits nanoseconds);
 impl Shard {
     /// Returns the routing cost of publishes to an exchange.
     pub fn routing_cost_of(&self, exchange: ExchangeId) -> RoutingCost {
-        self.watch.costs.get(&exchange).copied().unwrap_or_default()
+        self.monitoring
+            .costs
+            .get(&exchange)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Returns the routing cost of all publishes.
     pub fn routing_cost(&self) -> RoutingCost {
-        self.watch.cost_of_all
+        self.monitoring.total_cost
     }
 
     /// Calls `walk`, which routes a message from the exchange, and adds its cost to the statistics.
@@ -39,20 +43,37 @@ impl Shard {
         targets: &mut Targets,
         walk: impl FnOnce(Router<'_>, &mut Targets) -> T,
     ) -> T {
-        let is_timed = (self.watch.cost_of_all.walks + 1).is_multiple_of(TIMED_EVERY);
-        let clock = self.settings.nanoseconds.filter(|_| is_timed);
-        let read = || clock.map_or(0, |clock| clock());
-        let visits = targets.visits();
-        let began = read();
-        let found = walk(self.router(), targets);
-        let took = read().saturating_sub(began);
-        let own = self.watch.costs.entry(exchange).or_default();
-        for cost in [own, &mut self.watch.cost_of_all] {
+        let is_timed = (self.monitoring.total_cost.walks + 1).is_multiple_of(TIMED_EVERY);
+        let clock = if is_timed {
+            self.settings.nanoseconds
+        } else {
+            None
+        };
+        let read_clock = || clock.map_or(0, |clock| clock());
+
+        let visits_before = targets.visits();
+        let started_at = read_clock();
+        let result = walk(self.router(), targets);
+        let elapsed = read_clock().saturating_sub(started_at);
+
+        self.monitoring.count_routing(
+            exchange,
+            targets.visits() - visits_before,
+            elapsed * TIMED_EVERY,
+        );
+        result
+    }
+}
+
+impl Monitoring {
+    #[inline]
+    fn count_routing(&mut self, exchange: ExchangeId, visits: u64, nanoseconds: u64) {
+        let exchange_cost = self.costs.entry(exchange).or_default();
+        for cost in [exchange_cost, &mut self.total_cost] {
             cost.walks += 1;
-            cost.visits += targets.visits() - visits;
-            cost.nanoseconds += took * TIMED_EVERY;
+            cost.visits += visits;
+            cost.nanoseconds += nanoseconds;
         }
-        found
     }
 }
 

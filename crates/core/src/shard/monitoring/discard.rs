@@ -7,7 +7,7 @@ use bytes::Bytes;
 use menzil_model::{Name, QueueId};
 
 use super::Shard;
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 use crate::shard::queues::Queues;
 use crate::shard::session::{SessionSettings, Sessions};
 
@@ -177,20 +177,22 @@ const DISCARDS_MAX: usize = 1024;
 impl Shard {
     /// Returns the discards since the last call.
     pub fn take_discards(&mut self) -> Vec<Discard> {
-        if self.watch.discards.is_empty() {
+        if self.monitoring.discards.is_empty() {
             return Vec::new();
         }
-        let all = self.watch.discards.drain();
-        all.map(|((source, reason), count)| Discard {
-            source,
-            reason,
-            count,
-        })
-        .collect()
+        self.monitoring
+            .discards
+            .drain()
+            .map(|((source, reason), count)| Discard {
+                source,
+                reason,
+                count,
+            })
+            .collect()
     }
 }
 
-impl MonitoringState {
+impl Monitoring {
     /// Records that a queue or session discarded `count` messages.
     #[cold]
     pub(crate) fn record_discard(
@@ -254,7 +256,7 @@ impl MonitoringState {
         let discards = &mut self.discards;
         let mut key = (source, reason);
         if discards.len() >= DISCARDS_MAX && !discards.contains_key(&key) {
-            key.0 = DiscardSource::Others;
+            key = (DiscardSource::Others, reason);
         }
         if count > 0 {
             *discards.entry(key).or_default() += count;

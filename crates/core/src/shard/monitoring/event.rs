@@ -7,7 +7,7 @@ use super::Notice;
 use crate::api::ChannelKey;
 use crate::delivery::Consumer;
 use crate::shard::ShardSettings;
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 use crate::shard::queues::Queues;
 use crate::topology::Topology;
 
@@ -18,7 +18,7 @@ impl ShardSettings {
     }
 }
 
-impl MonitoringState {
+impl Monitoring {
     /// Emits the events for a journal fact. Call it before applying the fact, while the names of
     /// deleted objects can still be looked up.
     pub(crate) fn emit_fact_events(&mut self, queues: &Queues, topology: &Topology, fact: &Fact) {
@@ -33,12 +33,12 @@ impl MonitoringState {
     pub(crate) fn emit_channel_event(
         &mut self,
         settings: &ShardSettings,
-        what: &str,
+        routing_key: &str,
         key: ChannelKey,
     ) {
         if settings.emits_events() {
             let number = Value::I32(key.channel.number().into());
-            let mut notice = Notice::event(what).with("number", number);
+            let mut notice = Notice::event(routing_key).with("number", number);
             notice.connection = Some(key.connection);
             self.notices.push(notice);
         }
@@ -48,11 +48,11 @@ impl MonitoringState {
         &mut self,
         queues: &Queues,
         settings: &ShardSettings,
-        what: &str,
+        routing_key: &str,
         consumer: &Consumer,
     ) {
         if settings.emits_events() {
-            let mut notice = Notice::event(what)
+            let mut notice = Notice::event(routing_key)
                 .text("consumer_tag", consumer.tag.as_bytes())
                 .text(
                     "queue",
@@ -76,37 +76,42 @@ impl MonitoringState {
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "most facts are no events")]
 fn broker_event_for_change(queues: &Queues, topology: &Topology, fact: &Fact) -> Option<Notice> {
-    let named = |what, name: &[u8]| Notice::event(what).text("name", name);
+    let event_with_name = |routing_key, name: &[u8]| Notice::event(routing_key).text("name", name);
     Some(match fact {
-        Fact::ExchangeDeclared(exchange) => named("exchange.created", exchange.name.as_bytes())
-            .text("type", exchange.kind.name().as_bytes())
-            .with("durable", Value::Bool(exchange.durable))
-            .with("auto_delete", Value::Bool(exchange.auto_delete))
-            .with("internal", Value::Bool(exchange.internal))
-            .with("arguments", Value::Table(exchange.arguments.fields())),
-        Fact::ExchangeDeleted { id } => named("exchange.deleted", name_of_exchange(topology, *id)?),
+        Fact::ExchangeDeclared(exchange) => {
+            event_with_name("exchange.created", exchange.name.as_bytes())
+                .text("type", exchange.kind.name().as_bytes())
+                .with("durable", Value::Bool(exchange.durable))
+                .with("auto_delete", Value::Bool(exchange.auto_delete))
+                .with("internal", Value::Bool(exchange.internal))
+                .with("arguments", Value::Table(exchange.arguments.fields()))
+        }
+        Fact::ExchangeDeleted { id } => {
+            event_with_name("exchange.deleted", name_of_exchange(topology, *id)?)
+        }
         Fact::QueueDeclared(queue) if !queue.id.is_backlog() => {
-            named("queue.created", queue.name.as_bytes())
+            event_with_name("queue.created", queue.name.as_bytes())
                 .with("durable", Value::Bool(queue.durable))
                 .with("auto_delete", Value::Bool(queue.auto_delete))
                 .with("exclusive", Value::Bool(queue.exclusive))
                 .with("arguments", Value::Table(queue.arguments.fields()))
         }
-        Fact::QueueDeleted { id } => named("queue.deleted", queues.name_of_queue(*id)?),
+        Fact::QueueDeleted { id } => event_with_name("queue.deleted", queues.name_of_queue(*id)?),
         Fact::Bound(binding) => {
             broker_event_for_binding(queues, topology, "binding.created", binding)?
         }
         Fact::Unbound(binding) => {
             broker_event_for_binding(queues, topology, "binding.deleted", binding)?
         }
-        Fact::PolicySet(policy) => named("policy.set", policy.name.as_bytes())
+        Fact::PolicySet(policy) => event_with_name("policy.set", policy.name.as_bytes())
             .text("pattern", &policy.pattern)
             .text("apply-to", policy.apply_to.name().as_bytes())
             .with("priority", Value::I64(policy.priority))
             .with("definition", Value::Table(policy.definition.fields()))
             .with("operator", Value::Bool(policy.is_operator)),
         Fact::PolicyCleared { name, is_operator } => {
-            named("policy.cleared", name.as_bytes()).with("operator", Value::Bool(*is_operator))
+            event_with_name("policy.cleared", name.as_bytes())
+                .with("operator", Value::Bool(*is_operator))
         }
         _ => return None,
     })
@@ -115,14 +120,14 @@ fn broker_event_for_change(queues: &Queues, topology: &Topology, fact: &Fact) ->
 fn broker_event_for_binding(
     queues: &Queues,
     topology: &Topology,
-    what: &str,
+    routing_key: &str,
     binding: &Binding,
 ) -> Option<Notice> {
     let (kind, name) = match binding.destination {
         Destination::Queue(id) => ("queue", queues.name_of_queue(id)?),
         Destination::Exchange(id) => ("exchange", name_of_exchange(topology, id)?),
     };
-    let notice = Notice::event(what)
+    let notice = Notice::event(routing_key)
         .text("source_kind", b"exchange")
         .text("source_name", name_of_exchange(topology, binding.source)?)
         .text("destination_kind", kind.as_bytes())

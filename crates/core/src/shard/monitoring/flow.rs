@@ -27,8 +27,8 @@ impl Shard {
     /// Returns one page of queues with their load and dead-letter target. Paged like
     /// [`Shard::view_queues`].
     pub fn view_queue_flows(&self, from: usize) -> Option<Vec<QueueFlow>> {
-        let some = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
-        let flows = some
+        let queues = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
+        let flows = queues
             .filter(|queue| queue.role.is_visible_to_clients())
             .map(|queue| QueueFlow {
                 id: queue.definition.id,
@@ -40,7 +40,7 @@ impl Shard {
                     .settings
                     .dead_letters
                     .as_ref()
-                    .map(|to| (to.exchange.clone(), to.routing_key.clone())),
+                    .map(|route| (route.exchange.clone(), route.routing_key.clone())),
             });
         Some(flows.collect())
     }

@@ -61,12 +61,14 @@ impl FrequentUnroutableKeys {
         let Some(entry) = self.entries.get_mut(index) else {
             return;
         };
+
         if known.is_none() {
             key.clone_into(&mut entry.key);
             entry.hash = hash;
             entry.first_at = at;
             entry.counts = UnroutableCounts::default();
         }
+
         entry.weight += 1;
         entry.last_at = at;
         entry.counts.count_message(fate);

@@ -3,27 +3,33 @@
 use menzil_model::{Map, QueueId};
 
 use super::Shard;
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 use crate::shard::queues::Queues;
 use crate::shard::session::Sessions;
 
 impl Shard {
     /// Sets whether memory or disk is near its watermark. Growth is measured from that moment.
-    pub fn set_near_watermark(&mut self, is_tight: bool) {
-        if self.watch.is_near_watermark != is_tight {
-            self.watch.is_near_watermark = is_tight;
-            self.watch.floors = Map::default();
-            self.watch.retained_floor = self.sessions.retained_bytes;
-        }
+    pub fn set_near_watermark(&mut self, is_near: bool) {
+        self.monitoring
+            .set_near_watermark(is_near, self.sessions.retained_bytes);
     }
 
     /// Returns the bytes published to growing queues since the last call.
     pub fn take_growth_bytes(&mut self) -> u64 {
-        std::mem::take(&mut self.watch.growth_bytes)
+        std::mem::take(&mut self.monitoring.growth_bytes)
     }
 }
 
-impl MonitoringState {
+impl Monitoring {
+    fn set_near_watermark(&mut self, is_near: bool, retained_bytes: u64) {
+        if self.is_near_watermark != is_near {
+            self.is_near_watermark = is_near;
+            self.floors = Map::default();
+            self.retained_floor = retained_bytes;
+        }
+    }
+
+    /// Counts a message of `bytes` as growth if any of its target queues is growing.
     pub(super) fn count_queue_growth(
         &mut self,
         queues: &Queues,
@@ -39,7 +45,9 @@ impl MonitoringState {
                 + queue.index.unsettled_bytes()
                 + queue.index.len() * ENTRY_BYTES;
             let floor = self.floors.entry(id).or_insert(backlog_bytes);
-            growing += u64::from(is_growing(backlog_bytes, floor));
+            if is_growing(backlog_bytes, floor) {
+                growing += 1;
+            }
         }
         if growing > 0 {
             self.growth_bytes += bytes + growing * ENTRY_BYTES;
@@ -54,11 +62,11 @@ impl MonitoringState {
     }
 }
 
-/// Whether a queue's size `held` is more than `SLACK_BYTES` above `floor`, the smallest size seen
+/// Whether a queue's size `bytes` is more than `SLACK_BYTES` above `floor`, the smallest size seen
 /// so far. Updates `floor` first.
-fn is_growing(held: u64, floor: &mut u64) -> bool {
-    *floor = held.min(*floor);
-    held - *floor > SLACK_BYTES
+fn is_growing(bytes: u64, floor: &mut u64) -> bool {
+    *floor = bytes.min(*floor);
+    bytes - *floor > SLACK_BYTES
 }
 
 /// The bytes counted for an entry in addition to its body.

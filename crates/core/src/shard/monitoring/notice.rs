@@ -6,11 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use menzil_model::{ConnectionId, Message, Name, Properties, TableBuilder, Value};
 
-use super::super::publish::PendingEntries;
 use super::Shard;
 use crate::api::{Context, Effects, Log};
 use crate::delivery::RoutedPublish;
 use crate::headers::TRACE_EXCHANGE;
+use crate::shard::publish::PendingEntries;
 use crate::topology::RoutingKeys;
 
 pub(crate) const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
@@ -61,15 +61,15 @@ impl Notice {
     /// values.
     #[must_use]
     pub fn with(mut self, name: &str, value: Value<'_>) -> Self {
-        let flaw = match self.kind {
+        let reason_to_omit = match self.kind {
             NoticeKind::Event => reason_to_omit_header(value, 0),
             NoticeKind::Trace => None,
         };
-        self.headers = match flaw {
+        self.headers = match reason_to_omit {
             None => self.headers.field(name, value),
-            Some(why) => self.headers.field(
+            Some(reason) => self.headers.field(
                 &format!("{name}_omitted"),
-                Value::LongString(why.as_bytes()),
+                Value::LongString(reason.as_bytes()),
             ),
         };
         self
@@ -79,6 +79,14 @@ impl Notice {
     #[must_use]
     pub fn text(self, name: &str, text: &[u8]) -> Self {
         self.with(name, Value::LongString(text))
+    }
+
+    fn exchange_name(&self) -> &'static str {
+        match self.kind {
+            NoticeKind::Event => EVENT_EXCHANGE,
+            NoticeKind::Trace if self.log_type.is_some() => LOG_EXCHANGE,
+            NoticeKind::Trace => TRACE_EXCHANGE,
+        }
     }
 
     /// Estimates the memory that the message uses.
@@ -91,7 +99,10 @@ impl Shard {
     /// Returns the messages collected since the last call, and the journal index that must be
     /// committed before they are published.
     pub fn take_notices(&mut self) -> (Vec<Notice>, u64) {
-        (std::mem::take(&mut self.watch.notices), self.topology_index)
+        (
+            std::mem::take(&mut self.monitoring.notices),
+            self.topology_index,
+        )
     }
 
     /// Publishes an event as a persistent message, or a trace as a transient one. Returns false if
@@ -105,20 +116,13 @@ impl Shard {
     ) -> bool {
         let is_event = notice.kind == NoticeKind::Event;
         let is_log = notice.log_type.is_some();
-        let name = if is_event {
-            EVENT_EXCHANGE
-        } else if is_log {
-            LOG_EXCHANGE
-        } else {
-            TRACE_EXCHANGE
-        };
-        let Some(exchange) = self.topology.exchange(name.as_bytes()) else {
+        let Some(exchange) = self.topology.exchange(notice.exchange_name().as_bytes()) else {
             return false;
         };
         let headers = notice.headers.build();
         let properties = Properties {
             headers: Some(headers.as_bytes()),
-            delivery_mode: is_event.then_some(2),
+            delivery_mode: is_event.then_some(PERSISTENT),
             content_type: notice.log_type.map(str::as_bytes),
             timestamp: (is_event || is_log).then_some(self.settings.to_wall_clock(now) / 1000),
             ..Properties::default()
@@ -131,6 +135,7 @@ impl Shard {
         if targets.is_empty() {
             return true;
         }
+
         let mut bytes = Vec::new();
         properties.write(&mut bytes);
         // Tables from clients are combined and nested deeper in these headers, so the result may
@@ -138,6 +143,7 @@ impl Shard {
         if bytes.len() > PROPERTIES_BYTES_MAX || Properties::parse(&bytes).is_err() {
             return false;
         }
+
         let chunk_bytes = self.settings.chunk_bytes;
         let message = Message::new(
             &exchange.name,
@@ -146,7 +152,7 @@ impl Shard {
             notice.body,
             chunk_bytes,
         );
-        let held = RoutedPublish {
+        let publish = RoutedPublish {
             message: Arc::new(message),
             persistent: is_event,
             ttl: None,
@@ -161,21 +167,25 @@ impl Shard {
             unroutable: false,
             is_moved: false,
         };
-        let mut cx = Context { now, log, effects };
+        self.enqueue_notice(&mut Context { now, log, effects }, publish)
+    }
+
+    /// Enqueues a routed event or trace. Returns false if a target queue refused it.
+    fn enqueue_notice(&mut self, cx: &mut Context<'_>, publish: RoutedPublish) -> bool {
         let mut pending = PendingEntries::default();
-        let admission =
-            self.admission_checker()
-                .check_admission(&mut cx, &held, false, &mut pending);
-        let is_taken = !admission.is_refused();
+        let admission = self
+            .admission_checker()
+            .check_admission(cx, &publish, false, &mut pending);
+        let is_accepted = !admission.is_refused();
         self.enqueue_message(
-            &mut cx,
-            held.message,
+            cx,
+            publish.message,
             admission,
             &pending,
             (Vec::new(), false),
         );
-        self.process_pending_work(&mut cx);
-        is_taken
+        self.process_pending_work(cx);
+        is_accepted
     }
 }
 
@@ -198,6 +208,8 @@ fn reason_to_omit_header(value: Value<'_>, depth: usize) -> Option<&'static str>
     }
 }
 
+/// The delivery mode of a persistent message.
+const PERSISTENT: u8 = 2;
 /// The maximum size of one header of an event.
 const HEADER_BYTES_MAX: usize = 4 << 10;
 const HEADER_NESTING_MAX: usize = 8;

@@ -38,9 +38,10 @@ pub struct UnroutableSample {
 pub(super) struct UnroutableSamples(VecDeque<UnroutableSample>);
 
 impl UnroutableSamples {
+    /// Adds a sample, unless it would replace one that is younger than [`SAMPLE_AGE_MS_MIN`].
     pub(super) fn add_rate_limited(
         &mut self,
-        missed: &UnroutableMessage<'_>,
+        message: &UnroutableMessage<'_>,
         at: u64,
         publisher: impl FnOnce() -> Option<(ConnectionId, Name)>,
     ) {
@@ -49,15 +50,15 @@ impl UnroutableSamples {
             return;
         }
         self.0.truncate(SAMPLES_MAX - 1);
-        let properties = missed.properties;
-        let body = missed.body_head;
+        let properties = message.properties;
+        let body = message.body_head;
         self.0.push_front(UnroutableSample {
             at,
-            key: Name::cut(missed.key),
-            fate: missed.fate,
+            key: Name::cut(message.key),
+            fate: message.fate,
             properties: (properties.len() <= PROPERTIES_BYTES_MAX).then(|| properties.to_vec()),
             body_head: body.get(..BODY_BYTES_MAX).unwrap_or(body).to_vec(),
-            body_bytes: missed.body_bytes,
+            body_bytes: message.body_bytes,
             publisher: publisher(),
         });
     }

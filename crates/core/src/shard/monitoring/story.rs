@@ -1,8 +1,9 @@
-//! Records the stories of the messages that traces select (ADR 0039).
+//! Records the stories of the messages that traces select (ADR 0039). A *story* is the list of
+//! steps that one message takes, such as its publish, its deliveries and its acknowledgement.
 //!
 //! A shard has a [`Recorder`] only from the start of a trace until its stories are discarded, so
 //! each hook otherwise costs one branch. A selected message takes the general publish path, and is
-//! then followed by its queue entries.
+//! then tracked through its queue entries.
 
 mod enqueue;
 mod entries;
@@ -44,12 +45,20 @@ pub(crate) struct Recorder {
     uncommitted: Map<ChannelKey, Vec<(usize, u64)>>,
     /// Refused messages that wait to be dead-lettered, with their stories.
     refused: VecDeque<(Weak<Message>, u64)>,
-    /// The bindings of the last traced route, with its number and the topology's generation.
-    last_bindings: Option<((u64, u64), Arc<Bindings>)>,
+    /// The bindings of the last traced route.
+    last_bindings: Option<CachedBindings>,
     clients: Map<ConnectionId, Arc<Client>>,
     unfinished: Unfinished,
     /// See [`crate::ShardSettings::clock_lead_ms`].
     clock_lead_ms: u64,
+}
+
+/// The bindings that a route matched in one generation of the topology.
+#[derive(Debug)]
+struct CachedBindings {
+    route_number: u64,
+    generation: u64,
+    bindings: Arc<Bindings>,
 }
 
 impl Recorder {
@@ -77,87 +86,89 @@ impl Recorder {
 impl Shard {
     /// Replaces the traces. Those that were known before keep their counters.
     pub fn set_traces(&mut self, traces: Vec<Trace>, exports_steps: bool) {
-        if !traces.is_empty() || self.watch.recorder.is_some() {
-            let recorder = self.watch.recorder.get_or_insert_default();
+        if !traces.is_empty() || self.monitoring.has_recorder() {
+            let recorder = self.monitoring.recorder.get_or_insert_default();
             recorder.selection.replace(traces);
             recorder.record.exports_steps = exports_steps;
-            self.watch.update_flags();
+            self.monitoring.update_flags();
         }
     }
 
     /// Sets the time of the steps that follow. The driver calls it before each batch of commands.
     #[inline]
     pub fn set_trace_time(&mut self, now: u64) {
-        if self.watch.recorder.is_some() {
+        if self.monitoring.has_recorder() {
             self.advance_traces(now);
         }
     }
 
     #[cold]
     fn advance_traces(&mut self, now: u64) {
-        if let Some(recorder) = &mut self.watch.recorder {
+        if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.clock_lead_ms = self.settings.clock_lead_ms;
             recorder.record.now = self.settings.to_wall_clock(now);
             recorder.selection.advance(recorder.record.now);
         }
-        self.watch.update_flags();
+        self.monitoring.update_flags();
     }
 
     /// Whether the shard has traces or their stories.
     #[inline]
     pub fn has_stories(&self) -> bool {
-        self.watch.recorder.is_some()
+        self.monitoring.has_recorder()
     }
 
     /// Takes what the driver must complete for the steps of this batch of commands.
     pub fn take_unfinished_steps(&mut self) -> Unfinished {
-        let recorder = self.watch.recorder.as_deref_mut();
-        recorder.map_or_else(Unfinished::default, |one| {
-            std::mem::take(&mut one.unfinished)
-        })
+        match self.monitoring.recorder_mut() {
+            Some(recorder) => std::mem::take(&mut recorder.unfinished),
+            None => Unfinished::default(),
+        }
     }
 
     /// Takes the steps to export since the last call.
     pub fn take_exported_steps(&mut self) -> Exported {
-        let recorder = self.watch.recorder.as_deref_mut();
-        recorder.map_or_else(Exported::default, |one| {
-            std::mem::take(&mut one.record.exported)
-        })
+        match self.monitoring.recorder_mut() {
+            Some(recorder) => std::mem::take(&mut recorder.record.exported),
+            None => Exported::default(),
+        }
     }
 
     /// Sets the size limit of the stories, and removes a slice of those that exceed it or whose
     /// retention has ended. Returns true if more must be removed.
     pub fn trim_stories(&mut self, now: u64, bytes_max: usize) -> bool {
         self.advance_traces(now);
-        let Some(recorder) = &mut self.watch.recorder else {
+        let Some(recorder) = self.monitoring.recorder_mut() else {
             return false;
         };
-        let is_over = recorder.selection.last_end() + RETENTION_MS <= recorder.record.now;
-        recorder.record.bytes_max = if is_over { 0 } else { bytes_max };
+        let has_expired = recorder.selection.last_end() + RETENTION_MS <= recorder.record.now;
+        recorder.record.bytes_max = if has_expired { 0 } else { bytes_max };
         let has_more = recorder.record.evict_excess();
-        if is_over && !has_more {
-            self.watch.recorder = None;
-            self.watch.update_flags();
+        if has_expired && !has_more {
+            self.monitoring.recorder = None;
+            self.monitoring.update_flags();
         }
         has_more
     }
 
     /// Returns the traces and the size of their record.
     pub fn story_summary(&self) -> RecordSummary {
-        let recorder = self.watch.recorder.as_deref();
-        recorder.map_or_else(RecordSummary::default, |one| {
-            one.record.summary(one.selection.traces())
-        })
+        match &self.monitoring.recorder {
+            Some(recorder) => recorder.record.summary(recorder.selection.traces()),
+            None => RecordSummary::default(),
+        }
     }
 
     /// Returns up to `count` traced messages whose numbers are below `before`, newest first.
     pub fn traced_messages(&self, before: u64, count: usize) -> Vec<Arc<Envelope>> {
-        let recorder = self.watch.recorder.as_deref();
-        recorder.map_or_else(Vec::new, |one| one.record.envelopes(before, count))
+        match &self.monitoring.recorder {
+            Some(recorder) => recorder.record.envelopes(before, count),
+            None => Vec::new(),
+        }
     }
 
     /// Returns the story with this number.
     pub fn story(&self, id: u64) -> Option<Story> {
-        self.watch.recorder.as_deref()?.record.story(id)
+        self.monitoring.recorder.as_deref()?.record.story(id)
     }
 }

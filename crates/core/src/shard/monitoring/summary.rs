@@ -1,10 +1,9 @@
-//! Object counts of a shard, and checks of its invariants.
+//! Object counts of a shard.
 
-use menzil_model::{Map, Name, Set};
+use menzil_model::Name;
 
-use crate::policy::effective_queue_settings;
 use crate::queue::{Queue, QueueCounters, QueueRole};
-use crate::shard::{Clients, Queues, Shard};
+use crate::shard::Shard;
 use crate::statistics::Counters;
 use crate::topology::Topology;
 
@@ -112,26 +111,31 @@ impl Shard {
         summary: &mut Summary,
         queues: &mut Vec<QueueSummary>,
     ) -> bool {
-        let Some(some) = self.queues.by_id.values_in_slots(from, QUEUES_COUNTED) else {
+        let Some(page) = self.queues.by_id.values_in_slots(from, QUEUES_COUNTED) else {
             return false;
         };
         for session in self.queues.by_id.dormant_in_slots(from, QUEUES_COUNTED) {
             summary.sessions += 1;
-            summary.sessions_connected += u64::from(session.connection.is_some());
+            if session.connection.is_some() {
+                summary.sessions_connected += 1;
+            }
         }
-        for queue in some {
+
+        for queue in page {
             let messages = queue.index.len();
             match &queue.role {
                 QueueRole::Session(session) => {
                     summary.sessions += 1;
-                    summary.sessions_connected += u64::from(session.connection.is_some());
+                    if session.connection.is_some() {
+                        summary.sessions_connected += 1;
+                    }
                     summary.session_messages += messages;
                 }
                 QueueRole::Classic | QueueRole::SharedSubscription(_) | QueueRole::Stream(_) => {
                     summary.queues += 1;
-                    let one = summary_of(queue, self.streams.consumer_count(queue));
-                    summary.messages += one.ready + one.unsettled;
-                    queues.push(one);
+                    let queue_summary = summary_of(queue, self.streams.consumer_count(queue));
+                    summary.messages += queue_summary.ready + queue_summary.unsettled;
+                    queues.push(queue_summary);
                 }
                 QueueRole::RetentionStore(_) => summary.retained += messages,
                 QueueRole::DelayStore => summary.delayed += messages,
@@ -164,132 +168,6 @@ impl Shard {
         }
         queues.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         queues
-    }
-
-    /// Checks the shard's invariants. For tests, the simulation and debug builds.
-    ///
-    /// # Panics
-    /// If an invariant is violated.
-    pub fn check_invariants(&self) {
-        self.resume.table.check_invariants();
-        self.topology.check_invariants();
-        for queue in self.queues.by_id.values() {
-            queue.check_invariants();
-        }
-        self.queues
-            .content
-            .check_invariants(self.queues.by_id.values().map(|queue| queue.content));
-        self.clients
-            .check_deliveries(&self.queues, self.queues.assigned_shared_entry_count());
-        self.dead_letter_state
-            .check_invariants(&self.queues, &self.clients);
-        self.delays.check_invariants(&self.queues, &self.topology);
-        self.replays.check_invariants(&self.queues);
-        self.streams.check_invariants(&self.queues, &self.clients);
-        self.sessions
-            .check_invariants(&self.queues, &self.clients, &self.settings.sessions);
-        self.clients.check_consumers(&self.queues);
-        if !self.policies.is_empty() && self.sweep.is_up_to_date() {
-            for queue in self
-                .queues
-                .by_id
-                .values()
-                .filter(|queue| queue.role.is_visible_to_clients())
-            {
-                let settings = effective_queue_settings(&queue.definition, &self.policies);
-                assert_eq!(*queue.settings, settings, "a policy did not reach a queue");
-            }
-        }
-        for (at, id) in &self.queues.timers {
-            assert_eq!(
-                self.queues.by_id.get(id).and_then(|queue| queue.timer),
-                Some(*at)
-            );
-        }
-    }
-}
-
-impl Clients {
-    /// Checks that every unacknowledged delivery belongs to exactly one channel, except the
-    /// `assigned` entries of shared subscriptions, which sessions hold.
-    fn check_deliveries(&self, queues: &Queues, assigned: u64) {
-        use crate::delivery::ChannelMode;
-        let mut out = Set::default();
-        for channel in self.channels.values() {
-            let mut deliveries: Vec<_> = channel.deliveries.iter().copied().collect();
-            if let ChannelMode::Transaction(transaction) = &channel.mode {
-                deliveries.extend(transaction.settles.iter().map(|held| held.delivery));
-            }
-            let consumed = deliveries.iter().filter(|d| d.consumer.is_some()).count() as u64;
-            assert_eq!(channel.consumer_unacked, consumed, "prefetch is off");
-            for delivery in deliveries.iter().filter(|d| {
-                queues
-                    .by_id
-                    .get(&d.queue)
-                    .is_some_and(|q| !q.role.is_stream())
-            }) {
-                let new = out.insert((delivery.queue, delivery.sequence));
-                assert!(new, "an entry is out on two channels");
-            }
-        }
-        let unsettled: u64 = queues
-            .by_id
-            .values()
-            .filter(|queue| !queue.holds_delayed_messages() && queue.role.session().is_none())
-            .map(|q| {
-                q.index.unsettled_count()
-                    - q.pending_dead_letter_count()
-                    - q.deferred_requeue_count()
-            })
-            .sum();
-        let elsewhere = unsettled - assigned;
-        assert_eq!(out.len() as u64, elsewhere, "entries are out on no channel");
-    }
-
-    fn check_consumers(&self, queues: &Queues) {
-        let mut by_queue: Map<_, u64> = Map::default();
-        for (id, consumer) in self.consumers.iter() {
-            let channel = self.channels.get(&consumer.channel);
-            let listed = channel.and_then(|channel| channel.consumers.get(&consumer.tag));
-            assert_eq!(listed, Some(id), "a consumer is on no channel");
-            *by_queue.entry(consumer.queue).or_default() += 1;
-        }
-        for (id, queue) in queues.by_id.iter() {
-            let expected = by_queue.get(id).copied().unwrap_or_default();
-            assert_eq!(
-                queue.consumers.count() as u64,
-                expected,
-                "a queue's consumers are off"
-            );
-            assert_eq!(queue.consumers.iter_all().count(), queue.consumers.count());
-            queue.consumers.check_invariants(|recipient| {
-                let consumer = self
-                    .consumers
-                    .get_by_slot(recipient.slot, recipient.consumer);
-                consumer.map_or(i64::MIN, |consumer| consumer.priority)
-            });
-        }
-        if !queues.scheduled_queues.is_empty() {
-            return;
-        }
-        for queue in queues.by_id.values() {
-            let stuck = queue.groups.is_none()
-                && matches!(
-                    queue.index.head_with_load_state(),
-                    Some((_, crate::queue::MessageLoadState::InMemory))
-                )
-                && queue
-                    .consumers
-                    .eligible_consumers()
-                    .iter()
-                    .filter_map(|recipient| self.consumers.get(&recipient.consumer))
-                    .any(|consumer| self.can_accept_delivery(consumer));
-            assert!(
-                !stuck,
-                "queue {} has an entry and a taker",
-                queue.definition.name
-            );
-        }
     }
 }
 

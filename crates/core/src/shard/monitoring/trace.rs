@@ -3,7 +3,7 @@
 use menzil_model::table::Fields;
 use menzil_model::{ConnectionId, Message, Name, Properties, QueueId, Table, TableBuilder, Value};
 
-use super::{MonitoringState, Notice, NoticeKind, Recipient, Shard};
+use super::{Monitoring, Notice, NoticeKind, Recipient, Shard};
 use crate::api::ChannelKey;
 use crate::delivery::Consumer;
 use crate::headers::is_firehose_trace;
@@ -13,16 +13,17 @@ use crate::shard::queues::Queues;
 impl Shard {
     /// Turns the firehose on or off.
     pub fn set_tracing(&mut self, is_tracing: bool) {
-        self.watch.is_tracing = is_tracing;
-        self.watch.update_flags();
+        self.monitoring.is_tracing = is_tracing;
+        self.monitoring.update_flags();
     }
 }
 
-impl MonitoringState {
+impl Monitoring {
     pub(super) fn trace_publish(
         &mut self,
         queues: &Queues,
-        from: (ConnectionId, u16),
+        connection: ConnectionId,
+        channel: u16,
         message: &Message,
         targets: impl Iterator<Item = QueueId>,
     ) {
@@ -30,13 +31,17 @@ impl MonitoringState {
             .filter_map(|id| queues.by_id.get(&id))
             .filter(|queue| queue.role.is_visible_to_clients())
             .map(|queue| queue.definition.name.as_bytes());
-        let mut notice = build_trace_message([b"publish.", message.exchange()], from, message);
+        let mut notice = build_trace_message(
+            b"publish.",
+            message.exchange(),
+            connection,
+            channel,
+            message,
+        );
         notice.headers = notice.headers.texts("routed_queues", names);
         self.notices.push(notice);
     }
-}
 
-impl MonitoringState {
     /// Passes a delivery from a queue to the firehose and to the message's story.
     #[inline(never)]
     pub(crate) fn observe_delivery(
@@ -56,7 +61,9 @@ impl MonitoringState {
             );
         }
         let key = (queue.definition.id, item.sequence);
-        if let Some(recorder) = self.recorder.as_deref_mut().filter(|one| one.follows(key)) {
+        if let Some(recorder) = &mut self.recorder
+            && recorder.follows(key)
+        {
             recorder.record_delivery(key, &Recipient::consumer(consumer, user), item.redelivered);
         }
     }
@@ -64,15 +71,17 @@ impl MonitoringState {
     /// Whether any of the next `count` entries of a queue needs [`Self::observe_delivery`].
     #[inline(never)]
     pub(crate) fn observes_next_entries(&self, queue: &Queue, count: u64) -> bool {
-        let head = queue.index.head().map(|item| item.sequence.0);
-        self.is_tracing
-            || self
-                .recorder
-                .as_deref()
-                .zip(head)
-                .is_some_and(|(recorder, head)| {
-                    recorder.follows_any(queue.definition.id, head..=head.saturating_add(count))
-                })
+        if self.is_tracing {
+            return true;
+        }
+        let Some(recorder) = &self.recorder else {
+            return false;
+        };
+        let Some(head) = queue.index.head() else {
+            return false;
+        };
+        let first = head.sequence.0;
+        recorder.follows_any(queue.definition.id, first..=first.saturating_add(count))
     }
 
     #[cold]
@@ -87,16 +96,24 @@ impl MonitoringState {
         if is_firehose_trace(message) {
             return;
         }
-        let to = (to.connection, to.channel.number());
-        let notice = build_trace_message([b"deliver.", queue.as_bytes()], to, message);
+        let notice = build_trace_message(
+            b"deliver.",
+            queue.as_bytes(),
+            to.connection,
+            to.channel.number(),
+            message,
+        );
         self.notices
             .push(notice.with("redelivered", Value::I32(redelivered.into())));
     }
 }
 
+/// Builds a trace whose routing key is `key_prefix` followed by the name of an exchange or queue.
 fn build_trace_message(
-    key: [&[u8]; 2],
-    (connection, channel): (ConnectionId, u16),
+    key_prefix: &[u8],
+    name: &[u8],
+    connection: ConnectionId,
+    channel: u16,
     message: &Message,
 ) -> Notice {
     let properties = Properties::of_stored(message.properties());
@@ -113,7 +130,7 @@ fn build_trace_message(
     };
     Notice {
         kind: NoticeKind::Trace,
-        routing_key: Name::cut(&key.concat()),
+        routing_key: Name::cut(&[key_prefix, name].concat()),
         headers,
         connection: Some(connection),
         body: message.body_parts().collect(),
@@ -125,7 +142,7 @@ fn properties_as_table(properties: &Properties<'_>) -> Table {
     let text = Value::LongString;
     let number = |number: u8| Value::I32(number.into());
     let seconds = |seconds: u64| Value::I64(seconds.cast_signed());
-    [
+    let fields = [
         ("content_type", properties.content_type.map(text)),
         ("content_encoding", properties.content_encoding.map(text)),
         (
@@ -143,11 +160,13 @@ fn properties_as_table(properties: &Properties<'_>) -> Table {
         ("user_id", properties.user_id.map(text)),
         ("app_id", properties.app_id.map(text)),
         ("cluster_id", properties.cluster_id.map(text)),
-    ]
-    .into_iter()
-    .filter_map(|(name, value)| Some((name, value?)))
-    .fold(TableBuilder::new(), |table, (name, value)| {
-        table.field(name, value)
-    })
-    .build()
+    ];
+
+    let mut table = TableBuilder::new();
+    for (name, value) in fields {
+        if let Some(value) = value {
+            table = table.field(name, value);
+        }
+    }
+    table.build()
 }

@@ -4,7 +4,7 @@
 //! between two reads. A deleted object's counters therefore stay in the slice where it was, so
 //! that they are never missed or counted twice.
 
-use super::{MonitoringState, Shard};
+use super::{Monitoring, Shard};
 use crate::delivery::Channel;
 use crate::queue::Queue;
 use crate::statistics::Traffic;
@@ -21,10 +21,17 @@ impl Shard {
         if queues.is_none() && channels.is_none() && exchanges.is_none() {
             return None;
         }
-        let mut sum = self.watch.deleted.get(&slice).copied().unwrap_or_default();
+
+        let mut sum = self
+            .monitoring
+            .deleted
+            .get(&slice)
+            .copied()
+            .unwrap_or_default();
         for queue in queues.into_iter().flatten() {
             sum.add_queue_counters(queue);
         }
+
         for channel in channels.into_iter().flatten() {
             sum.add_channel_counters(channel);
         }
@@ -35,7 +42,11 @@ impl Shard {
     }
 }
 
-impl MonitoringState {
+impl Monitoring {
+    pub(crate) fn clear_deleted_totals(&mut self) {
+        self.deleted.clear();
+    }
+
     /// Returns the totals to which the counters of a queue, exchange or channel are added when it
     /// is deleted from this slot of its table.
     pub(crate) fn deleted_totals_for_slot(&mut self, slot: usize) -> &mut Traffic {

@@ -9,11 +9,11 @@ use menzil_model::{ConnectionId, ExchangeId, Map, Message, Name};
 use super::Shard;
 use super::frequent::{FrequentUnroutableKeys, UnroutableKey};
 use super::sample::{UnroutableSample, UnroutableSamples};
-use crate::api::{Body, PublishRef};
+use crate::api::{Body, ChannelKey, PublishRef};
 use crate::delivery::RoutedPublish;
 use crate::shard::ShardSettings;
 use crate::shard::clients::Clients;
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 use crate::topology::Topology;
 
 /// The name prefix of capture queues, which collect unroutable messages for inspection.
@@ -110,7 +110,7 @@ impl<'a> UnroutableMessage<'a> {
 
 #[derive(Debug, Default)]
 pub(super) struct UnroutableTracker {
-    tables: Map<Name, ExchangeUnroutableStats>,
+    exchanges: Map<Name, ExchangeUnroutableStats>,
     replaced_at: u64,
 }
 
@@ -129,7 +129,7 @@ struct ExchangeUnroutableStats {
 
 impl UnroutableTracker {
     pub(super) fn remove_exchange(&mut self, id: ExchangeId) {
-        self.tables.retain(|_, table| table.id != id);
+        self.exchanges.retain(|_, stats| stats.id != id);
     }
 
     /// Starts tracking an exchange's unroutable messages. At the limit it replaces the least
@@ -140,16 +140,16 @@ impl UnroutableTracker {
         id: ExchangeId,
         at: u64,
     ) -> Option<&mut ExchangeUnroutableStats> {
-        if self.tables.len() >= EXCHANGES_MAX {
+        if self.exchanges.len() >= EXCHANGES_MAX {
             if at < self.replaced_at + REPLACEMENT_INTERVAL_MS {
                 return None;
             }
             self.replaced_at = at;
-            let oldest = self.tables.values().min_by_key(|table| table.last_at)?;
+            let oldest = self.exchanges.values().min_by_key(|stats| stats.last_at)?;
             self.remove_exchange(oldest.id);
         }
         Some(
-            self.tables
+            self.exchanges
                 .entry(name.clone())
                 .or_insert_with(|| ExchangeUnroutableStats {
                     id,
@@ -176,26 +176,27 @@ impl ExchangeUnroutableStats {
         }
     }
 
-    fn count_message(&mut self, missed: &UnroutableMessage<'_>, at: u64) {
+    fn count_message(&mut self, unroutable: &UnroutableMessage<'_>, at: u64) {
         let [mut current, previous] = self.counts_in_time_windows(at);
-        current.count_message(missed.fate);
+        current.count_message(unroutable.fate);
         self.windows = [current, previous];
         self.last_at = at;
-        self.counts.count_message(missed.fate);
-        self.keys.count_key(missed.key, missed.fate, at);
+        self.counts.count_message(unroutable.fate);
+        self.keys.count_key(unroutable.key, unroutable.fate, at);
     }
 
     fn to_report(&self, exchange: &Name, at: u64) -> UnroutableExchange {
         let [current, previous] = self.counts_in_time_windows(at);
+        // The previous period counts in proportion to its overlap with the window that ends now.
         let overlap_ms = UNROUTABLE_WINDOW_MS - at % UNROUTABLE_WINDOW_MS;
-        let part = |count: u64| (count * overlap_ms).div_ceil(UNROUTABLE_WINDOW_MS);
+        let prorate = |count: u64| (count * overlap_ms).div_ceil(UNROUTABLE_WINDOW_MS);
         UnroutableExchange {
             exchange: exchange.clone(),
             counts: self.counts,
             recent: UnroutableCounts {
-                dropped: current.dropped + part(previous.dropped),
-                returned: current.returned + part(previous.returned),
-                captured: current.captured + part(previous.captured),
+                dropped: current.dropped + prorate(previous.dropped),
+                returned: current.returned + prorate(previous.returned),
+                captured: current.captured + prorate(previous.captured),
             },
             first_at: self.first_at,
             last_at: self.last_at,
@@ -208,23 +209,29 @@ impl Shard {
     /// The exchanges that had unroutable messages since the process started; at most 256, in no
     /// particular order.
     pub fn unroutable(&self, now: u64) -> Vec<UnroutableExchange> {
-        let tables = self.watch.unroutable.tables.iter();
         let at = self.settings.to_wall_clock(now);
-        tables
-            .map(|(name, table)| table.to_report(name, at))
+        self.monitoring
+            .unroutable
+            .exchanges
+            .iter()
+            .map(|(name, stats)| stats.to_report(name, at))
             .collect()
     }
 
     /// As [`Shard::unroutable`], for one exchange.
     pub fn unroutable_of(&self, now: u64, exchange: &[u8]) -> Option<UnroutableExchange> {
-        let (name, table) = self.watch.unroutable.tables.get_key_value(exchange)?;
-        Some(table.to_report(name, self.settings.to_wall_clock(now)))
+        let (name, stats) = self
+            .monitoring
+            .unroutable
+            .exchanges
+            .get_key_value(exchange)?;
+        Some(stats.to_report(name, self.settings.to_wall_clock(now)))
     }
 
     /// The last unroutable messages of an exchange; at most 10, the newest first.
     pub fn unroutable_samples(&self, exchange: &[u8]) -> Vec<UnroutableSample> {
-        let table = self.watch.unroutable.tables.get(exchange);
-        table.map_or_else(Vec::new, |table| table.samples.to_vec())
+        let stats = self.monitoring.unroutable.exchanges.get(exchange);
+        stats.map_or_else(Vec::new, |stats| stats.samples.to_vec())
     }
 
     /// Records a message as unroutable if it reaches only a queue that collects such messages
@@ -234,33 +241,35 @@ impl Shard {
         &mut self,
         now: u64,
         from: Option<ConnectionId>,
-        held: &RoutedPublish,
+        publish: &RoutedPublish,
     ) {
-        let mut queues = held.targets.iter().filter(|id| !id.is_store());
-        if let (Some(id), None) = (queues.next(), queues.next())
+        let mut queues = publish.targets.iter().filter(|id| !id.is_store());
+        if let Some(id) = queues.next()
+            && queues.next().is_none()
             && let Some(queue) = self.queues.by_id.get(id)
             && queue
                 .definition
                 .name
                 .as_bytes()
                 .starts_with(CAPTURE_PREFIX.as_bytes())
-            && held.sessions.is_empty()
-            && held.groups.is_empty()
-            && !held.message.exchange().is_empty()
+            && publish.sessions.is_empty()
+            && publish.groups.is_empty()
+            && !publish.message.exchange().is_empty()
         {
-            let missed = UnroutableMessage::from_message(&held.message, UnroutableFate::Captured);
-            self.watch.record_unroutable_message(
+            let unroutable =
+                UnroutableMessage::from_message(&publish.message, UnroutableFate::Captured);
+            self.monitoring.record_unroutable_message(
                 &self.clients,
                 &self.topology,
                 self.settings.to_wall_clock(now),
                 from,
-                &missed,
+                &unroutable,
             );
         }
     }
 }
 
-impl MonitoringState {
+impl Monitoring {
     /// Records an unroutable publish that is dropped or returned.
     #[cold]
     pub(crate) fn record_unroutable(
@@ -269,7 +278,7 @@ impl MonitoringState {
         topology: &Topology,
         settings: &ShardSettings,
         now: u64,
-        key: crate::api::ChannelKey,
+        key: ChannelKey,
         publish: &PublishRef<'_>,
     ) {
         let from = key.connection;
@@ -277,7 +286,7 @@ impl MonitoringState {
             .channels
             .get(&key)
             .is_some_and(|channel| channel.publish_ids.is_some());
-        let missed = UnroutableMessage {
+        let unroutable = UnroutableMessage {
             exchange: publish.exchange,
             key: publish.routing_key,
             properties: publish.properties,
@@ -298,7 +307,7 @@ impl MonitoringState {
             topology,
             settings.to_wall_clock(now),
             Some(from),
-            &missed,
+            &unroutable,
         );
     }
 
@@ -312,19 +321,17 @@ impl MonitoringState {
         exchange: &Name,
         message: &Message,
     ) {
-        let mut missed = UnroutableMessage::from_message(message, UnroutableFate::Dropped);
-        missed.exchange = exchange.as_bytes();
+        let mut unroutable = UnroutableMessage::from_message(message, UnroutableFate::Dropped);
+        unroutable.exchange = exchange.as_bytes();
         self.record_unroutable_message(
             clients,
             topology,
             settings.to_wall_clock(now),
             None,
-            &missed,
+            &unroutable,
         );
     }
-}
 
-impl MonitoringState {
     #[cold]
     fn record_unroutable_message(
         &mut self,
@@ -332,19 +339,19 @@ impl MonitoringState {
         topology: &Topology,
         at: u64,
         from: Option<ConnectionId>,
-        missed: &UnroutableMessage<'_>,
+        unroutable: &UnroutableMessage<'_>,
     ) {
-        let unroutable = &mut self.unroutable;
-        let table = match unroutable.tables.get_mut(missed.exchange) {
-            Some(table) => Some(table),
-            None => topology.exchange(missed.exchange).and_then(|exchange| {
-                unroutable.start_tracking_exchange(&exchange.name, exchange.id, at)
+        let tracker = &mut self.unroutable;
+        let stats = match tracker.exchanges.get_mut(unroutable.exchange) {
+            Some(stats) => Some(stats),
+            None => topology.exchange(unroutable.exchange).and_then(|exchange| {
+                tracker.start_tracking_exchange(&exchange.name, exchange.id, at)
             }),
         };
-        let Some(table) = table else { return };
-        table.count_message(missed, at);
+        let Some(stats) = stats else { return };
+        stats.count_message(unroutable, at);
         let connections = &clients.connections;
         let publisher = || from.and_then(|id| Some((id, connections.get(&id)?.user.clone())));
-        table.samples.add_rate_limited(missed, at, publisher);
+        stats.samples.add_rate_limited(unroutable, at, publisher);
     }
 }

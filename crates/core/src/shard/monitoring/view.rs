@@ -162,11 +162,10 @@ impl Shard {
     #[doc(hidden)]
     pub fn view_queue_storage(&self, name: &[u8], may_be_paged: bool) -> Option<QueueStorage> {
         let queue = self.queues.by_id.get(&self.queue_id(name)?)?;
-        queue
-            .role
-            .stream()
-            .is_none()
-            .then(|| queue.index.storage(may_be_paged))
+        if queue.role.stream().is_some() {
+            return None;
+        }
+        Some(queue.index.storage(may_be_paged))
     }
 
     /// Whether the queue is empty while a consumer waits. Consumers with a negative priority do not
@@ -184,7 +183,9 @@ impl Shard {
             .iter()
             .filter_map(|recipient| self.clients.consumers.get(&recipient.consumer));
         queue.message_count() == 0
-            && consumers.any(|one| one.priority >= 0 && self.clients.can_accept_delivery(one))
+            && consumers.any(|consumer| {
+                consumer.priority >= 0 && self.clients.can_accept_delivery(consumer)
+            })
     }
 
     /// Returns a snapshot of the queue with that identifier.
@@ -199,10 +200,10 @@ impl Shard {
     /// Returns the queues in [`VIEW_PAGE_SLOTS`] slots starting at `from`, in no particular order.
     /// Returns `None` past the last slot.
     pub fn view_queues(&self, from: usize) -> Option<Vec<QueueView>> {
-        let some = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
+        let page = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
         let mut views = Vec::with_capacity(self.queues.by_id.len().min(VIEW_PAGE_SLOTS));
         views.extend(
-            some.filter(|queue| queue.role.is_visible_to_clients())
+            page.filter(|queue| queue.role.is_visible_to_clients())
                 .map(|queue| queue_view(self, queue)),
         );
         Some(views)
@@ -210,45 +211,40 @@ impl Shard {
 
     /// Returns a batch of channels, paginated like [`Shard::view_queues`].
     pub fn view_channels(&self, from: usize) -> Option<Vec<ChannelView>> {
-        let some = self
+        let page = self
             .clients
             .channels
             .entries_in_slots(from, VIEW_PAGE_SLOTS)?;
-        Some(
-            some.map(|(key, channel)| channel_view(key, channel))
-                .collect(),
-        )
+        let views = page.map(|(key, channel)| channel_view(key, channel));
+        Some(views.collect())
     }
 
     /// Returns a batch of consumers, paginated like [`Shard::view_queues`].
     pub fn view_consumers(&self, from: usize) -> Option<Vec<ConsumerView>> {
-        let some = self
+        let page = self
             .clients
             .consumers
             .entries_in_slots(from, VIEW_PAGE_SLOTS)?;
-        Some(
-            some.filter_map(|(id, one)| self.clients.consumer_view(&self.queues, id, one))
-                .collect(),
-        )
+        let views = page
+            .filter_map(|(id, consumer)| self.clients.consumer_view(&self.queues, id, consumer));
+        Some(views.collect())
     }
 
     /// Returns a batch of one queue's consumers, starting at position `from`.
     pub fn view_consumers_of(&self, queue: &[u8], from: usize) -> Option<Vec<ConsumerView>> {
-        let line = &self.queues.by_id.get(&self.queue_id(queue)?)?.consumers;
+        let consumers = &self.queues.by_id.get(&self.queue_id(queue)?)?.consumers;
         // Sort by id, because the round-robin order changes with every delivery.
-        let mut ids: Vec<_> = line
+        let mut ids: Vec<_> = consumers
             .iter_all()
             .map(|recipient| recipient.consumer)
             .collect();
         ids.sort_unstable();
-        let some = ids.get(from..)?.iter().take(VIEW_PAGE_SLOTS);
-        Some(
-            some.filter_map(|id| {
-                self.clients
-                    .consumer_view(&self.queues, *id, self.clients.consumers.get(id)?)
-            })
-            .collect(),
-        )
+        let page = ids.get(from..)?.iter().take(VIEW_PAGE_SLOTS);
+        let views = page.filter_map(|id| {
+            self.clients
+                .consumer_view(&self.queues, *id, self.clients.consumers.get(id)?)
+        });
+        Some(views.collect())
     }
 
     /// How many channels a connection has open.
@@ -256,7 +252,7 @@ impl Shard {
         self.clients
             .connections
             .get(&connection)
-            .map_or(0, |one| one.channels.len())
+            .map_or(0, |connection| connection.channels.len())
     }
 
     /// Returns a snapshot of the policies.
@@ -277,7 +273,7 @@ impl Clients {
             .consumers
             .eligible_consumers()
             .front()
-            .is_some_and(|one| one.consumer == id);
+            .is_some_and(|recipient| recipient.consumer == id);
         Some(ConsumerView {
             channel: consumer.channel,
             tag: consumer.tag.clone(),
@@ -293,7 +289,7 @@ impl Clients {
             timeout_ms: consumer
                 .ack_timeout
                 .as_ref()
-                .map(|watch| watch.timeout_ms()),
+                .map(|timeout| timeout.timeout_ms()),
             arguments: consumer.arguments.clone(),
         })
     }
@@ -303,9 +299,12 @@ fn channel_view(key: ChannelKey, channel: &Channel) -> ChannelView {
     let (confirms, uncommitted) = match &channel.mode {
         ChannelMode::Plain => (None, None),
         ChannelMode::Confirm { last } => (Some(*last), None),
-        ChannelMode::Transaction(held) => (
+        ChannelMode::Transaction(transaction) => (
             None,
-            Some((held.publishes.len() as u64, held.settles.len() as u64)),
+            Some((
+                transaction.publishes.len() as u64,
+                transaction.settles.len() as u64,
+            )),
         ),
     };
     ChannelView {

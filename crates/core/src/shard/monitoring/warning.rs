@@ -5,16 +5,16 @@ use menzil_model::{Fact, Name, Table};
 use super::Shard;
 use crate::api::{Object, Warning};
 use crate::arguments::{ArgumentTarget, misplaced_arguments};
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 
 impl Shard {
     /// The warnings since the last call.
     pub fn take_warnings(&mut self) -> Vec<Warning> {
-        self.watch.warnings.take_all()
+        self.monitoring.warnings.take_all()
     }
 }
 
-impl MonitoringState {
+impl Monitoring {
     /// Warns about the parts of a new definition that have no effect.
     pub(crate) fn warn_of_ignored_arguments(&mut self, fact: &Fact) {
         for part in fact.parts() {
@@ -34,11 +34,11 @@ impl MonitoringState {
 
     pub(crate) fn warn_of_misplaced_arguments(
         &mut self,
-        holder: ArgumentTarget,
-        table: &Table,
+        target: ArgumentTarget,
+        arguments: &Table,
         object: &Object,
     ) {
-        for argument in misplaced_arguments(holder, table) {
+        for argument in misplaced_arguments(target, arguments) {
             self.warnings.add(Warning::IgnoredArgument {
                 object: object.clone(),
                 argument: Name::cut(argument),

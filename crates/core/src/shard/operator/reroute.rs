@@ -336,7 +336,7 @@ impl Router<'_> {
         } else {
             self.topology.route(exchange, &keys, properties, targets)
         };
-        let found = self.mqtt_recipients(targets, (&keys, properties), &mut TrieScratch::default());
+        let found = self.mqtt_recipients(targets, &keys, properties, &mut TrieScratch::default());
         let message = if found.notes.is_empty() {
             Arc::clone(message)
         } else {

@@ -12,7 +12,7 @@ use crate::delivery::RoutedPublish;
 use crate::publish_rules as rules;
 use crate::queue::Overflow;
 use crate::shard::ingest::DatabaseIngestState;
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 use crate::shard::publish::deduplicate::{
     PendingDeduplicationKeys, QueuesWithDuplicate, deduplication_keys_of,
 };
@@ -166,7 +166,7 @@ impl AdmissionResult {
 pub(crate) struct AdmissionChecker<'a> {
     pub(crate) queues: &'a mut Queues,
     pub(crate) sessions: &'a mut Sessions,
-    pub(crate) watch: &'a mut MonitoringState,
+    pub(crate) monitoring: &'a mut Monitoring,
     pub(crate) clients: &'a Clients,
     pub(crate) ingest: &'a DatabaseIngestState,
     pub(crate) settings: &'a ShardSettings,
@@ -178,7 +178,7 @@ impl Shard {
         AdmissionChecker {
             queues: &mut self.queues,
             sessions: &mut self.sessions,
-            watch: &mut self.watch,
+            monitoring: &mut self.monitoring,
             clients: &self.clients,
             ingest: &self.ingest,
             settings: &self.settings,
@@ -277,7 +277,7 @@ impl AdmissionChecker<'_> {
             admission.is_viewed = held.is_viewed;
             self.admit_to_sessions(cx, held, pending, &mut admission);
             self.sessions.admit_retained_message(
-                self.watch,
+                self.monitoring,
                 &self.settings.sessions,
                 cx,
                 held,

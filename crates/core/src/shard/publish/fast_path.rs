@@ -240,9 +240,9 @@ impl Dispatcher<'_> {
         {
             connection.spend_flow_credit(fast.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
         }
-        if self.watch.is_tracing {
+        if self.monitoring.is_tracing() {
             let message = fast.publish.message(self.settings.chunk_bytes);
-            self.watch
+            self.monitoring
                 .trace_delivery(to, &queue.definition.name, &message, false);
         }
         cx.effects.deliver(&Delivering {

@@ -165,7 +165,7 @@ impl Shard {
         let grounds = self.measure_routing(exchange, &mut targets, |router, targets| {
             router.find_target_queues(request, (key, publish.mandatory), route, targets)
         });
-        self.add_mqtt_recipients_to_route(&targets, (&keys, &properties), route);
+        self.add_mqtt_recipients_to_route(&targets, &keys, &properties, route);
         route.is_viewed = self.router().is_viewed(&targets, &keys);
         route.depends_on_key_only = is_plain
             && !route.is_viewed
@@ -220,9 +220,14 @@ impl Router<'_> {
             route.delay = message_delay_ms(properties).unwrap_or_default();
         }
         let topology = self.topology;
-        let request = (exchange, keys, properties);
-        let _routed =
-            self.route_for_publisher(Some(from.connection), request, route.delay > 0, targets);
+        let _routed = self.route_for_publisher(
+            Some(from.connection),
+            exchange,
+            keys,
+            properties,
+            route.delay > 0,
+            targets,
+        );
         let found = targets.queues().iter().chain(targets.stores());
         route
             .targets
@@ -239,7 +244,7 @@ impl Router<'_> {
         if mandatory && targets.queues().is_empty() {
             let is_nowhere = topology.route(exchange, keys, properties, targets) == Routed::Nowhere
                 && self
-                    .mqtt_recipients(targets, (keys, properties), &mut TrieScratch::default())
+                    .mqtt_recipients(targets, keys, properties, &mut TrieScratch::default())
                     .is_empty();
             // Route with the delay again: the caller uses `targets` to find MQTT subscribers.
             let _routed = topology.route_delayed(exchange, keys, properties, targets);

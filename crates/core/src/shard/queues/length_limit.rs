@@ -92,7 +92,7 @@ impl Shard {
         }
         if !self
             .queues
-            .continue_deferred_requeues(&mut self.watch, id, slot)
+            .continue_deferred_requeues(&mut self.monitoring, id, slot)
         {
             self.dead_letter_state.defer_queue_work(id);
             return false;

@@ -31,6 +31,7 @@ impl Shard {
         }
     }
 
+    /// Applies one part of a fact, after updating the reference counts that it affects.
     fn apply_replicated_change(&mut self, origin: Origin, fact: Fact, log: &mut dyn Log) {
         if let Fact::Published(published) = &fact {
             if published.entries.iter().any(|entry| entry.durable) {
@@ -51,11 +52,17 @@ impl Shard {
             kept: Some(kept), ..
         } = &fact
         {
-            let earlier = Some(kept.origin.index).filter(|index| *index != 0);
-            add_journal_references(log, earlier.unwrap_or(origin.index), kept.extent.chunks, 1);
+            // An index of 0 means that the message is in the same record as this fact.
+            let index = if kept.origin.index == 0 {
+                origin.index
+            } else {
+                kept.origin.index
+            };
+            add_journal_references(log, index, kept.extent.chunks, 1);
         } else if let Fact::Returned { queue, .. } | Fact::Dying { queue, .. } = &fact {
             self.queues.compact_queue_on_follower(*queue);
         } else if resets_virtual_host(&self.name, &fact) {
+            // The fact empties the shard, so release all its references first.
             self.needs(&mut |first, count, _| log.release_run(first, count));
             while self.finish_following(log) {}
             self.apply_state_change(origin, fact);

@@ -28,9 +28,10 @@ impl Shard {
     /// while a replica runs a release before 0.3.0, which would misread their sequences.
     #[doc(hidden)]
     pub fn set_quorum_priorities(&mut self, is_enabled: bool) {
-        if std::mem::replace(&mut self.queues.has_quorum_priorities, is_enabled) == is_enabled {
+        if self.queues.has_quorum_priorities == is_enabled {
             return;
         }
+        self.queues.has_quorum_priorities = is_enabled;
         let ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         for id in ids {
             if let Some(queue) = self.queues.by_id.get_mut(&id) {
@@ -53,19 +54,26 @@ impl Router<'_> {
     pub(crate) fn route_for_publisher(
         &self,
         publisher: Option<ConnectionId>,
-        request: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
+        exchange: ExchangeId,
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
         is_delayed: bool,
         targets: &mut Targets,
     ) -> Routed {
-        let is_local = self
+        let predicate = self
             .clients
             .local_consumer_predicate(self.queues, publisher);
-        let is_local = self
-            .queues
-            .is_replicated
-            .then_some::<HasLocalConsumer<'_>>(&is_local);
-        self.topology
-            .route_client_publish(request, is_delayed, is_local, targets)
+        let has_local_consumer: Option<HasLocalConsumer<'_>> = if self.queues.is_replicated {
+            Some(&predicate)
+        } else {
+            None
+        };
+        self.topology.route_client_publish(
+            (exchange, keys, properties),
+            is_delayed,
+            has_local_consumer,
+            targets,
+        )
     }
 }
 
@@ -77,13 +85,20 @@ impl Clients {
         publisher: Option<ConnectionId>,
     ) -> impl Fn(QueueId) -> bool {
         let node_of = |connection| Some(self.connections.get(&connection)?.node);
-        move |queue| {
-            let (Some(node), Some(queue)) = (publisher.and_then(node_of), queues.by_id.get(&queue))
-            else {
+        move |id| {
+            let Some(node) = publisher.and_then(node_of) else {
                 return false;
             };
-            let all = queue.consumers.iter_all();
-            all.filter_map(|one| self.consumers.get_by_slot(one.slot, one.consumer))
+            let Some(queue) = queues.by_id.get(&id) else {
+                return false;
+            };
+            queue
+                .consumers
+                .iter_all()
+                .filter_map(|recipient| {
+                    self.consumers
+                        .get_by_slot(recipient.slot, recipient.consumer)
+                })
                 .any(|consumer| node_of(consumer.channel.connection) == Some(node))
         }
     }

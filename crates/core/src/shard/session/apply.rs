@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_model::fact::{Extent, Kept, Origin, QueueDefinition, SessionChange};
+use menzil_model::fact::{Kept, Origin, QueueDefinition, SessionChange};
 use menzil_model::{Name, QueueId, Sequence, Table};
 
-use super::super::queues::Queues;
-use super::super::{Shard, ShardSettings};
-use super::Sessions;
 use super::open::{session_expires_at, will_due_at};
+use super::{SessionLimit, SessionSettings, Sessions};
 use crate::mqtt::{
     Options, RetainedDeliveryCursor, Session, Subscriber, SubscriptionSettings, split_shared_filter,
 };
 use crate::queue::{Overflow, Queue, QueueItem, Settings};
+use crate::shard::Shard;
+use crate::shard::queues::{QueueRef, Queues};
 use crate::topology::Topology;
 
 impl Shard {
@@ -28,19 +28,12 @@ impl Shard {
                 client_id,
                 user,
                 durable,
-            } => self.sessions.apply_session_opened(
-                &mut self.queues,
-                &self.settings,
-                &mut self.next_queue,
-                id,
-                (client_id, user),
-                durable,
-            ),
+            } => self.apply_session_opened(id, client_id, user, durable),
             SessionChange::Ended => {
-                if self
-                    .sessions
-                    .apply_session_ended(&mut self.queues, &mut self.topology, id)
-                {
+                let existed =
+                    self.sessions
+                        .apply_session_ended(&mut self.queues, &mut self.topology, id);
+                if existed {
                     self.apply_queue_deleted(id);
                 }
             }
@@ -48,10 +41,10 @@ impl Shard {
                 if let Some(session) = self.queues.session_by_id(id) {
                     let due = [session_expires_at(&state), will_due_at(&state)];
                     session.due_at = due.into_iter().flatten().min();
-                    let has_moved = session.state.exchange != state.exchange;
+                    let has_new_exchange = session.state.exchange != state.exchange;
                     session.had_will |= state.will.is_some();
                     session.state = state;
-                    if has_moved {
+                    if has_new_exchange {
                         self.topology.invalidate_routes();
                     }
                 }
@@ -70,11 +63,11 @@ impl Shard {
                 );
             }
             SessionChange::Unsubscribed { filter } => {
-                let is_gone = self
-                    .queues
-                    .session_by_id(id)
-                    .is_some_and(|s| s.unsubscribe(&filter));
-                if is_gone {
+                let Some(session) = self.queues.session_by_id(id) else {
+                    return;
+                };
+                let was_subscribed = session.unsubscribe(&filter);
+                if was_subscribed {
                     self.sessions
                         .remove_subscription(&mut self.topology, id, &filter);
                 }
@@ -110,15 +103,11 @@ impl Shard {
                 topic,
             } => {
                 if let Some(session) = self.queues.session_by_id(id) {
-                    let options = Options(options);
-                    let behind = topic;
-                    session.retained_cursors.insert(
-                        filter,
-                        RetainedDeliveryCursor {
-                            options,
-                            resume_after: behind,
-                        },
-                    );
+                    let cursor = RetainedDeliveryCursor {
+                        options: Options(options),
+                        resume_after: topic,
+                    };
+                    session.retained_cursors.insert(filter, cursor);
                 }
             }
             SessionChange::Renumbered { shifts } => {
@@ -135,75 +124,17 @@ impl Shard {
             }
         }
     }
-}
 
-impl Sessions {
-    pub(crate) fn apply_retained_message(
-        &mut self,
-        queues: &mut Queues,
-        origin: Origin,
-        topic: &Bytes,
-        kept: Option<Kept>,
-    ) {
-        let kept = kept.map(|kept| Kept {
-            origin: if kept.origin.index == 0 {
-                Origin {
-                    index: origin.index,
-                    part: kept.origin.part,
-                }
-            } else {
-                kept.origin
-            },
-            ..kept
-        });
-        let before = match kept {
-            Some(kept) => {
-                if let Some(at) = kept.expires_at {
-                    self.retained_expiry.insert((at, topic.clone()));
-                }
-                self.retained_bytes += kept.extent.total_bytes;
-                self.retained.set(topic, kept)
-            }
-            None => self.retained.remove_topic(topic),
-        };
-        if let Some(before) = before {
-            self.retained_bytes -= before.extent.total_bytes;
-            let ends = before
-                .expires_at
-                .filter(|at| kept.and_then(|kept| kept.expires_at) != Some(*at));
-            if let Some(at) = ends {
-                self.retained_expiry.remove(&(at, topic.clone()));
-            }
-            queues
-                .releases
-                .add_removed_entry(&item_for_retained_message(&before));
-        }
-    }
-}
-
-impl Queues {
-    pub(super) fn session_by_id(&mut self, id: QueueId) -> Option<&mut Session> {
-        self.by_id.get_mut(&id)?.role.session_mut()
-    }
-}
-
-impl Sessions {
-    fn apply_session_opened(
-        &mut self,
-        queues: &mut Queues,
-        settings: &ShardSettings,
-        next_queue: &mut u64,
-        id: QueueId,
-        (client_id, user): (Bytes, Name),
-        durable: bool,
-    ) {
-        if let Some(queue) = queues.by_id.get_mut(&id) {
+    /// Creates a session, or changes its owner if it exists.
+    fn apply_session_opened(&mut self, id: QueueId, client_id: Bytes, user: Name, durable: bool) {
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
             if let Some(session) = queue.role.session_mut() {
                 session.user = user;
             }
             return;
         }
-        *next_queue = (*next_queue).max(id.0 + 1);
+
+        self.next_queue = self.next_queue.max(id.0 + 1);
         let definition = QueueDefinition {
             id,
             name: Name::empty(),
@@ -212,25 +143,75 @@ impl Sessions {
             auto_delete: false,
             arguments: Table::empty(),
         };
-        let rules = &settings.sessions;
-        let limits = || Settings {
-            length_max: Some(rules.messages_max),
-            bytes_max: Some(rules.bytes_max),
-            overflow: match rules.limit {
-                super::SessionLimit::DropOldest => Overflow::DropHead,
-                super::SessionLimit::DropNewest | super::SessionLimit::Disconnect => {
-                    Overflow::RejectPublish
-                }
+        let settings = self
+            .sessions
+            .queue_settings
+            .get_or_insert_with(|| Arc::new(self.settings.sessions.queue_settings()));
+        let queue = Queue::for_mqtt_session(
+            definition,
+            Arc::clone(settings),
+            Session::new(client_id.clone(), user),
+            self.settings.index_page_entries,
+            Arc::clone(&self.queues.page_budget),
+        );
+        self.queues.add_queue(queue);
+        self.sessions.clients.insert(client_id, id);
+    }
+}
+
+impl SessionSettings {
+    /// Returns the settings of a session's queue.
+    fn queue_settings(&self) -> Settings {
+        Settings {
+            length_max: Some(self.messages_max),
+            bytes_max: Some(self.bytes_max),
+            overflow: match self.limit {
+                SessionLimit::DropOldest => Overflow::DropHead,
+                SessionLimit::DropNewest | SessionLimit::Disconnect => Overflow::RejectPublish,
             },
             ..Settings::default()
+        }
+    }
+}
+
+impl Sessions {
+    /// Sets the retained message of a topic, or deletes it if `kept` is `None`.
+    pub(crate) fn apply_retained_message(
+        &mut self,
+        queues: &mut Queues,
+        origin: Origin,
+        topic: &Bytes,
+        mut kept: Option<Kept>,
+    ) {
+        // An index of 0 means that the message is in the same record as this fact.
+        if let Some(kept) = &mut kept
+            && kept.origin.index == 0
+        {
+            kept.origin.index = origin.index;
+        }
+
+        let previous = match kept {
+            Some(kept) => {
+                if let Some(expires_at) = kept.expires_at {
+                    self.retained_expiry.insert((expires_at, topic.clone()));
+                }
+                self.retained_bytes += kept.extent.total_bytes;
+                self.retained.set(topic, kept)
+            }
+            None => self.retained.remove_topic(topic),
         };
-        let limits = Arc::clone(self.queue_settings.get_or_insert_with(|| limits().into()));
-        let session = Session::new(client_id.clone(), user);
-        let entries = settings.index_page_entries;
-        let page_budget = Arc::clone(&queues.page_budget);
-        let queue = Queue::for_mqtt_session(definition, limits, session, entries, page_budget);
-        queues.add_queue(queue);
-        self.clients.insert(client_id, id);
+        if let Some(previous) = previous {
+            self.retained_bytes -= previous.extent.total_bytes;
+            let new_expiry = kept.and_then(|kept| kept.expires_at);
+            if let Some(expires_at) = previous.expires_at
+                && new_expiry != Some(expires_at)
+            {
+                self.retained_expiry.remove(&(expires_at, topic.clone()));
+            }
+            queues
+                .releases
+                .add_removed_entry(&item_for_retained_message(&previous));
+        }
     }
 
     /// Removes a session's subscriptions and client identifier, but not its queue. Returns false
@@ -271,13 +252,14 @@ impl Sessions {
         let Some(queue) = queues.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
+
         let end = queue.sequence_for_new_message(0, 0, 0);
         let Some(session) = queue.role.session_mut() else {
             return;
         };
         session.subscriptions.insert(filter.clone(), subscribed);
         if split_shared_filter(filter).is_some() {
-            self.apply_shared_membership(queues, (id, slot), filter);
+            self.apply_shared_membership(queues, QueueRef { id, slot }, filter);
         } else if subscribed.options.is_suspended() {
             session.stop_sending_retained(filter);
             if subscribed.options.is_forbidden() {
@@ -305,12 +287,18 @@ impl Sessions {
     }
 }
 
+impl Queues {
+    pub(super) fn session_by_id(&mut self, id: QueueId) -> Option<&mut Session> {
+        self.by_id.get_mut(&id)?.role.session_mut()
+    }
+}
+
 /// Represents a retained message as a queue entry that references the message's journal record.
 pub(super) fn item_for_retained_message(kept: &Kept) -> QueueItem {
     QueueItem {
         sequence: Sequence(0),
         origin: kept.origin,
-        extent: Extent { ..kept.extent },
+        extent: kept.extent,
         expires_at: kept.expires_at,
         durable: true,
         stays_unpacked: false,

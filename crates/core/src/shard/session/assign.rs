@@ -10,10 +10,6 @@ use bytes::Bytes;
 use menzil_model::fact::{Entry, Lent, Packed, SessionChange, StoredEntry};
 use menzil_model::{Fact, Message, QueueId, Sequence};
 
-use super::super::Shard;
-use super::super::clients::Clients;
-use super::super::publish::PendingEntries;
-use super::super::queues::Queues;
 use super::qos0::is_droppable_qos0;
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
@@ -24,7 +20,10 @@ use crate::mqtt::{
 };
 use crate::publish_rules as rules;
 use crate::queue::{QueueItem, for_each_journal_record_of, mqtt_session_sequence};
-use crate::shard::publish::AdmissionChecker;
+use crate::shard::Shard;
+use crate::shard::clients::Clients;
+use crate::shard::publish::{AdmissionChecker, PendingEntries};
+use crate::shard::queues::{QueueRef, Queues};
 
 pub use menzil_model::mqtt::SharedStrategy;
 
@@ -46,6 +45,14 @@ pub(super) struct MemberAssignment {
     content: Option<Arc<Message>>,
 }
 
+/// The member that receives the next entry of a shared subscription.
+struct ChosenMember {
+    /// The member's position in the round-robin order.
+    position: usize,
+    session: QueueId,
+    member: GroupMember,
+}
+
 /// The assignments that are yet to be written to the journal, by receiving session.
 type AssignmentsByMember = BTreeMap<QueueId, Vec<MemberAssignment>>;
 
@@ -56,19 +63,20 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        place: SlotIndex,
+        slot: SlotIndex,
     ) {
-        let filter = self
-            .queues
-            .by_id
-            .get_by_slot(place, id)
-            .and_then(|queue| queue.role.shared_subscription_filter().cloned());
-        let Some(filter) = filter else {
+        let Some(queue) = self.queues.by_id.get_by_slot(slot, id) else {
             return;
         };
-        while !self.queues.over_limit.is_suspended(id)
-            && self.assign_batch_to_members(cx, id, place, &filter)
-        {}
+        let Some(filter) = queue.role.shared_subscription_filter().cloned() else {
+            return;
+        };
+        while !self.queues.over_limit.is_suspended(id) {
+            let has_more = self.assign_batch_to_members(cx, id, slot, &filter);
+            if !has_more {
+                break;
+            }
+        }
     }
 
     /// Assigns up to `ASSIGN_BATCH_MAX` entries to members, with one journal record. Returns true
@@ -97,7 +105,7 @@ impl Shard {
                 }
                 break;
             }
-            let Some((at, session, member)) = self.sessions.choose_group_member(
+            let Some(chosen) = self.sessions.choose_group_member(
                 &self.queues,
                 &self.clients,
                 &self.settings.sessions,
@@ -110,13 +118,13 @@ impl Shard {
             if self.settings.sessions.shared_strategy != SharedStrategy::Sticky
                 && let Some(group) = self.sessions.groups.get_mut(filter)
             {
-                group.advance_round_robin_past(at);
+                group.advance_round_robin_past(chosen.position);
             }
             self.assign_next_message_to_member(
                 cx,
-                (id, slot),
-                session,
-                member,
+                QueueRef { id, slot },
+                chosen.session,
+                chosen.member,
                 Some(&mut assignments),
             );
             count += 1;
@@ -126,55 +134,67 @@ impl Shard {
     }
 
     /// Assigns the first entry of a shared subscription to a member, and returns its sequence in
-    /// the member's queue. A durable assignment is added to `loans` for the caller to record. If
-    /// `loans` is `None`, the caller must send the entry at once, out of order.
+    /// the member's queue. A durable assignment is added to `assignments` for the caller to record.
+    /// If that is `None`, the caller must send the entry at once, out of order.
     pub(super) fn assign_next_message_to_member(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, SlotIndex),
+        group_ref: QueueRef,
         session: QueueId,
         member: GroupMember,
-        loans: Option<&mut AssignmentsByMember>,
+        assignments: Option<&mut AssignmentsByMember>,
     ) -> Option<Sequence> {
-        let queue = self.queues.by_id.get_by_slot_mut(place, id)?;
+        let queue = self.queues.by_id.get_by_ref_mut(group_ref)?;
         let (item, content) = queue.index.take_head()?;
         if is_droppable_qos0(&item, member.options.qos() == 0) {
-            self.sessions.qos0.remove(id, &item);
+            self.sessions.qos0.remove(group_ref.id, &item);
         }
         queue.content.mark_recently_used();
-        let there = item.sequence;
-        let content = content.or_else(|| queue.index.unacked_message(there).cloned());
-        let published = DeliveryFlags::from_sequence(there);
-        let grant = DeliveryFlags {
+        let group_sequence = item.sequence;
+        let content = content.or_else(|| queue.index.unacked_message(group_sequence).cloned());
+        let published = DeliveryFlags::from_sequence(group_sequence);
+        let flags = DeliveryFlags {
             qos: published.qos.min(member.options.qos()),
             retain: published.retain && member.options.retain_as_published(),
-            sent: loans.is_none(),
+            sent: assignments.is_none(),
             shared: true,
         };
-        let pending = loans
+        let pending = assignments
             .as_ref()
-            .and_then(|loans| loans.get(&session))
-            .map_or(0, |loans| loans.len() as u64);
+            .and_then(|assignments| assignments.get(&session))
+            .map_or(0, |assignments| assignments.len() as u64);
         let target = self.queues.by_id.get_by_slot_mut(member.slot, session)?;
         if let Some(session) = target.role.session_mut() {
-            session.last_group = id;
+            session.last_group = group_ref.id;
         }
-        let here = mqtt_session_sequence(target.next_sequence + pending, grant.to_bits());
+
+        let sequence = mqtt_session_sequence(target.next_sequence + pending, flags.to_bits());
         let entry = StoredEntry {
-            sequence: here,
+            sequence,
             ..item.to_stored_entry()
         };
-        let loan = MemberAssignment {
+        let assignment = MemberAssignment {
             entry,
-            group_sequence: there,
+            group_sequence,
             content,
         };
-        if let Some(loans) = loans.filter(|_| item.durable && member.durable && grant.qos > 0) {
-            loans.entry(session).or_default().push(loan);
+        if let Some(assignments) = assignments
+            && item.durable
+            && member.durable
+            && flags.qos > 0
+        {
+            assignments.entry(session).or_default().push(assignment);
         } else {
-            self.assign_without_journaling(cx, id, item.durable, session, member.slot, loan);
+            self.assign_without_journaling(
+                cx,
+                group_ref.id,
+                item.durable,
+                session,
+                member.slot,
+                assignment,
+            );
         }
-        Some(here)
+        Some(sequence)
     }
 
     /// Assigns a shared subscription's entry to a member without journaling that. After a crash, a
@@ -185,47 +205,49 @@ impl Shard {
         group: QueueId,
         is_durable: bool,
         session: QueueId,
-        place: SlotIndex,
-        loan: MemberAssignment,
+        slot: SlotIndex,
+        assignment: MemberAssignment,
     ) {
-        let there = loan.group_sequence;
+        let group_sequence = assignment.group_sequence;
         let queue = self.queues.by_id.get(&group);
-        let due = queue.and_then(|queue| queue.mark.next_watermark_to_journal(there));
+        let watermark =
+            queue.and_then(|queue| queue.mark.next_watermark_to_journal(group_sequence));
         // Only QoS 1 can be redelivered: with QoS 0 or 2, the entry leaves the shared
         // subscription's queue before it is sent.
-        let may_come_again =
-            is_durable && DeliveryFlags::from_sequence(loan.entry.sequence).qos == 1;
-        let held = queue
-            .filter(|_| self.queues.is_replicated)
-            .map_or(0, |queue| queue.moved.commit_index_for_transient());
-        let marked = match due.filter(|_| may_come_again) {
-            Some(below) => self.journal_and_apply(
-                cx,
-                Fact::Delivering {
+        let may_be_redelivered =
+            is_durable && DeliveryFlags::from_sequence(assignment.entry.sequence).qos == 1;
+        let source_index = match queue {
+            Some(queue) if self.queues.is_replicated => queue.moved.commit_index_for_transient(),
+            Some(_) | None => 0,
+        };
+        let watermark_index = match watermark {
+            Some(below) if may_be_redelivered => {
+                let fact = Fact::Delivering {
                     queue: group,
                     below,
-                },
-                true,
-            ),
-            None => 0,
+                };
+                self.journal_and_apply(cx, fact, true)
+            }
+            Some(_) | None => 0,
         };
-        let mut item = QueueItem::from_stored_entry(loan.entry, false);
+
+        // The member's entry is a second reference to the stored message.
+        let mut item = QueueItem::from_stored_entry(assignment.entry, false);
         for_each_journal_record_of(&item, &mut |first, count| cx.log.retain_run(first, count));
-        if let Some(pager) = self
-            .queues
-            .page_budget
-            .message_pager()
-            .filter(|_| item.is_paged_out())
+        if let Some(pager) = self.queues.page_budget.message_pager()
+            && item.is_paged_out()
         {
             pager.retain(item.origin);
         }
-        let Some(queue) = self.queues.by_id.get_by_slot_mut(place, session) else {
+
+        let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, session) else {
             return;
         };
         if self.queues.is_replicated {
             queue.mark_entry_non_durable(&mut item);
-            self.queues.has_transient_messages |= !may_come_again;
+            self.queues.has_transient_messages |= !may_be_redelivered;
         }
+
         if is_droppable_qos0(&item, false) {
             self.sessions
                 .qos0
@@ -233,21 +255,21 @@ impl Shard {
         }
         queue
             .moved
-            .wait_for_queue_move_commit(false, marked.max(held));
+            .wait_for_queue_move_commit(false, watermark_index.max(source_index));
         queue.record_arrival(self.queues.arrival_second);
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += 1;
-        queue.index.insert(item, loan.content, u64::MAX);
+        queue.index.insert(item, assignment.content, u64::MAX);
         let source = SharedMessageAssignment {
             group,
-            group_sequence: there,
+            group_sequence,
             durable: false,
         };
         if let Some(session) = queue.role.session_mut() {
             session.assigned.insert(item.sequence, source);
             session.record_enqueued_message(item.sequence);
         }
-        self.queues.schedule_queue_at_slot(session, place);
+        self.queues.schedule_queue_at_slot(session, slot);
     }
 
     /// Journals, as one record, which member got each durable message of a shared subscription.
@@ -263,7 +285,8 @@ impl Shard {
         let mut facts = Vec::new();
         for (session, batch) in &assignments {
             let queue = *session;
-            let Some(entries) = Packed::pack(batch.iter().map(|one| one.entry)) else {
+            let Some(entries) = Packed::pack(batch.iter().map(|assignment| assignment.entry))
+            else {
                 continue;
             };
             facts.push(Fact::Copied { queue, entries });
@@ -280,6 +303,7 @@ impl Shard {
             });
             facts.extend(self.queues.delivery_record_for_assignment(queue, batch));
         }
+
         self.journal_and_apply(cx, Fact::Group(facts), true);
         for (session, batch) in assignments {
             if let Some(queue) = self.queues.by_id.get_mut(&session) {
@@ -302,28 +326,22 @@ impl Sessions {
         clients: &Clients,
         settings: &SessionSettings,
         now: u64,
-        (id, slot): (QueueId, SlotIndex),
+        group_ref: QueueRef,
         filter: &Bytes,
     ) -> bool {
-        let queue = queues.by_id.get_by_slot(slot, id);
-        let head = queue.and_then(|queue| queue.index.head());
-        let living = head.filter(|head| !head.has_expired(now));
-        !queues.over_limit.is_suspended(id)
-            && living.is_some_and(|head| {
-                self.choose_group_member(
-                    queues,
-                    clients,
-                    settings,
-                    filter,
-                    head,
-                    &AssignmentsByMember::new(),
-                )
-                .is_some()
-            })
+        let queue = queues.by_id.get_by_ref(group_ref);
+        let Some(head) = queue.and_then(|queue| queue.index.head()) else {
+            return false;
+        };
+        if head.has_expired(now) || queues.over_limit.is_suspended(group_ref.id) {
+            return false;
+        }
+        let assignments = AssignmentsByMember::new();
+        self.choose_group_member(queues, clients, settings, filter, head, &assignments)
+            .is_some()
     }
 
-    /// Chooses the member of a shared subscription that receives the entry. Also returns the
-    /// member's position in the round-robin order.
+    /// Chooses the member of a shared subscription that receives the entry `head`.
     fn choose_group_member(
         &self,
         queues: &Queues,
@@ -332,7 +350,7 @@ impl Sessions {
         filter: &Bytes,
         head: &QueueItem,
         assignments: &AssignmentsByMember,
-    ) -> Option<(usize, QueueId, GroupMember)> {
+    ) -> Option<ChosenMember> {
         let group = self.groups.get(filter)?;
         let pending = |id: &QueueId| assignments.get(id).map_or(&[][..], Vec::as_slice);
         let has_room = |(_, (id, member)): &(usize, (QueueId, GroupMember))| {
@@ -350,7 +368,12 @@ impl Sessions {
                 })
             }
         };
-        found.map(|(at, (id, member))| (at, id, member))
+        let (position, (session, member)) = found?;
+        Some(ChosenMember {
+            position,
+            session,
+            member,
+        })
     }
 
     /// Schedules delivery from a session's shared subscriptions when its client can accept more.
@@ -361,17 +384,17 @@ impl Sessions {
         clients: &Clients,
         settings: &SessionSettings,
         now: u64,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
     ) {
-        let session = queues.session(at);
-        let Some(member) =
-            session.filter(|session| session.subscriptions.has_shared_subscription())
-        else {
+        let Some(member) = queues.session(session_ref) else {
             return;
         };
+        if !member.subscriptions.has_shared_subscription() {
+            return;
+        }
         let assignable = |filter: &Bytes| {
             let id = self.groups.get(filter)?.queue?;
-            let group = (id, queues.by_id.slot_of(&id)?);
+            let group = queues.by_id.ref_of(id)?;
             self.can_assign_to_member(queues, clients, settings, now, group, filter)
                 .then_some(group)
         };
@@ -380,9 +403,9 @@ impl Sessions {
             .shared_subscription_filters()
             .filter_map(assignable)
             .collect();
-        groups.sort_unstable_by_key(|(id, _)| (*id <= member.last_group, *id));
-        for (id, slot) in groups {
-            queues.schedule_queue_at_slot(id, slot);
+        groups.sort_unstable_by_key(|group| (group.id <= member.last_group, group.id));
+        for group in groups {
+            queues.schedule_queue_at_slot(group.id, group.slot);
         }
     }
 }
@@ -406,6 +429,7 @@ impl Queues {
         let Some(client) = session.connection else {
             return false;
         };
+
         let connection = clients
             .connections
             .get_by_slot(client.slot, client.connection);
@@ -415,14 +439,15 @@ impl Queues {
             .sum();
         let fits = session.in_flight.total_bytes() + queue.ready_size_for_limit() + bytes
             < u64::from(client.bytes_max);
-        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        let pending_credit = i64::try_from(bytes).unwrap_or(i64::MAX);
         let waiting = queue.index.ready_count() + pending.len() as u64;
-        let out = session.in_flight.len() as u64;
+        let in_flight = session.in_flight.len() as u64;
+
         // QoS 0 does not count against Receive Maximum, but waits behind messages that do.
-        let passes = DeliveryFlags::from_sequence(head.sequence).qos == 0 && waiting == 0;
-        connection.is_some_and(|connection| connection.delivery_credit() > bytes)
+        let is_exempt = DeliveryFlags::from_sequence(head.sequence).qos == 0 && waiting == 0;
+        connection.is_some_and(|connection| connection.delivery_credit() > pending_credit)
             && waiting < ASSIGNED_READY_MAX
-            && (passes || fits && out + waiting < u64::from(client.receive_max))
+            && (is_exempt || fits && in_flight + waiting < u64::from(client.receive_max))
     }
 
     /// Returns the journal fact that marks a shared subscription's only assigned message as
@@ -455,51 +480,58 @@ impl AdmissionChecker<'_> {
         now: u64,
         publish: &RoutedPublish,
         pending: &PendingEntries,
-        (id, slot): (QueueId, SlotIndex),
+        group_ref: QueueRef,
         is_stored: bool,
     ) -> Option<Entry> {
-        let queue = self.queues.by_id.get_by_slot(slot, id)?;
+        let queue = self.queues.by_id.get_by_ref(group_ref)?;
         let group = queue
             .role
             .shared_subscription_filter()
             .and_then(|filter| self.sessions.groups.get(filter));
-        let is_attended = group.is_some_and(SharedSubscriptionGroup::has_connected_member);
+        let has_connected_member = group.is_some_and(SharedSubscriptionGroup::has_connected_member);
         let is_qos0_group = group.is_some_and(SharedSubscriptionGroup::is_connected_and_all_qos0);
-        let has_consumer = is_attended || !queue.consumers.has_no_consumers();
+        let has_consumer = has_connected_member || !queue.consumers.has_no_consumers();
         let published = TopicNotes::read(publish.message.notes()).unwrap_or_default();
         let queues_qos0 = self.settings.sessions.queue_qos0;
         if rules::drops_offline(published.qos, has_consumer, queues_qos0) {
             self.queues.counters.session_offline_dropped += 1;
             return None;
         }
-        let (before, bytes_before) = pending.count_and_size_of(id);
-        if rules::is_session_full(queue, (before, bytes_before), publish.message.total_bytes()) {
-            self.watch.record_session_limit_discard(
+
+        let (pending_count, pending_bytes) = pending.count_and_size_of(group_ref.id);
+        if rules::is_session_full(
+            queue,
+            (pending_count, pending_bytes),
+            publish.message.total_bytes(),
+        ) {
+            self.monitoring.record_session_limit_discard(
                 self.queues,
                 self.sessions,
                 &self.settings.sessions,
-                id,
-                before,
+                group_ref.id,
+                pending_count,
                 1,
             );
-            if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
+            if let Some(queue) = self.queues.by_id.get_by_ref_mut(group_ref) {
                 queue.counters.refused += 1;
             }
             return None;
         }
+
         let flags = DeliveryFlags {
             qos: published.qos,
             retain: publish.retain,
             ..DeliveryFlags::default()
         };
-        let sequence = queue.sequence_for_new_message(flags.to_bits(), now, before);
+        let sequence = queue.sequence_for_new_message(flags.to_bits(), now, pending_count);
         if published.qos == 0 || is_qos0_group && !is_stored {
             self.sessions
                 .qos0
                 .add(queue, sequence, publish.message.total_bytes());
         }
+
         Some(Entry {
-            queue: id,
+            queue: group_ref.id,
             sequence,
             expires_at: queue.expires_at(now, publish.ttl),
             durable: rules::is_session_entry_durable(is_stored, published.qos, true),

@@ -7,11 +7,8 @@
 
 use std::borrow::Cow;
 
-use menzil_model::{Message, Name, Properties, QueueId, Value};
+use menzil_model::{Message, Properties, QueueId, Value};
 
-use super::super::ingest::DatabaseIngestState;
-use super::super::queues::Queues;
-use super::super::{DiscardReason, Shard};
 use super::{SessionSettings, Sessions};
 use crate::memory::SlotIndex;
 use crate::mqtt::{
@@ -19,7 +16,10 @@ use crate::mqtt::{
     TopicPublish, TopicRoute, as_valid_mqtt_string, from_amqp, to_amqp,
 };
 use crate::routing::Route;
+use crate::shard::ingest::DatabaseIngestState;
 use crate::shard::publish::route::Router;
+use crate::shard::queues::Queues;
+use crate::shard::{DiscardReason, Shard};
 use crate::topology::{RouteDependency, RoutingKeys, Targets, TrieScratch};
 
 /// Reusable buffers for routing MQTT publishes through the exchange.
@@ -73,21 +73,23 @@ impl Shard {
         if !self.topology.can_route(exchange) {
             return Vec::new();
         }
+
         let Some(key) = self.settings.sessions.translation.key_of(publish.topic) else {
             self.queues.counters.topics_without_key += 1;
-            self.watch
+            self.monitoring
                 .record_discard(&self.queues, publisher, DiscardReason::TopicLength, 1);
             return Vec::new();
         };
-        let properties = to_amqp_properties(&self.queues, &self.settings.sessions, publish, None);
-        let properties = Properties::of_stored(&properties);
+
+        let encoded = to_amqp_properties(&self.queues, &self.settings.sessions, publish, None);
+        let properties = Properties::of_stored(&encoded);
         let mut targets = std::mem::take(&mut self.sessions.bridge.targets);
         let keys = RoutingKeys::one(&key);
-        let _somewhere = self.measure_routing(exchange, &mut targets, |router, targets| {
+        let _routed = self.measure_routing(exchange, &mut targets, |router, targets| {
             let session = router.queues.by_id.get(&publisher);
             let client = session.and_then(|queue| queue.role.session()?.connection);
             let from = client.map(|client| client.connection);
-            router.route_for_publisher(from, (exchange, &keys, &properties), false, targets)
+            router.route_for_publisher(from, exchange, &keys, &properties, false, targets)
         });
         let queues = targets
             .queues()
@@ -103,28 +105,29 @@ impl Shard {
     pub(crate) fn add_mqtt_recipients_to_route(
         &mut self,
         targets: &Targets,
-        routed_by: (&RoutingKeys<'_>, &Properties<'_>),
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
         route: &mut Route,
     ) {
         if !self.sessions.has_topic_subscribers(&self.ingest) && route.is_plain {
             return;
         }
         let mut scratch = std::mem::take(&mut self.sessions.scratch);
-        let found = self
+        let recipients = self
             .router()
-            .mqtt_recipients(targets, routed_by, &mut scratch);
+            .mqtt_recipients(targets, keys, properties, &mut scratch);
         self.sessions.scratch = scratch;
-        self.budget.spend(found.pattern_steps);
-        for backlog in found.backlogs {
+        self.budget.spend(recipients.pattern_steps);
+        for backlog in recipients.backlogs {
             if !route.target_queues().any(|queue| queue == backlog) {
                 // Insert at the front: the queues of retained and delayed messages must stay last.
                 route.targets.insert(0, (backlog, SlotIndex::default()));
             }
         }
-        route.groups = found.groups;
-        route.sessions = found.sessions;
-        route.notes = found.notes;
-        route.retains = found.retains;
+        route.groups = recipients.groups;
+        route.sessions = recipients.sessions;
+        route.notes = recipients.notes;
+        route.retains = recipients.retains;
     }
 }
 
@@ -133,32 +136,40 @@ impl Router<'_> {
     pub(crate) fn mqtt_recipients(
         &self,
         targets: &Targets,
-        (keys, properties): (&RoutingKeys<'_>, &Properties<'_>),
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
         scratch: &mut TrieScratch,
     ) -> Subscribers {
-        let mut found = Subscribers {
+        let mut recipients = Subscribers {
             retains: has_retain_header(properties),
             ..Subscribers::default()
         };
-        if !self.sessions.has_topic_subscribers(self.ingest) && !found.retains {
-            return found;
+        if !self.sessions.has_topic_subscribers(self.ingest) && !recipients.retains {
+            return recipients;
         }
+
         let has_passed = |name: &[u8]| {
             let exchange = self.topology.exchange(name);
             exchange
                 .is_some_and(|exchange| targets.passed_through_exchange(self.topology, exchange.id))
         };
-        let others = &self.settings.sessions.other_exchanges;
-        let has_passed_default = has_passed(self.settings.sessions.exchange.as_bytes());
-        let is_bridged =
-            has_passed_default || others.iter().any(|other| has_passed(other.as_bytes()));
+        let settings = &self.settings.sessions;
+        let other_exchanges = &settings.other_exchanges;
+        let has_passed_default = has_passed(settings.exchange.as_bytes());
+        let is_bridged = has_passed_default
+            || other_exchanges
+                .iter()
+                .any(|other| has_passed(other.as_bytes()));
         if !is_bridged {
-            found.retains = false;
-            return found;
+            recipients.retains = false;
+            return recipients;
         }
-        let translation = self.settings.sessions.translation;
+
+        // A message can have several routing keys. It gets the topic of the first one that has a
+        // recipient or, if it is retained, of the first one that is a valid topic.
+        let translation = settings.translation;
         let mut route = TopicRoute::default();
-        let mut first: Option<Cow<'_, [u8]>> = None;
+        let mut message_topic: Option<Cow<'_, [u8]>> = None;
         for key in keys.iter() {
             let Some(topic) = translation
                 .topic_of(key)
@@ -166,94 +177,83 @@ impl Router<'_> {
             else {
                 continue;
             };
-            let before = route.sessions.len() + found.groups.len();
+            let count_before = route.sessions.len() + recipients.groups.len();
             self.sessions
                 .tree
-                .for_each_subscriber(&topic, scratch, |one| match one {
+                .for_each_subscriber(&topic, scratch, |found| match found {
                     TopicMatch::Session(subscriber) => route.sessions.push(SessionTarget {
                         session: subscriber.session,
                         slot: subscriber.slot,
                         options: subscriber.options,
                     }),
-                    TopicMatch::Group(queue, slot) => found.groups.push((queue, slot)),
+                    TopicMatch::Group(queue, slot) => recipients.groups.push((queue, slot)),
                 });
-            if !others.is_empty() {
-                let is_there = |session| {
-                    has_passed(
-                        self.settings
-                            .sessions
-                            .exchange_name_for(self.queues, session),
-                    )
-                };
-                route.sessions.retain(|target| is_there(target.session));
-                found.groups.retain(|(queue, _)| {
+            if !other_exchanges.is_empty() {
+                // A session receives only the messages that passed through its own exchange.
+                let is_reached =
+                    |session| has_passed(settings.exchange_name_for(self.queues, session));
+                route.sessions.retain(|target| is_reached(target.session));
+                recipients.groups.retain(|(queue, _)| {
                     self.sessions
-                        .any_group_member_matches(self.queues, *queue, is_there)
+                        .any_group_member_matches(self.queues, *queue, is_reached)
                 });
             }
             let is_stored = has_passed_default
-                && self
-                    .ingest
-                    .find_ingest_queues_by_topic(&topic, scratch, &mut found.backlogs);
-            let has_more = is_stored || route.sessions.len() + found.groups.len() > before;
-            if first.is_none() && (has_more || found.retains) {
-                first = Some(topic);
+                && self.ingest.find_ingest_queues_by_topic(
+                    &topic,
+                    scratch,
+                    &mut recipients.backlogs,
+                );
+            let has_new_recipient =
+                is_stored || route.sessions.len() + recipients.groups.len() > count_before;
+            if message_topic.is_none() && (has_new_recipient || recipients.retains) {
+                message_topic = Some(topic);
             }
         }
+
         route.merge_duplicate_sessions();
-        if let Some(topic) = &first {
+        if let Some(topic) = &message_topic {
             self.sessions.remove_forbidden_recipients(
                 self.queues,
                 topic,
                 &mut route.sessions,
-                &mut found.groups,
+                &mut recipients.groups,
             );
             if self.sessions.has_patterns {
                 // A routing key is so short that matching it against one session's Redis glob
                 // patterns cannot exceed the shard's CPU budget.
-                found.pattern_steps = self.queues.apply_glob_filters(topic, &mut route);
+                recipients.pattern_steps = self.queues.apply_glob_filters(topic, &mut route);
             }
         }
-        found.sessions = route.sessions;
-        found.groups.sort_unstable_by_key(|(queue, _)| *queue);
-        found.groups.dedup_by_key(|(queue, _)| *queue);
-        match first {
-            None => found.retains = false,
+
+        recipients.sessions = route.sessions;
+        recipients.groups.sort_unstable_by_key(|(queue, _)| *queue);
+        recipients.groups.dedup_by_key(|(queue, _)| *queue);
+        match message_topic {
+            None => recipients.retains = false,
             Some(topic) => TopicNotes {
                 qos: u8::from(properties.is_persistent()),
                 topic: &topic,
                 others: &[],
-                properties: &from_amqp(
-                    properties,
-                    translation,
-                    self.settings.sessions.exchange.as_bytes(),
-                ),
+                properties: &from_amqp(properties, translation, settings.exchange.as_bytes()),
             }
-            .write(&mut found.notes),
+            .write(&mut recipients.notes),
         }
-        found
+        recipients
     }
 }
 
 impl SessionSettings {
     /// Returns the name of the exchange that connects the session to AMQP.
     pub(super) fn exchange_name_for(&self, queues: &Queues, session: QueueId) -> &[u8] {
-        let rules = self;
-        let own = || {
-            queues
-                .by_id
-                .get(&session)?
-                .role
-                .session()?
-                .state
-                .exchange
-                .as_ref()
-        };
-        let other = rules
-            .other_exchanges
-            .iter()
-            .find(|other| Some(*other) == own());
-        other.map_or(rules.exchange.as_bytes(), Name::as_bytes)
+        for exchange in &self.other_exchanges {
+            if let Some(session) = queues.find_session(session)
+                && session.state.exchange.as_ref() == Some(exchange)
+            {
+                return exchange.as_bytes();
+            }
+        }
+        self.exchange.as_bytes()
     }
 }
 
@@ -263,10 +263,10 @@ impl Sessions {
         &self,
         queues: &Queues,
         queue: QueueId,
-        holds: impl FnMut(QueueId) -> bool,
+        predicate: impl FnMut(QueueId) -> bool,
     ) -> bool {
         let group = self.shared_subscription_of(queues, queue);
-        group.is_some_and(|group| group.members().any(holds))
+        group.is_some_and(|group| group.members().any(predicate))
     }
 
     #[inline]
@@ -283,35 +283,44 @@ pub(super) fn to_amqp_properties(
     publish: &TopicPublish<'_>,
     publisher: Option<QueueId>,
 ) -> Vec<u8> {
-    let translation = settings.translation;
-    let terms = (publish.qos, publish.expiry);
-    let session = publisher
-        .filter(|_| settings.sender_headers)
-        .and_then(|id| queues.by_id.get(&id)?.role.session());
-    let owner = session.map(|session| SessionOwner::decode(&session.user));
-    let sender = session
-        .zip(owner.as_ref())
-        .map(|(session, owner)| PublisherIdentity {
+    let owner;
+    let sender = if settings.sender_headers
+        && let Some(id) = publisher
+        && let Some(session) = queues.find_session(id)
+    {
+        owner = SessionOwner::decode(&session.user);
+        Some(PublisherIdentity {
             client_id: &session.client_id,
             user: owner.name().as_bytes(),
             topic: publish.topic,
-        });
-    to_amqp(terms, publish.properties, translation, sender)
+        })
+    } else {
+        None
+    };
+    to_amqp(
+        (publish.qos, publish.expiry),
+        publish.properties,
+        settings.translation,
+        sender,
+    )
 }
 
 /// Sets the MQTT metadata (encoded `TopicNotes`) of a message, and keeps its other metadata.
 pub(crate) fn with_mqtt_metadata(message: Message, notes: &[u8]) -> Message {
-    let Some(of_topic) = TopicNotes::read(notes) else {
+    let Some(topic_notes) = TopicNotes::read(notes) else {
         return message;
     };
     let others = match TopicNotes::read(message.notes()) {
         Some(before) => before.others.to_vec(),
         None => message.notes().to_vec(),
     };
-    let mut written = Vec::new();
-    let others = others.as_slice();
-    TopicNotes { others, ..of_topic }.write(&mut written);
-    message.with_notes(&written)
+    let mut encoded = Vec::new();
+    let merged = TopicNotes {
+        others: &others,
+        ..topic_notes
+    };
+    merged.write(&mut encoded);
+    message.with_notes(&encoded)
 }
 
 /// Whether AMQP clients may publish to the topic. `$SYS` is reserved for the broker.

@@ -47,6 +47,8 @@ pub(crate) fn user_deletion_marker(number: u64) -> Fact {
 /// Decodes the number that [`user_deletion_marker`] stored under this key; `None` for any other
 /// key.
 pub(crate) fn parse_user_deletion_marker(section: &Name, value: Option<&[u8]>) -> Option<u64> {
-    let digits = value.filter(|_| section.as_bytes() == SECTION.as_bytes())?;
-    str::from_utf8(digits).ok()?.parse().ok()
+    if section.as_bytes() != SECTION.as_bytes() {
+        return None;
+    }
+    str::from_utf8(value?).ok()?.parse().ok()
 }

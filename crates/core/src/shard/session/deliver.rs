@@ -5,9 +5,6 @@ use std::sync::Arc;
 use menzil_model::fact::{SessionChange, Why};
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
-use super::super::clients::{Clients, Connection};
-use super::super::queues::Queues;
-use super::super::{DiscardReason, Shard};
 use super::Sessions;
 use super::qos0::is_droppable_qos0;
 use crate::api::{Context, DELIVERY_OVERHEAD_BYTES};
@@ -16,7 +13,10 @@ use crate::mqtt::{
     Copy, CopyContent, DeliveryFlags, SessionConnection, SessionOutput, SubscriptionIds, TopicNotes,
 };
 use crate::queue::{MessageLoadState, Queue, QueueItem, SettleContext};
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::clients::{Clients, Connection};
+use crate::shard::monitoring::Monitoring;
+use crate::shard::queues::{QueueRef, Queues};
+use crate::shard::{DiscardReason, Shard};
 
 /// Why the first entry (the head) of a session's queue cannot be delivered right away.
 pub(super) enum SessionStopReason {
@@ -36,31 +36,44 @@ pub(super) enum SessionStopReason {
     Fetch { waits: bool },
 }
 
+/// An entry that is about to be sent to a session's client.
+#[derive(Clone, Copy)]
+struct SessionDelivery<'a> {
+    item: &'a QueueItem,
+    packet_id: u16,
+    /// The journal index whose commit the delivery waits for.
+    after: u64,
+    /// The subscription identifier, if the entry comes from a shared subscription that has one.
+    share_id: Option<u32>,
+}
+
 impl Shard {
     /// Delivers from a session's queue until it is empty, the client cannot accept more, or the
     /// next message is not in memory.
     pub(crate) fn dispatch_session(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
+        let session_ref = QueueRef { id, slot };
         let Some(client) = self
             .queues
-            .session((id, slot))
+            .session(session_ref)
             .and_then(|session| session.connection)
         else {
             return;
         };
-        self.serve_next_shared_subscription(cx, &client, (id, slot));
+
+        self.serve_next_shared_subscription(cx, &client, session_ref);
         loop {
             match self
                 .queues
-                .session_stop_reason(&self.clients, cx.now, &client, (id, slot))
+                .session_stop_reason(&self.clients, cx.now, &client, session_ref)
             {
                 Some(SessionStopReason::End) => {
-                    self.enqueue_more_retained_messages(cx, (id, slot));
+                    self.enqueue_more_retained_messages(cx, session_ref);
                     self.sessions.schedule_shared_subscriptions(
                         &mut self.queues,
                         &self.clients,
                         &self.settings.sessions,
                         cx.now,
-                        (id, slot),
+                        session_ref,
                     );
                     return;
                 }
@@ -72,15 +85,15 @@ impl Shard {
                 Some(SessionStopReason::Revoked) => {
                     self.sessions.discard_unauthorized_head(
                         &mut self.queues,
-                        &mut self.watch,
-                        (id, slot),
+                        &mut self.monitoring,
+                        session_ref,
                     );
                 }
                 Some(SessionStopReason::Mark(below)) => {
                     self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, true);
                 }
                 Some(SessionStopReason::Renumber(head)) => {
-                    self.skip_packet_ids_in_use(cx, (id, slot), head);
+                    self.skip_packet_ids_in_use(cx, session_ref, head);
                 }
                 Some(SessionStopReason::Fetch { waits }) => {
                     self.queues.fetch_next_messages(cx, id);
@@ -90,12 +103,12 @@ impl Shard {
                             &self.clients,
                             &self.settings.sessions,
                             cx.now,
-                            (id, slot),
+                            session_ref,
                         );
                         return;
                     }
                 }
-                None => self.deliver_entry(cx, &client, (id, slot), None),
+                None => self.deliver_entry(cx, &client, session_ref, None),
             }
         }
     }
@@ -104,18 +117,18 @@ impl Shard {
     fn skip_packet_ids_in_use(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         head: Sequence,
     ) {
-        let Some(session) = self.queues.session(at) else {
+        let Some(session) = self.queues.session(session_ref) else {
             return;
         };
         let shifts = session.in_flight.offsets_for_free_packet_id(head);
         let fact = Fact::Session {
-            session: at.0,
+            session: session_ref.id,
             change: SessionChange::Renumbered { shifts },
         };
-        self.journal_and_apply(cx, fact, self.queues.is_session_durable(at));
+        self.journal_and_apply(cx, fact, self.queues.is_session_durable(session_ref));
     }
 
     /// Delivers the first entry of a session's queue or, if `ahead` is set, that entry out of
@@ -124,32 +137,24 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         client: &SessionConnection,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         ahead: Option<Sequence>,
     ) {
-        let head = || {
-            Some(
-                self.queues
-                    .by_id
-                    .get_by_slot(at.1, at.0)?
-                    .index
-                    .head()?
-                    .sequence,
-            )
-        };
-        let Some(sequence) = ahead.or_else(head) else {
+        let Some(sequence) = ahead.or_else(|| self.queues.head_sequence(session_ref)) else {
             return;
         };
-        if self.watch.recorder.is_some() {
-            self.record_session_delivery(client.connection, at.0, sequence);
+        if self.monitoring.has_recorder() {
+            self.record_session_delivery(client.connection, session_ref.id, sequence);
         }
-        let shared =
-            Some(sequence).filter(|sequence| DeliveryFlags::from_sequence(*sequence).shared);
-        let share_id = shared.and_then(|sequence| self.queues.shared_subscription_id(at, sequence));
-        let owned = shared.map_or(0, |sequence| {
-            self.remove_from_shared_queue(cx, at, sequence)
-        });
-        let Some(queue) = self.queues.by_id.get_by_slot_mut(at.1, at.0) else {
+
+        let mut share_id = None;
+        let mut removal_index = 0;
+        if DeliveryFlags::from_sequence(sequence).shared {
+            share_id = self.queues.shared_subscription_id(session_ref, sequence);
+            removal_index = self.remove_from_shared_queue(cx, session_ref, sequence);
+        }
+
+        let Some(queue) = self.queues.by_id.get_by_ref_mut(session_ref) else {
             return;
         };
         let session = queue.role.session();
@@ -161,30 +166,37 @@ impl Shard {
         let Some((item, content)) = taken else {
             return;
         };
+
         queue.count_delivery(&item, &mut self.queues.counters);
         let flags = DeliveryFlags::from_sequence(item.sequence);
-        self.queues.counters.manners.no_ack += u64::from(flags.qos == 0);
-        let marked = flags.qos > 0 && !flags.sent && item.durable;
-        let after = if marked {
+        if flags.qos == 0 {
+            self.queues.counters.manners.no_ack += 1;
+        }
+
+        // Find the journal index whose commit the delivery waits for.
+        let mut after = if flags.qos > 0 && !flags.sent && item.durable {
             queue.record_delivery(&item)
         } else {
             queue.moved.commit_index_for_delivery(&item)
         };
+        after = after.max(removal_index);
+
         // A durable QoS 2 delivery waits for the commit of its message: if a crash lost the record,
         // another message would get the same packet identifier and the client would treat it as a
         // duplicate.
-        let recorded = Some(item.origin.index).filter(|_| flags.qos == 2 && item.durable);
-        let after = after.max(owned).max(recorded.unwrap_or_default());
-        let (packet_id, after) = match queue.role.session_mut() {
-            Some(session) if flags.qos > 0 => {
-                let flight = &mut session.in_flight;
-                (
-                    flight.record_sent(item.sequence, item.extent.total_bytes, is_released),
-                    after.max(flight.journal_index_to_await()),
-                )
-            }
-            Some(_) | None => (0, after),
-        };
+        if flags.qos == 2 && item.durable {
+            after = after.max(item.origin.index);
+        }
+
+        let mut packet_id = 0;
+        if let Some(session) = queue.role.session_mut()
+            && flags.qos > 0
+        {
+            let in_flight = &mut session.in_flight;
+            packet_id = in_flight.record_sent(item.sequence, item.extent.total_bytes, is_released);
+            after = after.max(in_flight.journal_index_to_await());
+        }
+
         if is_released {
             let output = SessionOutput::Release {
                 packet_id,
@@ -194,8 +206,13 @@ impl Shard {
         } else {
             let unacked = || queue.index.unacked_message(item.sequence);
             if let Some(message) = content.as_ref().or_else(unacked) {
-                let out = (&item, packet_id, after, share_id);
-                let bytes = send_publish(cx, queue, client.connection, out, message);
+                let delivery = SessionDelivery {
+                    item: &item,
+                    packet_id,
+                    after,
+                    share_id,
+                };
+                let bytes = send_publish(cx, queue, client.connection, delivery, message);
                 if let Some(connection) = self
                     .clients
                     .connections
@@ -205,25 +222,33 @@ impl Shard {
                 }
             }
         }
+
         self.queues.pool.recycle(content);
         if flags.qos == 0 {
             self.sessions
-                .settle_without_ack(&mut self.queues, at, &item);
+                .settle_without_ack(&mut self.queues, session_ref, &item);
         }
     }
 }
 
 impl Queues {
+    #[inline]
+    fn head_sequence(&self, session_ref: QueueRef) -> Option<Sequence> {
+        let queue = self.by_id.get_by_ref(session_ref)?;
+        Some(queue.index.head()?.sequence)
+    }
+
+    /// Returns why the first entry of a session's queue cannot be delivered, or `None` if it can.
     pub(super) fn session_stop_reason(
         &self,
         clients: &Clients,
         now: u64,
         client: &SessionConnection,
-        (id, slot): (QueueId, SlotIndex),
+        session_ref: QueueRef,
     ) -> Option<SessionStopReason> {
-        let queue = self.by_id.get_by_slot(slot, id)?;
+        let queue = self.by_id.get_by_ref(session_ref)?;
         let session = queue.role.session()?;
-        let Some((head, body)) = queue.index.head_with_load_state() else {
+        let Some((head, load_state)) = queue.index.head_with_load_state() else {
             return Some(SessionStopReason::End);
         };
         let connection = clients
@@ -233,6 +258,7 @@ impl Queues {
         if credit <= 0 {
             return Some(SessionStopReason::End);
         }
+
         let flags = DeliveryFlags::from_sequence(head.sequence);
         if flags.qos > 0 && !session.can_send_entry(client, head.sequence) {
             // A message that the client may have seen on an earlier connection keeps its packet
@@ -246,14 +272,20 @@ impl Queues {
                 SessionStopReason::Renumber(head.sequence)
             });
         }
+
         if session.released.contains(&head.sequence) {
             // Only a PUBREL is sent, so the message is not needed.
             return None;
         }
-        if queue.index.expiry_of(head).is_some_and(|at| at < now) {
+        if queue
+            .index
+            .expiry_of(head)
+            .is_some_and(|expires_at| expires_at < now)
+        {
             return Some(SessionStopReason::Expired);
         }
-        match body {
+
+        match load_state {
             MessageLoadState::InMemory if queue.index.needs_read_ahead() => {
                 Some(SessionStopReason::Fetch { waits: false })
             }
@@ -271,16 +303,18 @@ impl Queues {
                 })
             }
             MessageLoadState::InMemory => {
-                let is_due = head.durable && flags.qos > 0 && !flags.sent;
-                queue
-                    .mark
-                    .next_watermark_to_journal(head.sequence)
-                    .filter(|_| is_due)
-                    .map(|_| {
-                        let end =
-                            end_of_deliverable_sequences(queue, client, credit, self.is_replicated);
-                        SessionStopReason::Mark(end)
-                    })
+                let needs_mark = head.durable
+                    && flags.qos > 0
+                    && !flags.sent
+                    && queue
+                        .mark
+                        .next_watermark_to_journal(head.sequence)
+                        .is_some();
+                if !needs_mark {
+                    return None;
+                }
+                let end = end_of_deliverable_sequences(queue, client, credit, self.is_replicated);
+                Some(SessionStopReason::Mark(end))
             }
             MessageLoadState::OnDisk => Some(SessionStopReason::Fetch { waits: true }),
             MessageLoadState::Loading => Some(SessionStopReason::End),
@@ -293,32 +327,31 @@ impl Sessions {
     fn discard_unauthorized_head(
         &mut self,
         queues: &mut Queues,
-        watch: &mut MonitoringState,
-        at: (QueueId, SlotIndex),
+        monitoring: &mut Monitoring,
+        session_ref: QueueRef,
     ) {
-        let queue = queues.by_id.get_by_slot_mut(at.1, at.0);
+        let queue = queues.by_id.get_by_ref_mut(session_ref);
         if let Some((item, _)) = queue.and_then(|queue| queue.index.take_head()) {
-            self.settle_without_ack(queues, at, &item);
-            watch.record_discard(queues, at.0, DiscardReason::Revoked, 1);
-            if let Some(recorder) = &mut watch.recorder {
+            self.settle_without_ack(queues, session_ref, &item);
+            monitoring.record_discard(queues, session_ref.id, DiscardReason::Revoked, 1);
+            if let Some(recorder) = monitoring.recorder_mut() {
                 let sequence = item.sequence.0;
-                recorder.record_drop(at.0, sequence..=sequence, "the permission was revoked");
+                recorder.record_drop(
+                    session_ref.id,
+                    sequence..=sequence,
+                    "the permission was revoked",
+                );
             }
         }
     }
 
     /// Settles an entry that needs no acknowledgement, such as one sent with QoS 0.
-    fn settle_without_ack(
-        &mut self,
-        queues: &mut Queues,
-        (id, slot): (QueueId, SlotIndex),
-        item: &QueueItem,
-    ) {
+    fn settle_without_ack(&mut self, queues: &mut Queues, session_ref: QueueRef, item: &QueueItem) {
         if is_droppable_qos0(item, false) {
-            self.qos0.remove(id, item);
+            self.qos0.remove(session_ref.id, item);
         }
         let sequence = item.sequence;
-        let Some(queue) = queues.by_id.get_by_slot_mut(slot, id) else {
+        let Some(queue) = queues.by_id.get_by_ref_mut(session_ref) else {
             return;
         };
         let mut settled = SettleContext {
@@ -330,7 +363,7 @@ impl Sessions {
             queues.counters.acknowledged += 1;
         }
         if DeliveryFlags::from_sequence(sequence).shared {
-            queues.settle_shared_entry(id, sequence, Why::Acknowledged);
+            queues.settle_shared_entry(session_ref.id, sequence, Why::Acknowledged);
         }
     }
 }
@@ -340,18 +373,16 @@ impl Sessions {
 /// the shared queue instead.
 #[cold]
 fn is_head_unauthorized(queue: &Queue) -> bool {
-    let head = queue.index.head();
-    let is_own = head.is_some_and(|head| !DeliveryFlags::from_sequence(head.sequence).shared);
-    let notes = queue
-        .index
-        .head_message()
-        .filter(|_| is_own)
-        .and_then(|message| TopicNotes::read(message.notes()));
-    queue
-        .role
-        .session()
-        .zip(notes)
-        .is_some_and(|(session, notes)| session.subscriptions.matches_only_suspended(notes.topic))
+    if let Some(head) = queue.index.head()
+        && !DeliveryFlags::from_sequence(head.sequence).shared
+        && let Some(message) = queue.index.head_message()
+        && let Some(notes) = TopicNotes::read(message.notes())
+        && let Some(session) = queue.role.session()
+    {
+        session.subscriptions.matches_only_suspended(notes.topic)
+    } else {
+        false
+    }
 }
 
 /// Sends an entry's message. Returns the connection credit that it uses, in bytes.
@@ -359,13 +390,19 @@ fn send_publish(
     cx: &mut Context<'_>,
     queue: &Queue,
     to: ConnectionId,
-    (item, packet_id, after, share_id): (&QueueItem, u16, u64, Option<u32>),
+    delivery: SessionDelivery<'_>,
     message: &Arc<Message>,
 ) -> u64 {
-    let grant = DeliveryFlags::from_sequence(item.sequence);
+    let SessionDelivery {
+        item,
+        packet_id,
+        after,
+        share_id,
+    } = delivery;
+    let flags = DeliveryFlags::from_sequence(item.sequence);
     let ids = match queue.role.session() {
-        Some(_) if grant.shared => share_id.into_iter().collect(),
-        Some(session) if session.subscriptions.has_subscription_ids() || grant.retain => {
+        Some(_) if flags.shared => share_id.into_iter().collect(),
+        Some(session) if session.subscriptions.has_subscription_ids() || flags.retain => {
             let notes = TopicNotes::read(message.notes()).unwrap_or_default();
             session.subscription_ids_for(item.sequence, notes.topic)
         }
@@ -375,11 +412,13 @@ fn send_publish(
         to,
         after,
         packet_id,
-        qos: grant.qos,
-        dup: grant.qos > 0 && item.redelivered,
-        retain: grant.retain,
+        qos: flags.qos,
+        dup: flags.qos > 0 && item.redelivered,
+        retain: flags.retain,
         ids: &ids,
-        expiry: item.expires_at.map(|at| seconds_until_expiry(at, cx.now)),
+        expiry: item
+            .expires_at
+            .map(|expires_at| seconds_until_expiry(expires_at, cx.now)),
         content: CopyContent::Stored(message),
     };
     cx.effects.deliver_copy(&copy);
@@ -395,18 +434,18 @@ pub(super) fn seconds_until_expiry(expires_at: u64, now: u64) -> u32 {
 /// Returns the sequence after the last entry that can be delivered now, so that one journal record
 /// marks exactly those entries as delivered.
 ///
-/// A new leader takes a marked entry for the message that a connected client holds under its packet
-/// identifier. So a replicated shard marks no entry whose identifier belongs to another message.
+/// If a client holds the packet identifier of a marked entry, a new leader assumes that it holds
+/// that entry. So a replicated shard marks no entry whose identifier belongs to another message.
 fn end_of_deliverable_sequences(
     queue: &Queue,
-    link: &SessionConnection,
+    client: &SessionConnection,
     mut credit: i64,
     is_replicated: bool,
 ) -> Sequence {
     let session = queue.role.session();
-    let out = session.map_or(0, |session| session.in_flight.len());
-    let mut room = usize::from(link.receive_max).saturating_sub(out);
-    let mut bytes_out = session.map_or(0, |session| session.in_flight.total_bytes());
+    let in_flight_count = session.map_or(0, |session| session.in_flight.len());
+    let mut room = usize::from(client.receive_max).saturating_sub(in_flight_count);
+    let mut in_flight_bytes = session.map_or(0, |session| session.in_flight.total_bytes());
     let mut last = queue.index.head().map(|head| head.sequence);
     for item in queue
         .index
@@ -414,21 +453,23 @@ fn end_of_deliverable_sequences(
         .take(DELIVERING_ENTRIES_MAX)
     {
         let needs_room = DeliveryFlags::from_sequence(item.sequence).qos > 0;
-        let is_full = room == 0 || bytes_out >= u64::from(link.bytes_max);
-        let is_taken =
-            || session.is_some_and(|one| one.in_flight.is_packet_id_in_use(item.sequence));
-        if credit <= 0 || needs_room && (is_full || is_replicated && is_taken()) {
+        let is_full = room == 0 || in_flight_bytes >= u64::from(client.bytes_max);
+        let is_id_in_use =
+            || session.is_some_and(|session| session.in_flight.is_packet_id_in_use(item.sequence));
+        if credit <= 0 || needs_room && (is_full || is_replicated && is_id_in_use()) {
             break;
         }
         if needs_room {
             room -= 1;
-            bytes_out += item.extent.total_bytes;
+            in_flight_bytes += item.extent.total_bytes;
         }
         let bytes = item.extent.total_bytes + DELIVERY_OVERHEAD_BYTES;
         credit = credit.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
         // Only durable entries are marked as delivered: after a crash, a new entry can reuse the
         // sequence of one that was not in the journal.
-        last = last.max(item.durable.then_some(item.sequence));
+        if item.durable {
+            last = last.max(Some(item.sequence));
+        }
     }
     last.map_or(Sequence(0), |last| Sequence(last.0 + 1))
 }

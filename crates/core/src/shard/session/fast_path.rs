@@ -10,9 +10,6 @@ use std::sync::Arc;
 use menzil_model::fact::{Entries, Entry, Extent, Origin, PublishedRef};
 use menzil_model::{ConnectionId, Message, Sequence};
 
-use super::super::ShardSettings;
-use super::super::clients::Clients;
-use super::super::queues::Queues;
 use super::{SessionSettings, Sessions};
 use crate::api::{Body, Context};
 use crate::memory::MessagePool;
@@ -22,6 +19,9 @@ use crate::mqtt::{
 };
 use crate::publish_rules as rules;
 use crate::queue::{Queue, QueueItem};
+use crate::shard::Shard;
+use crate::shard::clients::Clients;
+use crate::shard::queues::Queues;
 
 /// What the fast path does with a PUBLISH for one session.
 #[derive(Clone, Copy, Debug)]
@@ -52,127 +52,143 @@ struct FastPathPublish<'a> {
     message: Option<Arc<Message>>,
 }
 
-impl Sessions {
+/// A PUBLISH that is sent to clients without being enqueued.
+pub(super) struct DirectPublish<'a> {
+    pub(super) publish: &'a TopicPublish<'a>,
+    pub(super) route: &'a TopicRoute,
+    /// The journal index whose commit the deliveries wait for.
+    pub(super) after: u64,
+}
+
+impl Shard {
     /// Publishes on the fast path and acknowledges. Returns false, having changed nothing, if the
     /// general path is needed.
     pub(super) fn try_publish_on_mqtt_fast_path(
         &mut self,
-        queues: &mut Queues,
-        clients: &mut Clients,
-        settings: &ShardSettings,
         cx: &mut Context<'_>,
         publisher: ConnectionId,
-        (publish, route): (&TopicPublish<'_>, &TopicRoute),
+        publish: &TopicPublish<'_>,
+        route: &TopicRoute,
     ) -> bool {
+        let Self {
+            sessions,
+            queues,
+            clients,
+            settings,
+            ..
+        } = self;
         let body = match publish.payload {
             Body::Whole(body) if body.len() <= settings.chunk_bytes => body,
             Body::Whole(_) | Body::Parts(_) => return false,
         };
-        let is_alone = route.queues.is_empty() && route.groups.is_empty();
-        let has_companions = publish.retain || publish.qos == 2 && route.has_durable;
-        if !is_alone || has_companions {
+
+        let reaches_only_sessions = route.queues.is_empty() && route.groups.is_empty();
+        let needs_other_facts = publish.retain || publish.qos == 2 && route.has_durable;
+        if !reaches_only_sessions || needs_other_facts {
             return false;
         }
-        let mut fast = FastPathPublish {
+
+        // The list of actions ends early at a session that is at its limit.
+        let mut actions = std::mem::take(&mut sessions.fast_path_actions);
+        actions.clear();
+        actions.extend(route.sessions.iter().map_while(|target| {
+            queues.choose_fast_path_action(clients, &settings.sessions, cx.now, publish, target)
+        }));
+
+        let mut incoming = FastPathPublish {
             notes: &route.notes,
             body,
             origin: Origin::default(),
             message: None,
         };
-        let mut steps = std::mem::take(&mut self.steps);
-        steps.clear();
-        steps.extend(route.sessions.iter().map_while(|target| {
-            queues.choose_fast_path_action(clients, &settings.sessions, cx.now, publish, target)
-        }));
-        let is_fast = steps.len() == route.sessions.len()
-            && steps
+        let mut is_accepted = actions.len() == route.sessions.len()
+            && actions
                 .iter()
-                .any(|step| !matches!(step, FastPathAction::Dropped))
-            && (!route.has_durable || queues.journal_mqtt_fast_publish(cx, &mut fast, &steps));
-        if is_fast {
-            queues.counters.routed += 1;
-            let verdict = (
-                Verdict::Accepted,
-                rules::confirm_waits_for(fast.origin.index, 0),
-            );
-            queues.send_puback_or_pubrec(cx, publisher, publish, verdict);
-            let after = rules::delivery_waits_for(fast.origin.index, 0, queues.is_replicated);
-            if queues.is_replicated && !queues.has_transient_messages {
-                queues.has_transient_messages =
-                    steps.iter().any(FastPathAction::is_transient_entry);
-            }
-            for (target, step) in route.sessions.iter().zip(&steps) {
-                match step {
-                    FastPathAction::Deliver(client) => {
-                        queues.deliver_publish_directly(
-                            clients,
-                            cx,
-                            (publish, route),
-                            (target, client),
-                            (0, after),
-                        );
-                    }
-                    FastPathAction::DeliverUnacked(client, entry) => {
-                        let packet_id = queues.add_unacked_to_session(&mut fast, target, entry);
-                        queues.deliver_publish_directly(
-                            clients,
-                            cx,
-                            (publish, route),
-                            (target, client),
-                            (packet_id, after),
-                        );
-                    }
-                    FastPathAction::Enqueue(entry) => {
-                        self.enqueue_in_session(queues, cx.now, &mut fast, target, entry);
-                    }
-                    FastPathAction::Dropped => {
-                        queues.count_qos0_dropped_offline((target.session, target.slot));
-                    }
+                .any(|action| !matches!(action, FastPathAction::Dropped));
+        if is_accepted && route.has_durable {
+            is_accepted = queues.journal_mqtt_fast_publish(cx, &mut incoming, &actions);
+        }
+        if !is_accepted {
+            sessions.fast_path_actions = actions;
+            return false;
+        }
+
+        queues.counters.routed += 1;
+        let confirm_after = rules::confirm_waits_for(incoming.origin.index, 0);
+        queues.send_puback_or_pubrec(cx, publisher, publish, Verdict::Accepted, confirm_after);
+        if queues.is_replicated && !queues.has_transient_messages {
+            queues.has_transient_messages = actions.iter().any(FastPathAction::is_transient_entry);
+        }
+
+        let direct = DirectPublish {
+            publish,
+            route,
+            after: rules::delivery_waits_for(incoming.origin.index, 0, queues.is_replicated),
+        };
+        for (target, action) in route.sessions.iter().zip(&actions) {
+            match action {
+                FastPathAction::Deliver(client) => {
+                    queues.deliver_publish_directly(clients, cx, &direct, target, client, 0);
                 }
+                FastPathAction::DeliverUnacked(client, entry) => {
+                    let packet_id = queues.add_unacked_to_session(&mut incoming, target, entry);
+                    queues
+                        .deliver_publish_directly(clients, cx, &direct, target, client, packet_id);
+                }
+                FastPathAction::Enqueue(entry) => {
+                    sessions.enqueue_in_session(queues, cx.now, &mut incoming, target, entry);
+                }
+                FastPathAction::Dropped => queues.count_qos0_dropped_offline(target.session_ref()),
             }
         }
-        self.steps = steps;
-        is_fast
+        sessions.fast_path_actions = actions;
+        true
     }
+}
 
+impl Sessions {
     /// Adds a ready entry to a session's queue.
     fn enqueue_in_session(
         &mut self,
         queues: &mut Queues,
         now: u64,
-        fast: &mut FastPathPublish<'_>,
+        incoming: &mut FastPathPublish<'_>,
         target: &SessionTarget,
         entry: &Entry,
     ) {
         let Some(queue) = queues.by_id.get_by_slot_mut(target.slot, target.session) else {
             return;
         };
-        let mut item = QueueItem::from_entry(entry, fast.origin, fast.message_sizes());
+        let mut item = QueueItem::from_entry(entry, incoming.origin, incoming.message_sizes());
         if queues.is_replicated {
             queue.mark_entry_non_durable(&mut item);
         }
+
         if DeliveryFlags::from_sequence(item.sequence).qos == 0 {
             self.qos0.add(queue, item.sequence, item.extent.total_bytes);
         }
-        let is_behind = queue.index.ready_count() > 0;
+        let has_backlog = queue.index.ready_count() > 0;
         queue.record_arrival(queues.arrival_second);
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += 1;
-        let reach = queues.content.memory_limit_for_entry(
+        let memory_limit = queues.content.memory_limit_for_entry(
             queue,
             &item,
             queue.has_consumer_or_mqtt_client(),
         );
         queue
             .index
-            .insert_with_lazy_message(item, reach, || Some(fast.shared_message(&mut queues.pool)));
+            .insert_with_lazy_message(item, memory_limit, || {
+                Some(incoming.shared_message(&mut queues.pool))
+            });
         if let Some(session) = queue.role.session_mut() {
             session.record_enqueued_message(item.sequence);
         }
-        if is_behind
+
+        if has_backlog
             && item
                 .expires_at
-                .is_none_or(|at| queue.timer_covers_expiry(now, at))
+                .is_none_or(|expires_at| queue.timer_covers_expiry(now, expires_at))
         {
             queues.update_message_memory_usage(target.session, target.slot);
         } else {
@@ -190,18 +206,17 @@ impl Queues {
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) -> (Vec<(SessionTarget, SessionConnection)>, Vec<SessionTarget>) {
-        let mut overtaken = Vec::new();
+        let mut immediate = Vec::new();
         let mut others = Vec::with_capacity(route.sessions.len());
         for target in &route.sessions {
             let queue = self.by_id.get_by_slot(target.slot, target.session);
-            match queue.and_then(|queue| {
-                clients.connection_for_immediate_qos0(queue, delivery_flags_for(publish, target))
-            }) {
-                Some(client) => overtaken.push((*target, client)),
+            let flags = delivery_flags_for(publish, target);
+            match queue.and_then(|queue| clients.connection_for_immediate_qos0(queue, flags)) {
+                Some(client) => immediate.push((*target, client)),
                 None => others.push(*target),
             }
         }
-        (overtaken, others)
+        (immediate, others)
     }
 
     /// Decides what to do with a PUBLISH for one session; `None` if the session is at its limit.
@@ -230,19 +245,19 @@ impl Queues {
             expires_at: queue.expires_at(now, publish.ttl()),
             durable: rules::is_session_entry_durable(true, flags.qos, queue.is_durable()),
         };
-        let is_dropped = || {
-            rules::drops_offline(
-                flags.qos,
-                queue.has_consumer_or_mqtt_client(),
-                settings.queue_qos0,
-            )
-        };
         match recipient.or_else(|| clients.connection_for_immediate_qos0(queue, flags)) {
             Some(client) if flags.qos == 0 => Some(FastPathAction::Deliver(client)),
             Some(client) => Some(FastPathAction::DeliverUnacked(client, entry(true))),
-            None if is_dropped() => Some(FastPathAction::Dropped),
-            None if rules::exceeds_limit(queue, (0, 0), publish.total_bytes()) => None,
-            None => Some(FastPathAction::Enqueue(entry(false))),
+            None => {
+                let is_connected = queue.has_consumer_or_mqtt_client();
+                if rules::drops_offline(flags.qos, is_connected, settings.queue_qos0) {
+                    Some(FastPathAction::Dropped)
+                } else if rules::exceeds_limit(queue, (0, 0), publish.total_bytes()) {
+                    None
+                } else {
+                    Some(FastPathAction::Enqueue(entry(false)))
+                }
+            }
         }
     }
 
@@ -250,34 +265,36 @@ impl Queues {
     fn journal_mqtt_fast_publish(
         &mut self,
         cx: &mut Context<'_>,
-        fast: &mut FastPathPublish<'_>,
-        steps: &[FastPathAction],
+        incoming: &mut FastPathPublish<'_>,
+        actions: &[FastPathAction],
     ) -> bool {
-        let entry = |step: &FastPathAction| match step {
+        let entry = |action: &FastPathAction| match action {
             FastPathAction::DeliverUnacked(_, entry) | FastPathAction::Enqueue(entry) => {
                 Some(*entry)
             }
             FastPathAction::Deliver(_) | FastPathAction::Dropped => None,
         };
-        let entries: Entries = steps.iter().filter_map(entry).collect();
+        let entries: Entries = actions.iter().filter_map(entry).collect();
         if !rules::is_stored(&entries) {
             return true;
         }
+
         let published = PublishedRef {
             exchange: &[],
             routing_key: &[],
             properties: &[],
-            notes: fast.notes,
-            body: fast.body,
-            extent: fast.message_sizes(),
+            notes: incoming.notes,
+            body: incoming.body,
+            extent: incoming.message_sizes(),
             entries: &entries,
         };
         if !rules::fits_on_disk(cx.log, true, published.extent.total_bytes) {
             return false;
         }
+
         rules::write_settles(&mut self.settle_batch, cx.log, true);
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
-        fast.origin.index = cx.log.append_published(&published, references);
+        incoming.origin.index = cx.log.append_published(&published, references);
         true
     }
 
@@ -286,15 +303,15 @@ impl Queues {
     #[inline]
     fn add_unacked_to_session(
         &mut self,
-        fast: &mut FastPathPublish<'_>,
+        incoming: &mut FastPathPublish<'_>,
         target: &SessionTarget,
         entry: &Entry,
     ) -> u16 {
         let Some(queue) = self.by_id.get_by_slot_mut(target.slot, target.session) else {
             return 0;
         };
-        let item = QueueItem::from_entry(entry, fast.origin, fast.message_sizes());
-        let message = (!item.is_on_disk()).then(|| fast.shared_message(&mut self.pool));
+        let item = QueueItem::from_entry(entry, incoming.origin, incoming.message_sizes());
+        let message = (!item.is_on_disk()).then(|| incoming.shared_message(&mut self.pool));
         queue.record_arrival(self.arrival_second);
         queue.advance_sequence_past(item.sequence);
         queue.content.mark_recently_used();
@@ -313,10 +330,12 @@ impl Queues {
         &mut self,
         clients: &mut Clients,
         cx: &mut Context<'_>,
-        (publish, route): (&TopicPublish<'_>, &TopicRoute),
-        (target, client): (&SessionTarget, &SessionConnection),
-        (packet_id, after): (u16, u64),
+        direct: &DirectPublish<'_>,
+        target: &SessionTarget,
+        client: &SessionConnection,
+        packet_id: u16,
     ) {
+        let publish = direct.publish;
         let Some(queue) = self.by_id.get_by_slot_mut(target.slot, target.session) else {
             return;
         };
@@ -324,9 +343,12 @@ impl Queues {
         queue.counters.entered += 1;
         queue.counters.delivered += 1;
         self.counters.delivered += 1;
-        queue.counters.acknowledged += u64::from(flags.qos == 0);
-        self.counters.manners.no_ack += u64::from(flags.qos == 0);
-        self.counters.acknowledged += u64::from(flags.qos == 0);
+        if flags.qos == 0 {
+            queue.counters.acknowledged += 1;
+            self.counters.manners.no_ack += 1;
+            self.counters.acknowledged += 1;
+        }
+
         let ids = match queue.role.session().map(|session| &session.subscriptions) {
             Some(subscriptions) if subscriptions.has_subscription_ids() => {
                 subscriptions.ids_matching_topic(publish.topic)
@@ -335,7 +357,7 @@ impl Queues {
         };
         let copy = Copy {
             to: client.connection,
-            after,
+            after: direct.after,
             packet_id,
             qos: flags.qos,
             dup: false,
@@ -344,7 +366,7 @@ impl Queues {
             expiry: publish.expiry,
             content: CopyContent::Passing {
                 publish,
-                envelope: route.number,
+                envelope: direct.route.number,
             },
         };
         cx.effects.deliver_copy(&copy);
@@ -382,7 +404,10 @@ impl Clients {
         queue: &Queue,
         flags: DeliveryFlags,
     ) -> Option<SessionConnection> {
-        let session = queue.role.session().filter(|_| flags.qos == 0)?;
+        if flags.qos > 0 {
+            return None;
+        }
+        let session = queue.role.session()?;
         let head = queue.index.head()?.sequence;
         session.connection.filter(|client| {
             head > session.ordered_until
@@ -408,8 +433,10 @@ impl FastPathPublish<'_> {
     }
 
     fn shared_message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
-        let made = || pool.build_mqtt_message(self.notes, self.body);
-        Arc::clone(self.message.get_or_insert_with(made))
+        let message = self
+            .message
+            .get_or_insert_with(|| pool.build_mqtt_message(self.notes, self.body));
+        Arc::clone(message)
     }
 }
 

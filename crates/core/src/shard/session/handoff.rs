@@ -10,6 +10,7 @@ use crate::api::Context;
 use crate::mqtt::{DeliveryFlags, InFlightWindow, Session, SharedSubscriptionGroup};
 use crate::queue::{MovedEntry, Placement};
 use crate::shard::Shard;
+use crate::shard::queues::QueueRef;
 use crate::shard::replication::handoff::{MovedSession, MovedSessionClient};
 
 impl MovedSession {
@@ -56,7 +57,7 @@ impl MovedSession {
             retained_ids: retained_ids.clone(),
             in_flight: in_flight
                 .iter()
-                .map(|one| (one.sequence, one.is_released))
+                .map(|message| (message.sequence, message.is_released))
                 .chain(left_in_flight.iter().map(|sequence| (*sequence, false)))
                 .collect(),
             shifts: in_flight.packet_id_offsets().to_vec(),
@@ -78,10 +79,15 @@ impl MovedSession {
         window.set_packet_id_offsets(self.shifts.clone(), 0);
         let mut sent = Vec::new();
         for &sequence in self.in_flight.keys() {
-            let reserved = window.restore_reservation(sequence, false);
-            sent.extend(reserved.is_none().then_some(sequence));
-            let packet_id = reserved.unwrap_or_else(|| window.packet_id_of(sequence));
-            used.insert(packet_id).then_some(())?;
+            let packet_id = if let Some(reserved) = window.restore_reservation(sequence, false) {
+                reserved
+            } else {
+                sent.push(sequence);
+                window.packet_id_of(sequence)
+            };
+            if !used.insert(packet_id) {
+                return None;
+            }
         }
         Some(sent)
     }
@@ -118,10 +124,13 @@ impl Shard {
         session.last_group = moved.last_group;
         session.retained_cursors = moved.retained_cursors;
         session.retained_ids = moved.retained_ids;
-        // The whole log is committed, so any index above 0 will do.
-        let received = moved.received.into_iter();
-        session.received = received
-            .map(|(id, is_journaled)| (id, is_journaled.into()))
+
+        // The map holds journal indexes, with 0 for a message that is not in the journal. The whole
+        // log is committed, so 1 can stand for any other index.
+        session.received = moved
+            .received
+            .into_iter()
+            .map(|(id, is_journaled)| (id, u64::from(is_journaled)))
             .collect();
         session.released = moved.released;
         session.ordered_until = moved.ordered_until;
@@ -136,14 +145,22 @@ impl Shard {
                 session.in_flight.restore_reservation(sequence, is_released);
             } else if index.find_ready_entry(sequence).is_some() {
                 session.left_in_flight.push(sequence);
-                session.released.extend(is_released.then_some(sequence));
+                if is_released {
+                    session.released.insert(sequence);
+                }
             }
         }
+
         let connection = owner?;
         let client = moved.client?;
-        self.set_session_topic_rules(cx, (id, slot), client.rights.map(Arc::new), true);
-        let limits = (client.receive_max, client.repeats_refused);
-        self.attach_connection((id, slot), connection, limits);
+        let session_ref = QueueRef { id, slot };
+        self.set_session_topic_rules(cx, session_ref, client.rights.map(Arc::new), true);
+        self.attach_connection(
+            session_ref,
+            connection,
+            client.receive_max,
+            client.repeats_refused,
+        );
         Some(())
     }
 
@@ -167,14 +184,18 @@ impl Shard {
         id: QueueId,
         entries: &[MovedEntry],
         messages: &[Arc<Message>],
-    ) -> Option<()> {
-        let queue = self.queues.by_id.get(&id)?;
+    ) {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return;
+        };
         let group = self.sessions.shared_subscription_of(&self.queues, id);
-        (group.is_some() || queue.role.session().is_some()).then_some(())?;
+        if group.is_none() && queue.role.session().is_none() {
+            return;
+        }
         let is_all_qos0 = group.is_some_and(SharedSubscriptionGroup::is_connected_and_all_qos0);
         for entry in entries
             .iter()
-            .filter(|one| one.placement == Placement::Ready)
+            .filter(|entry| entry.placement == Placement::Ready)
         {
             if let Some(message) = entry.message.and_then(|number| messages.get(number))
                 && (is_all_qos0 || DeliveryFlags::from_sequence(entry.sequence).qos == 0)
@@ -184,6 +205,5 @@ impl Shard {
                     .add(queue, entry.sequence, message.total_bytes());
             }
         }
-        Some(())
     }
 }

@@ -1,7 +1,7 @@
-//! When idle sessions become dormant; see [`crate::queue::QueueTable`].
+//! Compacts idle sessions to save memory; see [`crate::queue::QueueTable`].
 
-use super::super::Shard;
 use crate::memory::SlotIndex;
+use crate::shard::Shard;
 
 impl Shard {
     /// Compacts the sessions without messages in some slots of the queue table, starting at `from`.
@@ -10,8 +10,8 @@ impl Shard {
     pub fn compact_idle_sessions(&mut self, from: usize) -> Option<usize> {
         let table = &mut self.queues.by_id;
         let end = table.slot_count().min(from.saturating_add(SLOTS_PER_CALL));
-        for at in from..end {
-            table.compact(SlotIndex::at(at));
+        for position in from..end {
+            table.compact(SlotIndex::at(position));
         }
         (end < table.slot_count()).then_some(end)
     }
@@ -32,5 +32,5 @@ impl Shard {
     }
 }
 
-/// Compacting a session takes about a microsecond.
+/// The most slots that one call examines. Compacting a session takes about a microsecond.
 const SLOTS_PER_CALL: usize = 250;

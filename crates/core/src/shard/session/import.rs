@@ -1,4 +1,5 @@
-//! Imports sessions and retained messages from another broker, with the facts that clients cause.
+//! Imports sessions and retained messages from another broker. An import writes the same facts as
+//! a client's requests would.
 //!
 //! Invariant: an import never changes a complete session or a retained message. A session belongs
 //! to no user until its last record, so one that a crash interrupted is recognised and replaced.
@@ -9,8 +10,6 @@ use bytes::Bytes;
 use menzil_model::fact::{SessionChange, SessionState, Shift, Subscription};
 use menzil_model::{Fact, Name, QueueId, Sequence};
 
-use super::super::Shard;
-use super::super::publish::{AdmissionResult, PendingEntries};
 use super::open::NEVER_EXPIRES;
 use crate::api::mqtt::import::{Completion, Refusal, Stage, Step};
 use crate::api::{Context, Effects, Log};
@@ -20,6 +19,9 @@ use crate::mqtt::{
     Options, SESSION_FLAG_BITS, SessionOwner, SessionTarget, TopicPublish, TopicRoute,
 };
 use crate::publish_rules as rules;
+use crate::shard::Shard;
+use crate::shard::publish::{AdmissionResult, PendingEntries};
+use crate::shard::queues::QueueRef;
 
 /// An incomplete session expires after this many seconds.
 const INCOMPLETE_EXPIRY: u32 = 86_400;
@@ -41,17 +43,19 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> Result<Option<QueueId>, Refusal> {
         let cx = &mut Context { now, log, effects };
-        let done = match step {
+        let result = match step {
             Step::Retain(publish) => self.import_retained(cx, &publish).map(|()| None),
             Step::Begin(client_id) => self.begin_import(cx, client_id).map(Some),
             Step::Enqueue(id, publish, stage) => {
                 self.import_message(cx, id, &publish, stage).map(|()| None)
             }
-            Step::Subscribe(id, one) => self.import_subscription(cx, id, one).map(|()| None),
+            Step::Subscribe(id, subscription) => self
+                .import_subscription(cx, id, subscription)
+                .map(|()| None),
             Step::Finish(id, completion) => self.finish_import(cx, id, completion).map(|()| None),
         };
         self.process_pending_work(cx);
-        done
+        result
     }
 
     fn import_retained(
@@ -68,7 +72,7 @@ impl Shard {
         outgoing.retain = true;
         let mut admission = AdmissionResult::default();
         self.sessions.admit_retained_message(
-            &mut self.watch,
+            &mut self.monitoring,
             &self.settings.sessions,
             cx,
             &outgoing,
@@ -78,9 +82,15 @@ impl Shard {
         if admission.is_refused() {
             return Err(Refusal::Limit);
         }
+
         let pending = PendingEntries::default();
-        let nothing = (Vec::new(), false);
-        self.enqueue_message(cx, outgoing.message, admission, &pending, nothing);
+        self.enqueue_message(
+            cx,
+            outgoing.message,
+            admission,
+            &pending,
+            (Vec::new(), false),
+        );
         Ok(())
     }
 
@@ -101,7 +111,7 @@ impl Shard {
         };
         let opened = SessionChange::Opened {
             client_id,
-            user: nobody(),
+            user: placeholder_owner(),
             durable: true,
         };
         self.record_changes(cx, id, [opened, SessionChange::State(state)]);
@@ -116,7 +126,7 @@ impl Shard {
         publish: &TopicPublish<'_>,
         stage: Stage,
     ) -> Result<(), Refusal> {
-        let slot = self.incomplete_session(id)?;
+        let slot = self.incomplete_session(id)?.slot;
         if rules::drops_offline(publish.qos, false, self.settings.sessions.queue_qos0) {
             return Err(Refusal::Qos0);
         }
@@ -124,6 +134,7 @@ impl Shard {
         if queue.is_some_and(|queue| rules::exceeds_limit(queue, (0, 0), publish.total_bytes())) {
             return Err(Refusal::Limit);
         }
+
         let target = SessionTarget {
             session: id,
             slot,
@@ -146,6 +157,7 @@ impl Shard {
         if stage != Stage::Queued && publish.qos > 0 {
             self.mark_as_sent(cx, id, slot, sequence, publish.packet_id);
         }
+
         if stage == Stage::Released && publish.qos == 2 {
             self.record_changes(cx, id, [SessionChange::DeliveryReceived { sequence }]);
         }
@@ -162,18 +174,24 @@ impl Shard {
         sequence: Sequence,
         packet_id: u16,
     ) {
-        let Some(session) = self.queues.session((id, slot)) else {
+        let Some(session) = self.queues.session(QueueRef { id, slot }) else {
             return;
         };
+        // A packet identifier is derived from the entry's sequence. Find the offset that gives this
+        // entry the identifier that the client knows.
         let counter = (sequence.0 >> SESSION_FLAG_BITS) % PACKET_IDS;
-        let by = (u64::from(packet_id) + PACKET_IDS - counter) % PACKET_IDS;
-        let by = u16::try_from(by).unwrap_or(0);
+        let offset =
+            u16::try_from((u64::from(packet_id) + PACKET_IDS - counter) % PACKET_IDS).unwrap_or(0);
         let known = session.in_flight.packet_id_offsets();
-        if known.last().map_or(0, |last| last.by) != by && known.len() < SHIFTS_MAX {
+        if known.last().map_or(0, |last| last.by) != offset && known.len() < SHIFTS_MAX {
             let mut shifts = known.to_vec();
-            shifts.push(Shift { from: sequence, by });
+            shifts.push(Shift {
+                from: sequence,
+                by: offset,
+            });
             self.record_changes(cx, id, [SessionChange::Renumbered { shifts }]);
         }
+
         let below = Sequence(sequence.0 + 1);
         self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, true);
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
@@ -188,9 +206,9 @@ impl Shard {
         id: QueueId,
         mut subscription: Subscription,
     ) -> Result<(), Refusal> {
-        let session = self.queues.session((id, self.incomplete_session(id)?));
-        let most = self.settings.sessions.subscriptions_max;
-        if session.is_some_and(|session| session.subscriptions.len() >= most) {
+        let session = self.queues.session(self.incomplete_session(id)?);
+        let subscriptions_max = self.settings.sessions.subscriptions_max;
+        if session.is_some_and(|session| session.subscriptions.len() >= subscriptions_max) {
             return Err(Refusal::Limit);
         }
         check_room(cx.log.may_grow(subscription.filter.len() as u64))?;
@@ -207,16 +225,18 @@ impl Shard {
     ) -> Result<(), Refusal> {
         let client_id = self
             .queues
-            .session((id, self.incomplete_session(id)?))
+            .session(self.incomplete_session(id)?)
             .ok_or(Refusal::Replaced)?
             .client_id
             .clone();
         check_room(cx.log.has_room(client_id.len() as u64))?;
         let expiry = completion.expiry.min(self.settings.sessions.expiry_max);
-        let elapsed_ms = completion
-            .remaining_ms
-            .filter(|_| expiry != NEVER_EXPIRES)
-            .map_or(0, |ms| (u64::from(expiry) * 1000).saturating_sub(ms));
+        let elapsed_ms = match completion.remaining_ms {
+            Some(remaining_ms) if expiry != NEVER_EXPIRES => {
+                (u64::from(expiry) * 1000).saturating_sub(remaining_ms)
+            }
+            Some(_) | None => 0,
+        };
         let state = SessionState {
             expiry,
             left_at: Some(cx.now.saturating_sub(elapsed_ms)),
@@ -238,13 +258,13 @@ impl Shard {
         Ok(())
     }
 
-    fn incomplete_session(&self, id: QueueId) -> Result<SlotIndex, Refusal> {
-        let is_incomplete = |slot: &SlotIndex| {
-            let session = self.queues.session((id, *slot));
-            session.is_some_and(|session| session.user == nobody())
-        };
-        let slot = self.queues.by_id.slot_of(&id);
-        slot.filter(is_incomplete).ok_or(Refusal::Replaced)
+    /// Finds a session whose import has begun and not finished.
+    fn incomplete_session(&self, id: QueueId) -> Result<QueueRef, Refusal> {
+        let session_ref = self.queues.by_id.ref_of(id).ok_or(Refusal::Replaced)?;
+        match self.queues.session(session_ref) {
+            Some(session) if session.user == placeholder_owner() => Ok(session_ref),
+            Some(_) | None => Err(Refusal::Replaced),
+        }
     }
 
     fn imported_publish(
@@ -271,10 +291,14 @@ impl Shard {
 }
 
 /// The owner of incomplete sessions. No certificate logs in with the empty name.
-fn nobody() -> Name {
+fn placeholder_owner() -> Name {
     SessionOwner::Certificate(Name::empty()).encode()
 }
 
 fn check_room(has_room: bool) -> Result<(), Refusal> {
-    has_room.then_some(()).ok_or(Refusal::DiskFull)
+    if has_room {
+        Ok(())
+    } else {
+        Err(Refusal::DiskFull)
+    }
 }

@@ -4,15 +4,15 @@ use bytes::Bytes;
 use menzil_model::fact::{Kept, Subscription};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
-use super::super::Shard;
-use super::super::queues::Queues;
 use super::Sessions;
 use super::apply::item_for_retained_message;
 use super::open::session_expires_at;
 use crate::api::Context;
-use crate::mqtt::{EndReason, RetainedSearchBudget, RetainedSearchResult, SessionOutput};
+use crate::mqtt::{EndReason, RetainedSearchBudget, SessionOutput};
 use crate::queue::Queue;
+use crate::shard::Shard;
 use crate::shard::operator::peek::PeekedEntry;
+use crate::shard::queues::Queues;
 use crate::topology::VIEW_PAGE_SLOTS;
 use crate::{Effects, Log};
 
@@ -90,9 +90,9 @@ pub struct RetainedSlice {
 impl Shard {
     /// Returns all sessions, sorted by client identifier.
     pub fn sessions(&self) -> Vec<SessionSummary> {
-        let mut all: Vec<_> = self.queues.by_id.values().filter_map(summary_of).collect();
-        all.sort_unstable_by(|a, b| a.client_id.cmp(&b.client_id));
-        all
+        let mut summaries: Vec<_> = self.queues.by_id.values().filter_map(summary_of).collect();
+        summaries.sort_unstable_by(|a, b| a.client_id.cmp(&b.client_id));
+        summaries
     }
 
     /// Returns the number of sessions.
@@ -103,11 +103,11 @@ impl Shard {
     /// Returns one page of sessions, like [`Shard::view_queues`].
     pub fn view_sessions(&self, from: usize) -> Option<Vec<SessionSummary>> {
         let table = &self.queues.by_id;
-        let some = table.values_in_slots(from, VIEW_PAGE_SLOTS)?;
+        let resident = table.values_in_slots(from, VIEW_PAGE_SLOTS)?;
         let dormant = table
             .dormant_in_slots(from, VIEW_PAGE_SLOTS)
             .filter_map(|session| summary_of(&table.rebuild(session)));
-        Some(some.filter_map(summary_of).chain(dormant).collect())
+        Some(resident.filter_map(summary_of).chain(dormant).collect())
     }
 
     /// Returns the session with this client identifier.
@@ -127,17 +127,17 @@ impl Shard {
             .queue_of_client(&self.queues, client_id)?
             .role
             .session()?;
-        let some = session
+        let subscriptions = session
             .subscriptions
             .iter()
-            .filter(|(_, one)| !one.options.is_ended())
+            .filter(|(_, subscribed)| !subscribed.options.is_ended())
             .take(count)
             .map(|(filter, subscribed)| Subscription {
                 filter: filter.clone(),
                 options: subscribed.options.0,
                 id: subscribed.id,
             });
-        Some(some.collect())
+        Some(subscriptions.collect())
     }
 
     /// Ends a client's session and connection, and publishes its will (MQTT-3.1.2-8).
@@ -168,16 +168,19 @@ impl Shard {
 
     /// Returns the next retained messages that match a valid filter, after the topic `behind`.
     pub fn view_retained(&self, filter: &[u8], behind: Option<&[u8]>) -> RetainedSlice {
-        let mut left = RETAINED_PAGE_BUDGET;
-        let RetainedSearchResult {
-            found,
-            resume_after: behind,
-        } = self
+        let mut budget = RETAINED_PAGE_BUDGET;
+        let result = self
             .sessions
             .retained
-            .find_matching_topics(filter, behind, &mut left);
-        let found = found.into_iter().map(retained_view).collect();
-        RetainedSlice { found, behind }
+            .find_matching_topics(filter, behind, &mut budget);
+        RetainedSlice {
+            found: result
+                .found
+                .into_iter()
+                .map(|(topic, kept)| retained_view(topic, kept))
+                .collect(),
+            behind: result.resume_after,
+        }
     }
 
     /// Returns the next level below `prefix`, which is empty or ends in `/`, that has retained
@@ -194,9 +197,7 @@ impl Shard {
         let (topics_below, has_more) = retained.count_below(&topic);
         Some(RetainedLevel {
             name: name.to_vec(),
-            retained: retained
-                .get(&topic)
-                .map(|kept| retained_view((topic, kept))),
+            retained: retained.get(&topic).map(|kept| retained_view(topic, kept)),
             topics_below,
             has_more,
         })
@@ -221,7 +222,7 @@ impl Shard {
     ) -> RetainedSlice {
         let slice = self.view_retained(filter, behind);
         if !slice.found.is_empty() {
-            let topics = slice.found.iter().map(|one| one.topic.clone());
+            let topics = slice.found.iter().map(|retained| retained.topic.clone());
             let facts = topics.map(|topic| Fact::Retained { topic, kept: None });
             let mut cx = Context { now, log, effects };
             self.journal_and_apply(&mut cx, Fact::Group(facts.collect()), true);
@@ -240,7 +241,7 @@ impl Sessions {
     }
 }
 
-fn retained_view((topic, kept): (Vec<u8>, Kept)) -> RetainedView {
+fn retained_view(topic: Vec<u8>, kept: Kept) -> RetainedView {
     RetainedView {
         topic: topic.into(),
         qos: kept.qos,
@@ -256,7 +257,7 @@ fn summary_of(queue: &Queue) -> Option<SessionSummary> {
         client_id: session.client_id.clone(),
         user: session.user.clone(),
         durable: queue.definition.durable,
-        connection: session.connection.map(|link| link.connection),
+        connection: session.connection.map(|client| client.connection),
         expiry: session.state.expiry,
         left_at: session.state.left_at,
         ends_at: session_expires_at(&session.state),

@@ -37,12 +37,12 @@ use menzil_model::{ConnectionId, Map, Name, QueueId};
 
 use super::Shard;
 use super::clients::Clients;
-use super::queues::Queues;
+use super::queues::{QueueRef, Queues};
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    DeliveryFlags, InFlightMessage, RetainedTopics, Session, SessionRequest, SharedSubscriptions,
-    SubscriptionTree, Translation, split_shared_filter,
+    DeliveryFlags, InFlightMessage, RetainedTopics, Session, SessionRequest, SessionTarget,
+    SharedSubscriptions, SubscriptionTree, Translation, split_shared_filter,
 };
 use crate::topology::TrieScratch;
 
@@ -125,7 +125,7 @@ pub(crate) struct Sessions {
     tree: SubscriptionTree,
     scratch: TrieScratch,
     /// A buffer for the fast path's action for each session, reused between publishes.
-    steps: Vec<fast_path::FastPathAction>,
+    fast_path_actions: Vec<fast_path::FastPathAction>,
     retained: RetainedTopics,
     searches: retain::RetainedSearchLimiter,
     /// The total size of the retained messages.
@@ -165,17 +165,18 @@ impl Shard {
             self.open_session(cx, connection, &open);
             return;
         }
-        let Some(at) = self.clients.session_of(connection) else {
+        let Some(session_ref) = self.clients.session_of(connection) else {
             // The connection is being closed; requests that were already under way are ignored.
             return;
         };
+
         match request {
             SessionRequest::Open(_) => {}
             SessionRequest::Restrict(rights) => {
-                self.set_session_topic_rules(cx, at, Some(rights), false);
+                self.set_session_topic_rules(cx, session_ref, Some(rights), false);
             }
             SessionRequest::Leave { with_will, expiry } => {
-                self.compact_previous_session(at.1);
+                self.compact_previous_session(session_ref.slot);
                 self.disconnect_session(cx, connection, with_will, expiry);
             }
             SessionRequest::Subscribe {
@@ -183,26 +184,29 @@ impl Shard {
                 id,
                 filters,
             } => {
-                self.compact_previous_session(at.1);
-                self.subscribe(cx, connection, at, packet_id, id, filters);
+                self.compact_previous_session(session_ref.slot);
+                self.subscribe(cx, connection, session_ref, packet_id, id, filters);
             }
             SessionRequest::Unsubscribe { packet_id, filters } => {
-                self.unsubscribe(cx, connection, at, packet_id, filters);
+                self.unsubscribe(cx, connection, session_ref, packet_id, filters);
             }
             SessionRequest::Acknowledge { packet_id } => {
-                let is_qos1 =
-                    |one: &InFlightMessage| DeliveryFlags::from_sequence(one.sequence).qos == 1;
-                self.settle_in_flight_packet(cx, connection, at, packet_id, is_qos1);
+                let is_qos1 = |message: &InFlightMessage| {
+                    DeliveryFlags::from_sequence(message.sequence).qos == 1
+                };
+                self.settle_in_flight_packet(cx, connection, session_ref, packet_id, is_qos1);
             }
             SessionRequest::Received {
                 packet_id,
                 is_refused,
-            } => self.handle_pubrec(cx, connection, at, packet_id, is_refused),
+            } => self.handle_pubrec(cx, connection, session_ref, packet_id, is_refused),
             SessionRequest::Release { packet_id } => {
-                self.handle_pubrel(cx, connection, at, packet_id);
+                self.handle_pubrel(cx, connection, session_ref, packet_id);
             }
             SessionRequest::Complete { packet_id } => {
-                self.settle_in_flight_packet(cx, connection, at, packet_id, |one| one.is_released);
+                self.settle_in_flight_packet(cx, connection, session_ref, packet_id, |message| {
+                    message.is_released
+                });
             }
         }
     }
@@ -218,24 +222,38 @@ impl Shard {
     }
 }
 
+impl SessionTarget {
+    #[inline]
+    fn session_ref(&self) -> QueueRef {
+        QueueRef {
+            id: self.session,
+            slot: self.slot,
+        }
+    }
+}
+
 impl Clients {
-    fn session_of(&self, connection: ConnectionId) -> Option<(QueueId, SlotIndex)> {
+    fn session_of(&self, connection: ConnectionId) -> Option<QueueRef> {
         self.connections.get(&connection)?.session
     }
 }
 
 impl Queues {
-    fn session(&self, (id, slot): (QueueId, SlotIndex)) -> Option<&Session> {
-        self.by_id.get_by_slot(slot, id)?.role.session()
+    fn find_session(&self, id: QueueId) -> Option<&Session> {
+        self.by_id.get(&id)?.role.session()
     }
 
-    fn session_mut(&mut self, (id, slot): (QueueId, SlotIndex)) -> Option<&mut Session> {
-        self.by_id.get_by_slot_mut(slot, id)?.role.session_mut()
+    fn session(&self, session_ref: QueueRef) -> Option<&Session> {
+        self.by_id.get_by_ref(session_ref)?.role.session()
+    }
+
+    fn session_mut(&mut self, session_ref: QueueRef) -> Option<&mut Session> {
+        self.by_id.get_by_ref_mut(session_ref)?.role.session_mut()
     }
 
     /// Whether changes to the session are written to the journal.
-    fn is_session_durable(&self, (id, slot): (QueueId, SlotIndex)) -> bool {
-        let queue = self.by_id.get_by_slot(slot, id);
+    fn is_session_durable(&self, session_ref: QueueRef) -> bool {
+        let queue = self.by_id.get_by_ref(session_ref);
         queue.is_some_and(|queue| queue.definition.durable)
     }
 }
@@ -258,22 +276,26 @@ impl Sessions {
                 continue;
             };
             assert_eq!(self.clients.get(&session.client_id), Some(id));
-            let out = &session.in_flight;
-            out.check_invariants(|sequence| queue.index.is_unacked(sequence));
-            let messages = out.iter().filter(|one| !one.is_reservation()).count();
+            let in_flight = &session.in_flight;
+            in_flight.check_invariants(|sequence| queue.index.is_unacked(sequence));
+            let messages = in_flight
+                .iter()
+                .filter(|message| !message.is_reservation())
+                .count();
             assert_eq!(messages as u64, queue.index.unsettled_count());
-            let all = session.subscriptions.iter();
-            subscriptions += all
-                .filter(|(filter, one)| {
-                    split_shared_filter(filter).is_none() && !one.options.is_suspended()
+            subscriptions += session
+                .subscriptions
+                .iter()
+                .filter(|(filter, subscription)| {
+                    split_shared_filter(filter).is_none() && !subscription.options.is_suspended()
                 })
                 .count();
             if let Some(client) = session.connection {
                 let connection = clients.connections.get(&client.connection);
-                let known = connection.and_then(|connection| connection.session);
-                assert_eq!(known.map(|(known, _)| known), Some(*id));
-                if let Some(at) = known {
-                    let stop = queues.session_stop_reason(clients, 0, &client, at);
+                let attached = connection.and_then(|connection| connection.session);
+                assert_eq!(attached.map(|attached| attached.id), Some(*id));
+                if let Some(session_ref) = attached {
+                    let stop = queues.session_stop_reason(clients, 0, &client, session_ref);
                     assert!(stop.is_some(), "a session has an entry and a client");
                 }
             }

@@ -3,12 +3,11 @@
 use menzil_model::fact::{SessionChange, SessionState};
 use menzil_model::{ConnectionId, Fact, QueueId};
 
-use super::super::queues::Queues;
-use super::super::{DiscardReason, Shard};
 use super::{SessionSettings, Sessions};
 use crate::api::{Context, Effects, Log};
-use crate::memory::SlotIndex;
 use crate::mqtt::{EndReason, SessionConnection, SessionOpen, SessionOutput, SessionOwner};
+use crate::shard::queues::{QueueRef, Queues};
+use crate::shard::{DiscardReason, Shard};
 
 /// The expiry interval of a session that never expires.
 pub(super) const NEVER_EXPIRES: u32 = u32::MAX;
@@ -38,6 +37,7 @@ impl Shard {
             cx.send_to_mqtt_client(connection, 0, SessionOutput::Ended(EndReason::NoRoom));
             return;
         }
+
         if self
             .sessions
             .would_take_over_bridge_session(&self.queues, open)
@@ -46,56 +46,68 @@ impl Shard {
             cx.send_to_mqtt_client(connection, 0, ended);
             return;
         }
+
         self.clients
             .open_connection(&self.settings, connection, open.user.clone(), false);
         if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
             // Another user must not get messages that were queued under the owner's permissions.
             let session = self.queues.session_by_id(id);
-            let is_foreign =
+            let has_other_owner =
                 session.is_some_and(|session| !SessionOwner::is_same(&session.user, &open.user));
-            if is_foreign {
-                self.watch
-                    .record_backlog_discard(&self.queues, id, DiscardReason::SessionReplaced);
+            if has_other_owner {
+                self.monitoring.record_backlog_discard(
+                    &self.queues,
+                    id,
+                    DiscardReason::SessionReplaced,
+                );
             }
-            self.take_over_session(cx, id, open.clean_start || is_foreign);
+            self.take_over_session(cx, id, open.clean_start || has_other_owner);
         }
+
         // Closing the previous connection may have ended the session.
         let existing = self.sessions.clients.get(&open.client_id).copied();
-        let present = existing.and_then(|id| Some((id, self.queues.by_id.slot_of(&id)?)));
-        let at = match present {
-            Some(at) => Some(self.resume_session(cx, at, open)),
+        let present = existing.and_then(|id| self.queues.by_id.ref_of(id));
+        let opened = match present {
+            Some(session_ref) => Some((session_ref, self.resume_session(cx, session_ref, open))),
             None => self.create_session(cx, open),
         };
-        let Some((at, after)) = at else {
+        let Some((session_ref, after)) = opened else {
             return;
         };
-        self.end_hold(connection, at.0, cx.log);
-        self.compact_previous_session(at.1);
-        self.set_session_topic_rules(cx, at, open.rights.clone(), true);
-        self.attach_connection(at, connection, (open.receive_max, open.repeats_refused));
+
+        self.end_hold(connection, session_ref.id, cx.log);
+        self.compact_previous_session(session_ref.slot);
+        self.set_session_topic_rules(cx, session_ref, open.rights.clone(), true);
+        self.attach_connection(
+            session_ref,
+            connection,
+            open.receive_max,
+            open.repeats_refused,
+        );
         let output = SessionOutput::Opened {
             session_present: present.is_some(),
         };
         cx.send_to_mqtt_client(connection, after.max(self.sessions.ended_index), output);
-        self.start_session_deliveries(at.0);
+        self.start_session_deliveries(session_ref.id);
     }
 
-    /// Makes an open connection that of the session's client.
+    /// Attaches an open connection to a session.
     pub(super) fn attach_connection(
         &mut self,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         connection: ConnectionId,
-        (receive_max, repeats_refused): (u16, bool),
+        receive_max: u16,
+        repeats_refused: bool,
     ) {
         let Some(slot) = self.clients.connections.slot_of(&connection) else {
             return;
         };
         if let Some(state) = self.clients.connections.get_by_slot_mut(slot, connection) {
-            state.session = Some(at);
+            state.session = Some(session_ref);
             state.spend_flow_credit(self.sessions.qos0.withheld_flow_credit_bytes());
         }
         let bytes_max = u32::try_from(self.settings.sessions.bytes_max).unwrap_or(u32::MAX);
-        if let Some(session) = self.queues.session_mut(at) {
+        if let Some(session) = self.queues.session_mut(session_ref) {
             session.left_in_flight = Vec::new();
             session.connects += 1;
             session.connection = Some(SessionConnection {
@@ -117,38 +129,39 @@ impl Shard {
 
     /// Closes the session's connection in favour of a new one. With `ends`, also ends the session.
     fn take_over_session(&mut self, cx: &mut Context<'_>, id: QueueId, ends: bool) {
-        if let Some(client) = self.pending_owner_of(id) {
+        if let Some(client) = self.resumption.pending_owner_of(id) {
             self.abandon_pending_client(cx, client);
         }
         let queue = self.queues.by_id.get(&id);
-        let link = queue.and_then(|queue| queue.role.session()?.connection);
-        if let Some(link) = link {
+        let client = queue.and_then(|queue| queue.role.session()?.connection);
+        if let Some(client) = client {
             let output = SessionOutput::Ended(EndReason::TakenOver);
-            cx.send_to_mqtt_client(link.connection, 0, output);
-            self.disconnect_session(cx, link.connection, true, None);
+            cx.send_to_mqtt_client(client.connection, 0, output);
+            self.disconnect_session(cx, client.connection, true, None);
         }
         if ends && self.queues.by_id.contains_key(&id) {
             self.end_session(cx, id, true);
         }
     }
 
-    /// Resumes a session. Returns it with the journal index that the CONNACK waits for.
+    /// Resumes a session. Returns the journal index that the CONNACK waits for.
     fn resume_session(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         open: &SessionOpen,
-    ) -> ((QueueId, SlotIndex), u64) {
+    ) -> u64 {
         let state = self.settings.sessions.initial_session_state(open);
-        self.queues.suspect_queued_messages(at);
-        (at, self.journal_session_state(cx, at, state))
+        self.queues.recheck_queued_messages(session_ref);
+        self.journal_session_state(cx, session_ref, state)
     }
 
+    /// Creates a session. Returns it with the journal index that the CONNACK waits for.
     fn create_session(
         &mut self,
         cx: &mut Context<'_>,
         open: &SessionOpen,
-    ) -> Option<((QueueId, SlotIndex), u64)> {
+    ) -> Option<(QueueRef, u64)> {
         let state = self.settings.sessions.initial_session_state(open);
         let id = QueueId(self.next_queue);
         let durable = state.expiry > 0;
@@ -166,7 +179,7 @@ impl Shard {
         });
         let after = self.journal_and_apply(cx, Fact::Group(facts.to_vec()), is_written);
         let slot = self.queues.by_id.slot_of(&id)?;
-        Some(((id, slot), after))
+        Some((QueueRef { id, slot }, after))
     }
 
     /// Records a session's expiry, will and disconnect time. Returns the journal index, or 0 if
@@ -174,21 +187,25 @@ impl Shard {
     pub(super) fn journal_session_state(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         state: SessionState,
     ) -> u64 {
         let had_will = self
             .queues
-            .session(at)
+            .session(session_ref)
             .is_some_and(|session| session.state.will.is_some());
-        let is_written = self.queues.is_session_durable(at) || state.will.is_some() || had_will;
+        let is_written =
+            self.queues.is_session_durable(session_ref) || state.will.is_some() || had_will;
         let fact = |state| Fact::Session {
-            session: at.0,
+            session: session_ref.id,
             change: SessionChange::State(state),
         };
-        if !self.lockout.interrupted_sessions.contains(&at.0) {
+        if !self.lockout.interrupted_sessions.contains(&session_ref.id) {
             return self.journal_and_apply(cx, fact(state), is_written);
         }
+
+        // The broker closed this client's connection. The disconnect time stays out of the journal,
+        // so that the session's timers start again after a restart.
         let stored = SessionState {
             left_at: None,
             ..state.clone()
@@ -206,102 +223,113 @@ impl Shard {
         with_will: bool,
         expiry: Option<u32>,
     ) {
-        let Some(at) = self.clients.session_of(connection) else {
+        let Some(session_ref) = self.clients.session_of(connection) else {
             return;
         };
         let is_interrupted = self.clients.is_closed_by_broker(connection);
         self.drop_connection(cx, connection);
         self.sessions.resent.remove(&connection);
-        let now = cx.now;
+
         let expiry_max = self.settings.sessions.expiry_max;
-        let Some(session) = self.queues.session_mut(at) else {
+        let Some(session) = self.queues.session_mut(session_ref) else {
             return;
         };
         session.connection = None;
         session.route = None;
-        let out = session.in_flight.take_all();
+        let in_flight = session.in_flight.take_all();
         let mut state = session.state.clone();
-        state.left_at = Some(now);
-        if let Some(expiry) = expiry.filter(|_| state.expiry > 0) {
+        state.left_at = Some(cx.now);
+        if let Some(expiry) = expiry
+            && state.expiry > 0
+        {
             state.expiry = expiry.min(expiry_max);
         }
-        state.will.take_if(|_| !with_will);
-        if let Some(queue) = self.queues.by_id.get_by_slot_mut(at.1, at.0) {
-            for one in out.iter().filter(|one| !one.is_reservation()) {
-                queue.requeue(one.sequence);
+        if !with_will {
+            state.will = None;
+        }
+
+        let sent = in_flight
+            .iter()
+            .filter(|message| !message.is_reservation())
+            .map(|message| message.sequence);
+        if let Some(queue) = self.queues.by_id.get_by_ref_mut(session_ref) {
+            for sequence in sent.clone() {
+                queue.requeue(sequence);
             }
             queue.index.compact_requeued_entries();
         }
-        let sent = out.iter().filter(|one| !one.is_reservation());
-        self.record_session_requeues(at.0, sent.map(|one| one.sequence));
-        let is_over = state.expiry == 0;
-        let is_due = state.will.as_ref().is_some_and(|will| will.delay == 0);
-        let will = state.will.take_if(|_| is_due || is_over);
-        self.handle_shared_member_disconnect(cx, at.0);
+        self.record_session_requeues(session_ref.id, sent);
+
+        let ends_session = state.expiry == 0;
+        let is_will_due = state.will.as_ref().is_some_and(|will| will.delay == 0);
+        let will = if is_will_due || ends_session {
+            state.will.take()
+        } else {
+            None
+        };
+        self.handle_shared_member_disconnect(cx, session_ref.id);
         if let Some(will) = will {
             // Publish the will before journaling its removal, or a crash in between would lose it.
-            self.publish_will(cx, at.0, &will, is_interrupted);
+            self.publish_will(cx, session_ref.id, &will, is_interrupted);
         }
-        if is_over {
-            self.end_session(cx, at.0, false);
+
+        if ends_session {
+            self.end_session(cx, session_ref.id, false);
         } else {
             if is_interrupted && with_will && self.lockout.pauses_sessions() {
                 // As after a crash, its timers start when the client can return.
                 state.left_at = None;
-                self.lockout.sessions.insert(at.0);
+                self.lockout.sessions.insert(session_ref.id);
             } else if is_interrupted && with_will {
-                self.lockout.interrupted_sessions.insert(at.0);
+                self.lockout.interrupted_sessions.insert(session_ref.id);
             }
-            self.journal_session_state(cx, at, state);
-            self.queues.reset_queue_timer(at.0);
+            self.journal_session_state(cx, session_ref, state);
+            self.queues.reset_queue_timer(session_ref.id);
         }
     }
 
     /// Deletes a session with its messages and subscriptions. With `with_will`, publishes its will.
     pub(super) fn end_session(&mut self, cx: &mut Context<'_>, id: QueueId, with_will: bool) {
-        let Some(slot) = self.queues.by_id.slot_of(&id) else {
+        let Some(session_ref) = self.queues.by_id.ref_of(id) else {
             return;
         };
-        let at = (id, slot);
-        let will = self
-            .queues
-            .session(at)
-            .and_then(|session| session.state.will.clone());
-        let had_will = self
-            .queues
-            .session(at)
-            .is_some_and(|session| session.had_will);
-        if let Some(will) = will.filter(|_| with_will) {
+        let session = self.queues.session(session_ref);
+        let will = session.and_then(|session| session.state.will.clone());
+        let had_will = session.is_some_and(|session| session.had_will);
+        if with_will && let Some(will) = will {
             self.publish_will(cx, id, &will, false);
         }
+
         // No other member may get an entry that was sent with QoS 2 (MQTT-4.8.2-5).
-        self.return_to_shared_queues(cx, at, |flags, was_sent, _| !was_sent || flags.qos == 1);
-        let shares = !self.queues.shared_filters_of_session(id).is_empty();
-        let is_written = self.queues.is_session_durable(at) || had_will;
+        self.return_to_shared_queues(cx, session_ref, |flags, was_sent, _| {
+            !was_sent || flags.qos == 1
+        });
+        let has_shared_subscription = !self.queues.shared_filters_of_session(id).is_empty();
+        let is_written = self.queues.is_session_durable(session_ref) || had_will;
         let fact = Fact::Session {
             session: id,
             change: SessionChange::Ended,
         };
         let index = self.journal_and_apply(cx, fact, is_written);
         self.sessions.ended_index = self.sessions.ended_index.max(index);
-        if shares {
+        if has_shared_subscription {
             self.delete_unused_shared_queues(cx);
         }
     }
 
     /// Handles a session's timer: expires the session or publishes its delayed will.
     pub(crate) fn handle_session_timer(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let Some(slot) = self.queues.by_id.slot_of(&id) else {
+        let Some(session_ref) = self.queues.by_id.ref_of(id) else {
             return;
         };
-        let at = (id, slot);
         let Some(session) = self
             .queues
-            .session(at)
+            .session(session_ref)
             .filter(|session| session.connection.is_none())
         else {
             return;
         };
+
         let mut state = session.state.clone();
         if let Some(due_at) = session_expires_at(&state)
             && due_at <= cx.now
@@ -311,27 +339,31 @@ impl Shard {
                     self.lockout.sessions.insert(id);
                 } else if let Some(will) = state.will.take() {
                     self.publish_will(cx, id, &will, false);
-                    self.journal_session_state(cx, at, state.clone());
+                    self.journal_session_state(cx, session_ref, state.clone());
                 }
                 return self.set_disconnect_time(cx, id, state, None);
             }
             self.queues.counters.sessions_expired += 1;
             if state.expiry >= self.settings.sessions.expiry_max {
-                self.watch
-                    .record_backlog_discard(&self.queues, id, DiscardReason::SessionExpiry);
+                self.monitoring.record_backlog_discard(
+                    &self.queues,
+                    id,
+                    DiscardReason::SessionExpiry,
+                );
             }
             self.end_session(cx, id, true);
             return;
         }
+
         if will_due_at(&state).is_some_and(|due| due <= cx.now)
             && let Some(will) = &state.will
         {
             self.publish_will(cx, id, will, false);
-            let without = SessionState {
+            let without_will = SessionState {
                 will: None,
                 ..state.clone()
             };
-            self.journal_session_state(cx, at, without);
+            self.journal_session_state(cx, session_ref, without_will);
         }
     }
 
@@ -347,7 +379,7 @@ impl Shard {
             {
                 continue;
             }
-            if self.pending_owner_of(id).is_some() {
+            if self.resumption.pending_owner_of(id).is_some() {
                 self.handle_shared_member_disconnect(cx, id);
             } else {
                 self.mark_session_offline(cx, id);
@@ -359,13 +391,11 @@ impl Shard {
 
     /// Starts the timers of a session whose connection ended with an earlier process or leader.
     pub(crate) fn mark_session_offline(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let state = self
-            .queues
-            .session_by_id(id)
-            .map(|session| session.state.clone());
         // A disconnect time in the future means that the clock was set back.
-        let leaves_now = |state: &SessionState| state.left_at.is_none_or(|at| at > cx.now);
-        if let Some(state) = state.filter(leaves_now) {
+        if let Some(session) = self.queues.session_by_id(id)
+            && session.state.left_at.is_none_or(|left_at| left_at > cx.now)
+        {
+            let state = session.state.clone();
             self.set_disconnect_time(cx, id, state, Some(cx.now));
         }
         self.handle_shared_member_disconnect(cx, id);
@@ -380,7 +410,8 @@ impl Shard {
         let ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
         for id in ids {
             if let Some(session) = self.queues.session_by_id(id)
-                && session_expires_at(&session.state).is_some_and(|at| at <= now + LOGIN_MS)
+                && session_expires_at(&session.state)
+                    .is_some_and(|expires_at| expires_at <= now + LOGIN_MS)
             {
                 self.renew_session(now, id, log, &mut Vec::new());
             }
@@ -402,6 +433,7 @@ impl Shard {
         let Some(left_at) = session.state.left_at else {
             return;
         };
+
         let mut state = session.state.clone();
         let mut elapsed_ms = now.saturating_sub(left_at);
         if let Some(will) = &mut state.will {
@@ -410,6 +442,7 @@ impl Shard {
             let seconds = u32::try_from(elapsed_ms / 1000).unwrap_or(u32::MAX);
             will.delay = will.delay.min(state.expiry).saturating_sub(seconds);
         }
+
         if elapsed_ms < RENEWAL_INTERVAL_MS || matches!(state.expiry, 0 | NEVER_EXPIRES) {
             return;
         }
@@ -433,11 +466,7 @@ impl Shard {
     /// Whether an external backend accepted the last login to this session.
     #[doc(hidden)]
     pub fn has_external_owner(&self, id: QueueId) -> bool {
-        let session = self
-            .queues
-            .by_id
-            .get(&id)
-            .and_then(|queue| queue.role.session());
+        let session = self.queues.find_session(id);
         session.is_some_and(|session| SessionOwner::is_external(&session.user))
     }
 
@@ -463,15 +492,16 @@ impl Shard {
 }
 
 impl Queues {
-    /// Checkpoints do not record which queued messages predate a loss of permission
-    /// (`revoked_below`), so a session that is resumed assumes that any of them may.
-    pub(super) fn suspect_queued_messages(&mut self, (id, slot): (QueueId, SlotIndex)) {
-        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
+    /// Makes a resumed session with a suspended subscription check each queued message before its
+    /// delivery. Checkpoints do not record which messages predate the loss of permission
+    /// (`revoked_below`), so any of them may.
+    pub(super) fn recheck_queued_messages(&mut self, session_ref: QueueRef) {
+        let Some(queue) = self.by_id.get_by_ref_mut(session_ref) else {
             return;
         };
         let end = queue.sequence_for_new_message(0, 0, 0);
-        let session = queue.role.session_mut();
-        if let Some(session) = session.filter(|one| one.subscriptions.has_suspended_subscription())
+        if let Some(session) = queue.role.session_mut()
+            && session.subscriptions.has_suspended_subscription()
         {
             session.revoked_below = end;
         }
@@ -498,17 +528,17 @@ impl Sessions {
         cx: &Context<'_>,
         open: &SessionOpen,
     ) -> bool {
-        let will = open.will.as_ref().map(|will| will.message.total_bytes());
-        let known = self.queue_of_client(queues, &open.client_id);
-        let is_free = if known.is_some_and(|queue| queue.definition.durable) {
-            will.is_none_or(|bytes| bytes <= SMALL_WILL_BYTES)
+        let will_bytes = open.will.as_ref().map(|will| will.message.total_bytes());
+        let existing = self.queue_of_client(queues, &open.client_id);
+        let needs_no_room = if existing.is_some_and(|queue| queue.definition.durable) {
+            will_bytes.is_none_or(|bytes| bytes <= SMALL_WILL_BYTES)
         } else {
-            will.is_none() && open.expiry.min(settings.expiry_max) == 0
+            will_bytes.is_none() && open.expiry.min(settings.expiry_max) == 0
         };
-        is_free
+        needs_no_room
             || cx
                 .log
-                .may_grow(open.client_id.len() as u64 + will.unwrap_or(0))
+                .may_grow(open.client_id.len() as u64 + will_bytes.unwrap_or(0))
     }
 }
 
@@ -525,8 +555,10 @@ impl SessionSettings {
 
 /// Returns when an offline session expires.
 pub(super) fn session_expires_at(state: &SessionState) -> Option<u64> {
-    let expiry = Some(state.expiry).filter(|expiry| *expiry != NEVER_EXPIRES)?;
-    Some(state.left_at? + u64::from(expiry) * 1000)
+    if state.expiry == NEVER_EXPIRES {
+        return None;
+    }
+    Some(state.left_at? + u64::from(state.expiry) * 1000)
 }
 
 /// Returns when an offline session's will is due.

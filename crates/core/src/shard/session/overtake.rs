@@ -10,14 +10,13 @@
 use bytes::Bytes;
 use menzil_model::QueueId;
 
-use super::super::Shard;
-use super::super::queues::Queues;
 use super::assign::{ASSIGNED_READY_MAX, SharedStrategy};
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
-use crate::memory::SlotIndex;
 use crate::mqtt::{DeliveryFlags, GroupMember, SessionConnection};
 use crate::queue::mqtt_session_sequence;
+use crate::shard::Shard;
+use crate::shard::queues::{QueueRef, Queues};
 
 impl Shard {
     /// Sends messages from the session's next shared subscription, ahead of the messages in its own
@@ -26,17 +25,18 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         client: &SessionConnection,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
     ) {
-        let Some(queue) = self.queues.by_id.get_by_slot(at.1, at.0) else {
+        let Some(queue) = self.queues.by_id.get_by_ref(session_ref) else {
             return;
         };
-        let session = queue.role.session();
-        let Some(session) =
-            session.filter(|session| session.subscriptions.has_shared_subscription())
-        else {
+        let Some(session) = queue.role.session() else {
             return;
         };
+        if !session.subscriptions.has_shared_subscription() {
+            return;
+        }
+
         // Send nothing out of order if the session's own queue is short, its client cannot accept
         // more, or shared messages assigned to it earlier are still unsent.
         if queue.index.ready_count() < ASSIGNED_READY_MAX
@@ -49,13 +49,17 @@ impl Shard {
         {
             return;
         }
+
         // In a cluster, redeliveries go first: a new leader must be able to tell from a packet
         // identifier which message a connected client holds.
-        let head = queue.index.head().filter(|_| self.queues.is_replicated);
-        if head.is_some_and(|head| queue.index.is_exempt_from_expiry(head)) {
+        if self.queues.is_replicated
+            && let Some(head) = queue.index.head()
+            && queue.index.is_exempt_from_expiry(head)
+        {
             return;
         }
-        let later = session
+
+        let next_group = session
             .subscriptions
             .shared_subscription_filters()
             .filter_map(|filter| {
@@ -64,14 +68,16 @@ impl Shard {
                     &self.settings.sessions,
                     cx.now,
                     filter,
-                    at.0,
+                    session_ref.id,
                 )
             })
-            .filter(|((id, _), _)| *id > session.last_group);
-        if let Some((group, member)) = later.min_by_key(|((id, _), _)| *id) {
-            while self.send_shared_message_early(cx, client, group, at.0, member) {}
-            self.queues.schedule_queue_at_slot(group.0, group.1);
-        } else if let Some(session) = self.queues.session_mut(at) {
+            .filter(|(group, _)| group.id > session.last_group)
+            .min_by_key(|(group, _)| group.id);
+        if let Some((group, member)) = next_group {
+            while self.send_shared_message_early(cx, client, group, session_ref.id, member) {}
+            self.queues.schedule_queue_at_slot(group.id, group.slot);
+        } else if let Some(session) = self.queues.session_mut(session_ref) {
+            // Each group has had its turn, so the next call starts with the first one.
             session.last_group = QueueId(0);
         }
     }
@@ -82,7 +88,7 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         client: &SessionConnection,
-        group: (QueueId, SlotIndex),
+        group: QueueRef,
         id: QueueId,
         member: GroupMember,
     ) -> bool {
@@ -100,17 +106,26 @@ impl Shard {
         if !self
             .queues
             .may_send_shared_message_early(cx.now, group, member)
-            || !self.queues.ensure_next_message_loaded(cx, group.0, group.1)
-            || !has_room
-            || !self.clients.session_has_credit(client)
         {
             return false;
         }
-        let assigned = self.assign_next_message_to_member(cx, group, id, member, None);
-        if assigned.is_some() {
-            self.deliver_entry(cx, client, (id, member.slot), assigned);
+
+        let is_loaded = self
+            .queues
+            .ensure_next_message_loaded(cx, group.id, group.slot);
+        if !is_loaded || !has_room || !self.clients.session_has_credit(client) {
+            return false;
         }
-        assigned.is_some()
+
+        let Some(sequence) = self.assign_next_message_to_member(cx, group, id, member, None) else {
+            return false;
+        };
+        let session_ref = QueueRef {
+            id,
+            slot: member.slot,
+        };
+        self.deliver_entry(cx, client, session_ref, Some(sequence));
+        true
     }
 }
 
@@ -124,16 +139,15 @@ impl Sessions {
         now: u64,
         filter: &Bytes,
         session: QueueId,
-    ) -> Option<((QueueId, SlotIndex), GroupMember)> {
+    ) -> Option<(QueueRef, GroupMember)> {
         let group = self.groups.get(filter)?;
         let is_sticky = settings.shared_strategy == SharedStrategy::Sticky;
         let mut rotation = group
             .connected_members()
             .take(if is_sticky { 1 } else { usize::MAX });
-        let id = group.queue?;
-        let queue = (id, queues.by_id.slot_of(&id)?);
+        let queue = queues.by_id.ref_of(group.queue?)?;
         // Skip the search for the member if the shared subscription's queue is empty.
-        queues.by_id.get_by_slot(queue.1, id)?.index.head()?;
+        queues.by_id.get_by_ref(queue)?.index.head()?;
         let (_, member) = rotation.find(|(id, _)| *id == session)?;
         queues
             .may_send_shared_message_early(now, queue, member)
@@ -147,21 +161,17 @@ impl Queues {
     fn may_send_shared_message_early(
         &self,
         now: u64,
-        (id, slot): (QueueId, SlotIndex),
+        group: QueueRef,
         member: GroupMember,
     ) -> bool {
-        let queue = self
-            .by_id
-            .get_by_slot(slot, id)
-            .filter(|_| !self.over_limit.is_suspended(id));
-        queue
-            .and_then(|queue| queue.index.head())
-            .is_some_and(|head| {
-                DeliveryFlags::from_sequence(head.sequence)
-                    .qos
-                    .min(member.options.qos())
-                    < 2
-                    && !head.has_expired(now)
-            })
+        if self.over_limit.is_suspended(group.id) {
+            return false;
+        }
+        let queue = self.by_id.get_by_ref(group);
+        let Some(head) = queue.and_then(|queue| queue.index.head()) else {
+            return false;
+        };
+        let published_qos = DeliveryFlags::from_sequence(head.sequence).qos;
+        published_qos.min(member.options.qos()) < 2 && !head.has_expired(now)
     }
 }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use menzil_model::ConnectionId;
 use menzil_model::mqtt::channel_of_topic;
 
-use super::super::queues::Queues;
-use super::super::{DiscardReason, Shard};
 use crate::budget::CpuBudget;
 use crate::mqtt::{Glob, SessionTarget, TopicPublish, TopicRoute};
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
+use crate::shard::queues::Queues;
+use crate::shard::{DiscardReason, Shard};
 
 /// The CPU time, in steps of [`crate::budget`], that one session's Redis glob patterns may always
 /// use for a message. It is about the cost of a delivery.
@@ -26,8 +26,9 @@ impl Shard {
     /// the patterns. Patterns are not written to the journal, so the session must end with its
     /// connection.
     pub fn set_session_patterns(&mut self, connection: ConnectionId, patterns: Arc<[Arc<Glob>]>) {
-        let at = self.clients.session_of(connection);
-        if let Some(session) = at.and_then(|at| self.queues.session_mut(at)) {
+        if let Some(session_ref) = self.clients.session_of(connection)
+            && let Some(session) = self.queues.session_mut(session_ref)
+        {
             session.patterns = (!patterns.is_empty()).then_some(patterns);
             self.sessions.has_patterns = true;
             self.topology.invalidate_routes();
@@ -47,12 +48,12 @@ impl Shard {
         connection: ConnectionId,
         publish: &TopicPublish<'_>,
     ) -> usize {
-        let Some(at) = self.clients.session_of(connection) else {
+        let Some(session_ref) = self.clients.session_of(connection) else {
             return 0;
         };
-        let route = self.cached_or_new_topic_route(at, publish);
+        let route = self.cached_or_new_topic_route(session_ref, publish);
         let count = route.sessions.len() + route.groups.len();
-        if let Some(session) = self.queues.session_mut(at) {
+        if let Some(session) = self.queues.session_mut(session_ref) {
             session.route = Some(route);
         }
         count
@@ -67,26 +68,33 @@ impl Queues {
     pub(super) fn apply_glob_filters_in_budget(
         &mut self,
         budget: &mut CpuBudget,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         topic: &[u8],
         route: &mut TopicRoute,
     ) {
         let channel = channel_of_topic(topic);
-        let steps_of = |this: &Self, target: &SessionTarget| {
-            let session = this.session((target.session, target.slot));
+        let steps_of = |target: &SessionTarget| {
+            let session = self.session(target.session_ref());
             session.map_or(0, |session| session.pattern_matching_cost(&channel))
         };
-        let all = route.sessions.iter().map(|target| steps_of(self, target));
-        let (count, steps) = all
-            .filter(|steps| *steps > GUARANTEED_STEPS)
-            .fold((0, 0), |(count, sum), steps| (count + 1, sum + steps));
-        if steps > budget.remaining_steps() {
-            let share = (budget.remaining_steps() / count).max(GUARANTEED_STEPS);
+
+        let mut costly_sessions = 0;
+        let mut costly_steps = 0;
+        for target in &route.sessions {
+            let steps = steps_of(target);
+            if steps > GUARANTEED_STEPS {
+                costly_sessions += 1;
+                costly_steps += steps;
+            }
+        }
+
+        if costly_steps > budget.remaining_steps() {
+            let share = (budget.remaining_steps() / costly_sessions).max(GUARANTEED_STEPS);
             route.is_single_use = true;
             route.sessions.retain(|target| {
-                let fits = steps_of(self, target) <= share;
+                let fits = steps_of(target) <= share;
                 if !fits {
-                    watch.record_discard(self, target.session, DiscardReason::PatternWork, 1);
+                    monitoring.record_discard(self, target.session, DiscardReason::PatternWork, 1);
                 }
                 fits
             });
@@ -99,20 +107,22 @@ impl Queues {
     /// CPU time used, in steps of [`crate::budget`].
     pub(super) fn apply_glob_filters(&self, topic: &[u8], route: &mut TopicRoute) -> u64 {
         let channel = channel_of_topic(topic);
-        let mut all_steps = 0;
+        let mut total_steps = 0;
         route.sessions.retain(|target| {
-            let Some(session) = self.session((target.session, target.slot)) else {
+            let Some(session) = self.session(target.session_ref()) else {
                 return true;
             };
             let patterns = session.patterns.as_deref().map_or(0, <[_]>::len) as u64;
             let steps = session.pattern_matching_cost(&channel) + patterns * PREFIX_STEPS;
             let is_admitted = session.redis_patterns_match(topic, &channel);
-            all_steps += steps;
+            total_steps += steps;
             // Count this CPU time again for each message: the Redis connection repeats the matching
             // to tell its client which patterns matched.
-            route.pattern_steps += if is_admitted { steps } else { 0 };
+            if is_admitted {
+                route.pattern_steps += steps;
+            }
             is_admitted
         });
-        all_steps
+        total_steps
     }
 }

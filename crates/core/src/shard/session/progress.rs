@@ -8,14 +8,13 @@
 //! and with QoS 0 it drops the message.
 
 use bytes::Bytes;
-use menzil_model::{ConnectionId, QueueId};
+use menzil_model::ConnectionId;
 
-use super::super::Shard;
-use super::super::queues::Queues;
 use super::Sessions;
 use crate::api::{Body, ChannelKey, Delivering, DeliveryRun, Effect, Effects, Log};
-use crate::memory::SlotIndex;
 use crate::mqtt::{Copy, SessionOutput, TopicPublish, TopicRoute, Verdict};
+use crate::shard::Shard;
+use crate::shard::queues::{QueueRef, Queues};
 
 /// The input that a resumed client's entry node sends again, and that has not arrived yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,26 +38,28 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let Some(at) = self.clients.session_of(connection) else {
+        let Some(session_ref) = self.clients.session_of(connection) else {
             return;
         };
         let is_resent = self
             .sessions
-            .take_resent(connection, |left| &mut left.publishes);
+            .take_resent(connection, |remaining| &mut remaining.publishes);
         if publish.qos == 0 && !publish.retain {
             self.queues.has_transient_messages = true;
-            if !is_resent || self.with_route(at, publish, Queues::stores_every_message) {
+            if !is_resent || self.with_route(session_ref, publish, Queues::stores_every_message) {
                 self.publish_topic(now, connection, publish, log, effects);
             }
             return self.clients.count_session_publish(connection, false, None);
         }
+
         let mut held = HeldEffects::new(effects, 0);
         if publish.qos != 1 {
             held.after = after;
-            self.with_route(at, publish, |queues, route| {
+            self.with_route(session_ref, publish, |queues, route| {
                 queues.hold_transient_deliveries(route, publish.qos, after);
             });
         }
+
         if publish.qos == 1 && is_resent {
             self.publish_as_duplicate(now, connection, publish, log, &mut held);
         } else {
@@ -77,8 +78,8 @@ impl Shard {
     #[doc(hidden)]
     pub fn count_discarded_publish(&mut self, connection: ConnectionId, code: u8) {
         self.sessions
-            .take_resent(connection, |left| &mut left.publishes);
-        let code = Some(code).filter(|code| *code != 0);
+            .take_resent(connection, |remaining| &mut remaining.publishes);
+        let code = if code == 0 { None } else { Some(code) };
         self.clients.count_session_publish(connection, true, code);
     }
 
@@ -86,10 +87,11 @@ impl Shard {
     pub(super) fn count_subscription_request(&mut self, connection: ConnectionId) -> bool {
         self.clients.count_session_request(connection);
         self.sessions
-            .take_resent(connection, |left| &mut left.requests)
+            .take_resent(connection, |remaining| &mut remaining.requests)
     }
 
-    /// Publishes a message that the previous leader may have delivered, unless it is stored.
+    /// Publishes a message that the previous leader may have delivered. Unless the message is
+    /// stored, its deliveries are marked as duplicates.
     #[cold]
     fn publish_as_duplicate(
         &mut self,
@@ -107,31 +109,25 @@ impl Shard {
                 .collect(),
             Body::Parts(parts) => parts.to_vec(),
         };
-        let payload = Body::Parts(&parts);
+        let in_parts = TopicPublish {
+            payload: Body::Parts(&parts),
+            ..*publish
+        };
         self.queues.is_resending = true;
-        self.publish_topic(
-            now,
-            connection,
-            &TopicPublish {
-                payload,
-                ..*publish
-            },
-            log,
-            effects,
-        );
+        self.publish_topic(now, connection, &in_parts, log, effects);
         self.queues.is_resending = false;
     }
 
-    /// Uses the route that the publish is about to take.
+    /// Calls `action` with the route of a publish, and caches the route for that publish.
     fn with_route<T>(
         &mut self,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         publish: &TopicPublish<'_>,
-        work: impl FnOnce(&mut Queues, &TopicRoute) -> T,
+        action: impl FnOnce(&mut Queues, &TopicRoute) -> T,
     ) -> T {
-        let route = self.cached_or_new_topic_route(at, publish);
-        let result = work(&mut self.queues, &route);
-        if let Some(session) = self.queues.session_mut(at) {
+        let route = self.cached_or_new_topic_route(session_ref, publish);
+        let result = action(&mut self.queues, &route);
+        if let Some(session) = self.queues.session_mut(session_ref) {
             session.route = Some(route);
         }
         result
@@ -143,14 +139,14 @@ impl Sessions {
     fn take_resent(
         &mut self,
         connection: ConnectionId,
-        which: impl FnOnce(&mut ResentInput) -> &mut u64,
+        counter: impl FnOnce(&mut ResentInput) -> &mut u64,
     ) -> bool {
         let Some(resent) = self.resent.get_mut(&connection) else {
             return false;
         };
-        let left = which(resent);
-        let is_resent = *left > 0;
-        *left -= u64::from(is_resent);
+        let remaining = counter(resent);
+        let is_resent = *remaining > 0;
+        *remaining = remaining.saturating_sub(1);
         if *resent == ResentInput::default() {
             self.resent.remove(&connection);
         }
@@ -167,7 +163,7 @@ impl Queues {
         })
     }
 
-    /// Makes the recipients that get no durable entry deliver nothing before `after` is committed.
+    /// Delays the deliveries to recipients that get no durable entry until `after` is committed.
     pub(super) fn hold_transient_deliveries(&mut self, route: &TopicRoute, qos: u8, after: u64) {
         for target in &route.sessions {
             if let Some(queue) = self.by_id.get_by_slot_mut(target.slot, target.session)

@@ -5,11 +5,9 @@ use std::sync::Arc;
 use menzil_model::fact::{Entry, SessionChange};
 use menzil_model::{ConnectionId, Fact, Message, QueueId};
 
-use super::super::publish::{AdmissionResult, PendingEntries};
-use super::super::queues::Queues;
-use super::super::{Shard, ShardSettings};
 use super::Sessions;
 use super::bridge::to_amqp_properties;
+use super::fast_path::DirectPublish;
 use super::progress::HeldEffects;
 use crate::api::{Context, Effects, Log};
 use crate::delivery::RoutedPublish;
@@ -19,16 +17,28 @@ use crate::mqtt::{
     TopicMatch, TopicNotes, TopicPublish, TopicRoute, Verdict,
 };
 use crate::publish_rules as rules;
-use crate::shard::publish::AdmissionChecker;
+use crate::shard::publish::{AdmissionChecker, AdmissionResult, PendingEntries};
+use crate::shard::queues::{QueueRef, Queues};
+use crate::shard::{Shard, ShardSettings};
 
 /// The publisher of a message.
 #[derive(Clone, Copy)]
 struct Publisher {
     session: QueueId,
-    /// The session's slot and connection; `None` for a will.
-    client: Option<(SlotIndex, ConnectionId)>,
+    /// The session's slot if its client sent the message; `None` for a will.
+    slot: Option<SlotIndex>,
     /// The message is persistent even with QoS 0.
     force_persistent: bool,
+}
+
+impl Publisher {
+    /// Returns the session whose client sent the message, or `None` for a will.
+    fn client_session(self) -> Option<QueueRef> {
+        Some(QueueRef {
+            id: self.session,
+            slot: self.slot?,
+        })
+    }
 }
 
 impl Shard {
@@ -42,8 +52,8 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        if let Some(at) = self.clients.session_of(connection) {
-            self.handle_client_publish(&mut cx, connection, at, publish);
+        if let Some(session_ref) = self.clients.session_of(connection) {
+            self.handle_client_publish(&mut cx, connection, session_ref, publish);
         }
         self.process_pending_work(&mut cx);
     }
@@ -52,93 +62,97 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         publish: &TopicPublish<'_>,
     ) {
-        if publish.qos == 2 {
-            let receive_max = usize::from(self.settings.sessions.receive_max);
-            let Some(session) = self.queues.session(at) else {
-                return;
-            };
-            if let Some(after) = session.received.get(&publish.packet_id).copied() {
-                // A duplicate of a message that was already received (MQTT-4.3.3-10).
-                self.queues.send_puback_or_pubrec(
-                    cx,
-                    connection,
-                    publish,
-                    (Verdict::Accepted, after),
-                );
-                return;
-            }
-            // An MQTT bridge is exempt from Receive Maximum: the other broker may send up to 65,535
-            // messages at once.
-            if session.received.len() >= receive_max
-                && SessionOwner::decode(&session.user) != SessionOwner::bridge()
-            {
-                let output = SessionOutput::Ended(EndReason::TooManyAtOnce);
-                cx.send_to_mqtt_client(connection, 0, output);
-                self.disconnect_session(cx, connection, true, None);
-                return;
-            }
+        if publish.qos == 2 && !self.admit_qos2_publish(cx, connection, session_ref, publish) {
+            return;
         }
+
         self.queues.counters.published += 1;
-        let route = self.cached_or_new_topic_route(at, publish);
+        let route = self.cached_or_new_topic_route(session_ref, publish);
         self.budget.spend(route.pattern_steps);
         if let Some(exchange) = route.exchange {
             let copies = route.sessions.len() + route.queues.len() + route.groups.len();
             // A retained message does not count as unroutable.
-            self.topology
-                .count_publish(exchange, copies.max(publish.retain.into()), false);
+            let copies = if publish.retain {
+                copies.max(1)
+            } else {
+                copies
+            };
+            self.topology.count_publish(exchange, copies, false);
         }
-        let is_traced = self.watch.must_observe_publishes() && {
-            self.watch.observe_mqtt_publish(
-                &self.queues,
-                &self.sessions,
-                &self.settings,
-                (connection, at.0),
-                publish,
-                &route,
-            );
-            self.begin_mqtt_story(Some(connection), at.0, publish, &route)
-        };
+
+        let mut is_traced = false;
+        if self.monitoring.must_observe_publishes() {
+            self.observe_mqtt_publish(connection, session_ref.id, publish, &route);
+            is_traced = self.begin_mqtt_story(Some(connection), session_ref.id, publish, &route);
+        }
+
         let publisher = Publisher {
-            session: at.0,
-            client: Some((at.1, connection)),
+            session: session_ref.id,
+            slot: Some(session_ref.slot),
             force_persistent: false,
         };
-        let took_fast_path = !is_traced
-            && self.sessions.try_publish_on_mqtt_fast_path(
-                &mut self.queues,
-                &mut self.clients,
-                &self.settings,
-                cx,
-                connection,
-                (publish, &route),
-            );
+        let took_fast_path =
+            !is_traced && self.try_publish_on_mqtt_fast_path(cx, connection, publish, &route);
         let (verdict, after) = if took_fast_path {
             (Verdict::Accepted, 0)
         } else {
-            let outcome = self.publish_on_mqtt_slow_path(cx, publisher, publish, &route);
+            let (verdict, after) = self.publish_on_mqtt_slow_path(cx, publisher, publish, &route);
             if is_traced {
-                self.end_mqtt_story(&route, (publish.qos > 0).then_some(outcome.0));
+                self.end_mqtt_story(&route, (publish.qos > 0).then_some(verdict));
             }
-            outcome
+            (verdict, after)
         };
-        if let Some(session) = self.queues.session_mut(at) {
+        if let Some(session) = self.queues.session_mut(session_ref) {
             session.route = route.is_cacheable().then_some(route);
             // The packet identifier of a refused message is free at once (MQTT-4.3.3-9).
             if publish.qos == 2 && verdict != Verdict::Full {
                 session.received.entry(publish.packet_id).or_insert(after);
             }
         }
+
         if !took_fast_path {
             self.queues
-                .send_puback_or_pubrec(cx, connection, publish, (verdict, after));
+                .send_puback_or_pubrec(cx, connection, publish, verdict, after);
         }
         // A client may repeat a refused QoS 2 message, which must still be seen only once.
         if !self.viewers.is_empty() && (publish.qos < 2 || verdict != Verdict::Full) {
             self.show_topic_publish(cx.now, publish);
         }
+    }
+
+    /// Checks the packet identifier of a QoS 2 PUBLISH. Returns false, after answering the client,
+    /// if the message is a duplicate or exceeds Receive Maximum.
+    fn admit_qos2_publish(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        session_ref: QueueRef,
+        publish: &TopicPublish<'_>,
+    ) -> bool {
+        let Some(session) = self.queues.session(session_ref) else {
+            return false;
+        };
+        if let Some(after) = session.received.get(&publish.packet_id).copied() {
+            // A duplicate of a message that was already received (MQTT-4.3.3-10).
+            self.queues
+                .send_puback_or_pubrec(cx, connection, publish, Verdict::Accepted, after);
+            return false;
+        }
+
+        // An MQTT bridge is exempt from Receive Maximum: the other broker may send up to 65,535
+        // messages at once.
+        if session.received.len() >= usize::from(self.settings.sessions.receive_max)
+            && SessionOwner::decode(&session.user) != SessionOwner::bridge()
+        {
+            let output = SessionOutput::Ended(EndReason::TooManyAtOnce);
+            cx.send_to_mqtt_client(connection, 0, output);
+            self.disconnect_session(cx, connection, true, None);
+            return false;
+        }
+        true
     }
 
     /// Publishes the will of a session. No acknowledgement is sent.
@@ -147,22 +161,24 @@ impl Shard {
         cx: &mut Context<'_>,
         session: QueueId,
         publish: &TopicPublish<'_>,
-        must_last: bool,
+        force_persistent: bool,
     ) {
         let mut route = Box::default();
         self.find_topic_route(session, publish, &mut route);
         let publisher = Publisher {
             session,
-            client: None,
-            force_persistent: must_last,
+            slot: None,
+            force_persistent,
         };
+
         // Until the removal of the client's record is committed, the next leader could resume the
         // client or publish its will again.
-        let after = self.resume.closed_index;
+        let after = self.resumption.closed_index();
         if after > 0 {
             self.queues
                 .hold_transient_deliveries(&route, publish.qos, after);
         }
+
         let cx = &mut Context {
             now: cx.now,
             log: &mut *cx.log,
@@ -179,13 +195,13 @@ impl Shard {
     /// Returns the route of a PUBLISH, reusing the client's last route if it is still valid.
     pub(super) fn cached_or_new_topic_route(
         &mut self,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         publish: &TopicPublish<'_>,
     ) -> Box<TopicRoute> {
         let generation = self.topology.generation();
         let last = self
             .queues
-            .session_mut(at)
+            .session_mut(session_ref)
             .and_then(|session| session.route.take());
         let mut route = match last {
             Some(route) if route.is_valid_for_publish(generation, &publish.notes()) => {
@@ -193,7 +209,7 @@ impl Shard {
             }
             last => last.unwrap_or_default(),
         };
-        self.find_topic_route(at.0, publish, &mut route);
+        self.find_topic_route(session_ref.id, publish, &mut route);
         route
     }
 
@@ -213,6 +229,7 @@ impl Shard {
             );
             route.exchange = exchange.map(|(_, slot)| slot);
         }
+
         route.reset(self.topology.generation(), &publish.notes());
         route.queues = self.route_to_amqp_queues(publisher, publish);
         let sessions = &mut self.sessions;
@@ -227,7 +244,8 @@ impl Shard {
             publish.topic,
             &mut sessions.scratch,
             |found| match found {
-                TopicMatch::Session(one) if one.options.no_local() && one.session == publisher => {}
+                TopicMatch::Session(subscriber)
+                    if subscriber.options.no_local() && subscriber.session == publisher => {}
                 TopicMatch::Session(_) | TopicMatch::Group(..) => route.add_recipient(found),
             },
         );
@@ -241,7 +259,7 @@ impl Shard {
         if self.sessions.has_patterns {
             self.queues.apply_glob_filters_in_budget(
                 &mut self.budget,
-                &mut self.watch,
+                &mut self.monitoring,
                 publish.topic,
                 route,
             );
@@ -260,21 +278,23 @@ impl Shard {
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) -> (Verdict, u64) {
-        let is_will = publisher.client.is_none();
+        let is_will = publisher.slot.is_none();
         if route.has_no_recipients() && !publish.retain {
             self.queues.counters.unroutable_dropped += 1;
-            self.queues.counters.wills_dropped += u64::from(is_will);
+            if is_will {
+                self.queues.counters.wills_dropped += 1;
+            }
             return (Verdict::NoMatch, 0);
         }
+
         // If the client resends refused messages, QoS 2 must enqueue for all recipients or for
         // none, or some would get the message twice.
-        let connection_of = |(slot, _)| self.queues.session((publisher.session, slot))?.connection;
         let is_atomic = publish.qos == 2
             && publisher
-                .client
-                .and_then(connection_of)
+                .client_session()
+                .and_then(|session_ref| self.queues.session(session_ref)?.connection)
                 .is_some_and(|client| client.repeats_refused);
-        let (overtaken, sessions) = if is_atomic && !route.queues.is_empty() {
+        let (immediate, sessions) = if is_atomic && !route.queues.is_empty() {
             (Vec::new(), route.sessions.clone())
         } else {
             self.queues
@@ -288,20 +308,34 @@ impl Shard {
             self.admission_checker()
                 .check_admission(cx, &outgoing, is_atomic, &mut pending);
         let is_refused = admission.is_refused();
-        self.queues.counters.refused += u64::from(is_refused);
+        if is_refused {
+            self.queues.counters.refused += 1;
+        }
+
         if is_refused && is_atomic {
             return (Verdict::Full, 0);
         }
         if is_refused && publish.qos > 0 && !is_will {
             admission.remove_ingest_queue_entries();
         }
-        let has_any = !overtaken.is_empty() || admission.reaches_a_queue();
-        self.queues.counters.routed += u64::from(has_any);
-        self.queues.counters.wills_routed += u64::from(has_any && is_will);
-        let is_recorded = publisher
-            .client
-            .is_some_and(|(slot, _)| self.queues.is_session_durable((publisher.session, slot)));
-        if publish.qos == 2 && is_recorded && admission.needs_journal_record() && !is_refused {
+
+        let has_recipient = !immediate.is_empty() || admission.reaches_a_queue();
+        if has_recipient {
+            self.queues.counters.routed += 1;
+            if is_will {
+                self.queues.counters.wills_routed += 1;
+            }
+        }
+
+        // The packet identifier is stored with the message, to detect a duplicate after a crash.
+        let is_publisher_durable = publisher
+            .client_session()
+            .is_some_and(|session_ref| self.queues.is_session_durable(session_ref));
+        if publish.qos == 2
+            && is_publisher_durable
+            && admission.needs_journal_record()
+            && !is_refused
+        {
             admission.companions.push(Fact::Session {
                 session: publisher.session,
                 change: SessionChange::PacketReceived {
@@ -309,29 +343,42 @@ impl Shard {
                 },
             });
         }
+
         // Record that the will was published, or a restart would repeat it to durable recipients.
-        let is_lasting_will =
+        let is_durable_will =
             is_will && admission.is_accepted() && (route.has_durable || !route.queues.is_empty());
-        let gone = is_lasting_will.then(|| self.queues.will_removal_record(publisher.session));
-        let also = (Vec::from_iter(gone.flatten()), is_lasting_will);
-        let after = self.enqueue_message(cx, outgoing.message, admission, &pending, also);
-        let committed = rules::delivery_waits_for(after, 0, self.queues.is_replicated);
-        for (target, client) in &overtaken {
-            if self.watch.recorder.is_some() {
+        let mut facts = Vec::new();
+        if is_durable_will {
+            facts.extend(self.queues.will_removal_record(publisher.session));
+        }
+
+        let after = self.enqueue_message(
+            cx,
+            outgoing.message,
+            admission,
+            &pending,
+            (facts, is_durable_will),
+        );
+
+        let direct = DirectPublish {
+            publish,
+            route,
+            after: rules::delivery_waits_for(after, 0, self.queues.is_replicated),
+        };
+        for (target, client) in &immediate {
+            if self.monitoring.has_recorder() {
                 self.record_immediate_delivery(client.connection, target.session, route);
             }
-            self.queues.deliver_publish_directly(
-                &mut self.clients,
-                cx,
-                (publish, route),
-                (target, client),
-                (0, committed),
-            );
+            self.queues
+                .deliver_publish_directly(&mut self.clients, cx, &direct, target, client, 0);
         }
-        let verdict = match (is_refused, has_any || publish.retain) {
-            (true, _) => Verdict::Full,
-            (false, true) => Verdict::Accepted,
-            (false, false) => Verdict::NoMatch,
+
+        let verdict = if is_refused {
+            Verdict::Full
+        } else if has_recipient || publish.retain {
+            Verdict::Accepted
+        } else {
+            Verdict::NoMatch
         };
         (verdict, after)
     }
@@ -346,6 +393,30 @@ impl Shard {
             }
         }
     }
+
+    /// As [`build_stored_message`], with the server's stamps if the message reaches a queue.
+    #[inline]
+    fn stamped_message(
+        &self,
+        now: u64,
+        publisher: QueueId,
+        publish: &TopicPublish<'_>,
+        route: &TopicRoute,
+    ) -> Message {
+        let queues = &self.queues;
+        let settings = &self.settings;
+        let message = build_stored_message(queues, settings, publisher, publish, route);
+        if !route.is_bridged || settings.rules.stamps.is_none() {
+            return message;
+        }
+        let session = queues.find_session(publisher);
+        let client_id = session.map(|session| &*session.client_id);
+        let Some(properties) = settings.stamped(now, message.properties(), client_id) else {
+            return message;
+        };
+        let envelope = (message.exchange(), message.routing_key(), &*properties);
+        publish.message_as(envelope, settings.chunk_bytes)
+    }
 }
 
 impl AdmissionChecker<'_> {
@@ -359,7 +430,7 @@ impl AdmissionChecker<'_> {
         pending: &PendingEntries,
         admission: &mut AdmissionResult,
     ) {
-        let in_queues = admission.has_durable_entry();
+        let is_stored_by_queue = admission.has_durable_entry();
         let bytes = pending.durable_bytes + outgoing.message.total_bytes();
         let wants_record = outgoing.persistent
             && self.sessions.has_durable_recipient(
@@ -367,15 +438,12 @@ impl AdmissionChecker<'_> {
                 &outgoing.sessions,
                 &outgoing.groups,
             );
-        let has_room = in_queues || rules::fits_on_disk(cx.log, wants_record, bytes);
-        let is_stored = in_queues || wants_record && has_room;
+        let has_room = is_stored_by_queue || rules::fits_on_disk(cx.log, wants_record, bytes);
+        let is_stored = is_stored_by_queue || wants_record && has_room;
+        let is_disk_full = wants_record && !has_room;
+
         for target in &outgoing.sessions {
-            if wants_record
-                && !has_room
-                && self
-                    .queues
-                    .is_session_durable((target.session, target.slot))
-            {
+            if is_disk_full && self.queues.is_session_durable(target.session_ref()) {
                 admission.is_disk_full = true;
                 admission.refused_by.push(target.session);
                 continue;
@@ -384,18 +452,22 @@ impl AdmissionChecker<'_> {
                 admission.entries.push(entry);
             }
         }
-        for group in &outgoing.groups {
-            if wants_record
-                && !has_room
+
+        for &(id, slot) in &outgoing.groups {
+            if is_disk_full
                 && self
                     .sessions
-                    .is_shared_subscription_durable(self.queues, *group)
+                    .is_shared_subscription_durable(self.queues, id)
             {
                 admission.is_disk_full = true;
-                admission.refused_by.push(group.0);
-            } else if let Some(entry) =
-                self.admit_to_shared_subscription(cx.now, outgoing, pending, *group, is_stored)
-            {
+                admission.refused_by.push(id);
+            } else if let Some(entry) = self.admit_to_shared_subscription(
+                cx.now,
+                outgoing,
+                pending,
+                QueueRef { id, slot },
+                is_stored,
+            ) {
                 admission.entries.push(entry);
             }
         }
@@ -417,25 +489,25 @@ impl AdmissionChecker<'_> {
         let qos = published.qos.min(target.options.qos());
         let is_connected = session.connection.is_some();
         if rules::drops_offline(qos, is_connected, self.settings.sessions.queue_qos0) {
-            self.queues
-                .count_qos0_dropped_offline((target.session, target.slot));
+            self.queues.count_qos0_dropped_offline(target.session_ref());
             return None;
         }
+
         let flags = DeliveryFlags {
             qos,
             retain: outgoing.retain && target.options.retain_as_published(),
             sent: false,
             shared: false,
         };
-        let (before, bytes_before) = pending.count_and_size_of(target.session);
-        let next = queue.sequence_for_new_message(flags.to_bits(), cx.now, before);
-        let is_next = before == 0
+        let (pending_count, pending_bytes) = pending.count_and_size_of(target.session);
+        let next = queue.sequence_for_new_message(flags.to_bits(), cx.now, pending_count);
+        let can_send_now = pending_count == 0
             && self
                 .clients
                 .connection_ready_for_delivery(queue, next)
                 .is_some();
         let bytes = outgoing.message.total_bytes();
-        if !is_next && rules::is_session_full(queue, (before, bytes_before), bytes) {
+        if !can_send_now && rules::is_session_full(queue, (pending_count, pending_bytes), bytes) {
             let client = session.connection;
             if let Some(queue) = self
                 .queues
@@ -444,26 +516,28 @@ impl AdmissionChecker<'_> {
             {
                 queue.counters.refused += 1;
             }
-            self.watch.record_session_limit_discard(
+            self.monitoring.record_session_limit_discard(
                 self.queues,
                 self.sessions,
                 &self.settings.sessions,
                 target.session,
-                before,
+                pending_count,
                 1,
             );
             let disconnects = self.settings.sessions.limit == super::SessionLimit::Disconnect;
-            if let Some(client) = client.filter(|_| disconnects) {
+            if disconnects && let Some(client) = client {
                 self.sessions.pending_disconnects.push(client.connection);
             }
             return None;
         }
-        let sent = is_next && qos > 0;
+
+        let sent = can_send_now && qos > 0;
         let flags = DeliveryFlags { sent, ..flags };
-        let sequence = queue.sequence_for_new_message(flags.to_bits(), cx.now, before);
+        let sequence = queue.sequence_for_new_message(flags.to_bits(), cx.now, pending_count);
         if qos == 0 {
             self.sessions.qos0.add(queue, sequence, bytes);
         }
+
         Some(Entry {
             queue: target.session,
             sequence,
@@ -480,7 +554,8 @@ impl Queues {
         cx: &mut Context<'_>,
         connection: ConnectionId,
         publish: &TopicPublish<'_>,
-        (verdict, after): (Verdict, u64),
+        verdict: Verdict,
+        after: u64,
     ) {
         if publish.qos == 0 {
             return;
@@ -498,40 +573,11 @@ impl Queues {
     }
 
     /// Counts a QoS 0 message that is dropped because the client is offline.
-    pub(super) fn count_qos0_dropped_offline(&mut self, at: (QueueId, SlotIndex)) {
+    pub(super) fn count_qos0_dropped_offline(&mut self, session_ref: QueueRef) {
         self.counters.session_offline_dropped += 1;
-        if let Some(session) = self.session_mut(at) {
+        if let Some(session) = self.session_mut(session_ref) {
             session.dropped_offline += 1;
         }
-    }
-}
-
-impl Shard {
-    /// As [`build_stored_message`], with the server's stamps if the message reaches a queue.
-    #[inline]
-    fn stamped_message(
-        &self,
-        now: u64,
-        publisher: QueueId,
-        publish: &TopicPublish<'_>,
-        route: &TopicRoute,
-    ) -> Message {
-        let queues = &self.queues;
-        let settings = &self.settings;
-        let message = build_stored_message(queues, settings, publisher, publish, route);
-        if !route.is_bridged || settings.rules.stamps.is_none() {
-            return message;
-        }
-        let session = queues
-            .by_id
-            .get(&publisher)
-            .and_then(|queue| queue.role.session());
-        let client_id = session.map(|session| &*session.client_id);
-        let Some(properties) = settings.stamped(now, message.properties(), client_id) else {
-            return message;
-        };
-        let envelope = (message.exchange(), message.routing_key(), &*properties);
-        publish.message_as(envelope, settings.chunk_bytes)
     }
 }
 
@@ -576,19 +622,16 @@ impl Sessions {
         sessions: &[SessionTarget],
         groups: &[(QueueId, SlotIndex)],
     ) -> bool {
-        let mut sessions = sessions.iter();
-        sessions.any(|target| queues.is_session_durable((target.session, target.slot)))
+        sessions
+            .iter()
+            .any(|target| queues.is_session_durable(target.session_ref()))
             || groups
                 .iter()
-                .any(|group| self.is_shared_subscription_durable(queues, *group))
+                .any(|(id, _)| self.is_shared_subscription_durable(queues, *id))
     }
 
     /// Whether a shared subscription's messages are written to the journal.
-    fn is_shared_subscription_durable(
-        &self,
-        queues: &Queues,
-        (id, _): (QueueId, SlotIndex),
-    ) -> bool {
+    fn is_shared_subscription_durable(&self, queues: &Queues, id: QueueId) -> bool {
         self.shared_subscription_of(queues, id)
             .is_some_and(SharedSubscriptionGroup::is_durable)
     }

@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use menzil_model::fact::{Ranges, Why};
 use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
 
-use super::super::Shard;
-use super::super::clients::Clients;
-use super::super::queues::Queues;
 use crate::api::Context;
 use crate::mqtt::{DeliveryFlags, SharedSubscriptionGroup};
 use crate::queue::{Queue, QueueItem, sequence_range_ignoring_flags};
+use crate::shard::Shard;
+use crate::shard::clients::Clients;
 use crate::shard::deliver::fairness::saturating_i64;
+use crate::shard::queues::Queues;
 use crate::{Effects, Log};
 
 /// Memory that a queued message takes in addition to its own bytes, approximately.
@@ -65,16 +65,20 @@ struct Qos0Backlog {
     bytes: u64,
     /// Entries up to and including this sequence are not counted in the size of the QoS 0 backlog.
     after: Sequence,
-    /// Detects stalls: the last [`delivery_progress_count`], and the batch in which it changed.
-    progress: (u64, u64),
+    /// The last [`delivery_progress_count`] of the queue.
+    progress: u64,
+    /// The number of the batch of commands in which `progress` last changed.
+    progress_batch: u64,
     /// The number of the batch of commands in which the backlog was last empty.
-    began: u64,
+    start_batch: u64,
 }
 
 impl Qos0Backlog {
     fn record_delivery_progress(&mut self, queue: &Queue, batch: u64) {
-        if self.progress.0 != delivery_progress_count(queue) {
-            self.progress = (delivery_progress_count(queue), batch);
+        let progress = delivery_progress_count(queue);
+        if self.progress != progress {
+            self.progress = progress;
+            self.progress_batch = batch;
         }
     }
 }
@@ -82,24 +86,21 @@ impl Qos0Backlog {
 impl Qos0Backlogs {
     /// Adds a queued QoS 0 message of `total_bytes` to its queue's backlog size.
     pub(super) fn add(&mut self, queue: &Queue, sequence: Sequence, total_bytes: u64) {
-        let after = Sequence(
-            sequence_range_ignoring_flags(sequence)
-                .first
-                .0
-                .saturating_sub(1),
-        );
+        let first = sequence_range_ignoring_flags(sequence).first;
+        let after = Sequence(first.0.saturating_sub(1));
         let empty = Qos0Backlog {
             bytes: 0,
             after,
-            progress: (delivery_progress_count(queue), self.batch),
-            began: self.batch,
+            progress: delivery_progress_count(queue),
+            progress_batch: self.batch,
+            start_batch: self.batch,
         };
         let backlog = self.by_queue.entry(queue.definition.id).or_insert(empty);
         backlog.record_delivery_progress(queue, self.batch);
         self.has_batch_added = true;
         if backlog.bytes == 0 {
             backlog.after = after;
-            backlog.began = self.batch;
+            backlog.start_batch = self.batch;
         }
         let bytes = total_bytes + ENTRY_BYTES;
         backlog.bytes += bytes;
@@ -128,7 +129,9 @@ impl Qos0Backlogs {
 
     /// Removes the backlog of a deleted queue.
     pub(super) fn remove_queue(&mut self, queue: QueueId) {
-        self.bytes -= self.by_queue.remove(&queue).map_or(0, |one| one.bytes);
+        if let Some(backlog) = self.by_queue.remove(&queue) {
+            self.bytes -= backlog.bytes;
+        }
     }
 
     pub(super) fn withheld_flow_credit_bytes(&self) -> u64 {
@@ -180,7 +183,8 @@ impl Shard {
     #[inline]
     pub(crate) fn enforce_qos0_memory_limit(&mut self, log: &mut dyn Log) {
         let backlogs = &mut self.sessions.qos0;
-        if std::mem::take(&mut backlogs.has_batch_added) {
+        if backlogs.has_batch_added {
+            backlogs.has_batch_added = false;
             backlogs.batch += 1;
             backlogs.spared_bytes = 0;
         }
@@ -197,24 +201,26 @@ impl Shard {
         let mut stalled = Vec::new();
         let batch = backlogs.batch;
         let mut spared_bytes = 0;
+
+        // Correct the size of each backlog, and classify it as spared, stalled or moving.
         backlogs.by_queue.retain(|id, backlog| {
             let Some(queue) = self.queues.by_id.get(id) else {
                 return false;
             };
-            let held = queue.ready_size_for_limit() + queue.index.ready_count() * ENTRY_BYTES;
-            backlog.bytes = backlog.bytes.min(held);
+            let queued_bytes =
+                queue.ready_size_for_limit() + queue.index.ready_count() * ENTRY_BYTES;
+            backlog.bytes = backlog.bytes.min(queued_bytes);
             backlog.record_delivery_progress(queue, batch);
-            let is_stalled = batch - backlog.progress.1 >= STALLED_AFTER_BATCHES;
-            let is_new = batch - backlog.began < STALLED_AFTER_BATCHES;
+            let is_stalled = batch - backlog.progress_batch >= STALLED_AFTER_BATCHES;
+            let is_new = batch - backlog.start_batch < STALLED_AFTER_BATCHES;
             if is_new && !is_stalled && backlog.bytes <= NEW_BACKLOG_BYTES_MAX {
                 spared_bytes += backlog.bytes;
             } else if backlog.bytes > 0 {
-                let class = if is_stalled {
-                    &mut stalled
+                if is_stalled {
+                    stalled.push((backlog.bytes, *id));
                 } else {
-                    &mut moving
-                };
-                class.push((backlog.bytes, *id));
+                    moving.push((backlog.bytes, *id));
+                }
             }
             is_stalled || backlog.bytes > 0
         });
@@ -224,9 +230,10 @@ impl Shard {
         backlogs.bytes = bytes + spared_bytes;
         backlogs.spared_bytes = spared_bytes;
         let dropped_max = std::mem::take(&mut backlogs.added_bytes) + TRIM_BYTES_MAX;
+
         // Aim below the limit, so that the next message does not trigger dropping again.
-        let wanted = bytes_max - (bytes_max / 16).min(TRIM_BYTES_MAX);
-        let room = wanted.max(bytes.saturating_sub(dropped_max));
+        let target_bytes = bytes_max - (bytes_max / 16).min(TRIM_BYTES_MAX);
+        let room = target_bytes.max(bytes.saturating_sub(dropped_max));
         // Reserve up to a quarter of the QoS 0 memory for stalled clients, so that a client that
         // only pauses does not lose everything to one that reads slowly.
         let reserved = stalled_bytes.min(room / 4);
@@ -246,8 +253,8 @@ impl Shard {
         let mut remaining = sizes.len() as u64;
         for (bytes, id) in sizes {
             let kept = bytes.min(room / remaining);
-            room = room - kept;
-            remaining = remaining - 1;
+            room -= kept;
+            remaining -= 1;
             if kept < bytes {
                 self.drop_oldest_qos0(log, id, bytes - kept);
             }
@@ -261,11 +268,13 @@ impl Shard {
             .shared_subscription_of(&self.queues, id)
             .is_some_and(SharedSubscriptionGroup::is_connected_and_all_qos0);
         let backlogs = &mut self.sessions.qos0;
-        let (Some(queue), Some(backlog)) =
-            (self.queues.by_id.get(&id), backlogs.by_queue.get_mut(&id))
-        else {
+        let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
+        let Some(backlog) = backlogs.by_queue.get_mut(&id) else {
+            return;
+        };
+
         let mut ranges = Ranges::new();
         let mut bytes = 0;
         let mut durable = false;
@@ -276,7 +285,9 @@ impl Shard {
             }
             let range = sequence_range_ignoring_flags(item.sequence);
             match ranges.last_mut() {
-                Some(last) if last.last.0 + 1 == range.first.0 => last.last = range.last,
+                Some(previous) if previous.last.0 + 1 == range.first.0 => {
+                    previous.last = range.last;
+                }
                 Some(_) | None => ranges.push(range),
             }
             durable |= item.durable;
@@ -285,6 +296,8 @@ impl Shard {
                 break;
             }
         }
+
+        // If the loop ran out of entries, the whole backlog is gone, whatever its estimated size.
         let freed = if bytes < wanted_bytes {
             backlog.bytes
         } else {
@@ -295,10 +308,14 @@ impl Shard {
         if ranges.is_empty() {
             return;
         }
-        let queue = id;
-        let why = Why::Overflow;
+
+        let fact = Fact::Settled {
+            queue: id,
+            ranges,
+            why: Why::Overflow,
+        };
         self.sessions.qos0.is_dropping = true;
-        self.journal_without_fsync(log, Fact::Settled { queue, ranges, why }, durable);
+        self.journal_without_fsync(log, fact, durable);
         self.sessions.qos0.is_dropping = false;
         if self.queues.can_deliver_head(&self.clients, id) {
             self.dead_letter_state.defer_queue_work(id);
@@ -322,9 +339,9 @@ impl Queues {
 /// Whether the QoS 0 memory limit may drop the entry, because it can only be delivered with QoS 0.
 /// Retained messages are exempt: they are on disk, and are queued a few at a time.
 pub(super) fn is_droppable_qos0(item: &QueueItem, is_qos0_group: bool) -> bool {
-    let grant = DeliveryFlags::from_sequence(item.sequence);
-    let is_retained = grant.retain && item.is_journaled();
-    !is_retained && (grant.qos == 0 || is_qos0_group && !item.durable)
+    let flags = DeliveryFlags::from_sequence(item.sequence);
+    let is_retained = flags.retain && item.is_journaled();
+    !is_retained && (flags.qos == 0 || is_qos0_group && !item.durable)
 }
 
 /// A number that changes whenever a session or shared subscription delivers a message.

@@ -12,6 +12,7 @@ use crate::publish_rules as rules;
 use crate::queue::Queue;
 use crate::shard::Shard;
 use crate::shard::operator::destination::{Requirements, Verdict, expires_at_once};
+use crate::shard::queues::QueueRef;
 
 /// The largest Remaining Length of a packet (MQTT 5.0 §2.1.4).
 const PACKET_BYTES_MAX: u32 = (1 << 28) - 1;
@@ -34,7 +35,7 @@ impl Shard {
     /// Records the limits of a session's client. They stay in memory until it connects again.
     #[doc(hidden)]
     pub fn set_receive_limits(&mut self, connection: ConnectionId, limits: ReceiveLimits) {
-        let Some((id, _)) = self.clients.session_of(connection) else {
+        let Some(QueueRef { id, .. }) = self.clients.session_of(connection) else {
             return;
         };
         if limits.packet_bytes_max >= PACKET_BYTES_MAX && limits.mount_point.is_empty() {
@@ -44,8 +45,8 @@ impl Shard {
         }
     }
 
-    /// What a session or shared subscription does with the message. `room` is the result of
-    /// checking its limits.
+    /// Decides whether a session or shared subscription would keep the message. `room` is the
+    /// result of checking its limits.
     pub(crate) fn subscriber_verdict(
         &self,
         queue: &Queue,
@@ -64,6 +65,7 @@ impl Shard {
         if rules::drops_offline(qos, is_connected, self.settings.sessions.queue_qos0) {
             return Ok(Verdict::MayDrop(TransferError::WouldExpire));
         }
+
         room?;
         if expires_at_once(queue, publish.ttl) {
             return Ok(Verdict::MayDrop(TransferError::WouldExpire));
@@ -78,6 +80,7 @@ impl Shard {
         if !all_sessions(&|id| self.can_receive(id, publish)) {
             return Ok(Verdict::MayDrop(TransferError::Undeliverable));
         }
+
         let is_qos0 =
             qos == 0 || group.is_some_and(SharedSubscriptionGroup::is_connected_and_all_qos0);
         if is_qos0
@@ -88,35 +91,31 @@ impl Shard {
         {
             return Ok(Verdict::MayDrop(TransferError::TargetFull));
         }
-        let is_durable = group.map_or_else(
-            || queue.is_durable(),
-            |group| group.keeps_until_acknowledged(qos),
-        );
+
+        let is_durable = match group {
+            Some(group) => group.keeps_until_acknowledged(qos),
+            None => queue.is_durable(),
+        };
         if requirements.needs_disk() && !rules::is_session_entry_durable(true, qos, is_durable) {
             return Ok(Verdict::Takes(TransferError::WouldBeTransient));
         }
+
         if !requirements.options.allows_transient && !all_sessions(&|id| self.knows_limits(id)) {
             return Ok(Verdict::Takes(TransferError::UnknownLimits));
         }
         Ok(Verdict::Keeps)
     }
 
+    /// Whether the session's client has connected to this shard, so that its limits are known.
     fn knows_limits(&self, id: QueueId) -> bool {
         self.queues
-            .by_id
-            .get(&id)
-            .and_then(|queue| queue.role.session())
+            .find_session(id)
             .is_some_and(|session| session.connects > 0)
     }
 
     /// Whether the session's current or last connection would send the message to its client.
     fn can_receive(&self, id: QueueId, publish: &RoutedPublish) -> bool {
-        let Some(session) = self
-            .queues
-            .by_id
-            .get(&id)
-            .and_then(|queue| queue.role.session())
-        else {
+        let Some(session) = self.queues.find_session(id) else {
             return false;
         };
         let notes = TopicNotes::read(publish.message.notes()).unwrap_or_default();

@@ -16,8 +16,6 @@ use bytes::Bytes;
 use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
-use super::super::Shard;
-use super::super::queues::Queues;
 use super::Sessions;
 use crate::api::Context;
 use crate::memory::SlotIndex;
@@ -25,6 +23,8 @@ use crate::mqtt::{
     EndReason, Options, SessionOutput, SessionOwner, SessionTarget, SharedSubscriptionGroup,
     SubscriptionSettings, TopicNotes, TopicRights, split_shared_filter,
 };
+use crate::shard::Shard;
+use crate::shard::queues::{QueueRef, Queues};
 use crate::{Effects, Log, Right};
 
 /// The most permitted filters that a session keeps after their subscriptions have ended.
@@ -60,7 +60,9 @@ impl Shard {
 
     /// The session whose client has that connection.
     pub fn session_of_connection(&self, connection: ConnectionId) -> Option<QueueId> {
-        self.clients.session_of(connection).map(|(id, _)| id)
+        self.clients
+            .session_of(connection)
+            .map(|session_ref| session_ref.id)
     }
 
     /// Returns the client identifier, owner and connection of a session.
@@ -77,17 +79,17 @@ impl Shard {
     }
 
     /// Returns the sessions, connected or offline, whose owner matches the predicate.
-    pub fn sessions_of(&self, is_meant: impl Fn(&Name) -> bool) -> Vec<QueueId> {
-        let meant = self.queues.by_id.resident().filter(|queue| {
+    pub fn sessions_of(&self, matches_owner: impl Fn(&Name) -> bool) -> Vec<QueueId> {
+        let resident = self.queues.by_id.resident().filter(|queue| {
             let session = queue.role.session();
-            session.is_some_and(|session| is_meant(&session.user))
+            session.is_some_and(|session| matches_owner(&session.user))
         });
         let dormant = self
             .queues
             .by_id
             .dormant_in_slots(0, usize::MAX)
-            .filter(|session| is_meant(&session.user));
-        let ids = meant.map(|queue| queue.definition.id);
+            .filter(|session| matches_owner(&session.user));
+        let ids = resident.map(|queue| queue.definition.id);
         ids.chain(dormant.map(|session| session.id)).collect()
     }
 
@@ -114,7 +116,7 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
-        let Some(session) = queue.role.session().filter(|one| one.user != user) else {
+        let Some(session) = queue.role.session().filter(|session| session.user != user) else {
             return;
         };
         let durable = queue.definition.durable;
@@ -136,29 +138,32 @@ impl Shard {
     pub fn review_permissions(
         &mut self,
         now: u64,
-        (id, may): (QueueId, Permitted<'_>),
+        (id, permits): (QueueId, Permitted<'_>),
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        let Some(at) = self.queues.by_id.slot_of(&id).map(|slot| (id, slot)) else {
+        let Some(session_ref) = self.queues.by_id.ref_of(id) else {
             return;
         };
-        let subscriptions: Vec<_> = self
-            .queues
-            .session(at)
-            .map(|one| one.subscriptions.iter())
-            .into_iter()
-            .flatten()
-            .cloned()
-            .collect();
+        let subscriptions = match self.queues.session(session_ref) {
+            Some(session) => session.subscriptions.iter().cloned().collect(),
+            None => Vec::new(),
+        };
         for (filter, subscribed) in subscriptions {
-            if let Some(is_permitted) = may(Right::Read, &filter) {
-                self.apply_subscription_permission(&mut cx, at, filter, subscribed, is_permitted);
+            if let Some(is_permitted) = permits(Right::Read, &filter) {
+                self.apply_subscription_permission(
+                    &mut cx,
+                    session_ref,
+                    &filter,
+                    subscribed,
+                    is_permitted,
+                );
             }
         }
-        self.remove_will_unless_permitted(&mut cx, at, |topic| {
-            may(Right::Write, topic) != Some(false)
+
+        self.remove_will_unless_permitted(&mut cx, session_ref, |topic| {
+            permits(Right::Write, topic) != Some(false)
         });
         self.process_pending_work(&mut cx);
     }
@@ -173,8 +178,10 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let slot = self.queues.by_id.slot_of(&id);
-        let Some(session) = slot.and_then(|slot| self.queues.session_mut((id, slot))) else {
+        let Some(session_ref) = self.queues.by_id.ref_of(id) else {
+            return;
+        };
+        let Some(session) = self.queues.session_mut(session_ref) else {
             return;
         };
         let has_deferred = std::mem::replace(&mut session.defers_discards, defers);
@@ -188,9 +195,7 @@ impl Shard {
     #[doc(hidden)]
     pub fn has_permitted_filter(&self, id: QueueId) -> bool {
         self.queues
-            .by_id
-            .get(&id)
-            .and_then(|queue| queue.role.session())
+            .find_session(id)
             .is_some_and(|session| session.subscriptions.has_permitted_filter())
     }
 
@@ -203,8 +208,8 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        if let Some(place) = self.queues.by_id.slot_of(&id) {
-            self.set_session_topic_rules(&mut cx, (id, place), rights, true);
+        if let Some(session_ref) = self.queues.by_id.ref_of(id) {
+            self.set_session_topic_rules(&mut cx, session_ref, rights, true);
             self.process_pending_work(&mut cx);
         }
     }
@@ -214,13 +219,13 @@ impl Shard {
         &mut self,
         now: u64,
         connection: ConnectionId,
-        may: &mut dyn FnMut(Right, &[u8]) -> bool,
+        permits: &mut dyn FnMut(Right, &[u8]) -> bool,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        if let Some((id, _)) = self.clients.session_of(connection) {
-            let mut may = |right, text: &[u8]| Some(may(right, text));
-            self.review_permissions(now, (id, &mut may), log, effects);
+        if let Some(QueueRef { id, .. }) = self.clients.session_of(connection) {
+            let mut permits = |right, text: &[u8]| Some(permits(right, text));
+            self.review_permissions(now, (id, &mut permits), log, effects);
         }
     }
 
@@ -238,13 +243,13 @@ impl Shard {
             && self
                 .queues
                 .session_by_id(id)
-                .is_some_and(|one| SessionOwner::is_same(&one.user, user))
+                .is_some_and(|session| SessionOwner::is_same(&session.user, user))
         {
-            let mut may = |right, text: &[u8]| {
+            let mut permits = |right, text: &[u8]| {
                 (right == Right::Read && split_shared_filter(text).is_some())
                     .then(|| may_read(text))
             };
-            self.review_permissions(now, (id, &mut may), log, effects);
+            self.review_permissions(now, (id, &mut permits), log, effects);
         }
     }
 
@@ -258,15 +263,15 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let client = self
-            .session_client(id)
-            .filter(|one| one.connection.is_none());
-        if let Some((client, place)) = client.zip(self.queues.by_id.slot_of(&id)) {
+        if let Some(client) = self.session_client(id)
+            && client.connection.is_none()
+            && let Some(session_ref) = self.queues.by_id.ref_of(id)
+        {
             let user = client.owner.name();
             let exchange = client.exchange.as_bytes();
             self.remove_will_unless_permitted(
                 &mut Context { now, log, effects },
-                (id, place),
+                session_ref,
                 |topic| may_write(&client.client_id, user, exchange, topic),
             );
         }
@@ -281,10 +286,10 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let mut may = |right, text: &[u8]| {
+        let mut permits = |right, text: &[u8]| {
             (right == Right::Read && split_shared_filter(text).is_some()).then_some(false)
         };
-        self.review_permissions(now, (id, &mut may), log, effects);
+        self.review_permissions(now, (id, &mut permits), log, effects);
         let mut cx = Context { now, log, effects };
         let Some(session) = self.queues.session_by_id(id) else {
             return;
@@ -304,7 +309,7 @@ impl Shard {
     pub(super) fn set_session_topic_rules(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         rights: Option<Arc<TopicRights>>,
         may_resume: bool,
     ) {
@@ -312,47 +317,50 @@ impl Shard {
         if !self.sessions.has_rules {
             return;
         }
-        let Some(session) = self.queues.session_mut(at) else {
+        let Some(session) = self.queues.session_mut(session_ref) else {
             return;
         };
-        let before = std::mem::replace(&mut session.rights, rights.clone());
-        if before != rights && session.subscriptions.len() > 0 {
+
+        let previous = std::mem::replace(&mut session.rights, rights.clone());
+        if previous != rights && session.subscriptions.len() > 0 {
             self.topology.invalidate_routes();
         }
-        for filter in self.queues.shared_filters_of_session(at.0) {
+        for filter in self.queues.shared_filters_of_session(session_ref.id) {
             let is_suspended = self
                 .queues
-                .session(at)
-                .is_some_and(|one| one.is_subscription_denied(&filter));
+                .session(session_ref)
+                .is_some_and(|session| session.is_subscription_denied(&filter));
             let group = self.sessions.groups.get(&filter);
-            let was_suspended = group.is_some_and(|group| group.is_suspended(at.0));
+            let was_suspended = group.is_some_and(|group| group.is_suspended(session_ref.id));
             if is_suspended != was_suspended && (is_suspended || may_resume) {
                 self.sessions
-                    .apply_shared_membership(&self.queues, at, &filter);
+                    .apply_shared_membership(&self.queues, session_ref, &filter);
                 self.topology.invalidate_routes();
-                self.handle_shared_member_change(cx, at, &filter);
+                self.handle_shared_member_change(cx, session_ref, &filter);
             }
         }
         if let Some(rights) = rights {
-            self.remove_will_unless_permitted(cx, at, |topic| rights.may_write(topic));
+            self.remove_will_unless_permitted(cx, session_ref, |topic| rights.may_write(topic));
         }
     }
 
     fn apply_subscription_permission(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
-        filter: Bytes,
-        SubscriptionSettings { options, id }: SubscriptionSettings,
+        session_ref: QueueRef,
+        filter: &Bytes,
+        subscription: SubscriptionSettings,
         is_permitted: bool,
     ) {
+        let SubscriptionSettings { options, id } = subscription;
         let change = if options.is_ended() {
-            let kept = self.options_of_ended(at, is_permitted);
+            let kept = self.options_of_ended(session_ref, is_permitted);
             if kept == Some(options) {
                 return;
             }
             end_subscription(filter.clone(), kept)
         } else if options.is_suspended() == is_permitted {
+            // The permission was restored or revoked.
             SessionChange::Subscribed(Subscription {
                 filter: filter.clone(),
                 options: options.with_suspended(!is_permitted).0,
@@ -361,11 +369,12 @@ impl Shard {
         } else {
             return;
         };
-        let session = at.0;
-        let is_written = self.queues.is_session_durable(at);
+
+        let session = session_ref.id;
+        let is_written = self.queues.is_session_durable(session_ref);
         self.journal_and_apply(cx, Fact::Session { session, change }, is_written);
-        if split_shared_filter(&filter).is_some() {
-            self.handle_shared_member_change(cx, at, &filter);
+        if split_shared_filter(filter).is_some() {
+            self.handle_shared_member_change(cx, session_ref, filter);
         }
         if is_permitted {
             self.queues.schedule_queue(session);
@@ -375,60 +384,65 @@ impl Shard {
     /// The facts that end these subscriptions, and drop the filters that are no longer needed.
     pub(super) fn facts_for_unsubscribe(
         &self,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         filters: &BTreeSet<Bytes>,
     ) -> Vec<Fact> {
-        let Some(session) = self.queues.session(at) else {
+        let Some(session) = self.queues.session(session_ref) else {
             return Vec::new();
         };
         let subscriptions = &session.subscriptions;
         let mut changes = Vec::new();
-        if !self.has_session_backlog(at) {
+        if !self.has_session_backlog(session_ref) {
             let ended = subscriptions.ended_filters();
             changes.extend(ended.map(|filter| end_subscription(filter.clone(), None)));
         }
+
         for (count, filter) in (subscriptions.ended_count()..).zip(filters) {
             let is_permitted = subscriptions
                 .get(filter)
-                .is_none_or(|one| !one.options.is_forbidden());
+                .is_none_or(|subscription| !subscription.options.is_forbidden());
             let is_over_limit = is_permitted && count >= ENDED_FILTERS_MAX;
             let kept = if is_over_limit || split_shared_filter(filter).is_some() {
                 None
             } else {
-                self.options_of_ended(at, is_permitted)
+                self.options_of_ended(session_ref, is_permitted)
             };
             changes.push(end_subscription(filter.clone(), kept));
         }
-        let session = at.0;
+
+        let session = session_ref.id;
         changes
             .into_iter()
             .map(|change| Fact::Session { session, change })
             .collect()
     }
 
-    /// The options with which the filter of an ended subscription is kept, if it is.
-    fn options_of_ended(&self, at: (QueueId, SlotIndex), is_permitted: bool) -> Option<Options> {
-        if !self.has_session_backlog(at) {
+    /// Returns the options with which the filter of an ended subscription is kept, or `None` if the
+    /// filter is removed.
+    fn options_of_ended(&self, session_ref: QueueRef, is_permitted: bool) -> Option<Options> {
+        if !self.has_session_backlog(session_ref) {
             None
-        } else if is_permitted {
-            (!self.is_below_feature_level_3()).then_some(Options::ENDED)
-        } else {
+        } else if !is_permitted {
             Some(Options::WITHDRAWN)
+        } else if self.is_below_feature_level_3() {
+            None
+        } else {
+            Some(Options::ENDED)
         }
     }
 
-    fn has_session_backlog(&self, at: (QueueId, SlotIndex)) -> bool {
-        let queue = self.queues.by_id.get_by_slot(at.1, at.0);
+    fn has_session_backlog(&self, session_ref: QueueRef) -> bool {
+        let queue = self.queues.by_id.get_by_ref(session_ref);
         queue.is_some_and(|queue| queue.index.len() > 0)
     }
 
     fn remove_will_unless_permitted(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         may_write: impl FnOnce(&[u8]) -> bool,
     ) {
-        if let Some(session) = self.queues.session(at)
+        if let Some(session) = self.queues.session(session_ref)
             && let Some(will) = &session.state.will
             && !may_write(
                 TopicNotes::read(will.message.notes())
@@ -438,8 +452,8 @@ impl Shard {
         {
             let mut state = session.state.clone();
             state.will = None;
-            self.journal_session_state(cx, at, state);
-            self.queues.reset_queue_timer(at.0);
+            self.journal_session_state(cx, session_ref, state);
+            self.queues.reset_queue_timer(session_ref.id);
         }
     }
 }
@@ -457,7 +471,7 @@ impl Sessions {
     ) {
         if self.has_rules {
             sessions.retain(|target| {
-                let session = queues.session((target.session, target.slot));
+                let session = queues.session(target.session_ref());
                 let rights = session.and_then(|session| session.rights.as_deref());
                 rights.is_none_or(|rights| rights.may_read(topic))
             });
@@ -471,6 +485,7 @@ impl Sessions {
     }
 }
 
+/// Returns the change that ends a subscription. With `kept`, its filter stays with those options.
 fn end_subscription(filter: Bytes, kept: Option<Options>) -> SessionChange {
     match kept {
         Some(Options(options)) => SessionChange::Subscribed(Subscription {

@@ -6,17 +6,16 @@
 
 use std::sync::Arc;
 
-use menzil_model::{ConnectionId, Map, Name, QueueId};
+use menzil_model::{ConnectionId, Map, Name};
 
-use super::super::Shard;
-use super::super::queues::Queues;
 use super::progress::ResentInput;
 use crate::api::resume::{ChannelProgress, ChannelState, ClientId, ClientState};
 use crate::api::{Context, Effects, Log};
-use crate::memory::SlotIndex;
 use crate::mqtt::{
     ClientInFlight, DeliveryFlags, HeldDelivery, InFlightMessage, SessionOwner, TopicRights,
 };
+use crate::shard::Shard;
+use crate::shard::queues::{QueueRef, Queues};
 
 /// No real counter gets this high, and adding to it cannot overflow.
 const COUNT_MAX: u64 = 1 << 62;
@@ -50,16 +49,18 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> Result<(), &'static str> {
         let cx = &mut Context { now, log, effects };
-        let id = self.pending_session_of(client);
-        let at = id
-            .and_then(|id| Some((id, self.queues.by_id.slot_of(&id)?)))
+        let session_ref = self
+            .pending_session_of(client)
+            .and_then(|id| self.queues.by_id.ref_of(id))
             .ok_or("the session has ended, or another connection has taken it over")?;
-        let session = self.queues.session(at);
-        if !session.is_some_and(|one| {
-            one.client_id == resumed.client_id && SessionOwner::is_same(&one.user, &resumed.user)
-        }) {
+        let is_owner = self.queues.session(session_ref).is_some_and(|session| {
+            session.client_id == resumed.client_id
+                && SessionOwner::is_same(&session.user, &resumed.user)
+        });
+        if !is_owner {
             return Err("the session belongs to another user");
         }
+
         let in_flight = resumed.in_flight;
         if in_flight.publishes.max(in_flight.requests) >= COUNT_MAX {
             return Err("the connection's state is invalid");
@@ -69,6 +70,7 @@ impl Shard {
         if let Some(open) = self.clients.connections.get_mut(&connection) {
             open.credit = 0;
         }
+
         self.adopt_record(cx, connection, client, &counts_of(in_flight));
         let resent = ResentInput {
             publishes: in_flight.resent_publishes,
@@ -77,13 +79,19 @@ impl Shard {
         if resent != ResentInput::default() {
             self.sessions.resent.insert(connection, resent);
         }
-        self.queues.suspect_queued_messages(at);
-        self.queues.restore_in_flight(at, in_flight);
-        let limits = (in_flight.receive_max, in_flight.repeats_refused);
-        // Shared subscriptions that the rules deny must leave the client its messages in flight.
-        self.attach_connection(at, connection, limits);
-        self.set_session_topic_rules(cx, at, resumed.rights, true);
-        self.start_session_deliveries(at.0);
+
+        self.queues.recheck_queued_messages(session_ref);
+        self.queues.restore_in_flight(session_ref, in_flight);
+        // Attach the connection first. Otherwise a shared subscription that the topic rules deny
+        // would take back the messages that the client has in flight.
+        self.attach_connection(
+            session_ref,
+            connection,
+            in_flight.receive_max,
+            in_flight.repeats_refused,
+        );
+        self.set_session_topic_rules(cx, session_ref, resumed.rights, true);
+        self.start_session_deliveries(session_ref.id);
         self.delete_unclaimed_queues(cx);
         self.process_pending_work(cx);
         Ok(())
@@ -93,8 +101,8 @@ impl Shard {
     /// are 0, as in a new record.
     #[doc(hidden)]
     pub fn describe_session_client(&self, connection: ConnectionId) -> Option<ClientInFlight> {
-        let (id, slot) = self.clients.session_of(connection)?;
-        let queue = self.queues.by_id.get_by_slot(slot, id)?;
+        let session_ref = self.clients.session_of(connection)?;
+        let queue = self.queues.by_id.get_by_ref(session_ref)?;
         let session = queue.role.session()?;
         let client = session.connection?;
         Some(ClientInFlight {
@@ -108,7 +116,7 @@ impl Shard {
             has_earlier_releases: session
                 .released
                 .iter()
-                .all(|one| queue.index.is_unacked(*one)),
+                .all(|sequence| queue.index.is_unacked(*sequence)),
             received: session.received.keys().copied().collect(),
             ..ClientInFlight::default()
         })
@@ -117,21 +125,24 @@ impl Shard {
 
 impl Queues {
     /// Makes the in-flight state of an offline session agree with its client's.
-    fn restore_in_flight(&mut self, at: (QueueId, SlotIndex), client: &ClientInFlight) {
-        let Some(queue) = self.by_id.get_by_slot_mut(at.1, at.0) else {
+    fn restore_in_flight(&mut self, session_ref: QueueRef, client: &ClientInFlight) {
+        let Some(queue) = self.by_id.get_by_ref_mut(session_ref) else {
             return;
         };
-        let (Some(session), index) = (queue.role.session_mut(), &mut queue.index) else {
+        let Some(session) = queue.role.session_mut() else {
             return;
         };
+
+        let index = &mut queue.index;
         for packet_id in &client.received {
             session.received.entry(*packet_id).or_insert(0);
         }
         let mut held: Map<u16, HeldDelivery> = client
             .deliveries
             .iter()
-            .map(|one| (one.packet_id, *one))
+            .map(|delivery| (delivery.packet_id, *delivery))
             .collect();
+
         // A move lists the entries in flight. After a crash only durable ones are left, which are
         // delivered in order, and only after the journal has marked them.
         let listed = session.left_in_flight.iter();
@@ -148,12 +159,15 @@ impl Queues {
             let sequence = item.sequence;
             let is_released = session.released.contains(&item.sequence);
             let packet_id = session.in_flight.packet_id_of(sequence);
-            let is_held = held.get(&packet_id).is_some_and(|one| {
-                one.qos == DeliveryFlags::from_sequence(sequence).qos
-                    && (is_released || !one.is_released)
+            let is_held = held.get(&packet_id).is_some_and(|delivery| {
+                delivery.qos == DeliveryFlags::from_sequence(sequence).qos
+                    && (is_released || !delivery.is_released)
             });
             let is_complete = is_released && client.has_earlier_releases;
-            if !(is_held || is_complete) || index.take_for_delivery(sequence).is_none() {
+            if !is_held && !is_complete {
+                continue;
+            }
+            if index.take_for_delivery(sequence).is_none() {
                 continue;
             }
             if is_held {
@@ -166,11 +180,13 @@ impl Queues {
                 completed.push(sequence);
             }
         }
-        for one in held.into_values() {
-            session.in_flight.reserve_packet_id(one);
+
+        // The client's remaining deliveries have no entry, so only their identifiers are reserved.
+        for delivery in held.into_values() {
+            session.in_flight.reserve_packet_id(delivery);
         }
         for sequence in completed {
-            self.settle_in_session(at, sequence);
+            self.settle_in_session(session_ref, sequence);
         }
     }
 }

@@ -9,20 +9,20 @@ use bytes::Bytes;
 use menzil_model::fact::{Kept, Packed, SessionChange, StoredEntry};
 use menzil_model::{Fact, QueueId};
 
-use super::super::publish::AdmissionResult;
-use super::super::{DiscardReason, DiscardSource, Shard};
 use super::apply::item_for_retained_message;
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::delivery::RoutedPublish;
-use crate::memory::SlotIndex;
 use crate::mqtt::{
-    DeliveryFlags, Options, RetainedDeliveryCursor, RetainedSearchBudget, RetainedSearchResult,
-    RetainedTopics, SortedTopicBlock, TopicNotes, TopicPublish, split_shared_filter,
+    DeliveryFlags, Options, RetainedSearchBudget, RetainedSearchResult, RetainedTopics,
+    SortedTopicBlock, TopicNotes, TopicPublish, split_shared_filter,
 };
 use crate::publish_rules as rules;
 use crate::queue::{for_each_journal_record_of, mqtt_session_sequence};
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
+use crate::shard::publish::AdmissionResult;
+use crate::shard::queues::QueueRef;
+use crate::shard::{DiscardReason, DiscardSource, Shard};
 
 /// The size of a retained message in a checkpoint, without its topic.
 const RETAINED_OVERHEAD_BYTES: u64 = 40;
@@ -40,8 +40,10 @@ const QUICK_CHECK_SEEKS: usize = 8;
 /// Rate-limits searches among the retained topics, so that they do not starve other work.
 #[derive(Debug, Default)]
 pub(super) struct RetainedSearchLimiter {
-    /// The time of the last search in milliseconds, and the index lookups made in that millisecond.
-    spent: (u64, usize),
+    /// The time of the last search, in milliseconds.
+    searched_at: u64,
+    /// The index lookups made in that millisecond.
+    seeks: usize,
     /// Sessions whose search for retained messages was paused by the rate limit. The timer resumes
     /// them round-robin, starting after `last`.
     waiting: BTreeSet<QueueId>,
@@ -50,15 +52,23 @@ pub(super) struct RetainedSearchLimiter {
 
 impl RetainedSearchLimiter {
     fn index_lookups_left(&self, now: u64) -> usize {
-        let (at, spent) = self.spent;
-        SEEKS_PER_MS_MAX - if at == now { spent } else { 0 }
+        if self.searched_at == now {
+            SEEKS_PER_MS_MAX - self.seeks
+        } else {
+            SEEKS_PER_MS_MAX
+        }
+    }
+
+    fn set_index_lookups_left(&mut self, now: u64, left: usize) {
+        self.searched_at = now;
+        self.seeks = SEEKS_PER_MS_MAX - left;
     }
 
     fn take_next_waiting_session(&mut self) -> Option<QueueId> {
-        let behind = |last| self.waiting.range(last..).find(|other| **other != last);
+        let next_after = |last| self.waiting.range(last..).find(|other| **other != last);
         let next = *self
             .last
-            .and_then(behind)
+            .and_then(next_after)
             .or_else(|| self.waiting.first())?;
         self.last = self.waiting.take(&next);
         self.last
@@ -77,14 +87,14 @@ impl Shard {
     pub(crate) fn enqueue_more_retained_messages(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
     ) {
         let subscriptions = self
             .queues
-            .session(at)
+            .session(session_ref)
             .map_or(0, |session| session.retained_cursors.len());
         for _ in 0..subscriptions {
-            if self.enqueue_retained_batch(cx, at).is_none() {
+            if self.enqueue_retained_batch(cx, session_ref).is_none() {
                 return;
             }
         }
@@ -96,65 +106,76 @@ impl Shard {
     fn enqueue_retained_batch(
         &mut self,
         cx: &mut Context<'_>,
-        (session, place): (QueueId, SlotIndex),
+        session_ref: QueueRef,
     ) -> Option<()> {
-        let queue = self.queues.by_id.get_by_slot_mut(place, session)?;
-        // Leave room for new publishes, which would otherwise displace the retained messages.
-        let ahead = (self.settings.sessions.messages_max / 2).clamp(1, RETAINED_READY_MAX);
-        let ready = Some(queue.index.ready_count()).filter(|ready| *ready <= ahead / 2)?;
-        let (filter, sending) = queue.role.session()?.retained_cursors.first_key_value()?;
-        let filter = filter.clone();
-        let RetainedDeliveryCursor {
-            options,
-            resume_after: behind,
-        } = sending.clone();
-        let bytes_ahead = self.settings.sessions.bytes_max / 2;
-        let bytes = Some(queue.ready_size_for_limit()).filter(|bytes| *bytes <= bytes_ahead / 2)?;
-        let searches = &mut self.sessions.searches;
-        let mut left = RetainedSearchBudget {
-            topics: usize::try_from(ahead - ready).unwrap_or(usize::MAX),
-            bytes: bytes_ahead - bytes,
-            seeks: searches.index_lookups_left(cx.now),
-        };
-        if left.seeks == 0 {
-            searches.waiting.insert(session);
+        let queue = self.queues.by_id.get_by_ref_mut(session_ref)?;
+
+        // Leave room for new publishes, which would otherwise displace the retained messages. The
+        // queue is refilled once it is down to half of these limits.
+        let ready_max = (self.settings.sessions.messages_max / 2).clamp(1, RETAINED_READY_MAX);
+        let bytes_max = self.settings.sessions.bytes_max / 2;
+        let ready = queue.index.ready_count();
+        let bytes = queue.ready_size_for_limit();
+        if ready > ready_max / 2 || bytes > bytes_max / 2 {
             return None;
         }
-        let retained = &self.sessions.retained;
-        let behind = Some(behind.as_ref()).filter(|behind| !behind.is_empty());
+
+        let (filter, cursor) = queue.role.session()?.retained_cursors.first_key_value()?;
+        let filter = filter.clone();
+        let options = cursor.options;
+        let searches = &mut self.sessions.searches;
+        let mut budget = RetainedSearchBudget {
+            topics: usize::try_from(ready_max - ready).unwrap_or(usize::MAX),
+            bytes: bytes_max - bytes,
+            seeks: searches.index_lookups_left(cx.now),
+        };
+        if budget.seeks == 0 {
+            searches.waiting.insert(session_ref.id);
+            return None;
+        }
+
+        let start_after = if cursor.resume_after.is_empty() {
+            None
+        } else {
+            Some(cursor.resume_after.as_ref())
+        };
         let RetainedSearchResult {
             found,
-            resume_after: behind,
-        } = retained.find_matching_topics(&filter, behind, &mut left);
-        searches.spent = (cx.now, SEEKS_PER_MS_MAX - left.seeks);
+            resume_after,
+        } = self
+            .sessions
+            .retained
+            .find_matching_topics(&filter, start_after, &mut budget);
+        searches.set_index_lookups_left(cx.now, budget.seeks);
+
         let first = queue.next_sequence;
-        let living = found
+        let unexpired = found
             .iter()
-            .filter(|(_, kept)| kept.expires_at.is_none_or(|at| at > cx.now));
-        let end = first + living.clone().count() as u64;
-        let places = mqtt_session_sequence(first, 0)..mqtt_session_sequence(end, 0);
+            .filter(|(_, kept)| kept.expires_at.is_none_or(|expires_at| expires_at > cx.now));
+        let end = first + unexpired.clone().count() as u64;
+        let sequences = mqtt_session_sequence(first, 0)..mqtt_session_sequence(end, 0);
         let head = queue.next_delivery_sequence();
         queue
             .role
             .session_mut()?
-            .record_retained_deliveries(places, &filter, head);
-        let entries = (first..).zip(living).map(|(counter, (_, kept))| {
-            let grant = DeliveryFlags {
+            .record_retained_deliveries(sequences, &filter, head);
+        let entries = (first..).zip(unexpired).map(|(counter, (_, kept))| {
+            let flags = DeliveryFlags {
                 qos: options.qos().min(kept.qos),
                 retain: true,
                 sent: false,
                 shared: false,
             };
             StoredEntry {
-                sequence: mqtt_session_sequence(counter, grant.to_bits()),
+                sequence: mqtt_session_sequence(counter, flags.to_bits()),
                 origin: kept.origin,
                 extent: kept.extent,
                 expires_at: kept.expires_at,
             }
         });
-        let entries = Packed::pack(entries);
+        let packed = Packed::pack(entries);
         let durable = queue.definition.durable;
-        let change = match behind {
+        let change = match resume_after {
             None => SessionChange::RetainedCame { filter },
             Some(topic) => SessionChange::RetainedBehind {
                 filter,
@@ -162,9 +183,14 @@ impl Shard {
                 topic: topic.into(),
             },
         };
-        let queue = session;
+        let session = session_ref.id;
         let mut facts = vec![Fact::Session { session, change }];
-        facts.extend(entries.map(|entries| Fact::Copied { queue, entries }));
+        if let Some(entries) = packed {
+            facts.push(Fact::Copied {
+                queue: session,
+                entries,
+            });
+        }
         self.journal_and_apply(cx, Fact::Group(facts), durable);
         self.queues.schedule_queue(session);
         Some(())
@@ -172,12 +198,14 @@ impl Shard {
 
     /// Resumes, in turn, the searches for retained messages that the rate limit paused.
     pub(crate) fn resume_retained_searches(&mut self, cx: &mut Context<'_>) {
-        self.sessions.searches.spent = (cx.now, 0);
+        self.sessions
+            .searches
+            .set_index_lookups_left(cx.now, SEEKS_PER_MS_MAX);
         while self.sessions.searches.index_lookups_left(cx.now) > 0
             && let Some(session) = self.sessions.searches.take_next_waiting_session()
         {
-            if let Some(place) = self.queues.by_id.slot_of(&session) {
-                self.enqueue_more_retained_messages(cx, (session, place));
+            if let Some(session_ref) = self.queues.by_id.ref_of(session) {
+                self.enqueue_more_retained_messages(cx, session_ref);
             }
         }
     }
@@ -185,10 +213,10 @@ impl Shard {
     /// Deletes expired retained messages.
     pub(crate) fn expire_retained(&mut self, cx: &mut Context<'_>) {
         for _ in 0..EXPIRE_BATCH_MAX {
-            let Some((at, topic)) = self.sessions.retained_expiry.first().cloned() else {
+            let Some((expires_at, topic)) = self.sessions.retained_expiry.first().cloned() else {
                 return;
             };
-            if at > cx.now {
+            if expires_at > cx.now {
                 return;
             }
             self.journal_and_apply(cx, Fact::Retained { topic, kept: None }, true);
@@ -201,46 +229,54 @@ impl Sessions {
     /// deletes the topic's retained message (MQTT-3.3.1-6).
     pub(crate) fn admit_retained_message(
         &mut self,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         settings: &SessionSettings,
         cx: &Context<'_>,
         publish: &RoutedPublish,
         bytes: u64,
         admission: &mut AdmissionResult,
     ) {
-        let notes = publish
-            .retain
-            .then(|| TopicNotes::read(publish.message.notes()));
-        let Some(notes) = notes.flatten() else {
+        if !publish.retain {
+            return;
+        }
+        let Some(notes) = TopicNotes::read(publish.message.notes()) else {
             return;
         };
-        let kept = (publish.message.body_bytes() > 0).then(|| Kept {
+
+        // Deleting a retained message frees space, so it is allowed even when the disk is full.
+        let topic = Bytes::copy_from_slice(notes.topic);
+        if publish.message.body_bytes() == 0 {
+            admission
+                .companions
+                .push(Fact::Retained { topic, kept: None });
+            return;
+        }
+
+        let replaced_bytes = self
+            .retained
+            .get(notes.topic)
+            .map(|kept| kept.extent.total_bytes);
+        if let Some(reason) =
+            self.exceeded_retained_limit(settings, replaced_bytes, publish.message.total_bytes())
+        {
+            monitoring.record_discard_from(DiscardSource::Topic(topic), reason, 1);
+            admission.is_not_retained = true;
+            return;
+        }
+
+        let has_room = rules::fits_on_disk(cx.log, true, bytes)
+            && (replaced_bytes.is_some() || cx.log.may_grow(notes.topic.len() as u64));
+        if !has_room {
+            admission.is_not_retained = true;
+            return;
+        }
+
+        let kept = Some(Kept {
             expires_at: publish.ttl.map(|ttl| cx.now.saturating_add(ttl)),
             qos: notes.qos,
             ..Kept::default()
         });
-        let before = self
-            .retained
-            .get(notes.topic)
-            .map(|kept| kept.extent.total_bytes);
-        let limit = kept.and_then(|_| {
-            self.exceeded_retained_limit(settings, before, publish.message.total_bytes())
-        });
-        if let Some(reason) = limit {
-            let topic = Bytes::copy_from_slice(notes.topic);
-            watch.record_discard_from(DiscardSource::Topic(topic), reason, 1);
-        }
-        // Deleting a retained message frees space, so it is allowed even when the disk is full.
-        let is_taken = kept.is_none()
-            || limit.is_none()
-                && rules::fits_on_disk(cx.log, true, bytes)
-                && (before.is_some() || cx.log.may_grow(notes.topic.len() as u64));
-        if is_taken {
-            let topic = Bytes::copy_from_slice(notes.topic);
-            admission.companions.push(Fact::Retained { topic, kept });
-        } else {
-            admission.is_not_retained = true;
-        }
+        admission.companions.push(Fact::Retained { topic, kept });
     }
 
     /// Returns a snapshot of all retained messages.
@@ -248,14 +284,14 @@ impl Sessions {
         self.retained.snapshot()
     }
 
-    /// Calls `each` for the journal records that retained messages reference.
-    pub(crate) fn for_each_retained_record(&self, each: &mut dyn FnMut(u64, u64)) {
-        for piece in self.retained.snapshot() {
-            for (_, kept) in RetainedTopics::topics_in_block(&piece) {
+    /// Calls `visit` for the journal records that retained messages reference.
+    pub(crate) fn for_each_retained_record(&self, visit: &mut dyn FnMut(u64, u64)) {
+        for block in self.retained.snapshot() {
+            for (_, kept) in RetainedTopics::topics_in_block(&block) {
                 for_each_journal_record_of(
                     &item_for_retained_message(&kept),
                     &mut |first, count| {
-                        each(first, count);
+                        visit(first, count);
                     },
                 );
             }
@@ -273,22 +309,22 @@ impl Sessions {
         if !self.searches.waiting.is_empty() {
             return Some(0);
         }
-        self.retained_expiry.first().map(|(at, _)| *at)
+        self.retained_expiry
+            .first()
+            .map(|(expires_at, _)| *expires_at)
     }
-}
 
-impl Sessions {
-    /// Returns the limit, if any, that forbids retaining a message of `total_bytes`. `before` is
-    /// the size of the retained message that it would replace.
+    /// Returns the limit, if any, that forbids retaining a message of `total_bytes`.
+    /// `replaced_bytes` is the size of the topic's current retained message.
     fn exceeded_retained_limit(
         &self,
         settings: &SessionSettings,
-        before: Option<u64>,
+        replaced_bytes: Option<u64>,
         total_bytes: u64,
     ) -> Option<DiscardReason> {
-        let bytes = self.retained_bytes - before.unwrap_or(0) + total_bytes;
+        let bytes = self.retained_bytes - replaced_bytes.unwrap_or(0) + total_bytes;
         // If the limits were lowered, existing messages can still be replaced.
-        if before.is_none() && self.retained.len() as u64 >= settings.retained_max {
+        if replaced_bytes.is_none() && self.retained.len() as u64 >= settings.retained_max {
             return Some(DiscardReason::RetainedTopics);
         }
         let is_over = bytes > settings.retained_bytes_max.max(self.retained_bytes);
@@ -307,16 +343,16 @@ impl Sessions {
         if split_shared_filter(filter).is_some() || retained.len() == 0 {
             return None;
         }
-        let mut left = RetainedSearchBudget {
+        let mut budget = RetainedSearchBudget {
             topics: 1,
             bytes: 0,
             seeks: QUICK_CHECK_SEEKS,
         };
-        let RetainedSearchResult {
-            found,
-            resume_after: behind,
-        } = retained.find_matching_topics(filter, None, &mut left);
-        (!found.is_empty() || behind.is_some()).then(|| Fact::Session {
+        let result = retained.find_matching_topics(filter, None, &mut budget);
+        if result.found.is_empty() && result.resume_after.is_none() {
+            return None;
+        }
+        Some(Fact::Session {
             session,
             change: SessionChange::RetainedBehind {
                 filter: filter.clone(),

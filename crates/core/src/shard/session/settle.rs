@@ -1,14 +1,13 @@
-//! PUBACK, PUBREC, PUBREL and PUBCOMP.
+//! Handles the acknowledgements of MQTT clients: PUBACK, PUBREC, PUBREL and PUBCOMP.
 
 use menzil_model::fact::{SessionChange, Why};
-use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
+use menzil_model::{ConnectionId, Fact, Sequence};
 
-use super::super::Shard;
-use super::super::queues::Queues;
 use crate::api::Context;
-use crate::memory::SlotIndex;
 use crate::mqtt::{DeliveryFlags, EndReason, InFlightMessage, Session, SessionOutput};
 use crate::queue::SettleContext;
+use crate::shard::Shard;
+use crate::shard::queues::{QueueRef, Queues};
 
 impl Shard {
     /// Settles an in-flight entry if the acknowledgement is valid for it, and otherwise disconnects
@@ -17,21 +16,21 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         packet_id: u16,
-        is_meant: impl FnOnce(&InFlightMessage) -> bool,
+        is_valid_for: impl FnOnce(&InFlightMessage) -> bool,
     ) {
-        let Some(session) = self.queues.session_mut(at) else {
+        let Some(session) = self.queues.session_mut(session_ref) else {
             return;
         };
         match session.in_flight.find_by_packet_id(packet_id) {
-            Some((found, &mut one)) if is_meant(&one) => {
-                session.in_flight.remove_at(found);
-                session.released.remove(&one.sequence);
-                if self.watch.recorder.is_some() {
-                    self.record_session_settlement(at.0, one.sequence);
+            Some((position, &mut message)) if is_valid_for(&message) => {
+                session.in_flight.remove_at(position);
+                session.released.remove(&message.sequence);
+                if self.monitoring.has_recorder() {
+                    self.record_session_settlement(session_ref.id, message.sequence);
                 }
-                self.queues.settle_in_session(at, one.sequence);
+                self.queues.settle_in_session(session_ref, message.sequence);
             }
             Some(_) => self.disconnect_for_wrong_ack(cx, connection),
             None => {}
@@ -52,49 +51,52 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         packet_id: u16,
         is_refused: bool,
     ) {
-        let Some(session) = self.queues.session_mut(at) else {
+        let Some(session) = self.queues.session_mut(session_ref) else {
             return;
         };
-        let Some((found, one)) = session.in_flight.find_by_packet_id(packet_id) else {
+        let Some((position, message)) = session.in_flight.find_by_packet_id(packet_id) else {
             if !is_refused {
-                let is_known = false;
                 let output = SessionOutput::Release {
                     packet_id,
-                    is_known,
+                    is_known: false,
                 };
                 cx.send_to_mqtt_client(connection, 0, output);
             }
             return;
         };
-        let sequence = one.sequence;
-        let is_reservation = one.is_reservation();
+
+        let sequence = message.sequence;
+        let is_reservation = message.is_reservation();
         if DeliveryFlags::from_sequence(sequence).qos != 2 {
             self.disconnect_for_wrong_ack(cx, connection);
             return;
         }
-        let was_released = std::mem::replace(&mut one.is_released, true);
+
+        let was_released = std::mem::replace(&mut message.is_released, true);
         if is_refused && !was_released {
-            session.in_flight.remove_at(found);
-            self.record_session_settlement(at.0, sequence);
-            self.queues.settle_in_session(at, sequence);
+            session.in_flight.remove_at(position);
+            self.record_session_settlement(session_ref.id, sequence);
+            self.queues.settle_in_session(session_ref, sequence);
             return;
         }
+
         // A transient session needs no journal record: the flag on its in-flight entry is
         // sufficient.
-        let after = if was_released || !self.queues.is_session_durable(at) || is_reservation {
-            0
-        } else {
-            let fact = Fact::Session {
-                session: at.0,
-                change: SessionChange::DeliveryReceived { sequence },
+        let after =
+            if was_released || !self.queues.is_session_durable(session_ref) || is_reservation {
+                0
+            } else {
+                let fact = Fact::Session {
+                    session: session_ref.id,
+                    change: SessionChange::DeliveryReceived { sequence },
+                };
+                let is_written = self.queues.is_unacked_entry_durable(session_ref, sequence);
+                self.journal_and_apply(cx, fact, is_written)
             };
-            let is_written = self.queues.is_unacked_entry_durable(at, sequence);
-            self.journal_and_apply(cx, fact, is_written)
-        };
         let output = SessionOutput::Release {
             packet_id,
             is_known: true,
@@ -109,10 +111,10 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         packet_id: u16,
     ) {
-        let Some(session) = self.queues.session_mut(at) else {
+        let Some(session) = self.queues.session_mut(session_ref) else {
             return;
         };
         let received = session.received.remove(&packet_id);
@@ -121,10 +123,10 @@ impl Shard {
             None | Some(0) => 0,
             Some(_) => {
                 let fact = Fact::Session {
-                    session: at.0,
+                    session: session_ref.id,
                     change: SessionChange::PacketReleased { packet_id },
                 };
-                let is_written = self.queues.is_session_durable(at);
+                let is_written = self.queues.is_session_durable(session_ref);
                 self.journal_and_apply(cx, fact, is_written)
             }
         };
@@ -137,22 +139,14 @@ impl Shard {
 }
 
 impl Queues {
-    fn is_unacked_entry_durable(
-        &self,
-        (id, slot): (QueueId, SlotIndex),
-        sequence: Sequence,
-    ) -> bool {
-        let queue = self.by_id.get_by_slot(slot, id);
+    fn is_unacked_entry_durable(&self, session_ref: QueueRef, sequence: Sequence) -> bool {
+        let queue = self.by_id.get_by_ref(session_ref);
         queue.is_some_and(|queue| queue.index.is_unacked_and_durable(sequence))
     }
 
     /// Removes an acknowledged entry from a session's queue.
-    pub(super) fn settle_in_session(
-        &mut self,
-        (id, slot): (QueueId, SlotIndex),
-        sequence: Sequence,
-    ) {
-        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
+    pub(super) fn settle_in_session(&mut self, session_ref: QueueRef, sequence: Sequence) {
+        let Some(queue) = self.by_id.get_by_ref_mut(session_ref) else {
             return;
         };
         let mut settled = SettleContext {
@@ -164,14 +158,14 @@ impl Queues {
             self.counters.acknowledged += 1;
         }
         if DeliveryFlags::from_sequence(sequence).shared {
-            self.settle_shared_entry(id, sequence, Why::Acknowledged);
+            self.settle_shared_entry(session_ref.id, sequence, Why::Acknowledged);
         }
-        let Some(queue) = self.by_id.get_by_slot(slot, id) else {
+        let Some(queue) = self.by_id.get_by_ref(session_ref) else {
             return;
         };
-        let shares = |session: &Session| session.subscriptions.has_shared_subscription();
-        if queue.index.ready_count() > 0 || queue.role.session().is_some_and(shares) {
-            self.schedule_queue_at_slot(id, slot);
+        let is_group_member = |session: &Session| session.subscriptions.has_shared_subscription();
+        if queue.index.ready_count() > 0 || queue.role.session().is_some_and(is_group_member) {
+            self.schedule_queue_at_slot(session_ref.id, session_ref.slot);
         }
     }
 }

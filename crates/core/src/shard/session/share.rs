@@ -4,17 +4,16 @@ use bytes::Bytes;
 use menzil_model::fact::{GivenBack, Lent, Origin, QueueDefinition, SessionChange, Why};
 use menzil_model::{Fact, QueueId, Sequence, Table, TableBuilder, Value};
 
-use super::super::clients::Clients;
-use super::super::queues::Queues;
-use super::super::{DiscardReason, Shard};
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
-use crate::memory::SlotIndex;
 use crate::mqtt::{
     DeliveryFlags, GROUP_ARGUMENT, GroupMember, Session, SharedMessageAssignment,
     SharedSubscriptionGroup, plain_filter, shared_queue_name, split_shared_filter,
 };
 use crate::queue::{Queue, RemovedEntryCounter, sequence_range_ignoring_flags};
+use crate::shard::clients::Clients;
+use crate::shard::queues::{QueueRef, Queues};
+use crate::shard::{DiscardReason, Shard};
 use crate::topology::Topology;
 
 impl Shard {
@@ -35,24 +34,24 @@ impl Shard {
         let Some(id) = self.session_id(client_id) else {
             return 0;
         };
-        let session = self
-            .queues
-            .by_id
-            .get(&id)
-            .and_then(|queue| queue.role.session());
-        self.sessions
-            .groups
-            .iter()
-            .filter(|(_, group)| group.members().eq([id]) && !group.is_suspended(id))
-            .filter_map(|(_, group)| self.queues.by_id.get(&group.queue?))
-            .map(|queue| {
-                let assigned = session
-                    .iter()
-                    .flat_map(|session| session.assigned.values())
-                    .filter(|one| one.group == queue.definition.id);
-                queue.index.len().saturating_sub(assigned.count() as u64)
-            })
-            .sum()
+        let mut backlog = 0;
+        for (_, group) in self.sessions.groups.iter() {
+            let is_last_member = group.members().eq([id]) && !group.is_suspended(id);
+            if is_last_member
+                && let Some(queue_id) = group.queue
+                && let Some(queue) = self.queues.by_id.get(&queue_id)
+            {
+                let assigned = self.queues.find_session(id).map_or(0, |session| {
+                    session
+                        .assigned
+                        .values()
+                        .filter(|assignment| assignment.group == queue_id)
+                        .count()
+                });
+                backlog += queue.index.len().saturating_sub(assigned as u64);
+            }
+        }
+        backlog
     }
 
     /// Creates the missing queues of the shared subscriptions in `facts`. Returns the journal index
@@ -62,7 +61,7 @@ impl Shard {
         cx: &mut Context<'_>,
         facts: &[Fact],
     ) -> u64 {
-        let mut made: Vec<Fact> = Vec::new();
+        let mut declarations: Vec<Fact> = Vec::new();
         let mut filters: Vec<&Bytes> = facts
             .iter()
             .filter_map(shared_subscription_filter_of)
@@ -72,19 +71,20 @@ impl Shard {
         for filter in filters {
             let group = self.sessions.groups.get(filter);
             if group.is_none_or(|group| group.queue.is_none()) {
-                let id = QueueId(self.next_queue + made.len() as u64);
+                let id = QueueId(self.next_queue + declarations.len() as u64);
                 let is_taken = |name: &[u8]| self.queue_id(name).is_some();
                 let definition = self
                     .settings
                     .sessions
                     .shared_queue_definition(id, filter, is_taken);
-                made.push(Fact::QueueDeclared(definition));
+                declarations.push(Fact::QueueDeclared(definition));
             }
         }
-        match made.len() {
-            0 => 0,
-            _ => self.journal_and_apply(cx, Fact::Group(made), true),
+
+        if declarations.is_empty() {
+            return 0;
         }
+        self.journal_and_apply(cx, Fact::Group(declarations), true)
     }
 
     /// Removes a QoS 0 or 2 message from its shared subscription's queue before it is sent, if its
@@ -93,28 +93,33 @@ impl Shard {
     pub(super) fn remove_from_shared_queue(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         sequence: Sequence,
     ) -> u64 {
-        let Some(session) = self.queues.session_mut(at) else {
+        let Some(session) = self.queues.session_mut(session_ref) else {
             return 0;
         };
         let Some(assignment) = session.assigned.get(&sequence).copied() else {
             return 0;
         };
-        let queue = self.queues.by_id.get(&assignment.group);
-        let may_go_to_others =
-            DeliveryFlags::from_sequence(sequence).qos == 1 || assignment.durable;
-        if may_go_to_others
-            || !queue.is_some_and(|queue| {
+        if DeliveryFlags::from_sequence(sequence).qos == 1 || assignment.durable {
+            return 0;
+        }
+
+        let is_durable = self
+            .queues
+            .by_id
+            .get(&assignment.group)
+            .is_some_and(|queue| {
                 queue
                     .index
                     .is_unacked_and_durable(assignment.group_sequence)
-            })
-        {
+            });
+        if !is_durable {
             return 0;
         }
-        if let Some(session) = self.queues.session_mut(at) {
+
+        if let Some(session) = self.queues.session_mut(session_ref) {
             session.assigned.remove(&sequence);
         }
         let fact = Fact::Settled {
@@ -127,44 +132,41 @@ impl Shard {
         self.journal_and_apply(cx, fact, true)
     }
 
-    /// Returns to their shared subscriptions the session's assigned entries that `which` selects.
-    /// `which` gets the entry's QoS and flags, whether it was sent, and the shared subscription's
-    /// queue.
+    /// Returns assigned entries from a session to their shared subscriptions. `should_return` gets
+    /// an entry's QoS and flags, whether it was sent, and the shared subscription's queue.
     pub(super) fn return_to_shared_queues(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
-        which: impl Fn(DeliveryFlags, bool, QueueId) -> bool,
+        session_ref: QueueRef,
+        should_return: impl Fn(DeliveryFlags, bool, QueueId) -> bool,
     ) {
-        let Some(queue) = self.queues.by_id.get_by_slot_mut(at.1, at.0) else {
+        let Some(queue) = self.queues.by_id.get_by_ref_mut(session_ref) else {
             return;
         };
         let Some(session) = queue.role.session() else {
             return;
         };
+
         let mut entries = Vec::new();
         let mut groups = Vec::new();
         let mut durable = false;
-        for (sequence, link) in &session.assigned {
-            let Some(was_sent) = queue.index.was_sent(*sequence) else {
+        for (&sequence, assignment) in &session.assigned {
+            let Some(was_sent) = queue.index.was_sent(sequence) else {
                 continue;
             };
-            if which(
-                DeliveryFlags::from_sequence(*sequence),
-                was_sent,
-                link.group,
-            ) {
-                let sequence = *sequence;
+            let flags = DeliveryFlags::from_sequence(sequence);
+            if should_return(flags, was_sent, assignment.group) {
                 entries.push(GivenBack { sequence, was_sent });
-                groups.push(link.group);
-                durable |= link.durable;
+                groups.push(assignment.group);
+                durable |= assignment.durable;
             }
         }
+
         if entries.is_empty() {
             return;
         }
         let fact = Fact::Session {
-            session: at.0,
+            session: session_ref.id,
             change: SessionChange::GivenBack { entries },
         };
         self.journal_and_apply(cx, fact, durable);
@@ -179,7 +181,7 @@ impl Shard {
     pub(super) fn leave_shared_subscription(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         filter: &[u8],
     ) {
         if split_shared_filter(filter).is_none() {
@@ -187,7 +189,9 @@ impl Shard {
         }
         let group = self.sessions.groups.get(filter);
         let queue = group.and_then(|group| group.queue);
-        self.return_to_shared_queues(cx, at, |_, was_sent, from| !was_sent && Some(from) == queue);
+        self.return_to_shared_queues(cx, session_ref, |_, was_sent, from| {
+            !was_sent && Some(from) == queue
+        });
         self.delete_unused_shared_queues(cx);
         self.sessions
             .schedule_shared_queue(&mut self.queues, filter);
@@ -197,18 +201,19 @@ impl Shard {
     pub(super) fn handle_shared_member_change(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         filter: &[u8],
     ) {
-        let group = self.sessions.groups.get(filter);
-        let queue = group.filter(|group| group.is_suspended(at.0));
-        if let Some(queue) = queue.and_then(|group| group.queue) {
+        if let Some(group) = self.sessions.groups.get(filter)
+            && group.is_suspended(session_ref.id)
+            && let Some(queue) = group.queue
+        {
             // A connected client can still acknowledge what it was sent.
             let is_offline = self
                 .queues
-                .session(at)
-                .is_some_and(|one| one.connection.is_none());
-            self.return_to_shared_queues(cx, at, |flags, was_sent, from| {
+                .session(session_ref)
+                .is_some_and(|session| session.connection.is_none());
+            self.return_to_shared_queues(cx, session_ref, |flags, was_sent, from| {
                 from == queue && (!was_sent || is_offline && flags.qos == 1)
             });
         }
@@ -220,23 +225,12 @@ impl Shard {
     /// queued messages for future members.
     pub(super) fn delete_unused_shared_queues(&mut self, cx: &mut Context<'_>) {
         for (id, keeps_backlog) in self.sessions.groups.queues_without_members() {
-            let is_empty = self
-                .queues
-                .by_id
-                .get(&id)
-                .is_none_or(|one| one.index.len() == 0);
+            let queue = self.queues.by_id.get(&id);
+            let is_empty = queue.is_none_or(|queue| queue.index.len() == 0);
             if is_empty || !keeps_backlog {
-                let ready = self
-                    .queues
-                    .by_id
-                    .get(&id)
-                    .map(|one| one.index.ready_count());
-                self.watch.record_discard(
-                    &self.queues,
-                    id,
-                    DiscardReason::GroupEnded,
-                    ready.unwrap_or(0),
-                );
+                let ready = queue.map_or(0, |queue| queue.index.ready_count());
+                self.monitoring
+                    .record_discard(&self.queues, id, DiscardReason::GroupEnded, ready);
                 self.delete_queue(cx, id);
             }
         }
@@ -245,14 +239,16 @@ impl Shard {
     /// Handles a member's disconnect: returns its unsent entries, and those sent out of order, to
     /// their shared subscriptions.
     pub(super) fn handle_shared_member_disconnect(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let Some(slot) = self.queues.by_id.slot_of(&id) else {
+        let Some(session_ref) = self.queues.by_id.ref_of(id) else {
             return;
         };
         for filter in self.queues.shared_filters_of_session(id) {
             self.sessions.groups.mark_member_disconnected(&filter, id);
-            self.handle_shared_member_change(cx, (id, slot), &filter);
+            self.handle_shared_member_change(cx, session_ref, &filter);
         }
-        self.return_to_shared_queues(cx, (id, slot), |flags, was_sent, _| !was_sent || flags.sent);
+        self.return_to_shared_queues(cx, session_ref, |flags, was_sent, _| {
+            !was_sent || flags.sent
+        });
     }
 }
 
@@ -267,12 +263,12 @@ impl Sessions {
         let id = queue.definition.id;
         let name = queue.definition.name.clone();
         queues.add_queue(queue);
-        let Some(place) = queues.by_id.slot_of(&id) else {
+        let Some(slot) = queues.by_id.slot_of(&id) else {
             return;
         };
         self.groups.set_queue(filter, name, id);
         self.tree
-            .add_shared_subscription(plain_filter(filter), (id, place));
+            .add_shared_subscription(plain_filter(filter), (id, slot));
         topology.invalidate_routes();
     }
 
@@ -282,10 +278,9 @@ impl Sessions {
         definition: &QueueDefinition,
         filter: &Bytes,
     ) {
-        let groups = &mut self.groups;
-        groups.remove_queue(filter, &definition.name);
-        let tree = &mut self.tree;
-        tree.remove_shared_subscription(plain_filter(filter), definition.id);
+        self.groups.remove_queue(filter, &definition.name);
+        self.tree
+            .remove_shared_subscription(plain_filter(filter), definition.id);
         self.qos0.remove_queue(definition.id);
         topology.invalidate_routes();
     }
@@ -305,75 +300,15 @@ impl Sessions {
     pub(crate) fn shared_queue_by_name(&self, name: &[u8]) -> Option<QueueId> {
         self.groups.queue_by_name(name)
     }
-}
 
-impl Queues {
-    /// Returns the number of entries that shared subscriptions have assigned to sessions.
-    pub(crate) fn assigned_shared_entry_count(&self) -> u64 {
-        let links = self
-            .by_id
-            .values()
-            .filter_map(|queue| queue.role.session())
-            .flat_map(|session| session.assigned.values());
-        links
-            .filter(|link| self.by_id.contains_key(&link.group))
-            .count() as u64
-    }
-}
-
-impl SessionSettings {
-    /// Returns the arguments of a shared subscription's queue. They always hold the current session
-    /// limits, not those from when the queue was created.
-    pub(crate) fn shared_queue_arguments(&self, filter: &[u8]) -> Table {
-        let rules = self;
-        let number = |number: u64| Value::I64(i64::try_from(number).unwrap_or(i64::MAX));
-        let overflow: &[u8] = match rules.limit {
-            super::SessionLimit::DropOldest => b"drop-head",
-            super::SessionLimit::DropNewest | super::SessionLimit::Disconnect => b"reject-publish",
-        };
-        let arguments = TableBuilder::new()
-            .field("x-max-length", number(rules.messages_max))
-            .field("x-max-length-bytes", number(rules.bytes_max))
-            .field("x-overflow", Value::LongString(overflow))
-            .field(
-                &String::from_utf8_lossy(GROUP_ARGUMENT),
-                Value::LongString(filter),
-            );
-        arguments.build()
-    }
-
-    fn shared_queue_definition(
-        &self,
-        id: QueueId,
-        filter: &Bytes,
-        is_taken: impl FnOnce(&[u8]) -> bool,
-    ) -> QueueDefinition {
-        let mut name = shared_queue_name(filter);
-        if is_taken(name.as_bytes()) {
-            // The queue name contains a hash of the filter, and another filter has the same hash.
-            let other = [filter.as_ref(), &id.0.to_be_bytes()].concat();
-            name = shared_queue_name(&other);
-        }
-        QueueDefinition {
-            id,
-            name,
-            durable: true,
-            exclusive: false,
-            auto_delete: false,
-            arguments: self.shared_queue_arguments(filter),
-        }
-    }
-}
-
-impl Sessions {
     /// Adds a session to a shared subscription, or updates its membership.
     pub(super) fn apply_shared_membership(
         &mut self,
         queues: &Queues,
-        (id, slot): (QueueId, SlotIndex),
+        session_ref: QueueRef,
         filter: &Bytes,
     ) {
-        let Some(queue) = queues.by_id.get_by_slot(slot, id) else {
+        let Some(queue) = queues.by_id.get_by_ref(session_ref) else {
             return;
         };
         let Some(session) = queue.role.session() else {
@@ -381,13 +316,16 @@ impl Sessions {
         };
         let subscribed = session.subscriptions.get(filter);
         let member = GroupMember {
-            slot,
-            options: subscribed.map(|one| one.options).unwrap_or_default(),
+            slot: session_ref.slot,
+            options: subscribed
+                .map(|subscribed| subscribed.options)
+                .unwrap_or_default(),
             durable: queue.definition.durable,
             is_suspended: session.is_subscription_denied(filter),
         };
         let has_client = session.connection.is_some();
-        self.groups.add_member(filter, id, member, has_client);
+        self.groups
+            .add_member(filter, session_ref.id, member, has_client);
     }
 
     /// Returns the shared subscription that owns the queue.
@@ -446,13 +384,21 @@ impl Sessions {
                 );
             }
         }
+
         for (filter, group) in self.groups.iter() {
             if let Some(id) = group.queue
                 && let Some(slot) = queues.by_id.slot_of(&id)
             {
                 assert!(
-                    !self.can_assign_to_member(queues, clients, settings, 0, (id, slot), filter),
-                    "a group has both"
+                    !self.can_assign_to_member(
+                        queues,
+                        clients,
+                        settings,
+                        0,
+                        QueueRef { id, slot },
+                        filter
+                    ),
+                    "a shared subscription has a ready entry and a member with capacity"
                 );
             }
         }
@@ -460,6 +406,16 @@ impl Sessions {
 }
 
 impl Queues {
+    /// Returns the number of entries that shared subscriptions have assigned to sessions.
+    pub(crate) fn assigned_shared_entry_count(&self) -> u64 {
+        self.by_id
+            .values()
+            .filter_map(|queue| queue.role.session())
+            .flat_map(|session| session.assigned.values())
+            .filter(|assignment| self.by_id.contains_key(&assignment.group))
+            .count() as u64
+    }
+
     /// Applies the assignment of a shared subscription's entries to a session. They become
     /// unacknowledged in the shared subscription's queue.
     pub(super) fn apply_assignment_to_member(
@@ -471,23 +427,23 @@ impl Queues {
         let Some(session) = self.session_by_id(id) else {
             return;
         };
-        for lent in entries {
+        for entry in entries {
             let assignment = SharedMessageAssignment {
                 group,
-                group_sequence: lent.there,
+                group_sequence: entry.there,
                 durable: true,
             };
-            session.assigned.insert(lent.here, assignment);
+            session.assigned.insert(entry.here, assignment);
         }
         let Some(queue) = self.by_id.get_mut(&group) else {
             return;
         };
-        for lent in entries {
-            if !queue.index.is_unacked(lent.there) {
+        for entry in entries {
+            if !queue.index.is_unacked(entry.there) {
                 // The journal does not record that a retry delay ended, so after a restart the
                 // entry may be waiting for a retry again.
-                queue.index.end_retry_delay(lent.there);
-                queue.index.take_for_delivery(lent.there);
+                queue.index.end_retry_delay(entry.there);
+                queue.index.take_for_delivery(entry.there);
             }
         }
     }
@@ -499,26 +455,26 @@ impl Queues {
         id: QueueId,
         entries: &[GivenBack],
     ) {
-        for given in entries {
+        for entry in entries {
             let Some(queue) = self.by_id.get_mut(&id) else {
                 return;
             };
             let session = queue.role.session_mut();
             let Some(assignment) =
-                session.and_then(|session| session.assigned.remove(&given.sequence))
+                session.and_then(|session| session.assigned.remove(&entry.sequence))
             else {
                 continue;
             };
-            let mut gone = RemovedEntryCounter {
+            let mut removed = RemovedEntryCounter {
                 count: 0,
                 releases: &mut self.releases,
             };
-            queue.index.remove(given.sequence, &mut gone);
-            queue.subtract_from_enqueue_count(gone.count);
+            queue.index.remove(entry.sequence, &mut removed);
+            queue.subtract_from_enqueue_count(removed.count);
             let Some(group) = self.by_id.get_mut(&assignment.group) else {
                 continue;
             };
-            if !given.was_sent {
+            if !entry.was_sent {
                 group.index.requeue_unsent(assignment.group_sequence);
             } else if group.requeue(assignment.group_sequence) {
                 group.counters.requeued += 1;
@@ -546,15 +502,16 @@ impl Queues {
         let Some(queue) = self.by_id.get_mut(&assignment.group) else {
             return;
         };
-        let there = assignment.group_sequence;
+        let sequence = assignment.group_sequence;
         let Some(durable) = queue
             .index
-            .settle(there, &mut self.releases, &mut self.pool)
+            .settle(sequence, &mut self.releases, &mut self.pool)
         else {
             return;
         };
+
         let counters = &mut queue.counters;
-        *match why {
+        let counter = match why {
             Why::Acknowledged => &mut counters.acknowledged,
             Why::Rejected => &mut counters.rejected,
             Why::Expired => &mut counters.expired,
@@ -562,11 +519,12 @@ impl Queues {
             Why::Purged => &mut counters.purged,
             Why::Damaged => &mut counters.damaged,
             Why::DeliveryLimit => &mut counters.limited,
-        } += 1;
+        };
+        *counter += 1;
         if durable && !assignment.durable {
             self.settle_batch.add_settled_range(
                 assignment.group,
-                sequence_range_ignoring_flags(there),
+                sequence_range_ignoring_flags(sequence),
                 why,
             );
         }
@@ -575,11 +533,11 @@ impl Queues {
     /// Returns the MQTT subscription identifier for an entry that a shared subscription assigned.
     pub(super) fn shared_subscription_id(
         &self,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         sequence: Sequence,
     ) -> Option<u32> {
         let session = self
-            .session(at)
+            .session(session_ref)
             .filter(|session| session.subscriptions.has_subscription_ids())?;
         let assignment = session.assigned.get(&sequence)?;
         let filter = self
@@ -588,13 +546,56 @@ impl Queues {
             .role
             .shared_subscription_filter()?;
         let subscribed = session.subscriptions.get(filter)?;
-        Some(subscribed.id).filter(|id| *id != 0)
+        (subscribed.id != 0).then_some(subscribed.id)
     }
 
     pub(super) fn shared_filters_of_session(&self, id: QueueId) -> Vec<Bytes> {
         let queue = self.by_id.get(&id);
         let session = queue.and_then(|queue| queue.role.session());
         session.map_or_else(Vec::new, Session::shared_subscription_filters)
+    }
+}
+
+impl SessionSettings {
+    /// Returns the arguments of a shared subscription's queue. They always hold the current session
+    /// limits, not those from when the queue was created.
+    pub(crate) fn shared_queue_arguments(&self, filter: &[u8]) -> Table {
+        let number = |number: u64| Value::I64(i64::try_from(number).unwrap_or(i64::MAX));
+        let overflow: &[u8] = match self.limit {
+            super::SessionLimit::DropOldest => b"drop-head",
+            super::SessionLimit::DropNewest | super::SessionLimit::Disconnect => b"reject-publish",
+        };
+        let arguments = TableBuilder::new()
+            .field("x-max-length", number(self.messages_max))
+            .field("x-max-length-bytes", number(self.bytes_max))
+            .field("x-overflow", Value::LongString(overflow))
+            .field(
+                &String::from_utf8_lossy(GROUP_ARGUMENT),
+                Value::LongString(filter),
+            );
+        arguments.build()
+    }
+
+    fn shared_queue_definition(
+        &self,
+        id: QueueId,
+        filter: &Bytes,
+        is_taken: impl FnOnce(&[u8]) -> bool,
+    ) -> QueueDefinition {
+        let mut name = shared_queue_name(filter);
+        if is_taken(name.as_bytes()) {
+            // The queue name contains a hash of the filter, and another filter has the same hash.
+            let other = [filter.as_ref(), &id.0.to_be_bytes()].concat();
+            name = shared_queue_name(&other);
+        }
+        QueueDefinition {
+            id,
+            name,
+            durable: true,
+            exclusive: false,
+            auto_delete: false,
+            arguments: self.shared_queue_arguments(filter),
+        }
     }
 }
 

@@ -2,12 +2,12 @@
 
 use menzil_model::{ConnectionId, QueueId, Sequence};
 
-use super::super::Shard;
-use super::super::queues::Queues;
 use super::bridge::to_amqp_properties;
 use crate::api::story::Detail;
-use crate::mqtt::{DeliveryFlags, Session, SessionOwner, TopicPublish, TopicRoute, Verdict};
+use crate::mqtt::{DeliveryFlags, SessionOwner, TopicPublish, TopicRoute, Verdict};
+use crate::shard::Shard;
 use crate::shard::monitoring::{Candidate, RECORDING_STEPS, Recipient};
+use crate::shard::queues::Queues;
 
 impl Shard {
     /// Starts the story of a PUBLISH, or of a will if there is no connection. Returns false if no
@@ -20,16 +20,18 @@ impl Shard {
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) -> bool {
-        let Some(recorder) = self.watch.recorder.as_deref_mut() else {
+        let Some(recorder) = self.monitoring.recorder_mut() else {
             return false;
         };
         let settings = &self.settings.sessions;
         let exchange = settings.exchange_name_for(&self.queues, publisher);
         let topic = Some(publish.topic);
-        let reaches = |id| route.queues.contains(&id) || route.groups.iter().any(|one| one.0 == id);
-        if !recorder.select(&self.topology, (Some(exchange), topic), reaches) {
+        let reaches =
+            |id| route.queues.contains(&id) || route.groups.iter().any(|(queue, _)| *queue == id);
+        if !recorder.select(&self.topology, Some(exchange), topic, reaches) {
             return false;
         }
+
         self.budget.spend(RECORDING_STEPS);
         let key = settings.translation.key_of(publish.topic);
         let properties = to_amqp_properties(&self.queues, settings, publish, None);
@@ -43,8 +45,11 @@ impl Shard {
         let owner = self
             .queues
             .find_session(publisher)
-            .map(|one| SessionOwner::decode(&one.user));
-        let client = connection.zip(owner.as_ref().map(SessionOwner::name));
+            .map(|session| SessionOwner::decode(&session.user));
+        let client = match (connection, &owner) {
+            (Some(connection), Some(owner)) => Some((connection, owner.name())),
+            _ => None,
+        };
         let detail = match connection {
             None => Detail::Reason("a will"),
             Some(_) if publish.retain => Detail::Reason("retained"),
@@ -59,10 +64,10 @@ impl Shard {
     /// Records the outcome of a traced PUBLISH. `verdict` is `None` if no reply is sent.
     #[cold]
     pub(super) fn end_mqtt_story(&mut self, route: &TopicRoute, verdict: Option<Verdict>) {
-        if let Some(recorder) = &mut self.watch.recorder {
+        if let Some(recorder) = self.monitoring.recorder_mut() {
             if verdict != Some(Verdict::Full) {
                 let sessions = route.sessions.iter().map(|target| target.session);
-                let recipients = sessions.chain(route.groups.iter().map(|group| group.0));
+                let recipients = sessions.chain(route.groups.iter().map(|(queue, _)| *queue));
                 recorder.record_missed_subscribers(&self.queues, &route.notes, recipients);
             }
             recorder.end_publish(verdict.map(|verdict| verdict != Verdict::Full));
@@ -77,7 +82,7 @@ impl Shard {
         id: QueueId,
         route: &TopicRoute,
     ) {
-        if let Some(recorder) = self.watch.recorder.as_deref_mut()
+        if let Some(recorder) = self.monitoring.recorder_mut()
             && recorder.is_publishing()
             && let Some(session) = self.queues.find_session(id)
         {
@@ -96,24 +101,25 @@ impl Shard {
         sequence: Sequence,
     ) {
         let mut key = self.queues.followed_key(id, sequence);
-        let Some(recorder) = self
-            .watch
-            .recorder
-            .as_deref_mut()
-            .filter(|one| one.follows(key))
-        else {
+        let Some(recorder) = self.monitoring.recorder_mut() else {
             return;
         };
-        let session = self.queues.find_session(id);
-        let Some(session) = session.filter(|one| !one.released.contains(&sequence)) else {
+        if !recorder.follows(key) {
+            return;
+        }
+
+        let Some(session) = self.queues.find_session(id) else {
             return;
         };
+        // For a released entry, only the PUBREL is sent.
+        if session.released.contains(&sequence) {
+            return;
+        }
+
         let qos = DeliveryFlags::from_sequence(sequence).qos;
         if qos == 2
-            && !session
-                .assigned
-                .get(&sequence)
-                .is_none_or(|one| one.durable)
+            && let Some(assignment) = session.assigned.get(&sequence)
+            && !assignment.durable
         {
             // The entry leaves the shared subscription's queue before it is sent.
             recorder.rename_entry(key, (id, sequence));
@@ -126,7 +132,7 @@ impl Shard {
     /// Records that a session's client has acknowledged or refused an entry, before it is settled.
     #[inline(never)]
     pub(super) fn record_session_settlement(&mut self, id: QueueId, sequence: Sequence) {
-        if let Some(recorder) = &mut self.watch.recorder {
+        if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.record_acknowledgement((id, sequence));
             if DeliveryFlags::from_sequence(sequence).shared {
                 recorder.record_acknowledgement(self.queues.followed_key(id, sequence));
@@ -141,7 +147,7 @@ impl Shard {
         id: QueueId,
         sequences: impl Iterator<Item = Sequence>,
     ) {
-        if let Some(recorder) = &mut self.watch.recorder {
+        if let Some(recorder) = self.monitoring.recorder_mut() {
             for sequence in sequences {
                 let key = self.queues.followed_key(id, sequence);
                 recorder.record_requeue(key, Some("the client disconnected"));
@@ -151,17 +157,17 @@ impl Shard {
 }
 
 impl Queues {
-    fn find_session(&self, id: QueueId) -> Option<&Session> {
-        self.by_id.get(&id)?.role.session()
-    }
-
-    /// A message that a member has from a shared subscription is followed in that one's queue.
+    /// Returns the key under which a story follows a session's entry. An entry that a shared
+    /// subscription has assigned is followed in the shared subscription's queue.
     fn followed_key(&self, id: QueueId, sequence: Sequence) -> (QueueId, Sequence) {
-        let is_shared = DeliveryFlags::from_sequence(sequence).shared;
-        let assigned = is_shared.then(|| self.find_session(id)?.assigned.get(&sequence));
-        assigned
-            .flatten()
-            .map_or((id, sequence), |one| (one.group, one.group_sequence))
+        if DeliveryFlags::from_sequence(sequence).shared
+            && let Some(session) = self.find_session(id)
+            && let Some(assignment) = session.assigned.get(&sequence)
+        {
+            (assignment.group, assignment.group_sequence)
+        } else {
+            (id, sequence)
+        }
     }
 }
 

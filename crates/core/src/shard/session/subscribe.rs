@@ -1,19 +1,23 @@
-//! SUBSCRIBE and UNSUBSCRIBE.
+//! Handles the SUBSCRIBE and UNSUBSCRIBE packets of MQTT clients.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use menzil_model::fact::{SessionChange, Subscription};
-use menzil_model::{ConnectionId, Fact, QueueId};
+use menzil_model::{ConnectionId, Fact};
 
-use super::super::Shard;
 use super::progress::QUOTA_EXCEEDED;
 use crate::api::Context;
-use crate::memory::SlotIndex;
 use crate::mqtt::{Filter, SessionOutput, SharedSubscriptions, split_shared_filter};
+use crate::shard::Shard;
+use crate::shard::queues::QueueRef;
 
 /// The most shared subscriptions per session. Each is checked whenever the client can accept more.
 const SHARED_SUBSCRIPTIONS_MAX: usize = 256;
+
+// Values of the Retain Handling option (MQTT 5.0 §3.8.3.1).
+const SEND_RETAINED: u8 = 0;
+const SEND_RETAINED_IF_NEW: u8 = 1;
 
 /// The shared subscriptions counted so far while a SUBSCRIBE is processed.
 struct SharedSubscriptionQuota {
@@ -46,27 +50,31 @@ impl SharedSubscriptionQuota {
 }
 
 impl Shard {
+    /// Handles SUBSCRIBE. `id` is its subscription identifier, or 0 if it has none.
     pub(super) fn subscribe(
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         packet_id: u16,
         id: u32,
         filters: Vec<Filter>,
     ) {
         let is_repeated = self.count_subscription_request(connection);
         let to_create_max = self.room_for_queues();
-        let Some(session) = self.queues.session(at) else {
+        let Some(session) = self.queues.session(session_ref) else {
             return;
         };
+        let is_durable = self.queues.is_session_durable(session_ref);
+        // Delivery may have stopped at a forbidden message, and a new filter can restart it.
         let may_be_stopped = session.revoked_below.0 > 0;
+
         let mut codes = Vec::with_capacity(filters.len());
         let mut facts = Vec::new();
-        let mut wanted = Vec::new();
-        let mut of_system = Vec::new();
+        let mut retained_facts = Vec::new();
+        let mut system_filters = Vec::new();
         let mut bytes = 0;
-        let mut shares = SharedSubscriptionQuota {
+        let mut shared_quota = SharedSubscriptionQuota {
             joined: session
                 .subscriptions
                 .shared_subscription_filters()
@@ -95,89 +103,117 @@ impl Shard {
             // A new durable subscription enlarges checkpoints, so it must not use the space that is
             // reserved for a full disk.
             bytes += filter.len() as u64;
-            let is_kept = self.queues.is_session_durable(at);
-            let fits = || cx.log.has_room(bytes) && cx.log.may_grow(filter.len() as u64);
-            if is_new && (room == 0 || is_kept && !fits())
-                || split_shared_filter(&filter).is_some()
-                    && !shares.try_add_filter(&filter, &self.sessions.groups)
-            {
+            let fits_on_disk = || cx.log.has_room(bytes) && cx.log.may_grow(filter.len() as u64);
+            if is_new && (room == 0 || is_durable && !fits_on_disk()) {
                 codes.push(QUOTA_EXCEEDED);
                 continue;
             }
-            room -= usize::from(is_new);
-            codes.push(options.qos());
-            let handling = options.retain_handling();
-            if handling == 0 || handling == 1 && (is_new || is_repeated) {
-                // A durable session still has the retained messages of the first execution.
-                let start = || {
-                    self.sessions
-                        .retained_delivery_start_record(at.0, &filter, options)
-                };
-                wanted.extend((is_new || !(is_repeated && is_kept)).then(start).flatten());
-                of_system.extend(filter.starts_with(b"$SYS/").then(|| filter.clone()));
+            let is_shared = split_shared_filter(&filter).is_some();
+            if is_shared && !shared_quota.try_add_filter(&filter, &self.sessions.groups) {
+                codes.push(QUOTA_EXCEEDED);
+                continue;
             }
+            if is_new {
+                room -= 1;
+            }
+            codes.push(options.qos());
+
+            let sends_retained = match options.retain_handling() {
+                SEND_RETAINED => true,
+                SEND_RETAINED_IF_NEW => is_new || is_repeated,
+                _ => false,
+            };
+            if sends_retained {
+                // A durable session still has the retained messages of the first execution.
+                let has_retained = is_repeated && is_durable && !is_new;
+                if !has_retained {
+                    retained_facts.extend(self.sessions.retained_delivery_start_record(
+                        session_ref.id,
+                        &filter,
+                        options,
+                    ));
+                }
+                if filter.starts_with(b"$SYS/") {
+                    system_filters.push(filter.clone());
+                }
+            }
+
             let subscription = Subscription {
                 filter,
                 options: options.0,
                 id,
             };
             facts.push(Fact::Session {
-                session: at.0,
+                session: session_ref.id,
                 change: SessionChange::Subscribed(subscription),
             });
         }
-        facts.append(&mut wanted);
-        let made = self.create_missing_shared_queues(cx, &facts);
-        let is_written = self.queues.is_session_durable(at);
-        let after = match facts.len() {
-            0 => 0,
-            _ => self.journal_and_apply(cx, Fact::Group(facts), is_written),
-        };
-        let after = after.max(made);
+
+        facts.append(&mut retained_facts);
+        let queues_index = self.create_missing_shared_queues(cx, &facts);
+        let after = self
+            .journal_subscription_facts(cx, session_ref, facts)
+            .max(queues_index);
         self.sessions
-            .handle_shared_member_connect(&mut self.queues, at.0);
+            .handle_shared_member_connect(&mut self.queues, session_ref.id);
         let output = SessionOutput::Subscribed { packet_id, codes };
         cx.send_to_mqtt_client(connection, after, output);
         if may_be_stopped {
-            self.queues.schedule_queue(at.0);
+            self.queues.schedule_queue(session_ref.id);
         }
-        for filter in of_system {
-            self.send_system_topics(cx, at, &filter);
+
+        for filter in system_filters {
+            self.send_system_topics(cx, session_ref, &filter);
         }
-        self.enqueue_more_retained_messages(cx, at);
+        self.enqueue_more_retained_messages(cx, session_ref);
     }
 
     pub(super) fn unsubscribe(
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
-        at: (QueueId, SlotIndex),
+        session_ref: QueueRef,
         packet_id: u16,
         filters: Vec<Bytes>,
     ) {
         let is_repeated = self.count_subscription_request(connection);
-        let Some(session) = self.queues.session(at) else {
+        let Some(session) = self.queues.session(session_ref) else {
             return;
         };
-        let mut gone = BTreeSet::new();
-        let is_there = |filter: &Bytes| session.subscriptions.get(filter).is_some();
-        let were_there = filters
-            .into_iter()
-            .map(|filter| is_there(&filter) && gone.insert(filter) || is_repeated)
-            .collect();
-        let facts = self.facts_for_unsubscribe(at, &gone);
-        let is_written = self.queues.is_session_durable(at);
-        let after = match facts.len() {
-            0 => 0,
-            _ => self.journal_and_apply(cx, Fact::Group(facts), is_written),
-        };
-        for filter in gone {
-            self.leave_shared_subscription(cx, at, &filter);
+        let mut removed = BTreeSet::new();
+        let mut were_there = Vec::with_capacity(filters.len());
+        for filter in filters {
+            let exists = session.subscriptions.get(&filter).is_some() && !removed.contains(&filter);
+            if exists {
+                removed.insert(filter);
+            }
+            // If the request is repeated, its first execution may have removed the subscription.
+            were_there.push(exists || is_repeated);
+        }
+
+        let facts = self.facts_for_unsubscribe(session_ref, &removed);
+        let after = self.journal_subscription_facts(cx, session_ref, facts);
+        for filter in removed {
+            self.leave_shared_subscription(cx, session_ref, &filter);
         }
         let output = SessionOutput::Unsubscribed {
             packet_id,
             were_there,
         };
         cx.send_to_mqtt_client(connection, after, output);
+    }
+
+    /// Applies the facts of one request. Returns the journal index that its reply waits for, or 0.
+    fn journal_subscription_facts(
+        &mut self,
+        cx: &mut Context<'_>,
+        session_ref: QueueRef,
+        facts: Vec<Fact>,
+    ) -> u64 {
+        if facts.is_empty() {
+            return 0;
+        }
+        let is_durable = self.queues.is_session_durable(session_ref);
+        self.journal_and_apply(cx, Fact::Group(facts), is_durable)
     }
 }

@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use menzil_model::QueueId;
 
-use super::super::Shard;
-use super::super::publish::{AdmissionResult, PendingEntries};
 use super::Sessions;
 use super::publish::build_stored_message;
 use crate::api::{Body, Context, Effects, Log};
 use crate::delivery::RoutedPublish;
-use crate::memory::SlotIndex;
 use crate::mqtt::{Options, SessionTarget, Subscriptions, TopicPublish, TopicRoute, matches};
 use crate::publish_rules as rules;
+use crate::shard::Shard;
 use crate::shard::monitoring::summary::QUEUES_COUNTED;
+use crate::shard::publish::{AdmissionResult, PendingEntries};
+use crate::shard::queues::QueueRef;
 
 /// Statistics of all sessions of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,7 +39,9 @@ impl SessionStats {
     fn add_session(&mut self, is_connected: bool, subscriptions: &Subscriptions) {
         let shared = subscriptions.shared_subscription_filters().count();
         self.sessions += 1;
-        self.connected += u64::from(is_connected);
+        if is_connected {
+            self.connected += 1;
+        }
         self.subscriptions += (subscriptions.len() - shared) as u64;
         self.shared_subscriptions += shared as u64;
     }
@@ -55,8 +57,8 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let sessions = &mut self.sessions;
-        let before = sessions.system.insert(topic.into(), value.into());
-        if before.as_deref() == Some(value) {
+        let previous = sessions.system.insert(topic.into(), value.into());
+        if previous.as_deref() == Some(value) {
             return;
         }
         let mut route = TopicRoute::default();
@@ -81,7 +83,7 @@ impl Shard {
     pub(super) fn send_system_topics(
         &mut self,
         cx: &mut Context<'_>,
-        (session, place): (QueueId, SlotIndex),
+        session_ref: QueueRef,
         filter: &[u8],
     ) {
         let system = std::mem::take(&mut self.sessions.system);
@@ -90,11 +92,10 @@ impl Shard {
             .filter(|(topic, _)| matches(filter, topic.as_bytes()))
         {
             let mut route = TopicRoute::default();
-            let options = Options::RETAIN_AS_PUBLISHED;
             route.sessions.push(SessionTarget {
-                session,
-                slot: place,
-                options,
+                session: session_ref.id,
+                slot: session_ref.slot,
+                options: Options::RETAIN_AS_PUBLISHED,
             });
             self.publish_system_topic(cx, topic, value, route);
         }
@@ -109,7 +110,7 @@ impl Shard {
         mut route: TopicRoute,
     ) {
         route.sessions.retain(|target| {
-            let session = self.queues.session((target.session, target.slot));
+            let session = self.queues.session(target.session_ref());
             session.is_some_and(|session| session.connection.is_some())
         });
         let publish = system_publish(topic, value);
@@ -126,6 +127,7 @@ impl Shard {
         let mut admission = AdmissionResult::default();
         self.admission_checker()
             .admit_to_sessions(cx, &outgoing, &pending, &mut admission);
+
         // A `$SYS/` message never displaces a client's message.
         admission.entries.retain(|entry| {
             let queue = self.queues.by_id.get(&entry.queue);
@@ -141,6 +143,7 @@ impl Shard {
                 &mut admission,
             );
         }
+
         self.enqueue_message(
             cx,
             outgoing.message,
@@ -151,23 +154,26 @@ impl Shard {
     }
 
     /// Adds the sessions in [`QUEUES_COUNTED`] slots of the queue table, starting at `from`, to
-    /// `census`. Returns false if there are no more to count.
-    pub fn count_sessions(&self, from: usize, census: &mut SessionStats) -> bool {
-        let some = self.queues.by_id.values_in_slots(from, QUEUES_COUNTED);
-        let Some(some) = some.filter(|_| !self.sessions.clients.is_empty()) else {
+    /// `stats`. Returns false if there are no more to count.
+    pub fn count_sessions(&self, from: usize, stats: &mut SessionStats) -> bool {
+        if self.sessions.clients.is_empty() {
+            return false;
+        }
+        let Some(queues) = self.queues.by_id.values_in_slots(from, QUEUES_COUNTED) else {
             return false;
         };
         for session in self.queues.by_id.dormant_in_slots(from, QUEUES_COUNTED) {
-            census.add_session(session.connection.is_some(), &session.subscriptions);
+            stats.add_session(session.connection.is_some(), &session.subscriptions);
         }
-        for queue in some.filter(|queue| {
-            queue.role.session().is_some() || queue.role.shared_subscription_filter().is_some()
-        }) {
-            census.messages += queue.index.ready_count();
-            census.payload_bytes += queue.index.ready_bytes();
+        for queue in queues {
+            if queue.role.session().is_none() && queue.role.shared_subscription_filter().is_none() {
+                continue;
+            }
+            stats.messages += queue.index.ready_count();
+            stats.payload_bytes += queue.index.ready_bytes();
             if let Some(session) = queue.role.session() {
-                census.add_session(session.connection.is_some(), &session.subscriptions);
-                census.messages += queue.index.unsettled_count();
+                stats.add_session(session.connection.is_some(), &session.subscriptions);
+                stats.messages += queue.index.unsettled_count();
             }
         }
         true

@@ -3,20 +3,20 @@
 use menzil_model::fact::{SessionChange, Will};
 use menzil_model::{Fact, QueueId};
 
-use super::super::Shard;
-use super::super::queues::Queues;
 use crate::api::{Body, Context};
 use crate::mqtt::{TopicNotes, TopicPublish};
+use crate::shard::Shard;
+use crate::shard::queues::Queues;
 
 impl Shard {
-    /// Publishes a session's will. With `must_last`, which is set when the node is about to stop,
-    /// durable queues store it whatever its QoS.
+    /// Publishes a session's will. With `force_persistent`, which is set when the node is about to
+    /// stop, durable queues store it whatever its QoS.
     pub(super) fn publish_will(
         &mut self,
         cx: &mut Context<'_>,
         session: QueueId,
         will: &Will,
-        must_last: bool,
+        force_persistent: bool,
     ) {
         let notes = TopicNotes::read(will.message.notes()).unwrap_or_default();
         let parts: Vec<_> = will.message.body_parts().collect();
@@ -36,8 +36,8 @@ impl Shard {
         };
         self.queues.counters.published += 1;
         self.queues.counters.wills += 1;
-        let must_last = must_last && cx.log.has_room(will.message.total_bytes());
-        self.publish_without_client(cx, session, &publish, must_last);
+        let force_persistent = force_persistent && cx.log.has_room(will.message.total_bytes());
+        self.publish_without_client(cx, session, &publish, force_persistent);
     }
 }
 

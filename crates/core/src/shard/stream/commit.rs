@@ -1,4 +1,5 @@
-//! Replies that promise a stored offset: a commit, a receipt and a settled disposition.
+//! Stores the offsets of consumers before a reply that promises them: a transaction's commit, a
+//! receipt or a settled disposition.
 //!
 //! Invariant: such a reply waits for the journal record of the offset, and is refused if a full
 //! disk keeps the offset from being stored.
@@ -13,7 +14,8 @@ use crate::delivery::{ChannelMode, ConsumerId, UncommittedSettlement};
 use crate::stream::{ConsumerOffsetTracker, ReaderProtocol};
 
 impl Shard {
-    /// Stores the offsets that a transaction has advanced. Returns the index that its reply waits for.
+    /// Stores the offsets that a transaction has advanced. Returns the journal index that its reply
+    /// waits for.
     pub(crate) fn commit_offsets(
         &mut self,
         log: &mut dyn Log,
@@ -26,7 +28,8 @@ impl Shard {
             .unwrap_or(0)
     }
 
-    /// Stores a consumer's offset now. Returns an index that covers it, if the consumer has a name.
+    /// Stores a consumer's offset now. Returns the journal index to wait for, or `None` if the
+    /// consumer has no name.
     pub(crate) fn commit_offset(
         &mut self,
         log: &mut dyn Log,
@@ -34,26 +37,31 @@ impl Shard {
         consumer: ConsumerId,
     ) -> Option<u64> {
         self.offset_tracker(stream, consumer)?;
+        // The reader is taken out of its map, because storing its offset borrows the whole shard.
         let mut reader = self.streams.readers.get_mut(&stream)?.remove(&consumer)?;
         self.store_acknowledged_offset(log, stream, &mut reader);
         self.streams
             .readers
             .get_mut(&stream)?
             .insert(consumer, reader);
-        Some(self.queues.stream(stream)?.1.index)
+        Some(self.queues.stream_state(stream)?.index)
     }
 
-    /// Stores a first offset for each named consumer that the channel's commit or settlement
-    /// concerns, because only that offset needs room. Returns an index that covers them.
+    /// Stores an initial offset for each named consumer of the channel, or of its transaction, that
+    /// has none yet. A full disk can refuse only a consumer's first offset, so later ones are then
+    /// sure to be stored. Returns the journal index to wait for.
     pub(crate) fn store_first_offsets(
         &mut self,
         log: &mut dyn Log,
         key: ChannelKey,
     ) -> Result<u64, Refusal> {
-        let channel = self.clients.channels.get(&key);
-        let Some(channel) = channel.filter(|channel| channel.reads_streams) else {
+        let Some(channel) = self.clients.channels.get(&key) else {
             return Ok(0);
         };
+        if !channel.reads_streams {
+            return Ok(0);
+        }
+
         let readers = if let ChannelMode::Transaction(transaction) = &channel.mode {
             self.readers_of(&transaction.settles)
         } else {
@@ -66,29 +74,37 @@ impl Shard {
         let mut index = 0;
         for (id, consumer) in readers {
             if let Some(tracker) = self.offset_tracker(id, consumer)
-                && let Some((_, stream)) = self.queues.stream(id)
+                && let Some(stream) = self.queues.stream_state(id)
                 && !stream.consumers.contains_key(&tracker.name)
             {
                 let offset = tracker.resumes_at.wrapping_sub(1);
                 if !self.store_offset(id, tracker.name.clone(), Some(offset), log) {
                     return Err(Refusal::NoRoom);
                 }
-                index = self.queues.stream(id).map_or(index, |(_, one)| one.index);
+                index = self
+                    .queues
+                    .stream_state(id)
+                    .map_or(index, |stream| stream.index);
             }
         }
         Ok(index)
     }
 
-    /// The stream consumers, also cancelled ones, whose deliveries these settle.
+    /// Returns the stream consumers whose deliveries are settled, including cancelled consumers.
     fn readers_of(&self, settlements: &[UncommittedSettlement]) -> BTreeSet<(QueueId, ConsumerId)> {
         settlements
             .iter()
-            .filter_map(|one| Some((one.delivery.queue, one.delivery.consumer?.consumer)))
+            .filter_map(|settlement| {
+                Some((
+                    settlement.delivery.queue,
+                    settlement.delivery.consumer?.consumer,
+                ))
+            })
             .filter(|(queue, _)| self.streams.readers.contains_key(queue))
             .collect()
     }
 
-    /// `None` unless the consumer reads a stream under a name.
+    /// Returns a consumer's offset tracker, or `None` unless it reads a stream under a name.
     fn offset_tracker(
         &self,
         stream: QueueId,

@@ -14,7 +14,6 @@ use crate::shard::queues::Queues;
 use crate::stream::{
     ConsumerOffsetTracker, Cursor, Reader, ReaderProtocol, StreamConsumerArguments, Streams,
 };
-use crate::topology::Topology;
 
 impl Shard {
     /// Stores the offset up to which a named consumer has acknowledged. Returns true if its reader
@@ -26,7 +25,7 @@ impl Shard {
         reader: &mut Reader,
     ) -> bool {
         let ReaderProtocol::Consumer {
-            consumer: taker,
+            consumer,
             progress: Some(progress),
             ..
         } = &mut reader.role
@@ -36,42 +35,26 @@ impl Shard {
         if let Some(offset) = progress.next_offset_to_store(reader.cursor.next) {
             self.store_offset(id, progress.name.clone(), Some(offset), log);
         }
-        if let Some(taker) = *taker {
-            self.set_forwarder_offset_owner(log, id, &progress.name, taker);
+        if let Some(consumer) = *consumer {
+            self.set_forwarder_offset_owner(log, id, &progress.name, consumer);
         }
-        taker.is_none() && progress.unacked.is_empty()
-    }
-}
-
-impl Queues {
-    /// The offset after a new consumer's stored one, or else the one that its arguments select.
-    pub(super) fn consumer_start(
-        &self,
-        settings: &ShardSettings,
-        id: QueueId,
-        arguments: &StreamConsumerArguments,
-    ) -> u64 {
-        let name = arguments.name.as_ref();
-        match name.and_then(|name| self.stream(id)?.1.consumers.get(name)) {
-            Some(last) => last.wrapping_add(1),
-            None => self.resolve_start_offset(settings, id, arguments.start),
-        }
+        consumer.is_none() && progress.unacked.is_empty()
     }
 
     /// Checks a `basic.consume` for a stream.
     pub(crate) fn check_stream_consumer(
         &self,
-        topology: &Topology,
-        settings: &ShardSettings,
         cx: &Context<'_>,
         channel: &Channel,
-        (stream, no_ack): (&Name, bool),
+        stream: &Name,
+        no_ack: bool,
         arguments: &Table,
     ) -> Result<StreamConsumerArguments, Refusal> {
         let arguments =
-            StreamConsumerArguments::parse(stream, arguments, settings.to_wall_clock(cx.now))?;
+            StreamConsumerArguments::parse(stream, arguments, self.settings.to_wall_clock(cx.now))?;
         if let Some(name) = &arguments.name {
-            self.check_forwarder_offset_limit(topology, stream, name)?;
+            self.queues
+                .check_forwarder_offset_limit(&self.topology, stream, name)?;
         }
         if channel.link.is_some() {
             Ok(arguments)
@@ -81,6 +64,23 @@ impl Queues {
             Err(Refusal::StreamNoAck(stream.clone()))
         } else {
             Ok(arguments)
+        }
+    }
+}
+
+impl Queues {
+    /// Returns the offset at which a new consumer starts: after its stored offset if it has one,
+    /// and otherwise where its arguments say.
+    pub(super) fn consumer_start(
+        &self,
+        settings: &ShardSettings,
+        id: QueueId,
+        arguments: &StreamConsumerArguments,
+    ) -> u64 {
+        let name = arguments.name.as_ref();
+        match name.and_then(|name| self.stream_state(id)?.consumers.get(name)) {
+            Some(last) => last.wrapping_add(1),
+            None => self.resolve_start_offset(settings, id, arguments.start),
         }
     }
 }
@@ -134,13 +134,13 @@ impl Streams {
             return;
         };
         if let ReaderProtocol::Consumer {
-            consumer: taker,
+            consumer,
             messages,
             progress: Some(_),
             ..
         } = &mut reader.role
         {
-            *taker = None;
+            *consumer = None;
             *messages = None;
             reader.cursor = Cursor::new(reader.cursor.next, 0);
         } else {
@@ -159,6 +159,7 @@ impl Streams {
     ) -> Option<u64> {
         let (queue, stream) = queues.stream(id)?;
         let consumer = clients.channels.get(&key)?.consumers.values().next()?;
+        // Only the consumer of a link has message identifiers.
         clients.consumers.get(consumer)?.ids.as_ref()?;
         let next = self.readers.get(&id)?.get(consumer)?.cursor.next;
         Some(
@@ -183,16 +184,17 @@ impl Streams {
         let Some(queue) = queue.filter(|queue| queue.role.is_stream()) else {
             return false;
         };
-        let acknowledged = u64::from(verdict == Settlement::Acknowledge);
-        queue.counters.acknowledged += acknowledged;
-        queues.counters.acknowledged += acknowledged;
-        let reader = delivery
-            .consumer
-            .and_then(|one| self.get_and_schedule_reader(delivery.queue, one.consumer));
-        if let Some(ReaderProtocol::Consumer {
-            progress: Some(progress),
-            ..
-        }) = reader.map(|one| &mut one.role)
+        if verdict == Settlement::Acknowledge {
+            queue.counters.acknowledged += 1;
+            queues.counters.acknowledged += 1;
+        }
+
+        if let Some(recipient) = delivery.consumer
+            && let Some(reader) = self.get_and_schedule_reader(delivery.queue, recipient.consumer)
+            && let ReaderProtocol::Consumer {
+                progress: Some(progress),
+                ..
+            } = &mut reader.role
         {
             let offset = delivery.sequence.0;
             progress.unacked.remove(&offset);

@@ -63,15 +63,19 @@ impl Shard {
                 "a super stream has at most stream_partitions_max partitions, each with one binding key",
             ));
         }
+
         if partitions.iter().collect::<Set<_>>().len() < partitions.len() {
             return Err(StreamError::Invalid("two partitions have the same name"));
         }
         let exchange = validate_new_name(name)?;
         if self.topology.exchange(name).is_some()
-            || partitions.iter().any(|one| self.queue_id(one).is_some())
+            || partitions
+                .iter()
+                .any(|partition| self.queue_id(partition).is_some())
         {
             return Err(StreamError::StreamExists);
         }
+
         self.check_room_for_exchange(&exchange)?;
         let source = ExchangeId(self.next_exchange);
         let mut facts = vec![Fact::ExchangeDeclared(ExchangeDefinition {
@@ -103,6 +107,7 @@ impl Shard {
                     .build(),
             }));
         }
+
         if !cx.log.may_grow(bytes) || !cx.log.has_room_for_record(bytes) {
             return Err(StreamError::NoRoom);
         }
@@ -111,8 +116,13 @@ impl Shard {
         Ok(())
     }
 
-    pub(super) fn delete_stream(&mut self, cx: &mut Context<'_>, by: ConnectionId, id: QueueId) {
-        self.audit_queue(cx, by, "queue.deleted", id);
+    pub(super) fn delete_stream(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        id: QueueId,
+    ) {
+        self.audit_queue(cx, connection, "queue.deleted", id);
         self.delete_queue(cx, id);
     }
 
@@ -121,30 +131,28 @@ impl Shard {
     pub(super) fn delete_super_stream(
         &mut self,
         cx: &mut Context<'_>,
-        by: ConnectionId,
+        connection: ConnectionId,
         name: &[u8],
     ) -> Result<(), StreamError> {
-        let exchange = self
-            .topology
-            .exchange(name)
-            .map(|one| one.arguments.find(SUPER_STREAM.as_bytes()));
-        if matches!(exchange, Some(None)) {
+        if let Some(exchange) = self.topology.exchange(name)
+            && exchange.arguments.find(SUPER_STREAM.as_bytes()).is_none()
+        {
             return Err(StreamError::Invalid(
                 "the exchange is not a super stream: it lacks the argument x-super-stream",
             ));
         }
-        for partition in self
+        let partitions = self
             .queues
             .super_stream_partitions(&self.topology, name)
-            .ok_or(StreamError::NoStream)?
-        {
-            self.delete_stream(cx, by, partition);
+            .ok_or(StreamError::NoStream)?;
+        for partition in partitions {
+            self.delete_stream(cx, connection, partition);
         }
         if let Some(exchange) = self.topology.exchange(name) {
-            let gone =
+            let deleted =
                 cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(exchange.id));
-            self.audit_exchange_deletion(cx, by, name);
-            self.record_cascading_deletion(cx, None, &gone);
+            self.audit_exchange_deletion(cx, connection, name);
+            self.record_cascading_deletion(cx, None, &deleted);
         }
         Ok(())
     }
@@ -158,23 +166,16 @@ impl Queues {
         exchange: &[u8],
     ) -> Option<Vec<QueueId>> {
         let bindings = topology.ranked_bindings_from(topology.exchange(exchange)?.id);
-        let streams = bindings.filter_map(|(rank, binding)| {
-            let Destination::Queue(id) = binding.destination else {
-                return None;
-            };
-            let order = binding
-                .arguments
-                .find(PARTITION_ORDER_ARGUMENT.as_bytes())
-                .and_then(|order| {
-                    let Value::LongString(text) = order else {
-                        return order.as_integer();
-                    };
-                    str::from_utf8(text).ok()?.parse().ok()
-                });
-            self.stream(id)
-                .map(|_| (order.unwrap_or(i128::MAX), rank, id))
-        });
-        let mut streams: Vec<_> = streams.collect();
+        let mut streams = Vec::new();
+        for (rank, binding) in bindings {
+            if let Destination::Queue(id) = binding.destination
+                && self.stream(id).is_some()
+            {
+                // Bindings without an order come last.
+                let order = partition_order(binding).unwrap_or(i128::MAX);
+                streams.push((order, rank, id));
+            }
+        }
         streams.sort_unstable();
         Some(streams.into_iter().map(|(.., id)| id).collect())
     }
@@ -192,6 +193,18 @@ impl Queues {
         let _routed = topology.route(exchange, &keys, &Properties::default(), &mut targets);
         let queues = targets.queues().iter().copied();
         Some(queues.filter(|id| self.stream(*id).is_some()).collect())
+    }
+}
+
+/// Returns a binding's `x-stream-partition-order`, which may be a number or a string.
+fn partition_order(binding: &Binding) -> Option<i128> {
+    let order = binding
+        .arguments
+        .find(PARTITION_ORDER_ARGUMENT.as_bytes())?;
+    if let Value::LongString(text) = order {
+        str::from_utf8(text).ok()?.parse().ok()
+    } else {
+        order.as_integer()
     }
 }
 
@@ -217,9 +230,10 @@ fn validate_new_name(name: &[u8]) -> Result<Name, StreamError> {
     let is_allowed = !name.is_empty()
         && !name.starts_with(b"amq.")
         && !name.iter().any(|byte| b"\r\n".contains(byte));
-    Name::new(name)
-        .filter(|_| is_allowed)
-        .ok_or(StreamError::Invalid(
+    match Name::new(name) {
+        Some(name) if is_allowed => Ok(name),
+        Some(_) | None => Err(StreamError::Invalid(
             "a name must have 1 to 255 bytes and no line breaks, and must not begin with amq.",
-        ))
+        )),
+    }
 }

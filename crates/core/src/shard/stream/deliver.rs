@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use menzil_amqp1_codec::Selector;
 use menzil_model::{Message, Name, QueueId, Sequence};
 
 use super::Shard;
@@ -16,7 +17,7 @@ use crate::api::{Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent};
 use crate::budget::CpuBudget;
 use crate::delivery::{ConsumerId, ConsumerRef, Delivery};
 use crate::shard::clients::Clients;
-use crate::shard::monitoring::{MonitoringState, Recipient};
+use crate::shard::monitoring::{Monitoring, Recipient};
 use crate::shard::queues::Queues;
 use crate::shard::{DiscardReason, ShardSettings};
 use crate::stream::{
@@ -60,6 +61,7 @@ struct StreamSnapshot {
     first: u64,
     end: u64,
     copied_index: u64,
+    /// The first offset of the newest entry, and the stream's last journal index.
     last_entry: (u64, u64),
 }
 
@@ -82,7 +84,7 @@ struct StreamDispatcher<'a> {
     queues: &'a mut Queues,
     clients: &'a mut Clients,
     budget: &'a mut CpuBudget,
-    watch: &'a mut MonitoringState,
+    monitoring: &'a mut Monitoring,
     settings: &'a ShardSettings,
     has_other_readers: bool,
 }
@@ -93,29 +95,30 @@ impl Shard {
         let Some(mut readers) = self.streams.readers.get_mut(&id).map(std::mem::take) else {
             return;
         };
-        let mut line = self
+        let mut rotation = self
             .streams
             .rotations
             .get_mut(&id)
             .map(std::mem::take)
             .unwrap_or_default();
         let mut ended = Vec::new();
-        for number in line.changed.drain(..) {
-            if let Some(reader) = readers.get_mut(&number)
+        for consumer in rotation.changed.drain(..) {
+            if let Some(reader) = readers.get_mut(&consumer)
                 && self.store_acknowledged_offset(cx.log, id, reader)
             {
-                ended.push(number);
+                ended.push(consumer);
             }
         }
+
         if self.budget.is_spent() {
             self.streams.unfinished.insert(id);
         } else if let Some(source) = self.queues.stream_snapshot(id) {
-            self.deliver_to_waiting_readers(cx, &source, &mut line, &mut readers);
+            self.deliver_to_waiting_readers(cx, &source, &mut rotation, &mut readers);
         }
-        self.streams.rotations.insert(id, line);
+        self.streams.rotations.insert(id, rotation);
         self.streams.readers.insert(id, readers);
-        for number in ended {
-            self.streams.remove_reader(id, number);
+        for consumer in ended {
+            self.streams.remove_reader(id, consumer);
         }
     }
 
@@ -124,24 +127,27 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         source: &StreamSnapshot,
-        line: &mut ReaderRoundRobin,
+        rotation: &mut ReaderRoundRobin,
         readers: &mut BTreeMap<ConsumerId, Reader>,
     ) {
-        if std::mem::replace(&mut line.end, source.end) != source.end {
-            for (number, reader) in readers.iter_mut() {
-                line.enqueue_reader(*number, reader);
+        if rotation.end != source.end {
+            // The stream has new entries, so every reader is waiting again.
+            rotation.end = source.end;
+            for (consumer, reader) in readers.iter_mut() {
+                rotation.enqueue_reader(*consumer, reader);
             }
         }
+
         self.streams
             .decompressed
             .resume_decompression(&mut self.budget);
         let mut idle_visits = 0;
         let has_other_readers = readers.len() > 1;
-        for _ in 0..line.waiting.len() {
-            let Some(number) = line.waiting.pop_front() else {
+        for _ in 0..rotation.waiting.len() {
+            let Some(consumer) = rotation.waiting.pop_front() else {
                 break;
             };
-            let Some(reader) = readers.get_mut(&number) else {
+            let Some(reader) = readers.get_mut(&consumer) else {
                 continue;
             };
             reader.is_in_rotation = false;
@@ -152,15 +158,17 @@ impl Shard {
                     queues: &mut self.queues,
                     clients: &mut self.clients,
                     budget: &mut self.budget,
-                    watch: &mut self.watch,
+                    monitoring: &mut self.monitoring,
                     settings: &self.settings,
                     has_other_readers,
                 };
                 dispatcher.deliver_to_reader(cx, source, reader);
-                idle_visits += u64::from(reader.delivered == delivered);
+                if reader.delivered == delivered {
+                    idle_visits += 1;
+                }
                 self.store_acknowledged_offset(cx.log, source.id, reader);
                 if reader.cursor.next < source.end {
-                    line.enqueue_reader(number, reader);
+                    rotation.enqueue_reader(consumer, reader);
                 }
             }
             if self.budget.is_spent() {
@@ -168,7 +176,8 @@ impl Shard {
                 break;
             }
         }
-        if line.waiting.is_empty() {
+
+        if rotation.waiting.is_empty() {
             // Every reader is at the end of the stream.
             self.streams.shared.release_stream(source.id);
         }
@@ -197,7 +206,8 @@ impl StreamDispatcher<'_> {
         reader.cursor.shrink();
     }
 
-    /// Returns whether the reader waits for entries and may just have found some in memory.
+    /// Delivers the entries in a reader's cursor, and then refills the cursor. Returns true if the
+    /// reader ran out of entries and more may now be in memory.
     fn deliver_and_read_ahead(
         &mut self,
         cx: &mut Context<'_>,
@@ -218,15 +228,17 @@ impl StreamDispatcher<'_> {
             // Delivery to this reader pauses here, so free the entries that it has consumed.
             reader.cursor.peek(source.first);
         }
+
         let missed = std::mem::take(&mut reader.cursor.missed);
         if missed > 0 {
-            self.watch.record_discard(
+            self.monitoring.record_discard(
                 self.queues,
                 source.id,
                 DiscardReason::StreamRetention,
                 missed,
             );
         }
+
         let idle_bytes_max = self.streams.idle_reader_buffer_bytes_max();
         if stop == StopReason::Full && reader.cursor.read_ahead_bytes() > idle_bytes_max {
             reader.drop_read_ahead(source.end);
@@ -237,6 +249,7 @@ impl StreamDispatcher<'_> {
         if stop != StopReason::Starved && !may_read_ahead {
             return false;
         }
+
         let shared_count = self.streams.read_ahead(
             self.queues,
             self.settings,
@@ -272,20 +285,18 @@ impl StreamDispatcher<'_> {
         else {
             return StopReason::Full;
         };
-        let has_room = |this: &Self| {
-            let consumer = this
-                .clients
-                .consumers
-                .get_by_slot(consumer_ref.slot, consumer_ref.consumer);
-            consumer.is_some_and(|consumer| this.clients.can_accept_delivery(consumer))
-        };
+
         let no_ack = self
             .clients
             .consumers
             .get_by_slot(consumer_ref.slot, consumer_ref.consumer)
-            .is_some_and(|one| one.no_ack);
+            .is_some_and(|consumer| consumer.no_ack);
         let stop = loop {
-            if !has_room(self) {
+            let consumer = self
+                .clients
+                .consumers
+                .get_by_slot(consumer_ref.slot, consumer_ref.consumer);
+            if !consumer.is_some_and(|consumer| self.clients.can_accept_delivery(consumer)) {
                 break StopReason::Full;
             }
             if self.budget.is_spent() {
@@ -300,24 +311,25 @@ impl StreamDispatcher<'_> {
             };
             let index = entry.index;
             let end = entry.end;
-            let open = || StreamMessages::new(&source.name, &entry.loaded.message, from, end);
-            let rest = messages.get_or_insert_with(open);
-            if !rest.prepare_decompressed_batch(
+            let unread = messages.get_or_insert_with(|| {
+                StreamMessages::new(&source.name, &entry.loaded.message, from, end)
+            });
+            if !unread.prepare_decompressed_batch(
                 source.id,
                 &mut self.streams.decompressed,
                 self.budget,
             ) {
                 return StopReason::Postponed;
             }
-            let (offset, message) = rest.next().unwrap_or((end - 1, None));
-            self.budget.spend(std::mem::take(&mut rest.steps));
+            let (offset, message) = unread.next().unwrap_or((end - 1, None));
+            self.budget.spend(std::mem::take(&mut unread.steps));
             let count = (offset + 1).saturating_sub(cursor.next);
             cursor.next = offset + 1;
             if cursor.next >= end {
                 *messages = None;
             }
             let Some(message) = message else {
-                self.watch.record_discard(
+                self.monitoring.record_discard(
                     self.queues,
                     source.id,
                     DiscardReason::StreamUndecodable,
@@ -326,24 +338,20 @@ impl StreamDispatcher<'_> {
                 self.budget.spend(CONVERSION_STEPS);
                 continue;
             };
-            if !selector.is_empty() {
-                let subject = (message.exchange(), message.properties());
-                let mut steps = 0;
-                let matches =
-                    selector.matches(subject, self.settings.to_wall_clock(cx.now), &mut steps);
-                self.budget.spend(steps);
-                if !matches {
-                    self.budget
-                        .spend(CONVERSION_STEPS + message.body_bytes() / 8);
-                    continue;
-                }
+            if !selector.is_empty() && !self.matches_selector(cx.now, selector, &message) {
+                continue;
             }
+
             match progress {
                 Some(progress) if no_ack => progress.has_changed = true,
-                Some(progress) => drop(progress.unacked.insert(offset)),
+                Some(progress) => {
+                    progress.unacked.insert(offset);
+                }
                 None => {}
             }
-            let is_resumed = progress.as_ref().is_some_and(|one| one.is_resumed);
+            let is_resumed = progress
+                .as_ref()
+                .is_some_and(|progress| progress.is_resumed);
             let position = DeliveryPosition {
                 offset,
                 index,
@@ -359,6 +367,20 @@ impl StreamDispatcher<'_> {
         stop
     }
 
+    /// Evaluates a consumer's filter expression, and charges the work to the CPU budget.
+    fn matches_selector(&mut self, now: u64, selector: &Selector, message: &Message) -> bool {
+        let subject = (message.exchange(), message.properties());
+        let mut steps = 0;
+        let matches = selector.matches(subject, self.settings.to_wall_clock(now), &mut steps);
+        self.budget.spend(steps);
+        if !matches {
+            self.budget
+                .spend(CONVERSION_STEPS + message.body_bytes() / 8);
+        }
+        matches
+    }
+
+    /// Sends one message to an AMQP consumer, and tracks it if it must be acknowledged.
     fn deliver_from_stream(
         &mut self,
         cx: &mut Context<'_>,
@@ -392,7 +414,11 @@ impl StreamDispatcher<'_> {
             content: DeliveryContent::Stored(message),
             properties: Some(&properties_with_offset(message, offset)),
         };
-        if let (Some(ids), Some(stream)) = (&consumer.ids, queue.role.stream_mut()) {
+
+        // A shovel or federation link gets the message's identifier in place of the consumer tag.
+        if let Some(ids) = &consumer.ids
+            && let Some(stream) = queue.role.stream_mut()
+        {
             message_id = ids.message_id_for_stream_offset(offset, position.index, message);
             delivering.consumer_tag = &message_id;
             // The credit of an AMQP 1.0 link is not known in advance, so assume the largest
@@ -408,19 +434,21 @@ impl StreamDispatcher<'_> {
                 delivering.after = delivering.after.max(stream.index);
             }
         }
+
         cx.effects.deliver(&delivering);
-        if self.watch.observes_deliveries {
-            if self.watch.is_tracing {
-                self.watch
+        if self.monitoring.observes_deliveries() {
+            if self.monitoring.is_tracing() {
+                self.monitoring
                     .trace_delivery(to, &queue.definition.name, message, false);
             }
-            if let Some(recorder) = &mut self.watch.recorder {
+            if let Some(recorder) = self.monitoring.recorder_mut() {
                 recorder.record_stream_delivery(id, offset..offset + 1, || {
                     let connection = self.clients.connections.get(&to.connection)?;
                     Some(Recipient::consumer(consumer, &connection.user))
                 });
             }
         }
+
         self.clients.charge_flow_credit(to.connection, message);
         if no_ack {
             self.queues.count_auto_acked_deliveries(id, 1);
@@ -430,26 +458,22 @@ impl StreamDispatcher<'_> {
             }
             return Some(());
         }
+
         self.queues
             .by_id
             .get_by_slot_mut(slot, id)?
             .counters
             .delivered += 1;
         self.queues.counters.delivered += 1;
-        let sequence = Sequence(offset);
-        let consumer = Some(consumer_ref);
-        self.clients.track_unacked_delivery(
-            self.queues,
-            cx.now,
-            consumer_ref,
-            Delivery {
-                tag,
-                queue: id,
-                queue_slot: slot,
-                sequence,
-                consumer,
-            },
-        );
+        let delivery = Delivery {
+            tag,
+            queue: id,
+            queue_slot: slot,
+            sequence: Sequence(offset),
+            consumer: Some(consumer_ref),
+        };
+        self.clients
+            .track_unacked_delivery(self.queues, cx.now, consumer_ref, delivery);
         Some(())
     }
 
@@ -469,13 +493,14 @@ impl StreamDispatcher<'_> {
         else {
             return StopReason::Full;
         };
+
         let to = subscription.connection;
         while subscription.credit > 0
             && self
                 .clients
                 .connections
                 .get(&to)
-                .is_some_and(|one| one.delivery_credit() > 0)
+                .is_some_and(|connection| connection.delivery_credit() > 0)
         {
             skip_filtered_out_entries(cursor, filter.as_ref(), source.first, self.budget);
             let Some((chunk, after)) = self.streams.next_chunk(
@@ -488,7 +513,7 @@ impl StreamDispatcher<'_> {
                 return StopReason::Starved;
             };
             let count = cursor.next - chunk.from;
-            if let Some(recorder) = &mut self.watch.recorder {
+            if let Some(recorder) = self.monitoring.recorder_mut() {
                 recorder.record_stream_delivery(source.id, chunk.from..cursor.next, || {
                     Some(Recipient::subscription(
                         to,
@@ -566,8 +591,10 @@ impl Streams {
             let fits = bytes <= bytes_max
                 && entries <= CHUNK_ENTRIES_MAX
                 && entry.time.saturating_sub(time) <= CHUNK_SPAN_MS;
-            if !(chunk.entries.is_empty() || fits && filter.is_none_or(|one| one.matches(message)))
-            {
+            // The first entry is always included, whatever its size.
+            let is_included = chunk.entries.is_empty()
+                || fits && filter.is_none_or(|filter| filter.matches(message));
+            if !is_included {
                 break;
             }
             chunk.entries.push(entry.loaded.clone());

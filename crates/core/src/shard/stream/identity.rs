@@ -1,4 +1,4 @@
-//! Tells a reader which stream its offsets belong to.
+//! Stream identities, which let a reader check that its offsets belong to the same stream.
 //!
 //! Invariant: an identity or an end offset is revealed only after its commit, so a restart or a
 //! change of leader neither changes the identity nor lowers the end.
@@ -13,8 +13,8 @@ use crate::stream::StreamConsumerArguments;
 const STREAM_ID: &str = "x-menzil-stream-id";
 
 impl Shard {
-    /// Tells a stream from earlier and later ones of its name. The caller must wait for the commit
-    /// of the journal before it reveals the result.
+    /// Returns a number that distinguishes a stream from earlier and later ones with the same name.
+    /// The caller must wait for the commit of the journal before it reveals the result.
     #[doc(hidden)]
     pub fn stream_identity(
         &mut self,
@@ -29,17 +29,19 @@ impl Shard {
     }
 
     /// Returns the tag `x-menzil-stream-id:IDENTITY:START:END:RANDOM` if a new consumer asks for
-    /// it, and the journal index that covers the end.
+    /// it, with the journal index that must be committed before the tag is sent.
     pub(crate) fn position_tag(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
         arguments: &Table,
-        reading: Option<&StreamConsumerArguments>,
+        stream_arguments: Option<&StreamConsumerArguments>,
         entropy: u128,
     ) -> Option<(Name, u64)> {
         arguments.find(STREAM_ID.as_bytes())?;
-        let start = self.queues.consumer_start(&self.settings, id, reading?);
+        let start = self
+            .queues
+            .consumer_start(&self.settings, id, stream_arguments?);
         let identity = self.queue_identity(cx, id, entropy);
         let (queue, stream) = self.queues.stream(id)?;
         let start = start.max(stream.first);

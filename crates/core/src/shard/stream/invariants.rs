@@ -75,7 +75,8 @@ impl Streams {
                 }
                 ReaderProtocol::Subscription(subscription) => {
                     let client = self.clients.get(&subscription.connection);
-                    let listed = client.and_then(|one| one.subscriptions.get(&subscription.number));
+                    let listed =
+                        client.and_then(|client| client.subscriptions.get(&subscription.number));
                     assert_eq!(listed, Some(&(stream, *id)));
                     if let Some(group) = &subscription.group
                         && subscription.activity != ActiveConsumerState::Inactive
@@ -98,7 +99,11 @@ impl Streams {
                 clients.connections.contains_key(connection),
                 "a stream client has no connection"
             );
-            let mut used: BTreeSet<_> = client.publishers.values().map(|one| one.stream).collect();
+            let mut used: BTreeSet<_> = client
+                .publishers
+                .values()
+                .map(|publisher| publisher.stream)
+                .collect();
             for (stream, id) in client.subscriptions.values() {
                 let reader = self.readers.get(stream).and_then(|readers| readers.get(id));
                 assert!(reader.is_some(), "a subscription has no reader");

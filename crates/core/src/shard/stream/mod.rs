@@ -55,52 +55,32 @@ impl Shard {
     fn defragment_stream_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> Option<u64> {
         let tail = self.streams.tails.take_entries_to_defragment(id)?;
         let (queue, stream) = self.queues.stream(id)?;
-        let sizes = tail
+        let bytes = tail
             .entries
             .iter()
-            .map(|(item, _)| item.message_memory_bytes());
-        let bytes = sizes.sum();
+            .map(|(item, _)| item.message_memory_bytes())
+            .sum();
         let is_intact =
             tail.start >= stream.first && tail.end_offset() == queue.stream_end_offset();
-        (is_intact && cx.log.may_grow(bytes) && cx.log.has_room_for_record(bytes)).then_some(())?;
+        if !is_intact || !cx.log.may_grow(bytes) || !cx.log.has_room_for_record(bytes) {
+            return None;
+        }
+
         let change = StreamChange::Regrouped { from: tail.start };
-        let again = tail
-            .merged_entries(self.settings.chunk_bytes)
-            .into_iter()
-            .map(|(item, message)| {
-                let entry = Entry {
-                    queue: id,
-                    sequence: item.sequence,
-                    expires_at: item.expires_at,
-                    durable: true,
-                };
-                Fact::Published(Published {
-                    extent: Extent {
-                        body_bytes: message.body_bytes(),
-                        total_bytes: message.total_bytes(),
-                        ..item.extent
-                    },
-                    message: Some(message),
-                    entries: [entry].into_iter().collect(),
-                    keys: None,
-                })
-            });
-        let facts = [Fact::Stream { queue: id, change }]
-            .into_iter()
-            .chain(again);
-        Some(self.journal_and_apply(cx, Fact::Group(facts.collect()), true))
+        let entries = tail.merged_entries(self.settings.chunk_bytes);
+        let mut facts = Vec::with_capacity(1 + entries.len());
+        facts.push(Fact::Stream { queue: id, change });
+        for (item, message) in entries {
+            facts.push(build_rewrite_record(id, &item, message));
+        }
+        Some(self.journal_and_apply(cx, Fact::Group(facts), true))
     }
 
     /// Delivers to a stream's readers and schedules retention, after the stream has changed.
     pub(crate) fn process_stream(&mut self, cx: &mut Context<'_>, id: QueueId) {
         self.deliver_to_stream_readers(cx, id);
         self.defragment_stream_entries(cx, id);
-        let is_over = self
-            .queues
-            .by_id
-            .get(&id)
-            .is_some_and(|queue| last_entry_to_drop_for_size(queue, 1).is_some());
-        if is_over && !self.queues.grown.contains(&id) {
+        if self.queues.exceeds_stream_size_limit(id) && !self.queues.grown.contains(&id) {
             self.queues.grown.push(id);
         }
         self.queues.reset_queue_timer(id);
@@ -110,12 +90,12 @@ impl Shard {
     /// Drops a batch of a stream's oldest entries if it exceeds its size limit. Returns whether it
     /// still does.
     pub(crate) fn enforce_stream_size_limit(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
-        let over =
-            |this: &Self, count| last_entry_to_drop_for_size(this.queues.by_id.get(&id)?, count);
-        if let Some(last) = over(self, DROP_BATCH_MAX) {
+        if let Some(queue) = self.queues.by_id.get(&id)
+            && let Some(last) = last_entry_to_drop_for_size(queue, DROP_BATCH_MAX)
+        {
             self.journal_without_fsync(log, build_truncation_record(id, last, Why::Overflow), true);
         }
-        over(self, 1).is_some()
+        self.queues.exceeds_stream_size_limit(id)
     }
 
     /// Drops the entries of a stream that are older than its age limit.
@@ -152,8 +132,11 @@ impl Shard {
                 build_truncation_record(id, Sequence(before), Why::Purged),
                 true,
             );
-            let readers = self.streams.readers.get_mut(&id).into_iter().flatten();
-            readers.for_each(|(_, reader)| reader.skip_to_offset(before));
+            if let Some(readers) = self.streams.readers.get_mut(&id) {
+                for reader in readers.values_mut() {
+                    reader.skip_to_offset(before);
+                }
+            }
             self.queues.schedule_queue(id);
             self.process_pending_work(&mut cx);
         }
@@ -188,8 +171,8 @@ impl Streams {
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += item.sequence.0.saturating_sub(start);
         queue.index.insert(item, None, 0);
-        self.tails
-            .add(id, start, item, message.filter(|_| is_only_target));
+        let unshared_message = if is_only_target { message } else { None };
+        self.tails.add(id, start, item, unshared_message);
         if let Some(message) = message {
             self.offer_appended_entry(queues, settings, id, start, &item, message);
         }
@@ -207,22 +190,21 @@ impl Queues {
             // `from` is beyond the stream's end if the records of the last messages were damaged.
             queue.advance_sequence_past(Sequence(from));
         } else if let StreamChange::Regrouped { from } = change {
-            let first = Sequence(from.saturating_add(1));
-            let last = Sequence(u64::MAX);
-            let count = 0;
-            let releases = &mut self.releases;
-            let gone = &mut RemovedEntryCounter { count, releases };
-            queue
-                .index
-                .remove_sequence_ranges(&[Range { first, last }], gone);
+            let range = Range {
+                first: Sequence(from.saturating_add(1)),
+                last: Sequence(u64::MAX),
+            };
+            let mut removed = RemovedEntryCounter {
+                count: 0,
+                releases: &mut self.releases,
+            };
+            queue.index.remove_sequence_ranges(&[range], &mut removed);
         }
         if let Some(stream) = queue.role.stream_mut() {
             stream.apply_change(index, change);
         }
     }
-}
 
-impl Queues {
     pub(crate) fn stream_id(&self, topology: &Topology, name: &[u8]) -> Option<QueueId> {
         topology.queue(name).filter(|id| self.stream(*id).is_some())
     }
@@ -230,6 +212,16 @@ impl Queues {
     fn stream(&self, id: QueueId) -> Option<(&Queue, &Stream)> {
         let queue = self.by_id.get(&id)?;
         Some((queue, queue.role.stream()?))
+    }
+
+    fn stream_state(&self, id: QueueId) -> Option<&Stream> {
+        self.by_id.get(&id)?.role.stream()
+    }
+
+    fn exceeds_stream_size_limit(&self, id: QueueId) -> bool {
+        self.by_id
+            .get(&id)
+            .is_some_and(|queue| last_entry_to_drop_for_size(queue, 1).is_some())
     }
 
     /// Returns the offset at which a reader starts.
@@ -259,6 +251,26 @@ impl Queues {
     }
 }
 
+/// Returns the journal fact that stores an existing entry again.
+fn build_rewrite_record(queue: QueueId, item: &QueueItem, message: Arc<Message>) -> Fact {
+    let entry = Entry {
+        queue,
+        sequence: item.sequence,
+        expires_at: item.expires_at,
+        durable: true,
+    };
+    Fact::Published(Published {
+        extent: Extent {
+            body_bytes: message.body_bytes(),
+            total_bytes: message.total_bytes(),
+            ..item.extent
+        },
+        message: Some(message),
+        entries: [entry].into_iter().collect(),
+        keys: None,
+    })
+}
+
 /// Returns the journal fact that removes the messages before the offset `end`.
 fn build_truncation_record(queue: QueueId, end: Sequence, why: Why) -> Fact {
     let ranges = Ranges::from_slice(&[Range {
@@ -273,11 +285,18 @@ fn build_truncation_record(queue: QueueId, end: Sequence, why: Why) -> Fact {
 fn last_entry_to_drop_for_size(queue: &Queue, count: usize) -> Option<Sequence> {
     let bytes_max = queue.settings.stream?.bytes_max?;
     let mut bytes = queue.index.ready_total_bytes();
-    (bytes > bytes_max).then_some(())?;
-    let over = queue.index.ready_items().take(count).take_while(|item| {
-        let is_over = bytes > bytes_max && item.sequence.0 < queue.stream_end_offset();
+    if bytes <= bytes_max {
+        return None;
+    }
+
+    let mut last = None;
+    for item in queue.index.ready_items().take(count) {
+        let is_newest = item.sequence.0 >= queue.stream_end_offset();
+        if bytes <= bytes_max || is_newest {
+            break;
+        }
         bytes -= item.extent.total_bytes;
-        is_over
-    });
-    over.last().map(|item| item.sequence)
+        last = Some(item.sequence);
+    }
+    last
 }

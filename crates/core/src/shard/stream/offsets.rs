@@ -12,7 +12,7 @@ use crate::api::forwarding::is_link_name;
 use crate::api::{ChannelKey, Log, Refusal, Warning};
 use crate::delivery::ConsumerRef;
 use crate::shard::clients::Clients;
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 use crate::shard::queues::Queues;
 use crate::stream::{
     NAMES_MAX, Stream, offset_owner_hash, parse_offset_owner_key, set_offset_owner_change,
@@ -28,24 +28,26 @@ impl Shard {
         offset: Option<u64>,
         log: &mut dyn Log,
     ) -> bool {
-        let Some((queue, stream)) = self
-            .queues
-            .stream(id)
-            .filter(|_| parse_offset_owner_key(&name).is_none())
-        else {
+        // Such a name is reserved for recording the owner of a link's offset.
+        if parse_offset_owner_key(&name).is_some() {
+            return true;
+        }
+        let Some((queue, stream)) = self.queues.stream(id) else {
             return true;
         };
+
         let current = stream.consumers.get(&name).copied();
         if current == offset {
             return true;
         }
         if current.is_none() && !log.may_grow(name.as_bytes().len() as u64) {
             let stream = queue.definition.name.clone();
-            self.watch
-                .warnings
+            self.monitoring
+                .warnings_mut()
                 .add(Warning::OffsetNotStored { stream, name });
             return false;
         }
+
         // An empty `Regrouped` (defragmentation) record at the end of the stream only notes where
         // the stream ends, in a form that version 0.2.0 ignores.
         let from = queue.stream_end_offset();
@@ -53,11 +55,12 @@ impl Shard {
         if offset.is_none() && stream.owners.contains_key(&name) {
             changes.push(set_offset_owner_change(&name, None));
         }
+
         if current.is_none()
             && !is_link_name(name.as_bytes())
             && let Some(name) = consumer_offset_to_evict(stream)
         {
-            self.watch.warn_offset_evicted(&self.queues, id, &name);
+            self.monitoring.warn_offset_evicted(&self.queues, id, &name);
             changes.push(StreamChange::Consumer { name, offset: None });
         }
         changes.push(StreamChange::Consumer { name, offset });
@@ -73,14 +76,15 @@ impl Shard {
         link: &Name,
         consumer_ref: ConsumerRef,
     ) -> Option<()> {
-        is_link_name(link.as_bytes()).then_some(())?;
-        let owner = self.clients.hash_of_channel_user(
-            self.clients
-                .consumers
-                .get_by_slot(consumer_ref.slot, consumer_ref.consumer)?
-                .channel,
-        )?;
-        let (_, stream) = self.queues.stream(id)?;
+        if !is_link_name(link.as_bytes()) {
+            return None;
+        }
+        let consumer = self
+            .clients
+            .consumers
+            .get_by_slot(consumer_ref.slot, consumer_ref.consumer)?;
+        let owner = self.clients.hash_of_channel_user(consumer.channel)?;
+        let stream = self.queues.stream_state(id)?;
         if stream.consumers.contains_key(link) && stream.owners.get(link) != Some(&owner) {
             self.journal_stream_changes(log, id, vec![set_offset_owner_change(link, Some(owner))]);
         }
@@ -95,8 +99,10 @@ impl Shard {
         queue: QueueId,
         changes: Vec<StreamChange>,
     ) {
-        let facts = changes.into_iter();
-        let fact = Fact::Group(facts.map(|change| Fact::Stream { queue, change }).collect());
+        let facts = changes
+            .into_iter()
+            .map(|change| Fact::Stream { queue, change });
+        let fact = Fact::Group(facts.collect());
         self.queues.settle_batch.write_to_journal(log);
         let index = log.append_lazy(&fact);
         // A stored offset is the settlement of a stream's deliveries.
@@ -116,13 +122,11 @@ impl Queues {
         stream: &Name,
         link: &Name,
     ) -> bool {
-        let found = self.stream_id(topology, stream.as_bytes());
-        let owner = found.and_then(|id| self.stream(id)?.1.owners.get(link).copied());
+        let id = self.stream_id(topology, stream.as_bytes());
+        let owner = id.and_then(|id| self.stream_state(id)?.owners.get(link).copied());
         owner.is_some() && owner != clients.hash_of_channel_user(key)
     }
-}
 
-impl Queues {
     /// Refuses a new shovel or federation link if the stream already stores the maximum number of
     /// link offsets, because those are never evicted.
     pub(super) fn check_forwarder_offset_limit(
@@ -131,11 +135,11 @@ impl Queues {
         stream: &Name,
         link: &Name,
     ) -> Result<(), Refusal> {
-        let found = self.stream_id(topology, stream.as_bytes());
-        let is_full = found
-            .and_then(|id| self.stream(id))
-            .is_some_and(|(_, one)| {
-                one.owners.len() >= NAMES_MAX && !one.consumers.contains_key(link)
+        let id = self.stream_id(topology, stream.as_bytes());
+        let is_full = id
+            .and_then(|id| self.stream_state(id))
+            .is_some_and(|state| {
+                state.owners.len() >= NAMES_MAX && !state.consumers.contains_key(link)
             });
         if is_full && is_link_name(link.as_bytes()) {
             return Err(Refusal::LimitReached {
@@ -155,12 +159,13 @@ impl Clients {
     }
 }
 
-impl MonitoringState {
+impl Monitoring {
     pub(super) fn warn_offset_evicted(&mut self, queues: &Queues, id: QueueId, name: &Name) {
         if let Some(queue) = queues.by_id.get(&id) {
             let stream = queue.definition.name.clone();
             let name = name.clone();
-            self.warnings.add(Warning::NameForgotten { stream, name });
+            self.warnings_mut()
+                .add(Warning::NameForgotten { stream, name });
         }
     }
 }
@@ -168,13 +173,17 @@ impl MonitoringState {
 /// If a stream is at its limit of stored offsets, returns the named consumer that is furthest
 /// behind.
 fn consumer_offset_to_evict(stream: &Stream) -> Option<Name> {
-    (stream.consumers.len() >= NAMES_MAX).then_some(())?;
-    let mut count = 0;
-    let (oldest, _) = stream
+    if stream.consumers.len() < NAMES_MAX {
+        return None;
+    }
+    let consumers = stream
         .consumers
         .iter()
-        .filter(|(name, _)| !is_link_name(name.as_bytes()))
-        .inspect(|_| count += 1)
-        .min_by_key(|(_, offset)| offset.wrapping_add(1))?;
-    (count >= NAMES_MAX).then(|| oldest.clone())
+        .filter(|(name, _)| !is_link_name(name.as_bytes()));
+    if consumers.clone().count() < NAMES_MAX {
+        return None;
+    }
+    // The addition wraps `BEFORE_FIRST` around to 0.
+    let (name, _) = consumers.min_by_key(|(_, offset)| offset.wrapping_add(1))?;
+    Some(name.clone())
 }

@@ -9,7 +9,7 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId, Sequence};
 use super::Shard;
 use crate::api::{Context, Effects, Log};
 use crate::publish_rules as rules;
-use crate::shard::monitoring::MonitoringState;
+use crate::shard::monitoring::Monitoring;
 use crate::shard::publish::write_or_reuse_body_chunks;
 use crate::shard::queues::Queues;
 use crate::stream::{
@@ -31,26 +31,25 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> Option<StreamError> {
         let mut cx = Context { now, log, effects };
-        let publishers = self
+        // The publisher is taken out of its map, because appending borrows the whole shard.
+        let mut publisher = self
             .streams
             .clients
             .get_mut(&connection)
-            .map(|one| &mut one.publishers);
-        let mut publisher = publishers.and_then(|all| all.remove(&number));
+            .and_then(|client| client.publishers.remove(&number));
         let mut last_error = None;
         while !publishes.is_empty() {
             let last_id = publisher
                 .as_ref()
-                .and_then(|one| self.queues.last_publishing_id(one));
-            let traced = publisher
-                .as_ref()
-                .filter(|_| self.watch.recorder.is_some())
-                .and_then(|one| {
-                    Some((
-                        one.stream,
-                        self.queues.by_id.get(&one.stream)?.stream_end_offset(),
-                    ))
-                });
+                .and_then(|publisher| self.queues.last_publishing_id(publisher));
+            let traced = if self.monitoring.has_recorder()
+                && let Some(publisher) = &publisher
+                && let Some(queue) = self.queues.by_id.get(&publisher.stream)
+            {
+                Some((publisher.stream, queue.stream_end_offset()))
+            } else {
+                None
+            };
             let (count, result) = match &mut publisher {
                 Some(publisher) => self.append_batch(&mut cx, publisher, publishes),
                 None => (publishes.len(), Err(StreamError::NoPublisher)),
@@ -65,13 +64,18 @@ impl Shard {
             let mut ids: Vec<_> = answered.iter().map(|publish| publish.id).collect();
             // The Rust stream client stops reading a confirm at a publishing ID that was already
             // confirmed. So each ID is listed once, and those of duplicates last, as in RabbitMQ.
-            if publisher.as_ref().is_some_and(|one| !one.name.is_empty()) {
+            if publisher
+                .as_ref()
+                .is_some_and(|publisher| !publisher.name.is_empty())
+            {
                 ids.sort_unstable_by_key(|id| (Some(*id) <= last_id, *id));
                 ids.dedup();
             }
             let after = *result.as_ref().unwrap_or(&0);
             let error = result.err();
-            last_error = error.clone().or(last_error);
+            if error.is_some() {
+                last_error.clone_from(&error);
+            }
             cx.send_to_stream_client(
                 connection,
                 after,
@@ -82,7 +86,9 @@ impl Shard {
                 },
             );
         }
-        if let Some((client, publisher)) = self.streams.clients.get_mut(&connection).zip(publisher)
+
+        if let Some(publisher) = publisher
+            && let Some(client) = self.streams.clients.get_mut(&connection)
         {
             client.publishers.insert(number, publisher);
         }
@@ -98,7 +104,7 @@ impl Shard {
         publisher: &mut StreamPublisher,
         publishes: &[StreamPublish<'_>],
     ) -> (usize, Result<u64, StreamError>) {
-        let Some((_, stream)) = self.queues.stream(publisher.stream) else {
+        let Some(stream) = self.queues.stream_state(publisher.stream) else {
             return (publishes.len(), Err(StreamError::NoPublisher));
         };
         let is_named = !publisher.name.is_empty();
@@ -110,20 +116,22 @@ impl Shard {
         let bytes_max = self.settings.rules.batch_bytes_max;
         for publish in publishes {
             let is_duplicate = is_named && last_id.is_some_and(|last| publish.id <= last);
-            let error = match (publish.entry.validate(bytes_max), publisher.gap) {
-                (Err(why), _) => Some(StreamError::Invalid(why)),
-                (_, Some(gap)) if publish.id > gap && !is_duplicate => Some(StreamError::NoRoom),
-                _ if is_duplicate && publisher.refused.was_skipped(publish.id) => {
-                    Some(StreamError::Invalid(SKIPPED))
-                }
-                _ => None,
+            let error = if let Err(reason) = publish.entry.validate(bytes_max) {
+                Some(StreamError::Invalid(reason))
+            } else if !is_duplicate && publisher.gap.is_some_and(|gap| publish.id > gap) {
+                // An earlier message was refused for lack of room, and must be stored first.
+                Some(StreamError::NoRoom)
+            } else if is_duplicate && publisher.refused.was_skipped(publish.id) {
+                Some(StreamError::Invalid(SKIPPED))
+            } else {
+                None
             };
             match error {
                 // Storing the later entries would make this one a duplicate when it is sent again.
                 Some(error @ StreamError::Invalid(_))
                     if count == 0 && is_named && !is_duplicate =>
                 {
-                    let ids = publishes.iter().map(|one| one.id);
+                    let ids = publishes.iter().map(|publish| publish.id);
                     for id in ids.filter(|id| Some(*id) > last_id) {
                         publisher.refused.record_refused(id);
                     }
@@ -145,9 +153,13 @@ impl Shard {
                 break;
             }
         }
-        let result = match last_id.filter(|_| first_id.is_some()) {
-            Some(last_id) => self.write_batch_to_journal(cx, publisher, &batch, last_id),
-            None => Ok(rules::confirm_waits_for(0, stream.index)),
+
+        let result = match last_id {
+            Some(last_id) if first_id.is_some() => {
+                self.write_batch_to_journal(cx, publisher, &batch, last_id)
+            }
+            // All were duplicates, whose originals may not be committed yet.
+            Some(_) | None => Ok(rules::confirm_waits_for(0, stream.index)),
         };
         if let Some(queue) = self.queues.by_id.get_mut(&publisher.stream) {
             if result.is_ok() {
@@ -156,7 +168,7 @@ impl Shard {
             } else {
                 queue.counters.refused += batch.messages;
                 queue.counters.refused_for_disk += batch.messages;
-                publisher.gap = first_id.filter(|_| is_named);
+                publisher.gap = if is_named { first_id } else { None };
             }
         }
         (count, result)
@@ -174,20 +186,15 @@ impl Shard {
         if !rules::fits_on_disk(cx.log, true, message.total_bytes()) {
             return Err(StreamError::NoRoom);
         }
-        let end = self
-            .queues
-            .by_id
-            .get(&id)
-            .ok_or(StreamError::NoStream)?
-            .stream_end_offset()
-            + batch.messages;
+        let queue = self.queues.by_id.get(&id).ok_or(StreamError::NoStream)?;
+        let end = queue.stream_end_offset() + batch.messages;
         let last = LastPublish {
             id: last_id,
             offset: end - 1,
         };
-        let changes = self
-            .queues
-            .publishing_id_updates(&mut self.watch, cx, publisher, last)?;
+        let changes =
+            self.queues
+                .publishing_id_updates(&mut self.monitoring, cx, publisher, last)?;
         let entry = Entry {
             queue: id,
             sequence: Sequence(end),
@@ -209,10 +216,8 @@ impl Shard {
             Fact::Group([published].into_iter().chain(changes).collect())
         };
         self.queues.schedule_queue(id);
-        Ok(rules::confirm_waits_for(
-            self.journal_and_apply(cx, fact, true),
-            0,
-        ))
+        let index = self.journal_and_apply(cx, fact, true);
+        Ok(rules::confirm_waits_for(index, 0))
     }
 }
 
@@ -233,6 +238,7 @@ impl Streams {
                 "the publisher ID is in use on this connection",
             ));
         }
+
         if !name.is_empty() && client.publishers.values().any(has_name) {
             return Err(StreamError::Invalid(
                 "this connection has a publisher of that name for the stream",
@@ -260,7 +266,7 @@ impl Streams {
 
 impl Queues {
     fn last_publishing_id(&self, publisher: &StreamPublisher) -> Option<u64> {
-        let (_, stream) = self.stream(publisher.stream)?;
+        let stream = self.stream_state(publisher.stream)?;
         stream.publishers.get(&publisher.name).map(|last| last.id)
     }
 
@@ -268,17 +274,18 @@ impl Queues {
     /// its limit of publisher names, the publisher that has been idle longest is forgotten.
     fn publishing_id_updates(
         &self,
-        watch: &mut MonitoringState,
+        monitoring: &mut Monitoring,
         cx: &Context<'_>,
         publisher: &StreamPublisher,
         last: LastPublish,
     ) -> Result<Vec<StreamChange>, StreamError> {
-        let Some((_, stream)) = self
-            .stream(publisher.stream)
-            .filter(|_| !publisher.name.is_empty())
-        else {
+        if publisher.name.is_empty() {
+            return Ok(Vec::new());
+        }
+        let Some(stream) = self.stream_state(publisher.stream) else {
             return Ok(Vec::new());
         };
+
         let name = publisher.name.clone();
         let is_new = !stream.publishers.contains_key(&name);
         if is_new && !cx.log.may_grow(name.as_bytes().len() as u64) {
@@ -291,7 +298,7 @@ impl Queues {
         if is_new && stream.publishers.len() >= NAMES_MAX {
             let oldest = stream.publishers.iter().min_by_key(|(_, last)| last.offset);
             if let Some(name) = oldest.map(|(name, _)| name.clone()) {
-                watch.warn_offset_evicted(self, publisher.stream, &name);
+                monitoring.warn_offset_evicted(self, publisher.stream, &name);
                 changes.push(StreamChange::Publisher { name, last: None });
             }
         }
@@ -306,7 +313,7 @@ impl Queues {
     ) {
         let messages: u64 = publishes
             .iter()
-            .map(|one| u64::from(one.entry.messages))
+            .map(|publish| u64::from(publish.entry.messages))
             .sum();
         self.counters.published += messages;
         if is_stored {

@@ -53,26 +53,28 @@ impl Streams {
         };
         let run_bytes = self.disk_read_bytes_max(settings);
         let bytes_max = queues.content.shared_stream_bytes_max();
-        let mut wanted = Vec::new();
+        let mut requests = Vec::new();
         let mut shared_count = 0;
         cursor.read_ahead(&queue.index, queue.stream_end_offset(), run_bytes, |item| {
             if let Some(entry) = self.shared.get(id, item) {
                 shared_count += 1;
                 return entry.loaded.clone();
             }
-            wanted.push(item.disk_read_request());
+            requests.push(item.disk_read_request());
             if has_other_readers {
                 self.shared.insert(id, item, None, bytes_max);
             }
             None
         });
-        if let Some(last) = wanted.last() {
+        if let Some(last) = requests.last() {
             self.tails.discard_if_read_overlaps(id, last.sequence.0);
         }
-        queues.request_disk_read(cx, id, wanted);
+        queues.request_disk_read(cx, id, requests);
         shared_count
     }
 
+    /// Gives the messages of a disk read to the cursors that wait for them, and keeps those that a
+    /// slower reader will need.
     fn store_read_result(&mut self, id: QueueId, messages: &[(Sequence, Option<Arc<Message>>)]) {
         let Some(readers) = self.readers.get_mut(&id) else {
             return;
@@ -111,6 +113,8 @@ impl Streams {
         };
         let entry = LoadedEntry::new(message);
         let end = item.sequence.0;
+
+        // Find the positions of the slowest reader, and of the nearest one that lacks the entry.
         let mut slowest = u64::MAX;
         let mut nearest = None;
         for reader in readers.values_mut().filter(|reader| reader.is_active()) {
@@ -123,6 +127,7 @@ impl Streams {
                 nearest = nearest.max(Some(position));
             }
         }
+
         self.shared.release_through(id, slowest);
         // The distance is estimated from the size of this entry.
         let entries_behind = nearest.map(|position| (end - position).div_ceil(end - start));

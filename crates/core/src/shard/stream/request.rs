@@ -46,25 +46,26 @@ impl Shard {
         &mut self,
         now: u64,
         (connection, tag, action): (ConnectionId, u64, &StreamAction<'_>),
-        may: PermissionCheck<'_>,
+        permits: PermissionCheck<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> StreamOutcome {
         let mut cx = Context { now, log, effects };
         let result = match self
             .queues
-            .check_stream_permissions(&self.topology, action, may)
+            .check_stream_permissions(&self.topology, action, permits)
         {
             None => return StreamOutcome::Deferred,
             Some(false) => Err(StreamError::AccessRefused),
             Some(true) => {
                 self.register_offset_client(connection, action);
-                self.execute_stream_action(&mut cx, connection, action, may)
+                self.execute_stream_action(&mut cx, connection, action, permits)
             }
         };
-        let outcome = result
-            .clone()
-            .map_or_else(StreamOutcome::Failed, |_| StreamOutcome::Done);
+        let outcome = match &result {
+            Ok(_) => StreamOutcome::Done,
+            Err(error) => StreamOutcome::Failed(error.clone()),
+        };
         let is_answered = if let StreamAction::Credit { .. } = action {
             result.is_err()
         } else {
@@ -74,14 +75,15 @@ impl Shard {
             )
         };
         if is_answered {
-            let after = self.topology_index.max(
-                self.queues
-                    .commit_index_before_reply(&self.topology, action),
-            );
+            let stream_index = self
+                .queues
+                .commit_index_before_reply(&self.topology, action);
+            let after = self.topology_index.max(stream_index);
             cx.send_to_stream_client(connection, after, StreamOutput::Reply { tag, result });
         }
-        if let (StreamAction::Subscribe { subscription, .. }, StreamOutcome::Done) =
-            (action, &outcome)
+
+        if let StreamAction::Subscribe { subscription, .. } = action
+            && outcome == StreamOutcome::Done
         {
             self.streams
                 .elect_active_after_subscribe(&mut cx, connection, *subscription);
@@ -108,14 +110,18 @@ impl Shard {
         cx: &mut Context<'_>,
         connection: ConnectionId,
         action: &StreamAction<'_>,
-        may: PermissionCheck<'_>,
+        permits: PermissionCheck<'_>,
     ) -> Result<StreamReply, StreamError> {
-        let find = |name: &[u8]| {
+        let find_id = |name: &[u8]| {
             self.queues
                 .stream_id(&self.topology, name)
                 .ok_or(StreamError::NoStream)
         };
-        let state = |name: &[u8]| self.queues.stream(find(name)?).ok_or(StreamError::NoStream);
+        let find_stream = |name: &[u8]| {
+            self.queues
+                .stream(find_id(name)?)
+                .ok_or(StreamError::NoStream)
+        };
         match *action {
             StreamAction::DeclarePublisher {
                 publisher,
@@ -127,7 +133,7 @@ impl Shard {
                     connection,
                     publisher,
                     parse_client_reference(name)?,
-                    find(stream)?,
+                    find_id(stream)?,
                 )?;
             }
             StreamAction::DeletePublisher { publisher } => {
@@ -136,10 +142,8 @@ impl Shard {
                     .ok_or(StreamError::NoPublisher)?;
             }
             StreamAction::QuerySequence { name, stream } => {
-                let last = state(stream)?
-                    .1
-                    .publishers
-                    .get(&parse_client_reference(name)?);
+                let (_, stream) = find_stream(stream)?;
+                let last = stream.publishers.get(&parse_client_reference(name)?);
                 return Ok(StreamReply::Number(last.map_or(0, |last| last.id)));
             }
             StreamAction::Subscribe {
@@ -149,18 +153,23 @@ impl Shard {
                 credit,
                 ref properties,
             } => {
-                let key = (connection, subscription);
-                let stream = find(stream)?;
-                let reader = self.queues.new_subscription(
-                    &self.topology,
-                    &self.settings,
-                    key,
-                    (stream, start),
+                let stream = find_id(stream)?;
+                let reader = self.new_subscription(
+                    connection,
+                    subscription,
+                    stream,
+                    start,
                     credit,
                     properties,
                 )?;
-                self.streams
-                    .subscribe(&mut self.queues, &mut self.clients, key, stream, reader)?;
+                self.streams.subscribe(
+                    &mut self.queues,
+                    &mut self.clients,
+                    connection,
+                    subscription,
+                    stream,
+                    reader,
+                )?;
             }
             StreamAction::Unsubscribe { subscription } => {
                 self.streams
@@ -201,66 +210,64 @@ impl Shard {
                 offset,
             } => {
                 self.store_offset(
-                    find(stream)?,
+                    find_id(stream)?,
                     parse_client_reference(name)?,
                     Some(offset),
                     cx.log,
                 );
             }
             StreamAction::QueryOffset { name, stream } => {
-                let offset = state(stream)?
-                    .1
+                let (_, stream) = find_stream(stream)?;
+                let offset = stream
                     .consumers
                     .get(&parse_client_reference(name)?)
                     .filter(|offset| **offset != BEFORE_FIRST);
                 return Ok(StreamReply::Number(*offset.ok_or(StreamError::NoOffset)?));
             }
             StreamAction::ResolveOffset { stream, start } => {
-                let end = state(stream)?.0.stream_end_offset();
-                return Ok(StreamReply::Number(
+                let (queue, _) = find_stream(stream)?;
+                let offset =
                     self.queues
-                        .resolve_start_offset(&self.settings, find(stream)?, start)
-                        .min(end),
-                ));
+                        .resolve_start_offset(&self.settings, find_id(stream)?, start);
+                return Ok(StreamReply::Number(offset.min(queue.stream_end_offset())));
             }
             StreamAction::Stats { stream } => {
-                let (queue, stream) = state(stream)?;
+                let (queue, stream) = find_stream(stream)?;
                 let first = stream.first;
                 let end = queue.stream_end_offset();
                 let offsets = (first < end).then(|| [first, stream.last_entry.max(first), end - 1]);
                 return Ok(StreamReply::Stats(offsets));
             }
             StreamAction::Metadata { ref streams } => {
-                let all = streams.iter().map(|name| {
-                    let is_refused = may_read_or_write_stream(name, may) != Some(true);
-                    let refused = is_refused.then_some(StreamError::AccessRefused);
-                    (
-                        Bytes::copy_from_slice(name),
-                        refused.or_else(|| find(name).err()),
-                    )
+                let results = streams.iter().map(|name| {
+                    let error = if may_read_or_write_stream(name, permits) == Some(true) {
+                        find_id(name).err()
+                    } else {
+                        Some(StreamError::AccessRefused)
+                    };
+                    (Bytes::copy_from_slice(name), error)
                 });
-                return Ok(StreamReply::Metadata(all.collect()));
+                return Ok(StreamReply::Metadata(results.collect()));
             }
             StreamAction::Create {
                 stream,
                 ref arguments,
             } => self.create_stream(cx, stream, arguments)?,
-            StreamAction::Delete { stream } => self.delete_stream(cx, connection, find(stream)?),
+            StreamAction::Delete { stream } => self.delete_stream(cx, connection, find_id(stream)?),
             StreamAction::Route {
                 routing_key,
                 super_stream,
             } => {
-                return self.queues.stream_names_reply(self.queues.route_to_streams(
-                    &self.topology,
-                    super_stream,
-                    routing_key,
-                ));
+                let streams =
+                    self.queues
+                        .route_to_streams(&self.topology, super_stream, routing_key);
+                return self.queues.stream_names_reply(streams);
             }
             StreamAction::Partitions { super_stream } => {
-                return self.queues.stream_names_reply(
-                    self.queues
-                        .super_stream_partitions(&self.topology, super_stream),
-                );
+                let streams = self
+                    .queues
+                    .super_stream_partitions(&self.topology, super_stream);
+                return self.queues.stream_names_reply(streams);
             }
             StreamAction::CreateSuper {
                 name,
@@ -284,23 +291,23 @@ impl Streams {
         topology_index: u64,
         cx: &mut Context<'_>,
         connection: ConnectionId,
-        may: &mut dyn FnMut(Subject<'_>) -> bool,
+        permits: &mut dyn FnMut(Subject<'_>) -> bool,
     ) {
         let Some(client) = self.clients.get(&connection) else {
             return;
         };
-        let writes = client.publishers.values().map(|one| (one.stream, Write));
-        let refused = writes
-            .chain(
-                client
-                    .subscriptions
-                    .values()
-                    .map(|(stream, _)| (*stream, Read)),
-            )
-            .filter(|(stream, right)| {
-                let name = client.streams.get(stream);
-                name.is_some_and(|name| !may(Subject::Queue(name.as_bytes(), *right)))
-            });
+        let writes = client
+            .publishers
+            .values()
+            .map(|publisher| (publisher.stream, Write));
+        let reads = client
+            .subscriptions
+            .values()
+            .map(|(stream, _)| (*stream, Read));
+        let refused = writes.chain(reads).filter(|(stream, right)| {
+            let name = client.streams.get(stream);
+            name.is_some_and(|name| !permits(Subject::Queue(name.as_bytes(), *right)))
+        });
         for (stream, _) in refused.collect::<Vec<_>>() {
             self.detach_client_from_stream(topology_index, cx, connection, stream);
         }
@@ -317,7 +324,7 @@ impl Streams {
         let clients = self
             .clients
             .iter()
-            .filter(|(_, one)| one.streams.contains_key(&stream));
+            .filter(|(_, client)| client.streams.contains_key(&stream));
         for connection in clients.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.detach_client_from_stream(topology_index, cx, connection, stream);
         }
@@ -330,6 +337,49 @@ impl Streams {
             self.unsubscribe(cx, connection, *number);
         }
         self.clients.remove(&connection);
+    }
+
+    /// Records that a connection uses a stream, and returns the connection's stream protocol state.
+    pub(super) fn register_client_on_stream(
+        &mut self,
+        queues: &Queues,
+        connection: ConnectionId,
+        stream: QueueId,
+    ) -> Result<&mut StreamClient, StreamError> {
+        let client = self
+            .clients
+            .get_mut(&connection)
+            .ok_or(StreamError::NoStream)?;
+        let queue = queues.by_id.get(&stream).ok_or(StreamError::NoStream)?;
+        client
+            .streams
+            .entry(stream)
+            .or_insert_with(|| queue.definition.name.clone());
+        Ok(client)
+    }
+
+    /// Ends a connection's publishers and subscriptions on one stream, and tells its client.
+    fn detach_client_from_stream(
+        &mut self,
+        topology_index: u64,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        stream: QueueId,
+    ) -> Option<()> {
+        let client = self.clients.get_mut(&connection)?;
+        let name = client.streams.remove(&stream)?;
+        client
+            .publishers
+            .retain(|_, publisher| publisher.stream != stream);
+        let subscriptions = client
+            .subscriptions
+            .iter()
+            .filter(|(_, (other, _))| *other == stream);
+        for number in subscriptions.map(|(number, _)| *number).collect::<Vec<_>>() {
+            self.unsubscribe(cx, connection, number);
+        }
+        cx.send_to_stream_client(connection, topology_index, StreamOutput::Unavailable(name));
+        Some(())
     }
 }
 
@@ -364,55 +414,56 @@ impl Queues {
             .filter_map(|id| Some(&self.by_id.get(&id)?.definition.name))
     }
 
-    /// Whether the user has the permissions that RabbitMQ requires for a request.
+    /// Whether the user has the permissions that RabbitMQ requires for a request. Returns `None`
+    /// while one of them is being looked up.
     fn check_stream_permissions(
         &self,
         topology: &Topology,
         action: &StreamAction<'_>,
-        may: PermissionCheck<'_>,
+        permits: PermissionCheck<'_>,
     ) -> Option<bool> {
         let names = |found: Option<_>| {
             self.stream_names(found.unwrap_or_default())
                 .map(Name::as_bytes)
         };
         match *action {
-            StreamAction::DeclarePublisher { stream, .. } => may(Subject::Queue(stream, Write)),
+            StreamAction::DeclarePublisher { stream, .. } => permits(Subject::Queue(stream, Write)),
             StreamAction::QuerySequence { stream, .. }
             | StreamAction::Subscribe { stream, .. }
             | StreamAction::StoreOffset { stream, .. }
             | StreamAction::QueryOffset { stream, .. }
             | StreamAction::ResolveOffset { stream, .. }
-            | StreamAction::Stats { stream } => may(Subject::Queue(stream, Read)),
+            | StreamAction::Stats { stream } => permits(Subject::Queue(stream, Read)),
             StreamAction::Create { stream, .. } | StreamAction::Delete { stream } => {
-                may(Subject::Queue(stream, Configure))
+                permits(Subject::Queue(stream, Configure))
             }
             // The reply has a result for each stream, so wait until every permission is known. A
             // denied stream does not fail the request.
             StreamAction::Metadata { ref streams } => all_permitted(
                 streams
                     .iter()
-                    .map(|name| may_read_or_write_stream(name, may)),
+                    .map(|name| may_read_or_write_stream(name, permits)),
             )
             .map(|_| true),
             StreamAction::Route {
                 routing_key,
                 super_stream,
             } => {
-                let exchange = may(Subject::exchange(super_stream, Write));
+                let exchange = permits(Subject::exchange(super_stream, Write));
                 let streams = names(self.route_to_streams(topology, super_stream, routing_key));
                 all_permitted(
                     streams
-                        .map(|name| may(Subject::Queue(name, Write)))
+                        .map(|name| permits(Subject::Queue(name, Write)))
                         .chain([exchange]),
                 )
             }
             StreamAction::Partitions { super_stream } => {
                 let exchange =
-                    may_read_or_write(|right| may(Subject::exchange(super_stream, right)));
+                    may_read_or_write(|right| permits(Subject::exchange(super_stream, right)));
                 let streams = names(self.super_stream_partitions(topology, super_stream));
                 all_permitted(
                     streams
-                        .map(|name| may_read_or_write_stream(name, may))
+                        .map(|name| may_read_or_write_stream(name, permits))
                         .chain([exchange]),
                 )
             }
@@ -420,62 +471,17 @@ impl Queues {
                 name,
                 ref partitions,
                 ..
-            } => may_manage_super_stream(name, partitions.iter().copied(), may),
+            } => may_manage_super_stream(name, partitions.iter().copied(), permits),
             StreamAction::DeleteSuper { name } => may_manage_super_stream(
                 name,
                 names(self.super_stream_partitions(topology, name)),
-                may,
+                permits,
             ),
             StreamAction::DeletePublisher { .. }
             | StreamAction::Unsubscribe { .. }
             | StreamAction::Credit { .. }
             | StreamAction::Updated { .. } => Some(true),
         }
-    }
-}
-
-impl Streams {
-    /// Records that a connection uses a stream, and returns the connection's stream protocol state.
-    pub(super) fn register_client_on_stream(
-        &mut self,
-        queues: &Queues,
-        connection: ConnectionId,
-        stream: QueueId,
-    ) -> Result<&mut StreamClient, StreamError> {
-        let (client, queue) = self
-            .clients
-            .get_mut(&connection)
-            .zip(queues.by_id.get(&stream))
-            .ok_or(StreamError::NoStream)?;
-        client
-            .streams
-            .entry(stream)
-            .or_insert_with(|| queue.definition.name.clone());
-        Ok(client)
-    }
-
-    /// Ends a connection's publishers and subscriptions on one stream, and tells its client.
-    fn detach_client_from_stream(
-        &mut self,
-        topology_index: u64,
-        cx: &mut Context<'_>,
-        connection: ConnectionId,
-        stream: QueueId,
-    ) -> Option<()> {
-        let client = self.clients.get_mut(&connection)?;
-        let name = client.streams.remove(&stream)?;
-        client
-            .publishers
-            .retain(|_, publisher| publisher.stream != stream);
-        let subscriptions = client
-            .subscriptions
-            .iter()
-            .filter(|(_, (other, _))| *other == stream);
-        for number in subscriptions.map(|(number, _)| *number).collect::<Vec<_>>() {
-            self.unsubscribe(cx, connection, number);
-        }
-        cx.send_to_stream_client(connection, topology_index, StreamOutput::Unavailable(name));
-        Some(())
     }
 }
 
@@ -490,27 +496,29 @@ pub(super) fn parse_client_reference(name: &[u8]) -> Result<Name, StreamError> {
 /// that the unknown ones are looked up together.
 fn all_permitted(answers: impl Iterator<Item = Option<bool>>) -> Option<bool> {
     let answers: Vec<_> = answers.collect();
-    answers
-        .into_iter()
-        .try_fold(true, |all, one| Some(one? && all))
+    if answers.contains(&None) {
+        return None;
+    }
+    Some(!answers.contains(&Some(false)))
 }
 
-fn may_read_or_write(mut may: impl FnMut(Right) -> Option<bool>) -> Option<bool> {
-    Some(may(Read)? || may(Write)?)
+fn may_read_or_write(mut permits: impl FnMut(Right) -> Option<bool>) -> Option<bool> {
+    Some(permits(Read)? || permits(Write)?)
 }
 
-fn may_read_or_write_stream(stream: &[u8], may: PermissionCheck<'_>) -> Option<bool> {
-    may_read_or_write(|right| may(Subject::Queue(stream, right)))
+fn may_read_or_write_stream(stream: &[u8], permits: PermissionCheck<'_>) -> Option<bool> {
+    may_read_or_write(|right| permits(Subject::Queue(stream, right)))
 }
 
 /// Whether the user may declare and bind all parts of a super stream.
 fn may_manage_super_stream<'a>(
     exchange: &[u8],
     partitions: impl Iterator<Item = &'a [u8]>,
-    may: PermissionCheck<'_>,
+    permits: PermissionCheck<'_>,
 ) -> Option<bool> {
-    let of_exchange = [Configure, Read].map(|right| may(Subject::exchange(exchange, right)));
-    let of_streams = partitions
-        .flat_map(|name| [Configure, Write].map(|right| may(Subject::Queue(name, right))));
-    all_permitted(of_streams.chain(of_exchange))
+    let exchange_answers =
+        [Configure, Read].map(|right| permits(Subject::exchange(exchange, right)));
+    let stream_answers = partitions
+        .flat_map(|name| [Configure, Write].map(|right| permits(Subject::Queue(name, right))));
+    all_permitted(stream_answers.chain(exchange_answers))
 }

@@ -22,27 +22,31 @@ impl Shard {
         end_before: u64,
         is_stored: bool,
     ) {
-        let recorder = self.watch.recorder.as_deref_mut();
-        let Some((recorder, queue)) = recorder.zip(self.queues.by_id.get(&stream)) else {
+        let Some(recorder) = self.monitoring.recorder_mut() else {
             return;
         };
+        let Some(queue) = self.queues.by_id.get(&stream) else {
+            return;
+        };
+
         let count: u64 = publishes
             .iter()
-            .map(|one| u64::from(one.entry.messages))
+            .map(|publish| u64::from(publish.entry.messages))
             .sum();
         if is_stored && end_before + count != queue.stream_end_offset() {
             return;
         }
+
         let publisher = self
             .clients
             .connections
             .get(&connection)
-            .map(|one| (connection, &one.user));
+            .map(|client| (connection, &client.user));
         let mut end = end_before;
         for publish in publishes {
             end += u64::from(publish.entry.messages);
             if publish.entry.sub_batch.is_some()
-                || !recorder.select(&self.topology, (None, None), |id| id == stream)
+                || !recorder.select(&self.topology, None, None, |id| id == stream)
             {
                 continue;
             }

@@ -9,14 +9,13 @@ use menzil_model::{ConnectionId, Name, QueueId};
 use super::request::parse_client_reference;
 use crate::api::Context;
 use crate::delivery::ConsumerId;
-use crate::shard::ShardSettings;
 use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
+use crate::shard::{Shard, ShardSettings};
 use crate::stream::{
     ActiveConsumerState, Cursor, Pairs, Reader, ReaderProtocol, StartOffset, StreamError,
     StreamFilter, StreamOutput, Streams, Subscription, table_of,
 };
-use crate::topology::Topology;
 
 impl Streams {
     /// Schedules delivery to a connection's subscriptions when the connection has credit again. A
@@ -40,82 +39,14 @@ impl Streams {
             queues.schedule_queue(stream);
         }
     }
-}
 
-impl Queues {
-    /// Builds the reader for a subscription from the properties of its request.
-    pub(super) fn new_subscription(
-        &self,
-        topology: &Topology,
-        settings: &ShardSettings,
-        (connection, number): (ConnectionId, u8),
-        (stream, start): (QueueId, StartOffset),
-        credit: u16,
-        properties: &Pairs<'_>,
-    ) -> Result<Reader, StreamError> {
-        let find = |key: &[u8]| {
-            properties
-                .iter()
-                .find(|(one, _)| *one == key)
-                .map(|(_, value)| *value)
-        };
-        let name = parse_client_reference(find(b"name").unwrap_or_default())?;
-        let group = (find(b"single-active-consumer") == Some(b"true")).then_some(name);
-        if group.as_ref().is_some_and(Name::is_empty) {
-            return Err(StreamError::Invalid(
-                "a single active consumer needs the property name",
-            ));
-        }
-        let partitions =
-            find(b"super-stream").and_then(|name| self.super_stream_partitions(topology, name));
-        let subscription = Subscription {
-            connection,
-            number,
-            credit: credit.into(),
-            start,
-            activity: if group.is_some() {
-                ActiveConsumerState::Inactive
-            } else {
-                ActiveConsumerState::Active
-            },
-            group,
-            partition: partitions.and_then(|all| all.iter().position(|one| *one == stream)),
-            properties: table_of(properties),
-        };
-        let values = properties
-            .iter()
-            .filter(|(key, _)| key.starts_with(b"filter."))
-            .map(|(_, value)| *value)
-            .collect();
-        Ok(Reader {
-            cursor: self.cursor_at_start_offset(settings, stream, start),
-            filter: StreamFilter::new(values, find(b"match-unfiltered") == Some(b"true")),
-            delivered: 0,
-            is_in_rotation: false,
-            role: ReaderProtocol::Subscription(subscription),
-        })
-    }
-
-    fn cursor_at_start_offset(
-        &self,
-        settings: &ShardSettings,
-        stream: QueueId,
-        start: StartOffset,
-    ) -> Cursor {
-        Cursor::new(
-            self.resolve_start_offset(settings, stream, start),
-            self.resolve_start_offset(settings, stream, StartOffset::Next),
-        )
-    }
-}
-
-impl Streams {
     /// Adds the reader of a new subscription, unless the connection already uses its number.
     pub(super) fn subscribe(
         &mut self,
         queues: &mut Queues,
         clients: &mut Clients,
-        (connection, number): (ConnectionId, u8),
+        connection: ConnectionId,
+        number: u8,
         stream: QueueId,
         reader: Reader,
     ) -> Result<(), StreamError> {
@@ -140,15 +71,16 @@ impl Streams {
         Ok(())
     }
 
-    /// Whether a new subscription's group takes the stream for another partition, or for none.
+    /// Whether a new subscription and its group disagree on which partition of a super stream this
+    /// stream is.
     fn conflicts_with_group(&self, stream: QueueId, new: &Subscription) -> bool {
-        let mut others = self
-            .readers_of(stream)
-            .filter_map(|(_, one)| one.subscription());
-        new.group.is_some()
-            && others
-                .find(|one| one.group == new.group)
-                .is_some_and(|one| one.partition != new.partition)
+        if new.group.is_none() {
+            return false;
+        }
+        self.readers_of(stream)
+            .filter_map(|(_, reader)| reader.subscription())
+            .find(|member| member.group == new.group)
+            .is_some_and(|member| member.partition != new.partition)
     }
 
     pub(super) fn unsubscribe(
@@ -161,9 +93,9 @@ impl Streams {
         let (stream, id) = client.subscriptions.remove(&number)?;
         client.forget_stream_if_unused(stream);
         let reader = self.remove_reader(stream, id);
-        if let Some(group) = reader
-            .as_ref()
-            .and_then(|one| one.subscription()?.group.as_ref())
+        if let Some(reader) = &reader
+            && let Some(subscription) = reader.subscription()
+            && let Some(group) = &subscription.group
         {
             self.elect_active_consumer(cx, stream, group);
         }
@@ -215,21 +147,27 @@ impl Streams {
     ) -> Option<()> {
         let members: Vec<_> = self
             .readers_of(stream)
-            .filter_map(|(id, one)| Some((*id, one.subscription()?)))
-            .filter(|(_, one)| one.group.as_ref() == Some(group))
+            .filter_map(|(id, reader)| Some((*id, reader.subscription()?)))
+            .filter(|(_, member)| member.group.as_ref() == Some(group))
             .collect();
-        let (chosen, _) =
-            *members.get(members.first()?.1.partition.unwrap_or(0) % members.len())?;
-        let (id, is_active) = match members
+        let (_, oldest) = members.first()?;
+        let position = oldest.partition.unwrap_or(0) % members.len();
+        let (chosen, _) = *members.get(position)?;
+
+        let current = members
             .iter()
-            .find(|(_, one)| one.activity != ActiveConsumerState::Inactive)
-        {
+            .find(|(_, member)| member.activity != ActiveConsumerState::Inactive);
+        let (id, is_active) = match current {
             None => (chosen, true),
-            Some((id, one)) if *id != chosen && one.activity == ActiveConsumerState::Active => {
+            Some((id, member))
+                if *id != chosen && member.activity == ActiveConsumerState::Active =>
+            {
                 (*id, false)
             }
+            // The chosen member is already active, or a client has yet to answer an update.
             Some(_) => return None,
         };
+
         let member = self
             .readers
             .get_mut(&stream)?
@@ -293,5 +231,80 @@ impl Streams {
         };
         queues.schedule_queue(stream);
         self.elect_active_consumer(cx, stream, &group)
+    }
+}
+
+impl Shard {
+    /// Builds the reader for a subscription from the properties of its request.
+    pub(super) fn new_subscription(
+        &self,
+        connection: ConnectionId,
+        number: u8,
+        stream: QueueId,
+        start: StartOffset,
+        credit: u16,
+        properties: &Pairs<'_>,
+    ) -> Result<Reader, StreamError> {
+        let property = |key: &[u8]| {
+            properties
+                .iter()
+                .find(|(name, _)| *name == key)
+                .map(|(_, value)| *value)
+        };
+        let name = parse_client_reference(property(b"name").unwrap_or_default())?;
+        let group = (property(b"single-active-consumer") == Some(b"true")).then_some(name);
+        if group.as_ref().is_some_and(Name::is_empty) {
+            return Err(StreamError::Invalid(
+                "a single active consumer needs the property name",
+            ));
+        }
+
+        let partitions = property(b"super-stream")
+            .and_then(|name| self.queues.super_stream_partitions(&self.topology, name));
+        let subscription = Subscription {
+            connection,
+            number,
+            credit: credit.into(),
+            start,
+            activity: if group.is_some() {
+                ActiveConsumerState::Inactive
+            } else {
+                ActiveConsumerState::Active
+            },
+            group,
+            partition: partitions.and_then(|ids| ids.iter().position(|id| *id == stream)),
+            properties: table_of(properties),
+        };
+        let filter_values = properties
+            .iter()
+            .filter(|(key, _)| key.starts_with(b"filter."))
+            .map(|(_, value)| *value)
+            .collect();
+        Ok(Reader {
+            cursor: self
+                .queues
+                .cursor_at_start_offset(&self.settings, stream, start),
+            filter: StreamFilter::new(
+                filter_values,
+                property(b"match-unfiltered") == Some(b"true"),
+            ),
+            delivered: 0,
+            is_in_rotation: false,
+            role: ReaderProtocol::Subscription(subscription),
+        })
+    }
+}
+
+impl Queues {
+    fn cursor_at_start_offset(
+        &self,
+        settings: &ShardSettings,
+        stream: QueueId,
+        start: StartOffset,
+    ) -> Cursor {
+        Cursor::new(
+            self.resolve_start_offset(settings, stream, start),
+            self.resolve_start_offset(settings, stream, StartOffset::Next),
+        )
     }
 }

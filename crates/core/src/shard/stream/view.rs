@@ -23,7 +23,7 @@ impl Shard {
             readers: self
                 .streams
                 .readers_of(id)
-                .filter_map(|(_, one)| self.clients.reader_view(queue, one))
+                .filter_map(|(_, reader)| self.clients.reader_view(queue, reader))
                 .collect(),
             offsets: stream
                 .consumers
@@ -41,14 +41,18 @@ impl Shard {
 
     /// The stored offset of a named consumer.
     pub fn stored_offset(&self, stream: QueueId, name: &Name) -> Option<u64> {
-        self.queues.stream(stream)?.1.consumers.get(name).copied()
+        self.queues
+            .stream_state(stream)?
+            .consumers
+            .get(name)
+            .copied()
     }
 
     /// The offset that follows the stored offset of each named consumer, ordered by name. Unlike
     /// [`StreamView::offsets`], this includes the consumers that resume at offset 0.
     #[doc(hidden)]
     pub fn resume_offsets(&self, name: &[u8]) -> Option<Vec<(Name, u64)>> {
-        let (_, stream) = self.queues.stream(self.stream_id(name)?)?;
+        let stream = self.queues.stream_state(self.stream_id(name)?)?;
         let next = |(name, last): (&Name, &u64)| (name.clone(), last.wrapping_add(1));
         Some(stream.consumers.iter().map(next).collect())
     }
@@ -59,13 +63,13 @@ impl Shard {
         connection: ConnectionId,
     ) -> Option<(Vec<PublisherView>, Vec<ReaderView>)> {
         let client = self.streams.clients.get(&connection)?;
-        let publishers = client.publishers.iter().filter_map(|(number, one)| {
+        let publishers = client.publishers.iter().filter_map(|(number, publisher)| {
             Some(PublisherView {
                 number: *number,
-                stream: client.streams.get(&one.stream)?.clone(),
-                name: one.name.clone(),
-                confirmed: one.confirmed,
-                errored: one.errored,
+                stream: client.streams.get(&publisher.stream)?.clone(),
+                name: publisher.name.clone(),
+                confirmed: publisher.confirmed,
+                errored: publisher.errored,
             })
         });
         let readers = client.subscriptions.values().filter_map(|(stream, id)| {
@@ -84,18 +88,13 @@ impl Shard {
         let from = self.queues.resolve_start_offset(&self.settings, id, start);
         let mut entries = Vec::new();
         let mut bytes = 0;
-        for item in self
-            .queues
-            .by_id
-            .get(&id)?
-            .index
-            .ready_items_after(Sequence(from))
-        {
-            entries.push((
-                item.disk_read_request(),
-                self.settings
-                    .to_wall_clock(item.expires_at.unwrap_or_default()),
-            ));
+        let queue = self.queues.by_id.get(&id)?;
+        for item in queue.index.ready_items_after(Sequence(from)) {
+            // In a stream, `expires_at` holds the time at which the entry was appended.
+            let appended_at = self
+                .settings
+                .to_wall_clock(item.expires_at.unwrap_or_default());
+            entries.push((item.disk_read_request(), appended_at));
             bytes += item.message_memory_bytes();
             if item.sequence.0 - from >= count || bytes >= READ_BATCH_BYTES_MAX {
                 break;
@@ -115,7 +114,7 @@ impl Streams {
         let first_offset = queue.role.stream()?.first;
         let lags = self
             .readers_of(queue.definition.id)
-            .map(|(_, one)| reader_lag(queue, one));
+            .map(|(_, reader)| reader_lag(queue, reader));
         Some(StreamSummary {
             first_offset,
             next_offset: queue.stream_end_offset(),
@@ -130,30 +129,28 @@ impl Streams {
 
     /// Counts a queue's consumers, including subscriptions of the stream protocol.
     pub(crate) fn consumer_count(&self, queue: &Queue) -> u64 {
-        let subscriptions = queue
-            .role
-            .stream()
-            .map(|_| self.subscription_count_of(queue.definition.id));
-        (queue.consumers.count() + subscriptions.unwrap_or(0)) as u64
+        let mut count = queue.consumers.count();
+        if queue.role.stream().is_some() {
+            count += self.subscription_count_of(queue.definition.id);
+        }
+        count as u64
     }
-}
 
-impl Streams {
     /// Returns the number of messages that wait for a consumer.
     pub(crate) fn backlog_of(&self, queue: &Queue, consumer: ConsumerId) -> u64 {
         let reader = self
             .readers
             .get(&queue.definition.id)
-            .and_then(|all| all.get(&consumer));
-        reader.map_or_else(
-            || queue.index.ready_count(),
-            |reader| reader_lag(queue, reader),
-        )
+            .and_then(|readers| readers.get(&consumer));
+        match reader {
+            Some(reader) => reader_lag(queue, reader),
+            None => queue.index.ready_count(),
+        }
     }
 
     fn subscription_count_of(&self, id: QueueId) -> usize {
         self.readers_of(id)
-            .filter(|(_, one)| one.subscription().is_some())
+            .filter(|(_, reader)| reader.subscription().is_some())
             .count()
     }
 }
@@ -171,18 +168,18 @@ impl Clients {
                 let tag = consumer.tag.clone();
                 (
                     ReaderKind::Consumer { channel, tag },
-                    progress.as_ref().map(|one| one.name.clone()),
+                    progress.as_ref().map(|progress| progress.name.clone()),
                 )
             }
-            ReaderProtocol::Subscription(one) => {
+            ReaderProtocol::Subscription(subscription) => {
                 let kind = ReaderKind::Subscription {
-                    connection: one.connection,
-                    number: one.number,
-                    credit: one.credit,
-                    is_grouped: one.group.is_some(),
-                    properties: one.properties.clone(),
+                    connection: subscription.connection,
+                    number: subscription.number,
+                    credit: subscription.credit,
+                    is_grouped: subscription.group.is_some(),
+                    properties: subscription.properties.clone(),
                 };
-                (kind, one.group.clone())
+                (kind, subscription.group.clone())
             }
         };
         Some(ReaderView {

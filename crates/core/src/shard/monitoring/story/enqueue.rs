@@ -24,34 +24,42 @@ const REFUSED_MAX: usize = 1024;
 const PLACE_BYTES: usize = size_of::<Place>() + 48;
 
 impl Shard {
-    /// Records an enqueue. If `also` removes an entry, the message is moved from there.
+    /// Records an enqueue. `companions` are the other facts of its journal record. If one of them
+    /// removes an entry, the message comes from that entry's queue.
     #[inline(never)]
     pub(crate) fn record_enqueue(
         &mut self,
         message: &Arc<Message>,
         admission: &AdmissionResult,
-        also: &[Fact],
+        companions: &[Fact],
     ) {
-        let Some(recorder) = self.watch.recorder.as_deref_mut() else {
+        let Some(recorder) = self.monitoring.recorder_mut() else {
             return;
         };
-        let Some((source, why)) = also.iter().find_map(removed_entry) else {
+        let Some((source, why)) = companions.iter().find_map(removed_entry) else {
             return recorder.record_current_admission(&self.queues, message, admission);
         };
+
         let (story, place) = if let Some(followed) = recorder.record.unfollow(source) {
             (followed.story, Some(followed.place))
         } else {
             let moved = Candidate::of_message(message);
             let reaches = |id| admission.entries.iter().any(|entry| entry.queue == id);
-            if !recorder.select(&self.topology, (Some(moved.exchange), moved.topic), reaches) {
+            if !recorder.select(&self.topology, Some(moved.exchange), moved.topic, reaches) {
                 return;
             }
             self.budget.spend(RECORDING_STEPS);
             let story = recorder.record.begin(moved);
-            (story, recorder.place(&self.queues, story, source.0, None))
+            let (source_queue, _) = source;
+            (
+                story,
+                recorder.place(&self.queues, story, source_queue, None),
+            )
         };
-        let is_delayed = place.as_ref().is_some_and(|at| at.kind == PlaceKind::Delay);
-        let step = match why {
+        let is_delayed = place
+            .as_ref()
+            .is_some_and(|place| place.kind == PlaceKind::Delay);
+        let (kind, detail) = match why {
             _ if is_delayed => (StepKind::Due, Detail::None),
             Why::Acknowledged | Why::Purged | Why::Damaged => (StepKind::Moved, Detail::None),
             Why::Rejected => (StepKind::DeadLettered, Detail::Reason("rejected")),
@@ -59,9 +67,12 @@ impl Shard {
             Why::Overflow => (StepKind::DeadLettered, Detail::Reason("maxlen")),
             Why::DeliveryLimit => (StepKind::DeadLettered, Detail::Reason("delivery_limit")),
         };
-        recorder.record.add_step(story, step, place, None);
+        recorder.record.add_step(story, kind, detail, place, None);
         recorder.record_admission(&self.queues, story, message, admission);
-        if also.iter().any(|fact| matches!(fact, Fact::Published(_))) {
+        if companions
+            .iter()
+            .any(|fact| matches!(fact, Fact::Published(_)))
+        {
             // A copy stays behind for the queues that refused it, and is not followed.
             recorder.record.omit(story, 1);
         }
@@ -106,7 +117,8 @@ impl Recorder {
                 self.record.omit(story, 1);
             }
         }
-        let why = if admission.is_disk_full {
+
+        let reason = if admission.is_disk_full {
             "the disk is full"
         } else {
             "it is full"
@@ -114,18 +126,19 @@ impl Recorder {
         let refused = admission
             .refused_by
             .iter()
-            .map(|queue| (queue, (StepKind::Refused, Detail::Reason(why))));
+            .map(|queue| (queue, StepKind::Refused, Detail::Reason(reason)));
         let duplicates = admission
             .duplicates
             .queues
             .iter()
-            .map(|queue| (queue, (StepKind::Deduplicated, Detail::None)));
-        let mut others = refused.chain(duplicates);
-        for (queue, step) in others.by_ref().take(RECIPIENTS_MAX) {
+            .map(|queue| (queue, StepKind::Deduplicated, Detail::None));
+        let mut not_enqueued = refused.chain(duplicates);
+        for (queue, kind, detail) in not_enqueued.by_ref().take(RECIPIENTS_MAX) {
             let place = self.place(queues, story, *queue, topic.as_ref());
-            self.record.add_step(story, step, place, None);
+            self.record.add_step(story, kind, detail, place, None);
         }
-        self.record.omit(story, others.count());
+
+        self.record.omit(story, not_enqueued.count());
         if !admission.dead_letters.is_empty() {
             self.refused.truncate(REFUSED_MAX - 1);
             self.refused.push_front((Arc::downgrade(message), story));
@@ -136,14 +149,14 @@ impl Recorder {
         let Some(place) = self.place(queues, story, entry.queue, topic) else {
             return self.record.omit(story, 1);
         };
-        let step = if place.kind == PlaceKind::Delay {
+        let (kind, detail) = if place.kind == PlaceKind::Delay {
             let due_at = time_of_sequence(entry.sequence).saturating_sub(self.clock_lead_ms);
             (StepKind::Delayed, Detail::DueAt(due_at))
         } else {
             (StepKind::Enqueued, Detail::None)
         };
         self.record
-            .add_step(story, step, Some(Arc::clone(&place)), None);
+            .add_step(story, kind, detail, Some(Arc::clone(&place)), None);
         let followed = Followed {
             story,
             place,
@@ -154,7 +167,9 @@ impl Recorder {
 
     /// Records that the current publish is appended to a stream, or else refused by it.
     pub(crate) fn record_stream_append(&mut self, queues: &Queues, entry: &Entry, is_stored: bool) {
-        if let Some(publish) = self.current.as_mut().filter(|_| is_stored) {
+        if let Some(publish) = &mut self.current
+            && is_stored
+        {
             publish.awaits_commit = true;
             let story = publish.story;
             self.record_entry(queues, story, entry, None);
@@ -169,17 +184,19 @@ impl Recorder {
         notes: &[u8],
         recipients: impl Iterator<Item = QueueId>,
     ) {
-        let Some(story) = self.current.as_ref().map(|one| one.story) else {
+        let Some(story) = self.current.as_ref().map(|publish| publish.story) else {
             return;
         };
         let mut topic = None;
         for queue in recipients.take(RECIPIENTS_MAX) {
             if self.record.lacks_step_in(story, queue) {
-                topic = topic.or_else(|| self.copy_topic(story, notes));
+                if topic.is_none() {
+                    topic = self.copy_topic(story, notes);
+                }
                 let place = self.place(queues, story, queue, topic.as_ref());
-                let why = Detail::Reason("it is full, or offline for a message with QoS 0");
+                let reason = Detail::Reason("it is full, or offline for a message with QoS 0");
                 self.record
-                    .add_step(story, (StepKind::Dropped, why), place, None);
+                    .add_step(story, StepKind::Dropped, reason, place, None);
             }
         }
     }
@@ -199,12 +216,18 @@ impl Recorder {
             .find(|(other, _)| other.as_ptr() == Arc::as_ptr(message));
         if let Some(story) = found.map(|(_, story)| *story) {
             let place = self.place(queues, story, refused_by, None);
-            let step = (StepKind::DeadLettered, Detail::Reason("maxlen"));
-            self.record.add_step(story, step, place, None);
+            self.record.add_step(
+                story,
+                StepKind::DeadLettered,
+                Detail::Reason("maxlen"),
+                place,
+                None,
+            );
             self.current = Some(Publishing::of(story));
         }
     }
 
+    /// Copies the MQTT topic name from a message's notes, and counts it in the size of the story.
     pub(super) fn copy_topic(&mut self, story: u64, notes: &[u8]) -> Option<Bytes> {
         let topic = TopicNotes::read(notes)?.topic;
         self.record.charge(story, topic.len());
@@ -220,15 +243,15 @@ impl Recorder {
         topic: Option<&Bytes>,
     ) -> Option<Arc<Place>> {
         let queue = queues.by_id.get(&id)?;
-        let own_name = || queue.definition.name.clone();
+        let queue_name = || queue.definition.name.clone();
         let (kind, name) = match &queue.role {
-            QueueRole::Classic => (PlaceKind::Queue, own_name()),
-            QueueRole::Stream(_) => (PlaceKind::Stream, own_name()),
+            QueueRole::Classic => (PlaceKind::Queue, queue_name()),
+            QueueRole::Stream(_) => (PlaceKind::Stream, queue_name()),
             QueueRole::Session(session) => (PlaceKind::Session, Name::cut(&session.client_id)),
-            QueueRole::SharedSubscription(_) => (PlaceKind::SharedSubscription, own_name()),
-            QueueRole::DelayStore => (PlaceKind::Delay, own_name()),
-            QueueRole::RetentionStore(_) => (PlaceKind::Retention, own_name()),
-            QueueRole::CollectionBacklog => (PlaceKind::Collection, own_name()),
+            QueueRole::SharedSubscription(_) => (PlaceKind::SharedSubscription, queue_name()),
+            QueueRole::DelayStore => (PlaceKind::Delay, queue_name()),
+            QueueRole::RetentionStore(_) => (PlaceKind::Retention, queue_name()),
+            QueueRole::CollectionBacklog => (PlaceKind::Collection, queue_name()),
         };
         self.record
             .charge(story, PLACE_BYTES + name.as_bytes().len());

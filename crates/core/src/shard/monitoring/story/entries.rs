@@ -15,7 +15,7 @@ use crate::queue::Queue;
 use crate::shard::Clients;
 use crate::shard::queues::Queues;
 
-/// Who gets a delivery.
+/// The recipient of a delivery.
 pub(crate) struct Recipient<'a> {
     pub(crate) connection: ConnectionId,
     pub(crate) user: &'a Name,
@@ -91,14 +91,14 @@ impl Recorder {
     pub(crate) fn record_delivery(
         &mut self,
         key: EntryKey,
-        to: &Recipient<'_>,
+        recipient: &Recipient<'_>,
         is_redelivered: bool,
     ) {
         let Some(mut followed) = self.record.entries.get(&key).cloned() else {
             return;
         };
-        self.add_delivery(&mut followed, to, is_redelivered);
-        if to.no_ack && followed.place.kind != PlaceKind::Stream {
+        self.add_delivery(&mut followed, recipient, is_redelivered);
+        if recipient.no_ack && followed.place.kind != PlaceKind::Stream {
             self.record.unfollow(key);
         } else if let Some(entry) = self.record.entries.get_mut(&key) {
             *entry = followed;
@@ -111,15 +111,15 @@ impl Recorder {
         &mut self,
         stream: QueueId,
         offsets: std::ops::Range<u64>,
-        to: impl Fn() -> Option<Recipient<'a>>,
+        find_recipient: impl Fn() -> Option<Recipient<'a>>,
     ) {
         // An entry's sequence is the offset after it.
         let keys: Vec<_> = self
             .followed_in(stream, offsets.start + 1..=offsets.end)
             .collect();
         for key in keys {
-            if let Some(to) = to() {
-                self.record_delivery(key, &to, false);
+            if let Some(recipient) = find_recipient() {
+                self.record_delivery(key, &recipient, false);
             }
         }
     }
@@ -130,9 +130,9 @@ impl Recorder {
         queues: &Queues,
         session: QueueId,
         notes: &[u8],
-        to: &Recipient<'_>,
+        recipient: &Recipient<'_>,
     ) {
-        let Some(story) = self.current.as_ref().map(|one| one.story) else {
+        let Some(story) = self.current.as_ref().map(|publish| publish.story) else {
             return;
         };
         let topic = self.copy_topic(story, notes);
@@ -142,23 +142,28 @@ impl Recorder {
                 place,
                 holder: None,
             };
-            self.add_delivery(&mut followed, to, false);
+            self.add_delivery(&mut followed, recipient, false);
         }
     }
 
-    fn add_delivery(&mut self, followed: &mut Followed, to: &Recipient<'_>, is_redelivered: bool) {
+    fn add_delivery(
+        &mut self,
+        followed: &mut Followed,
+        recipient: &Recipient<'_>,
+        is_redelivered: bool,
+    ) {
         followed.holder = Some(Holder {
-            client: self.client(followed.story, to.connection, to.user),
-            channel: to.channel,
-            is_link: to.is_link,
+            client: self.client(followed.story, recipient.connection, recipient.user),
+            channel: recipient.channel,
+            is_link: recipient.is_link,
         });
         let kind = if is_redelivered {
             StepKind::Redelivered
         } else {
             StepKind::Delivered
         };
-        self.add_entry_step(followed, kind, to.detail.clone());
-        if to.no_ack {
+        self.add_entry_step(followed, kind, recipient.detail.clone());
+        if recipient.no_ack {
             self.add_acknowledgement(followed, Detail::Reason("automatic"));
         }
     }
@@ -199,20 +204,34 @@ impl Recorder {
         delivery: &Delivery,
         verdict: Settlement,
     ) {
-        let at = (delivery.queue, delivery.queue_slot);
-        let queue = queues.by_id.get_by_slot(at.1, at.0);
+        let queue = queues
+            .by_id
+            .get_by_slot(delivery.queue_slot, delivery.queue);
         let is_stream = queue.is_some_and(|queue| queue.role.is_stream());
-        let key = (at.0, Sequence(delivery.sequence.0 + u64::from(is_stream)));
+        // A stream's delivery has the message's offset, and its entry has the offset after that.
+        let sequence = if is_stream {
+            Sequence(delivery.sequence.0 + 1)
+        } else {
+            delivery.sequence
+        };
+        let key = (delivery.queue, sequence);
         let Some(mut followed) = self.record.entries.get(&key).cloned() else {
             return;
         };
+
         if is_stream {
             // Several consumers may hold the message, so the last recipient need not be this one.
-            let by = delivery.consumer;
-            let consumer = by.and_then(|by| clients.consumers.get_by_slot(by.slot, by.consumer));
-            let channel = consumer.map(|consumer| consumer.channel);
+            let channel = delivery
+                .consumer
+                .and_then(|recipient| {
+                    clients
+                        .consumers
+                        .get_by_slot(recipient.slot, recipient.consumer)
+                })
+                .map(|consumer| consumer.channel);
             followed.holder.take_if(|holder| holder.channel != channel);
         }
+
         match verdict {
             Settlement::Acknowledge => self.add_acknowledgement(&followed, Detail::None),
             Settlement::Reject => self.add_entry_step(&followed, StepKind::Rejected, Detail::None),
@@ -223,7 +242,9 @@ impl Recorder {
                 return self.record_requeue(key, is_closed.then_some("the channel was closed"));
             }
         }
-        let is_dead_letter = verdict == Settlement::Reject && queues.has_dead_letter_exchange(at);
+
+        let is_dead_letter = verdict == Settlement::Reject
+            && queues.has_dead_letter_exchange((delivery.queue, delivery.queue_slot));
         if !is_stream && !is_dead_letter {
             self.record.unfollow(key);
         }
@@ -248,14 +269,19 @@ impl Recorder {
     ) {
         for key in self.followed_in(queue, sequences).collect::<Vec<_>>() {
             if let Some(followed) = self.record.unfollow(key) {
-                let step = (StepKind::Dropped, Detail::Reason(reason));
-                self.record
-                    .add_step(followed.story, step, Some(followed.place), None);
+                self.record.add_step(
+                    followed.story,
+                    StepKind::Dropped,
+                    Detail::Reason(reason),
+                    Some(followed.place),
+                    None,
+                );
             }
         }
     }
 
-    /// Records the removal of entries by a fact. Those that move on are no longer followed here.
+    /// Records that a fact removes entries. An entry whose message moves to another queue is not
+    /// found here, because recording its enqueue has already ended its tracking.
     #[inline(never)]
     pub(crate) fn record_removal(
         &mut self,
@@ -264,8 +290,11 @@ impl Recorder {
         ranges: &[Range],
         why: Why,
     ) {
-        let within = |range: &Range| self.followed_in(queue, range.first.0..=range.last.0);
-        for key in ranges.iter().flat_map(within).collect::<Vec<_>>() {
+        let keys: Vec<_> = ranges
+            .iter()
+            .flat_map(|range| self.followed_in(queue, range.first.0..=range.last.0))
+            .collect();
+        for key in keys {
             let Some(mut followed) = self.record.unfollow(key) else {
                 continue;
             };
@@ -293,7 +322,10 @@ impl Recorder {
                 (_, Why::Overflow) => dropped("a length limit"),
                 (_, Why::DeliveryLimit) => dropped("the delivery limit"),
             };
-            followed.holder.take_if(|_| kind != StepKind::Rejected);
+            // Of these steps, only a rejection is the act of a client.
+            if kind != StepKind::Rejected {
+                followed.holder = None;
+            }
             self.add_entry_step(&followed, kind, detail);
         }
     }
@@ -313,7 +345,7 @@ impl Recorder {
             .as_ref()
             .map(|holder| Arc::clone(&holder.client));
         self.record
-            .add_step(followed.story, (kind, detail), place, client);
+            .add_step(followed.story, kind, detail, place, client);
     }
 }
 

@@ -36,11 +36,11 @@ impl<'a> Candidate<'a> {
     }
 
     pub(super) fn to_envelope(self, id: u64) -> Envelope {
-        let all = Properties::of_stored(self.properties);
+        let original = Properties::of_stored(self.properties);
         let mut headers = Vec::new();
         let mut omitted_headers = 0;
         let mut parent = None;
-        for (name, field) in Fields::of(all.headers.unwrap_or_default()).encoded() {
+        for (name, field) in Fields::of(original.headers.unwrap_or_default()).encoded() {
             let is_parent = name == TRACEPARENT && parent.is_none();
             if is_parent && let Some((_, Value::LongString(text))) = Fields::of(field).next() {
                 parent = parse_traceparent(text);
@@ -50,16 +50,18 @@ impl<'a> Candidate<'a> {
                 continue;
             }
             let has_room = headers.len() + field.len() <= HEADERS_BYTES_MAX;
-            if field.len() <= HEADER_BYTES_MAX && (has_room || is_parent && parent.is_some()) {
+            let is_valid_parent = is_parent && parent.is_some();
+            if field.len() <= HEADER_BYTES_MAX && (has_room || is_valid_parent) {
                 headers.extend_from_slice(field);
             } else {
                 omitted_headers += 1;
             }
         }
+
         let mut properties = Vec::new();
         let kept = Properties {
-            message_id: all.message_id,
-            correlation_id: all.correlation_id,
+            message_id: original.message_id,
+            correlation_id: original.correlation_id,
             headers: (!headers.is_empty()).then_some(&headers),
             ..Properties::default()
         };
@@ -80,14 +82,22 @@ impl<'a> Candidate<'a> {
 /// Returns the trace ID and the parent's span ID (W3C Trace Context §3.2).
 fn parse_traceparent(text: &[u8]) -> Option<(u128, u64)> {
     let mut parts = str::from_utf8(text).ok()?.split('-');
-    let mut next = |digits: usize| {
-        let is_valid =
-            |part: &&str| part.len() == digits && part.bytes().all(|one| one.is_ascii_hexdigit());
-        u128::from_str_radix(parts.next().filter(is_valid)?, 16).ok()
-    };
-    let version = next(2)?;
-    let trace = next(32)?;
-    let span = next(16)?;
-    let _flags = next(2)?;
-    (version != 0xff && trace != 0 && span != 0).then_some((trace, u64::try_from(span).ok()?))
+    let version = parse_hex(parts.next()?, 2)?;
+    let trace = parse_hex(parts.next()?, 32)?;
+    let span = parse_hex(parts.next()?, 16)?;
+    let _flags = parse_hex(parts.next()?, 2)?;
+
+    // The standard declares these values invalid.
+    if version == 0xff || trace == 0 || span == 0 {
+        return None;
+    }
+    Some((trace, u64::try_from(span).ok()?))
+}
+
+/// Parses a number of exactly `digits` hexadecimal digits.
+fn parse_hex(text: &str, digits: usize) -> Option<u128> {
+    if text.len() != digits || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    u128::from_str_radix(text, 16).ok()
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use menzil_model::{ConnectionId, Name, Properties, QueueId};
 
-use super::{Candidate, Recorder};
+use super::{CachedBindings, Candidate, Recorder};
 use crate::api::mqtt::TopicNotes;
 use crate::api::story::{Binding, Detail, StepKind};
 use crate::api::{ChannelKey, PublishRef};
@@ -35,7 +35,8 @@ struct BeforePublish {
     /// The number of publishes in the channel's transaction.
     uncommitted: Option<usize>,
     /// The route's flags for the fast path, which a traced message does not take.
-    fast_path: (bool, bool),
+    is_fast_path: bool,
+    allows_fast_path: bool,
 }
 
 impl Publishing {
@@ -57,7 +58,7 @@ impl Shard {
         publish: &PublishRef<'_>,
         route: &mut Route,
     ) {
-        let Some(recorder) = self.watch.recorder.as_deref_mut() else {
+        let Some(recorder) = self.monitoring.recorder_mut() else {
             return;
         };
         let topic = TopicNotes::read(&route.notes).map(|notes| notes.topic);
@@ -66,11 +67,12 @@ impl Shard {
                 .targets
                 .iter()
                 .chain(&route.groups)
-                .any(|one| one.0 == id)
+                .any(|(queue, _)| *queue == id)
         };
-        if !recorder.select(&self.topology, (Some(publish.exchange), topic), reaches) {
+        if !recorder.select(&self.topology, Some(publish.exchange), topic, reaches) {
             return;
         }
+
         self.budget.spend(RECORDING_STEPS);
         let message = Candidate {
             exchange: publish.exchange,
@@ -87,10 +89,8 @@ impl Shard {
         let before = BeforePublish {
             counters: self.queues.counters,
             uncommitted: self.clients.uncommitted_publishes(key),
-            fast_path: (
-                std::mem::take(&mut route.is_fast_path),
-                std::mem::take(&mut route.summary.allows_fast_path),
-            ),
+            is_fast_path: std::mem::take(&mut route.is_fast_path),
+            allows_fast_path: std::mem::take(&mut route.summary.allows_fast_path),
         };
         recorder.current = Some(Publishing {
             before: Some(before),
@@ -101,17 +101,20 @@ impl Shard {
     /// Records the outcome of a publish on a channel, if it is traced.
     #[inline(never)]
     pub(crate) fn end_channel_story(&mut self, key: ChannelKey, route: &mut Route) {
-        let Some(recorder) = self.watch.recorder.as_deref_mut() else {
+        let Some(recorder) = self.monitoring.recorder_mut() else {
             return;
         };
-        let Some((story, before)) = recorder
-            .current
-            .as_mut()
-            .and_then(|one| Some((one.story, one.before.take()?)))
-        else {
+        let Some(publish) = &mut recorder.current else {
             return;
         };
-        (route.is_fast_path, route.summary.allows_fast_path) = before.fast_path;
+        let Some(before) = publish.before.take() else {
+            return;
+        };
+        let story = publish.story;
+        route.is_fast_path = before.is_fast_path;
+        route.summary.allows_fast_path = before.allows_fast_path;
+
+        // In a transaction, the story continues at the commit or rollback.
         if let Some(position) = before.uncommitted {
             if self.clients.uncommitted_publishes(key) > Some(position) {
                 recorder
@@ -123,11 +126,14 @@ impl Shard {
             recorder.current = None;
             return;
         }
+
+        // The counters that have changed show what happened to the message.
         let before = &before.counters;
         let after = &self.queues.counters;
         if after.delivered > before.delivered && !route.replies.is_empty() {
             recorder.add_plain_step(story, StepKind::Delivered, Detail::Reason("direct reply"));
         }
+
         if after.unroutable_returned > before.unroutable_returned {
             recorder.add_plain_step(story, StepKind::Returned, Detail::None);
         }
@@ -135,7 +141,7 @@ impl Shard {
             recorder.add_plain_step(story, StepKind::Deduplicated, Detail::None);
         } else {
             let sessions = route.sessions.iter().map(|target| target.session);
-            let recipients = sessions.chain(route.groups.iter().map(|group| group.0));
+            let recipients = sessions.chain(route.groups.iter().map(|(queue, _)| *queue));
             recorder.record_missed_subscribers(&self.queues, &route.notes, recipients);
         }
         let channel = self.clients.channels.get(&key);
@@ -151,18 +157,16 @@ impl Shard {
         transaction: &Transaction,
         admissions: &[AdmissionResult],
     ) {
-        let Some(recorder) = self.watch.recorder.as_deref_mut() else {
+        let Some(recorder) = self.monitoring.recorder_mut() else {
             return;
         };
         let awaits_commit = admissions.iter().any(AdmissionResult::awaits_commit);
         for (position, story) in recorder.uncommitted.remove(&key).unwrap_or_default() {
-            if let Some((held, admission)) = transaction
-                .publishes
-                .get(position)
-                .zip(admissions.get(position))
+            if let Some(publish) = transaction.publishes.get(position)
+                && let Some(admission) = admissions.get(position)
             {
-                recorder.record_admission(&self.queues, story, &held.message, admission);
-                if held.unroutable {
+                recorder.record_admission(&self.queues, story, &publish.message, admission);
+                if publish.unroutable {
                     recorder.add_plain_step(story, StepKind::Returned, Detail::None);
                 }
                 recorder.record_confirm(story, awaits_commit);
@@ -198,15 +202,17 @@ impl Recorder {
         self.current.is_some()
     }
 
-    /// Whether to follow a message with this exchange and topic, which `reaches` some queues.
+    /// Whether to trace a message with this exchange and topic. `reaches` tells whether the message
+    /// is routed to a given queue.
     #[inline]
     pub(crate) fn select(
         &mut self,
         topology: &Topology,
-        names: (Option<&[u8]>, Option<&[u8]>),
+        exchange: Option<&[u8]>,
+        topic: Option<&[u8]>,
         reaches: impl Fn(QueueId) -> bool,
     ) -> bool {
-        self.selection.select(topology, names, reaches)
+        self.selection.select(topology, exchange, topic, reaches)
     }
 
     /// Starts the story to which the next enqueue belongs, and returns its number.
@@ -219,7 +225,7 @@ impl Recorder {
         let story = self.record.begin(message);
         let client = publisher.map(|(connection, user)| self.client(story, connection, user));
         self.record
-            .add_step(story, (StepKind::Published, detail), None, client);
+            .add_step(story, StepKind::Published, detail, None, client);
         self.current = Some(Publishing::of(story));
         story
     }
@@ -234,40 +240,47 @@ impl Recorder {
         is_routed: bool,
         reaches: impl Fn(QueueId) -> bool,
     ) {
-        let Some(story) = self.current.as_ref().map(|one| one.story) else {
+        let Some(story) = self.current.as_ref().map(|publish| publish.story) else {
             return;
         };
-        let version = (route_number, topology.generation());
-        let known = self.last_bindings.take().filter(|last| last.0 == version);
-        let bindings = known.map_or_else(
-            || {
+        let generation = topology.generation();
+        let bindings = match self.last_bindings.take() {
+            Some(last) if last.route_number == route_number && last.generation == generation => {
+                last.bindings
+            }
+            Some(_) | None => {
                 let properties = Properties::of_stored(message.properties);
-                let keys = RoutingKeys::one(message.routing_key);
-                let keys = RoutingKeys::new(message.routing_key, &properties).unwrap_or(keys);
+                let keys = RoutingKeys::new(message.routing_key, &properties)
+                    .unwrap_or_else(|_| RoutingKeys::one(message.routing_key));
                 let exchange = Name::cut(message.exchange);
                 Arc::new(topology.bindings_of_story(&exchange, &keys, &properties, reaches))
-            },
-            |(_, bindings)| bindings,
-        );
+            }
+        };
         if !bindings.listed.is_empty() {
             self.record
                 .charge(story, bindings.listed.capacity() * size_of::<Binding>());
             let detail = Detail::Bindings(Arc::clone(&bindings));
             self.add_plain_step(story, StepKind::Routed, detail);
         }
+
         if !is_routed {
             self.add_plain_step(story, StepKind::Unroutable, Detail::None);
         }
-        self.last_bindings = Some((version, bindings));
+        self.last_bindings = Some(CachedBindings {
+            route_number,
+            generation,
+            bindings,
+        });
     }
 
     /// Ends the current publish. `is_accepted` is `None` if its publisher gets no confirm.
     pub(crate) fn end_publish(&mut self, is_accepted: Option<bool>) {
-        match self.current.take().zip(is_accepted) {
-            Some((publish, true)) => self.record_confirm(publish.story, publish.awaits_commit),
-            Some((publish, false)) => {
-                self.add_plain_step(publish.story, StepKind::Nacked, Detail::None);
-            }
+        let Some(publish) = self.current.take() else {
+            return;
+        };
+        match is_accepted {
+            Some(true) => self.record_confirm(publish.story, publish.awaits_commit),
+            Some(false) => self.add_plain_step(publish.story, StepKind::Nacked, Detail::None),
             None => {}
         }
     }
@@ -290,6 +303,6 @@ impl Recorder {
     }
 
     fn add_plain_step(&mut self, story: u64, kind: StepKind, detail: Detail) {
-        self.record.add_step(story, (kind, detail), None, None);
+        self.record.add_step(story, kind, detail, None, None);
     }
 }

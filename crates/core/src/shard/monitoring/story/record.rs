@@ -28,6 +28,7 @@ const ENTRY_BYTES: usize = 128;
 
 pub(super) type EntryKey = (QueueId, Sequence);
 
+/// The stories that a shard keeps, within a size limit.
 #[derive(Debug)]
 pub(super) struct Record {
     /// The time of the current batch of commands.
@@ -115,7 +116,8 @@ impl Record {
     pub(super) fn add_step(
         &mut self,
         id: u64,
-        (kind, detail): (StepKind, Detail),
+        kind: StepKind,
+        detail: Detail,
         place: Option<Arc<Place>>,
         client: Option<Arc<Client>>,
     ) {
@@ -138,6 +140,7 @@ impl Record {
                 self.exported.dropped += 1;
             }
         }
+
         if story.steps.len() == STEPS_MAX {
             story.steps.remove(STEPS_MAX / 2);
             story.omitted_steps += 1;
@@ -167,8 +170,10 @@ impl Record {
     /// Evicts a bounded number of stories. Returns true if the record is still too large.
     pub(super) fn evict_excess(&mut self) -> bool {
         for _ in 0..EVICTED_PER_CALL {
-            let is_over = self.bytes > self.bytes_max;
-            let Some(story) = self.stories.pop_front_if(|_| is_over) else {
+            if self.bytes <= self.bytes_max {
+                return false;
+            }
+            let Some(story) = self.stories.pop_front() else {
                 return false;
             };
             for key in &story.entries {
@@ -181,6 +186,7 @@ impl Record {
         self.bytes > self.bytes_max
     }
 
+    /// Links a queue entry to its story, so that the entry's later steps are added there.
     pub(super) fn follow(&mut self, key: EntryKey, followed: Followed) {
         self.unfollow(key);
         let id = followed.story;
@@ -191,6 +197,7 @@ impl Record {
         }
     }
 
+    /// Removes and returns the link from a queue entry to its story.
     pub(super) fn unfollow(&mut self, key: EntryKey) -> Option<Followed> {
         let followed = self.entries.remove(&key)?;
         if let Some(story) = self.kept_mut(followed.story) {
@@ -223,6 +230,7 @@ impl Record {
         }
     }
 
+    /// Returns the envelopes of up to `count` stories with numbers below `before`, newest first.
     pub(super) fn envelopes(&self, before: u64, count: usize) -> Vec<Arc<Envelope>> {
         let end = self.position(before).unwrap_or(0).min(self.stories.len());
         let newest = self.stories.range(..end).rev().take(count);
@@ -237,7 +245,7 @@ impl Record {
             steps: story.steps.clone(),
             omitted_steps: story.omitted_steps,
             is_waiting: followed
-                .any(|one| !matches!(one.place.kind, PlaceKind::Stream | PlaceKind::Retention)),
+                .any(|entry| !matches!(entry.place.kind, PlaceKind::Stream | PlaceKind::Retention)),
         })
     }
 

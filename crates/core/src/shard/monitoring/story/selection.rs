@@ -6,6 +6,7 @@ use crate::api::mqtt::matches;
 use crate::api::story::{MESSAGES_PER_SECOND_MAX, Trace, TraceKind};
 use crate::topology::Topology;
 
+/// The traces of a shard.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
     selectors: Vec<Selector>,
@@ -14,23 +15,28 @@ pub(super) struct Selection {
     now: u64,
 }
 
+/// A trace with its rate limit, which is a token bucket.
 #[derive(Debug)]
 struct Selector {
     trace: Trace,
-    /// The queue that has the name of a queue's trace.
+    /// The traced queue, if the trace is for a queue and that queue exists.
     queue: Option<QueueId>,
     /// The number of messages that the rate limit allows now.
     tokens: u64,
 }
 
 impl Selection {
+    /// Replaces the traces. A trace that continues keeps its counters.
     pub(super) fn replace(&mut self, traces: Vec<Trace>) {
-        let before = std::mem::take(&mut self.selectors);
+        let previous = std::mem::take(&mut self.selectors);
         for mut trace in traces {
-            let known = before.iter().map(|one| &one.trace).find(|old| {
-                (old.kind, &old.name, old.started_at) == (trace.kind, &trace.name, trace.started_at)
+            let known = previous.iter().map(|selector| &selector.trace).find(|old| {
+                old.kind == trace.kind
+                    && old.name == trace.name
+                    && old.started_at == trace.started_at
             });
-            (trace.traced, trace.skipped) = known.map_or((0, 0), |old| (old.traced, old.skipped));
+            trace.traced = known.map_or(0, |old| old.traced);
+            trace.skipped = known.map_or(0, |old| old.skipped);
             self.selectors.push(Selector {
                 trace,
                 queue: None,
@@ -40,16 +46,19 @@ impl Selection {
         self.generation = None;
     }
 
+    /// Sets the time, and refills the token buckets.
     pub(super) fn advance(&mut self, now: u64) {
-        let earned = now.saturating_sub(self.now).min(1000) * MESSAGES_PER_SECOND_MAX / 1000;
-        for one in &mut self.selectors {
-            one.tokens = (one.tokens + earned).min(MESSAGES_PER_SECOND_MAX);
+        let elapsed_ms = now.saturating_sub(self.now).min(1000);
+        let earned = elapsed_ms * MESSAGES_PER_SECOND_MAX / 1000;
+        for selector in &mut self.selectors {
+            selector.tokens = (selector.tokens + earned).min(MESSAGES_PER_SECOND_MAX);
         }
         self.now = now;
     }
 
+    /// Returns when the last trace ends, or 0 if there is none.
     pub(super) fn last_end(&self) -> u64 {
-        let ends = self.selectors.iter().map(|one| one.trace.ends_at);
+        let ends = self.selectors.iter().map(|selector| selector.trace.ends_at);
         ends.max().unwrap_or_default()
     }
 
@@ -58,38 +67,44 @@ impl Selection {
     }
 
     pub(super) fn traces(&self) -> Vec<Trace> {
-        self.selectors.iter().map(|one| one.trace.clone()).collect()
+        self.selectors
+            .iter()
+            .map(|selector| selector.trace.clone())
+            .collect()
     }
 
     /// Whether a trace names this queue.
     pub(super) fn names_queue(&self, id: QueueId) -> bool {
-        self.selectors.iter().any(|one| one.queue == Some(id))
+        self.selectors
+            .iter()
+            .any(|selector| selector.queue == Some(id))
     }
 
     /// Whether to follow a message. It is counted by each trace that selects it.
     pub(super) fn select(
         &mut self,
         topology: &Topology,
-        (exchange, topic): (Option<&[u8]>, Option<&[u8]>),
+        exchange: Option<&[u8]>,
+        topic: Option<&[u8]>,
         reaches: impl Fn(QueueId) -> bool,
     ) -> bool {
         if self.generation != Some(topology.generation()) {
             self.look_up_queues(topology);
         }
         let mut is_selected = false;
-        for one in &mut self.selectors {
-            let name = one.trace.name.as_bytes();
-            let is_match = one.trace.ends_at > self.now
-                && match one.trace.kind {
+        for selector in &mut self.selectors {
+            let name = selector.trace.name.as_bytes();
+            let is_match = selector.trace.ends_at > self.now
+                && match selector.trace.kind {
                     TraceKind::Exchange => exchange == Some(name),
-                    TraceKind::Queue => one.queue.is_some_and(&reaches),
+                    TraceKind::Queue => selector.queue.is_some_and(&reaches),
                     TraceKind::Topic => topic.is_some_and(|topic| matches(name, topic)),
                 };
-            if is_match && one.tokens == 0 {
-                one.trace.skipped += 1;
+            if is_match && selector.tokens == 0 {
+                selector.trace.skipped += 1;
             } else if is_match {
-                one.tokens -= 1;
-                one.trace.traced += 1;
+                selector.tokens -= 1;
+                selector.trace.traced += 1;
                 is_selected = true;
             }
         }
@@ -99,9 +114,10 @@ impl Selection {
     #[cold]
     fn look_up_queues(&mut self, topology: &Topology) {
         self.generation = Some(topology.generation());
-        for one in &mut self.selectors {
-            let queue = topology.queue(one.trace.name.as_bytes());
-            one.queue = queue.filter(|_| one.trace.kind == TraceKind::Queue);
+        for selector in &mut self.selectors {
+            if selector.trace.kind == TraceKind::Queue {
+                selector.queue = topology.queue(selector.trace.name.as_bytes());
+            }
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use menzil_model::fact::SeenKey;
 use menzil_model::{ConnectionId, Sequence};
 
 use super::Export;
@@ -14,7 +15,7 @@ use crate::api::resume::Progress;
 use crate::api::{ChannelKey, Log};
 use crate::delivery::{Channel, ChannelMode, Delivery, RoutedPublish};
 use crate::headers::DeadLetterReason;
-use crate::queue::{MovedEntry, PendingDeadLetters, Placement, Queue};
+use crate::queue::{MovedEntry, Placement, Queue};
 use crate::shard::Shard;
 use crate::stream::ReaderProtocol;
 
@@ -28,19 +29,25 @@ impl Shard {
     /// Returns why the connection cannot move to another leader now, or `None` if it can.
     #[doc(hidden)]
     pub fn move_obstacle(&self, connection: ConnectionId) -> Option<&'static str> {
-        let open = self.clients.connections.get(&connection);
-        let Some(open) = open.filter(|open| !open.is_interrupted) else {
+        let Some(open) = self
+            .clients
+            .connections
+            .get(&connection)
+            .filter(|open| !open.is_interrupted)
+        else {
             return Some("it is closing");
         };
+
         let session = open
             .session
-            .and_then(|(id, _)| self.queues.by_id.get(&id))
+            .and_then(|session| self.queues.by_id.get(&session.id))
             .and_then(|queue| queue.role.session());
         if self.streams.clients.contains_key(&connection)
             || session.is_some_and(|session| session.patterns.is_some())
         {
             return Some(OTHER_PROTOCOL);
         }
+
         if self.dead_letter_state.holds_nack_of(connection) {
             return Some(UNFINISHED);
         }
@@ -66,30 +73,38 @@ impl Shard {
                 bytes += transaction.bytes;
             }
         }
-        for queue in self.queues.by_id.resident().filter(|one| is_exported(one)) {
-            let windows = queue.windows.as_ref();
-            bytes += windows.map_or(0, |both| both.transient.len()) * ENTRY_BYTES;
+
+        for queue in self
+            .queues
+            .by_id
+            .resident()
+            .filter(|queue| is_exported(queue))
+        {
+            if let Some(windows) = &queue.windows {
+                bytes += windows.transient.len() * ENTRY_BYTES;
+            }
             bytes += queue.arrivals.bytes();
             for (loaded, _) in queue.index.entries_to_move() {
                 bytes += ENTRY_BYTES;
                 if !loaded.item.durable {
                     messages.add_entry(&loaded);
                 }
-                if bytes + messages.bytes > bytes_max {
-                    return bytes + messages.bytes;
+                if bytes + messages.bytes() > bytes_max {
+                    return bytes + messages.bytes();
                 }
             }
         }
-        bytes + messages.bytes
+        bytes + messages.bytes()
     }
 
-    /// Writes the shard's last facts, and describes what its log lacks, including those of the
-    /// `connections` that are registered and have no [`Shard::move_obstacle`]. The shard must
-    /// execute nothing more.
+    /// Writes the shard's last facts, and returns the state that its log lacks. A connection in
+    /// `connections` moves if it is registered and has no [`Shard::move_obstacle`]. The shard must
+    /// execute nothing afterwards.
     #[doc(hidden)]
     pub fn export(&mut self, connections: &[ConnectionId], log: &mut dyn Log) -> Export {
         for id in self.queues.over_limit.suspended_queues() {
-            self.queues.finish_deferred_requeues(&mut self.watch, id);
+            self.queues
+                .finish_deferred_requeues(&mut self.monitoring, id);
         }
         self.finish(log);
         self.record_undelivered(log);
@@ -101,9 +116,7 @@ impl Shard {
             messages: MessageTable::default(),
         };
         let state = exporter.describe();
-        let mut messages = exporter.messages;
-        messages.unread.sort_unstable_by_key(|wanted| wanted.origin);
-        Export { state, messages }
+        Export::new(state, exporter.messages)
     }
 }
 
@@ -121,11 +134,13 @@ fn obstacle_of(channel: &Channel) -> Option<&'static str> {
     }
 }
 
-/// The journal has everything that a stream or the backlog of a collection needs.
+/// Whether a handoff includes the queue. Streams and the backlogs of collections are left out,
+/// because the journal has all their state.
 pub(super) fn is_exported(queue: &Queue) -> bool {
     !queue.role.is_stream() && !queue.role.is_database_ingest_queue()
 }
 
+/// Copies the state of a shard, and collects the messages that the copy refers to.
 struct Exporter<'a> {
     shard: &'a Shard,
     moved: BTreeSet<ConnectionId>,
@@ -153,11 +168,22 @@ impl Exporter<'_> {
                 was_durable,
             })
             .collect();
-        let moved = self.moved.clone().into_iter();
+        let connections: Vec<_> = self
+            .moved
+            .clone()
+            .into_iter()
+            .filter_map(|id| self.connection(id))
+            .collect();
+        debug_assert_eq!(
+            connections.len(),
+            self.moved.len(),
+            "consumers and queues must not refer to a connection that is left out"
+        );
+
         State {
             next_queue: shard.next_queue,
             next_consumer: shard.clients.next_consumer,
-            connections: moved.filter_map(|id| self.connection(id)).collect(),
+            connections,
             consumers: self.consumers(),
             readers: self.readers(),
             queues,
@@ -178,7 +204,10 @@ impl Exporter<'_> {
             Some((channel, self.channel(clients.channels.get(&key)?)))
         });
         let described = shard.describe_client(id)?;
-        let counts = described.channels.into_iter().map(|one| one.progress);
+        let counts = described
+            .channels
+            .into_iter()
+            .map(|channel| channel.progress);
         Some(MovedConnection {
             id,
             client: shard.client_of(id)?,
@@ -201,11 +230,15 @@ impl Exporter<'_> {
             ChannelMode::Transaction(transaction) => (None, Some(transaction)),
         };
         let transaction = transaction.map(|open| MovedTransaction {
-            publishes: open.publishes.iter().map(|one| self.publish(one)).collect(),
+            publishes: open
+                .publishes
+                .iter()
+                .map(|publish| self.publish(publish))
+                .collect(),
             settles: open
                 .settles
                 .iter()
-                .map(|held| (moved_delivery(&held.delivery), held.verdict))
+                .map(|settlement| (moved_delivery(&settlement.delivery), settlement.verdict))
                 .collect(),
             bytes: open.bytes,
         });
@@ -221,33 +254,38 @@ impl Exporter<'_> {
             replies: channel
                 .replies
                 .as_ref()
-                .map(|one| (one.consumer_tag.clone(), one.name.clone())),
+                .map(|consumer| (consumer.consumer_tag.clone(), consumer.name.clone())),
             deliveries: channel.deliveries.iter().map(moved_delivery).collect(),
             get_timeouts: gets.map(|gets| gets.timeouts.clone()).unwrap_or_default(),
         }
     }
 
-    fn publish(&mut self, held: &RoutedPublish) -> MovedPublish {
-        let sessions = held.sessions.iter();
+    fn publish(&mut self, publish: &RoutedPublish) -> MovedPublish {
         MovedPublish {
-            message: self.messages.add(&held.message),
-            persistent: held.persistent,
-            ttl: held.ttl,
-            priority: held.priority,
-            delay: held.delay,
-            targets: held.targets.clone(),
-            sessions: sessions.map(|one| (one.session, one.options)).collect(),
-            groups: held.groups.iter().map(|(id, _)| *id).collect(),
-            retain: held.retain,
-            replies: held.replies.clone(),
-            unroutable: held.unroutable,
+            message: self.messages.add(&publish.message),
+            persistent: publish.persistent,
+            ttl: publish.ttl,
+            priority: publish.priority,
+            delay: publish.delay,
+            targets: publish.targets.clone(),
+            sessions: publish
+                .sessions
+                .iter()
+                .map(|target| (target.session, target.options))
+                .collect(),
+            groups: publish.groups.iter().map(|(id, _)| *id).collect(),
+            retain: publish.retain,
+            replies: publish.replies.clone(),
+            unroutable: publish.unroutable,
         }
     }
 
     fn consumers(&self) -> Vec<MovedConsumer> {
         let queues = &self.shard.queues.by_id;
         let consumers = &self.shard.clients.consumers;
-        let in_order = queues.resident().flat_map(|one| one.consumers.iter_all());
+        let in_order = queues
+            .resident()
+            .flat_map(|queue| queue.consumers.iter_all());
         let moved = in_order.filter_map(|recipient| {
             let consumer = consumers.get_by_slot(recipient.slot, recipient.consumer)?;
             let is_moved = self.moved.contains(&consumer.channel.connection);
@@ -291,16 +329,15 @@ impl Exporter<'_> {
     fn queue(&mut self, queue: &Queue) -> MovedQueue {
         let session = queue.role.session();
         let client = session.and_then(|session| Some(session.connection?.connection));
-        let mut keys = Vec::new();
-        if let (Some(windows), Some(rule)) = (&queue.windows, &queue.settings.deduplication) {
-            let window = windows.transient.snapshot(rule);
-            window.for_each_key_batch(|batch| keys.extend(batch));
+        let mut journaled_letters = Vec::new();
+        let mut other_letters = Vec::new();
+        if let Some(letters) = &queue.pending_dead_letters {
+            let is_unacked =
+                |(sequence, _): &(Sequence, DeadLetterReason)| queue.index.is_unacked(*sequence);
+            journaled_letters.extend(letters.journaled_entries().filter(is_unacked));
+            other_letters.extend(letters.unjournaled_entries().filter(is_unacked));
         }
-        let letters = || queue.pending_dead_letters.as_deref().into_iter();
-        let is_there =
-            |(sequence, _): &(Sequence, DeadLetterReason)| queue.index.is_unacked(*sequence);
-        let journaled = letters().flat_map(PendingDeadLetters::journaled_entries);
-        let others = letters().flat_map(PendingDeadLetters::unjournaled_entries);
+
         let arrivals = queue.snapshot_arrivals().encode();
         MovedQueue {
             id: queue.definition.id,
@@ -315,9 +352,9 @@ impl Exporter<'_> {
             recovered: queue.index.recovered_marks(),
             entries: self.entries(queue),
             arrivals: arrivals.into_iter().map(Into::into).collect(),
-            journaled_letters: journaled.filter(is_there).collect(),
-            other_letters: others.filter(is_there).collect(),
-            keys,
+            journaled_letters,
+            other_letters,
+            keys: transient_deduplication_keys(queue),
             session: session.map(|session| Box::new(MovedSession::of(session))),
         }
     }
@@ -346,7 +383,7 @@ impl Exporter<'_> {
                     Placement::Delayed(_) => groups.group_of_delayed(item.sequence),
                 }),
                 message: (!item.durable).then(|| self.messages.add_entry(&loaded)),
-                expires_at: item.expires_at.filter(|_| !item.durable),
+                expires_at: if item.durable { None } else { item.expires_at },
             });
         }
         entries.sort_by_key(|entry| entry.sequence);
@@ -361,4 +398,17 @@ fn moved_delivery(delivery: &Delivery) -> MovedDelivery {
         sequence: delivery.sequence,
         consumer: delivery.consumer.map(|recipient| recipient.consumer),
     }
+}
+
+fn transient_deduplication_keys(queue: &Queue) -> Vec<SeenKey> {
+    let mut keys = Vec::new();
+    if let Some(windows) = &queue.windows
+        && let Some(rule) = &queue.settings.deduplication
+    {
+        windows
+            .transient
+            .snapshot(rule)
+            .for_each_key_batch(|batch| keys.extend(batch));
+    }
+    keys
 }

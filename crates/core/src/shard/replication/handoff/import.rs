@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use menzil_model::{Message, QueueId};
 
-use super::Handoff;
 use super::state::{
     MovedChannel, MovedConnection, MovedConsumer, MovedDelivery, MovedPublish, MovedQueue,
-    MovedReader, MovedTransaction,
+    MovedReader, MovedTransaction, State,
 };
 use super::validate::Holders;
 use crate::api::resume::{ChannelState, ClientState};
@@ -21,57 +20,82 @@ use crate::queue::{DeduplicationEntry, MovedEntry, Placement, Queue, single_rang
 use crate::shard::Shard;
 use crate::stream::{Cursor, Reader, ReaderProtocol, StreamConsumerArguments};
 
-impl Shard {
-    pub(super) fn import(&mut self, cx: &mut Context<'_>, handoff: Handoff, holders: &Holders) {
-        let Handoff {
-            mut state,
+/// Adds the objects of a handoff to a shard.
+pub(super) struct Importer<'a> {
+    shard: &'a mut Shard,
+    messages: &'a [Arc<Message>],
+    holders: &'a Holders,
+}
+
+impl<'a> Importer<'a> {
+    pub(super) fn new(
+        shard: &'a mut Shard,
+        messages: &'a [Arc<Message>],
+        holders: &'a Holders,
+    ) -> Self {
+        debug_assert!(
+            shard.is_resumable(),
+            "an import needs the transient objects of the resumption table"
+        );
+        Self {
+            shard,
             messages,
-        } = handoff;
-        self.queues.has_transient_messages |= !messages.is_empty();
-        self.next_queue = self.next_queue.max(state.next_queue);
-        self.clients.next_consumer = self.clients.next_consumer.max(state.next_consumer);
+            holders,
+        }
+    }
+
+    pub(super) fn import(mut self, cx: &mut Context<'_>, mut state: State) {
+        let shard = &mut *self.shard;
+        shard.queues.has_transient_messages |= !self.messages.is_empty();
+        shard.next_queue = shard.next_queue.max(state.next_queue);
+        shard.clients.next_consumer = shard.clients.next_consumer.max(state.next_consumer);
+
+        // Consumers refer to their channels, and the deliveries of a channel to its consumers. So
+        // the channels are created empty, and are filled in after the consumers.
         for moved in &state.connections {
             self.import_connection(cx, moved);
         }
         for moved in state.consumers {
             self.import_consumer(moved);
         }
+
         for moved in state.readers {
             self.import_reader(cx.now, moved);
         }
-        for moved in state.connections {
-            for (channel, state) in moved.channels {
-                let connection = moved.id;
-                self.import_channel(
-                    ChannelKey {
-                        connection,
-                        channel,
-                    },
-                    state,
-                    &messages,
-                );
+        for connection in state.connections {
+            for (channel, moved) in connection.channels {
+                let key = ChannelKey {
+                    connection: connection.id,
+                    channel,
+                };
+                self.import_channel(key, moved);
             }
         }
-        self.clients.start_ack_timers();
+        self.shard.clients.start_ack_timers();
+
         for moved in &mut state.queues {
-            self.import_queue(cx.now, moved, &messages, holders);
+            self.import_queue(cx.now, moved);
         }
+
+        // A session refers to entries of its own queue and of its shared subscriptions.
         for moved in &mut state.queues {
             if let Some(session) = moved.session.take() {
-                self.import_session(cx, moved.id, *session, moved.owner);
+                self.shard
+                    .import_session(cx, moved.id, *session, moved.owner);
             }
         }
-        self.import_shared_rotations(state.rotations);
+
+        self.shard.import_shared_rotations(state.rotations);
         for moved in &state.queues {
-            self.count_imported_qos0(moved.id, &moved.entries, &messages);
+            self.shard
+                .count_imported_qos0(moved.id, &moved.entries, self.messages);
         }
+
         for moved in state.refused {
-            if let Some(message) = messages.get(moved.message) {
-                let queues = &mut self.queues;
-                let watch = &mut self.watch;
-                self.dead_letter_state.schedule_dead_letter_copies(
-                    queues,
-                    watch,
+            if let Some(message) = self.messages.get(moved.message) {
+                self.shard.dead_letter_state.schedule_dead_letter_copies(
+                    &mut self.shard.queues,
+                    &mut self.shard.monitoring,
                     &[moved.by],
                     message,
                     moved.was_durable,
@@ -85,15 +109,16 @@ impl Shard {
     /// channels have no state yet.
     fn import_connection(&mut self, cx: &mut Context<'_>, moved: &MovedConnection) {
         let connection = moved.id;
-        let clients = &mut self.clients;
+        let clients = &mut self.shard.clients;
         let user = moved.user.clone();
-        clients.open_connection(&self.settings, connection, user, moved.cancel_notify);
+        clients.open_connection(&self.shard.settings, connection, user, moved.cancel_notify);
         if let Some(open) = clients.connections.get_mut(&connection) {
             open.credit = 0;
             open.is_impersonator = moved.is_impersonator;
             open.dispatch_count = moved.dispatch_count;
             open.channels = moved.channels.keys().copied().collect();
         }
+
         for &channel in moved.channels.keys() {
             clients.channels.insert(
                 ChannelKey {
@@ -103,22 +128,24 @@ impl Shard {
                 Channel::default(),
             );
         }
-        self.queues.counters.channels_opened += moved.channels.len() as u64;
-        let counts = moved.progress.channels.iter().map(|progress| ChannelState {
+        self.shard.queues.counters.channels_opened += moved.channels.len() as u64;
+
+        let channels = moved.progress.channels.iter().map(|progress| ChannelState {
             progress: progress.clone(),
             ..ChannelState::default()
         });
-        let counts = ClientState {
+        let state = ClientState {
             openings: moved.openings,
-            channels: counts.collect(),
+            channels: channels.collect(),
         };
-        self.adopt_record(cx, connection, moved.client, &counts);
+        self.shard
+            .adopt_record(cx, connection, moved.client, &state);
     }
 
     fn import_consumer(&mut self, moved: MovedConsumer) -> Option<()> {
-        let clients = &mut self.clients;
+        let clients = &mut self.shard.clients;
         let key = moved.channel;
-        let queue = self.queues.by_id.get_mut(&moved.queue)?;
+        let queue = self.shard.queues.by_id.get_mut(&moved.queue)?;
         let channel = clients.channels.get_mut(&key)?;
         channel.consumers.insert(moved.tag.clone(), moved.id);
         clients.pending_ack_timers.push(moved.id);
@@ -153,9 +180,9 @@ impl Shard {
     }
 
     fn import_reader(&mut self, now: u64, moved: MovedReader) -> Option<()> {
-        let stream = self.queues.by_id.get(&moved.stream)?;
+        let stream = self.shard.queues.by_id.get(&moved.stream)?;
         let id = moved.consumer;
-        let consumers = &self.clients.consumers;
+        let consumers = &self.shard.clients.consumers;
         let filter = consumers.get(&id).and_then(|consumer| {
             let name = &stream.definition.name;
             StreamConsumerArguments::parse(name, &consumer.arguments, now)
@@ -176,27 +203,30 @@ impl Shard {
                 progress: moved.progress,
             },
         };
-        self.streams.add_reader(moved.stream, id, reader);
+        self.shard.streams.add_reader(moved.stream, id, reader);
         Some(())
     }
 
-    fn import_channel(&mut self, key: ChannelKey, moved: MovedChannel, messages: &[Arc<Message>]) {
-        let consumed = moved.all_deliveries().filter(|one| one.consumer.is_some());
+    fn import_channel(&mut self, key: ChannelKey, moved: MovedChannel) {
+        let consumed = moved
+            .all_deliveries()
+            .filter(|delivery| delivery.consumer.is_some());
         let consumer_unacked = consumed.count() as u64;
         let deliveries: Vec<_> = moved
             .deliveries
             .iter()
-            .map(|one| self.import_delivery(one))
+            .map(|delivery| self.import_delivery(delivery))
             .collect();
         let mode = match (moved.transaction, moved.last_confirm) {
-            (Some(open), _) => ChannelMode::Transaction(self.import_transaction(open, messages)),
+            (Some(open), _) => ChannelMode::Transaction(self.import_transaction(open)),
             (None, Some(last)) => ChannelMode::Confirm { last },
             (None, None) => ChannelMode::Plain,
         };
-        let clients = &mut self.clients;
+        let clients = &mut self.shard.clients;
         let Some(channel) = clients.channels.get_mut(&key) else {
             return;
         };
+
         for delivery in deliveries {
             channel.deliveries.insert(delivery);
         }
@@ -212,27 +242,33 @@ impl Shard {
             clients.reply_consumers.insert(name.clone(), key);
             channel.replies = Some(Box::new(DirectReplyConsumer { consumer_tag, name }));
         }
+
         if !moved.get_timeouts.is_empty() {
-            let gets = channel.get_timeouts.get_or_insert_default();
-            gets.timeouts = moved.get_timeouts;
-            gets.timer = gets.deadline().map(|(at, _)| at);
-            clients
-                .channel_timers
-                .extend(gets.timer.map(|at| (at, key)));
+            let get_timeouts = channel.get_timeouts.get_or_insert_default();
+            get_timeouts.timeouts = moved.get_timeouts;
+            get_timeouts.timer = get_timeouts.deadline().map(|(at, _)| at);
+            if let Some(at) = get_timeouts.timer {
+                clients.channel_timers.insert((at, key));
+            }
         }
     }
 
-    /// Counts the delivery for its consumer. A deleted queue or a cancelled consumer gets any slot,
-    /// because a lookup by slot also compares the id.
+    /// Rebuilds a delivery, and counts it for its consumer. A deleted queue or a cancelled consumer
+    /// gets the default slot, which is harmless because a lookup by slot also compares the id.
     fn import_delivery(&mut self, moved: &MovedDelivery) -> Delivery {
-        let consumers = &mut self.clients.consumers;
+        let consumers = &mut self.shard.clients.consumers;
         if let Some(consumer) = moved.consumer.and_then(|id| consumers.get_mut(&id)) {
             consumer.unsettled += 1;
         }
         Delivery {
             tag: moved.tag,
             queue: moved.queue,
-            queue_slot: self.queues.by_id.slot_of(&moved.queue).unwrap_or_default(),
+            queue_slot: self
+                .shard
+                .queues
+                .by_id
+                .slot_of(&moved.queue)
+                .unwrap_or_default(),
             sequence: moved.sequence,
             consumer: moved.consumer.map(|consumer| ConsumerRef {
                 consumer,
@@ -241,11 +277,7 @@ impl Shard {
         }
     }
 
-    fn import_transaction(
-        &mut self,
-        moved: MovedTransaction,
-        messages: &[Arc<Message>],
-    ) -> Transaction {
+    fn import_transaction(&mut self, moved: MovedTransaction) -> Transaction {
         let settles = moved
             .settles
             .iter()
@@ -257,7 +289,7 @@ impl Shard {
         let publishes: Vec<_> = moved
             .publishes
             .into_iter()
-            .filter_map(|one| self.import_publish(one, messages))
+            .filter_map(|publish| self.import_publish(publish))
             .collect();
         Transaction {
             weight: publishes
@@ -271,12 +303,8 @@ impl Shard {
         }
     }
 
-    fn import_publish(
-        &self,
-        moved: MovedPublish,
-        messages: &[Arc<Message>],
-    ) -> Option<RoutedPublish> {
-        let slot_of = |id: QueueId| self.queues.by_id.slot_of(&id).unwrap_or_default();
+    fn import_publish(&self, moved: MovedPublish) -> Option<RoutedPublish> {
+        let slot_of = |id: QueueId| self.shard.queues.by_id.slot_of(&id).unwrap_or_default();
         let sessions = moved
             .sessions
             .into_iter()
@@ -286,7 +314,7 @@ impl Shard {
                 options,
             });
         Some(RoutedPublish {
-            message: Arc::clone(messages.get(moved.message)?),
+            message: Arc::clone(self.messages.get(moved.message)?),
             persistent: moved.persistent,
             ttl: moved.ttl,
             priority: moved.priority,
@@ -306,44 +334,45 @@ impl Shard {
         })
     }
 
-    fn import_queue(
-        &mut self,
-        now: u64,
-        moved: &mut MovedQueue,
-        messages: &[Arc<Message>],
-        holders: &Holders,
-    ) -> Option<()> {
+    fn import_queue(&mut self, now: u64, moved: &mut MovedQueue) -> Option<()> {
         let id = moved.id;
-        let queues = &mut self.queues;
+        let queues = &mut self.shard.queues;
         let slot = queues.by_id.slot_of(&id)?;
         let queue = queues.by_id.get_by_slot_mut(slot, id)?;
         for entry in &mut moved.entries {
-            let holder = || holders.get(&(id, entry.sequence));
-            if entry.placement == Placement::Unacked && holder().is_none() {
+            // A delivery to a connection that does not move is requeued.
+            if entry.placement == Placement::Unacked
+                && !self.holders.contains_key(&(id, entry.sequence))
+            {
                 entry.placement = Placement::Ready;
                 entry.redelivered = true;
             }
             if entry.message.is_some() {
                 queue.order.record_sequence(entry.sequence);
             }
-            import_group(queue, entry, holders);
+            import_group(queue, entry, self.holders);
         }
-        let reach = queues.content.queue_memory_limit(!queue.settings.is_lazy);
-        queue.index.restore_entries(&moved.entries, messages, reach);
-        let marks = &moved.recovered;
-        let below = moved.recovered.below.clone();
+
+        let memory_limit = queues.content.queue_memory_limit(!queue.settings.is_lazy);
         queue
             .index
-            .set_delivered_before_crash(below, marks.sent_bits, marks.end);
+            .restore_entries(&moved.entries, self.messages, memory_limit);
+        let marks = &moved.recovered;
+        queue
+            .index
+            .set_delivered_before_crash(marks.below.clone(), marks.sent_bits, marks.end);
         queue.next_sequence = queue.next_sequence.max(moved.next_sequence);
         queue.unused_since = moved.unused_since.map_or(now, |since| since.min(now));
         queue.replace_arrivals(&moved.arrivals);
         queue.reset_counters();
         import_dead_letters(queue, moved);
         for seen in &moved.keys {
-            let key = seen.key;
-            let at = seen.at;
-            queue.record_deduplication_key(DeduplicationEntry { key, at, index: 0 }, false);
+            let entry = DeduplicationEntry {
+                key: seen.key,
+                at: seen.at,
+                index: 0,
+            };
+            queue.record_deduplication_key(entry, false);
         }
         queues.update_message_memory_usage(id, slot);
         queues.reset_queue_timer(id);

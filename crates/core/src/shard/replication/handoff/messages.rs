@@ -30,10 +30,10 @@ pub(super) struct MessageTable {
     /// `None` for a message that must be read from disk.
     messages: Vec<Option<Arc<Message>>>,
     /// The disk reads. The sequence of each is the position of its message.
-    pub(super) unread: Vec<FetchRequest>,
+    disk_reads: Vec<FetchRequest>,
     positions: Map<Location, usize>,
     /// The approximate size of the encoding.
-    pub(super) bytes: u64,
+    bytes: u64,
 }
 
 /// Identifies a message that several entries may share.
@@ -44,6 +44,21 @@ enum Location {
 }
 
 impl MessageTable {
+    /// Returns the approximate size of the encoding.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn disk_reads(&self) -> &[FetchRequest] {
+        &self.disk_reads
+    }
+
+    /// Orders the disk reads by the location of their messages.
+    pub(super) fn sort_disk_reads(&mut self) {
+        self.disk_reads
+            .sort_unstable_by_key(|request| request.origin);
+    }
+
     /// Adds a message unless it is there. Returns its position.
     pub(super) fn add(&mut self, message: &Arc<Message>) -> usize {
         let location = Location::Memory(Arc::as_ptr(message).addr());
@@ -51,15 +66,18 @@ impl MessageTable {
     }
 
     /// Like [`MessageTable::add`], for the message of an entry.
-    pub(super) fn add_entry(&mut self, LoadedItem { item, content, .. }: &LoadedItem) -> usize {
-        if let Some(message) = content.as_ref().filter(|_| !item.is_on_disk()) {
+    pub(super) fn add_entry(&mut self, entry: &LoadedItem) -> usize {
+        let LoadedItem { item, content, .. } = entry;
+        if let Some(message) = content
+            && !item.is_on_disk()
+        {
             return self.add(message);
         }
         let location = Location::Disk(item.origin);
-        let new = self.messages.len();
+        let next_position = self.messages.len();
         let position = self.add_at(location, content.as_ref(), item.extent.total_bytes);
-        if position == new && content.is_none() {
-            self.unread.push(FetchRequest {
+        if position == next_position && content.is_none() {
+            self.disk_reads.push(FetchRequest {
                 sequence: Sequence(position as u64),
                 ..item.disk_read_request()
             });
@@ -75,12 +93,21 @@ impl MessageTable {
         })
     }
 
-    /// Appends the encoding. `read` is the result of the reads in `unread`.
+    /// Appends the encoding. `read` is the result of the reads in `disk_reads`.
     pub(super) fn encode(
         self,
         read: Vec<(Sequence, Option<Arc<Message>>)>,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
+        debug_assert_eq!(
+            self.messages
+                .iter()
+                .filter(|message| message.is_none())
+                .count(),
+            self.disk_reads.len(),
+            "each message that is not in memory must have one disk read"
+        );
+
         let read: Map<_, _> = read.into_iter().collect();
         let mut written = Map::default();
         self.messages.len().write(out);
@@ -97,8 +124,9 @@ impl MessageTable {
     }
 }
 
-/// Each queue pages out its own copy of a message, so the copies are recognized by their content.
-/// `written` has the position and the encoding of earlier messages, by their hash.
+/// Writes a message, or a reference to an earlier one with the same content. Each queue pages out
+/// its own copy of a message, so only the content shows that two are the same. `written` maps the
+/// hash of each earlier message to its position and its range in `out`.
 fn write_unless_repeated(
     message: &Message,
     position: usize,
@@ -107,12 +135,14 @@ fn write_unless_repeated(
 ) {
     let start = out.len();
     write_message(message, out);
-    let own = out.get(start..).unwrap_or_default();
-    match written.entry(XxHash3_64::oneshot(own)) {
-        Entry::Vacant(vacant) => _ = vacant.insert((position, start..out.len())),
+    let encoded = out.get(start..).unwrap_or_default();
+    match written.entry(XxHash3_64::oneshot(encoded)) {
+        Entry::Vacant(vacant) => {
+            vacant.insert((position, start..out.len()));
+        }
         Entry::Occupied(known) => {
             let (earlier, range) = known.get();
-            if out.get(range.clone()) == Some(own) {
+            if out.get(range.clone()) == Some(encoded) {
                 out.truncate(start);
                 (earlier + 1).write(out);
             }
@@ -134,9 +164,9 @@ fn write_message(message: &Message, out: &mut Vec<u8>) {
 pub(super) fn read_messages(reader: &mut Reader<'_>) -> Option<Vec<Arc<Message>>> {
     let mut messages: Vec<Arc<Message>> = Vec::new();
     for _ in 0..usize::read(reader)? {
-        let message = match usize::read(reader)?.checked_sub(1) {
-            Some(earlier) => Arc::clone(messages.get(earlier)?),
-            None => Arc::new(read_message(reader)?),
+        let message = match usize::read(reader)? {
+            0 => Arc::new(read_message(reader)?),
+            reference => Arc::clone(messages.get(reference - 1)?),
         };
         messages.push(message);
     }

@@ -5,10 +5,22 @@
 //! handoff := version:u8 state messages
 //! ```
 //!
-//! A handoff is valid only for a shard that has applied exactly the old leader's log. A connection
-//! that does not move is treated as after a crash, so its deliveries are requeued.
+//! # States
 //!
-//! Invariant: an import changes nothing until the whole handoff has been validated.
+//! | Type | Node | Next step |
+//! |---|---|---|
+//! | [`Export`] | Old leader | The driver reads the messages on disk, and calls [`Export::encode`] |
+//! | Bytes | In transit | [`Handoff::decode`] |
+//! | [`Handoff`] | Successor | [`Shard::start_after_move`] checks it against the recovered shard |
+//! | `ValidatedHandoff` | Successor | It is imported, which cannot fail |
+//!
+//! # Why a handoff is safe
+//!
+//! - The old leader executes nothing after the export, so its log and the handoff together describe
+//!   its final state. The driver gives a handoff only to a shard that has applied exactly that log.
+//! - Only a `ValidatedHandoff` can be imported, and validation changes nothing. A shard therefore
+//!   has either the whole handoff or none of it, in which case it starts as after a crash.
+//! - A connection that does not move is treated as after a crash, so its deliveries are requeued.
 
 mod export;
 mod import;
@@ -47,21 +59,34 @@ pub struct Handoff {
 }
 
 impl Export {
+    fn new(state: State, mut messages: MessageTable) -> Self {
+        debug_assert!(
+            state.queues.is_sorted_by(|a, b| a.id < b.id),
+            "queues must be listed once each, in the order of their ids"
+        );
+        messages.sort_disk_reads();
+        Self { state, messages }
+    }
+
     /// The connections that move.
     pub fn connections(&self) -> Vec<ConnectionId> {
-        self.state.connections.iter().map(|one| one.id).collect()
+        self.state
+            .connections
+            .iter()
+            .map(|connection| connection.id)
+            .collect()
     }
 
     /// The messages to read for [`Export::encode`]. They can be read as long as the shard exists.
     pub fn unread(&self) -> &[FetchRequest] {
-        &self.messages.unread
+        self.messages.disk_reads()
     }
 
     /// Encodes the handoff. `read` answers [`Export::unread`], as in [`crate::Command::Fetched`].
     pub fn encode(self, read: Vec<(Sequence, Option<Arc<Message>>)>) -> Result<Vec<u8>, String> {
         let mut out = vec![VERSION];
         self.state.write(&mut out);
-        out.reserve(usize::try_from(self.messages.bytes).unwrap_or_default());
+        out.reserve(usize::try_from(self.messages.bytes()).unwrap_or_default());
         self.messages.encode(read, &mut out)?;
         Ok(out)
     }
@@ -74,10 +99,11 @@ impl Handoff {
         if reader.u8() != Ok(VERSION) {
             return Err("the handoff has an unknown version".to_owned());
         }
-        let parts = State::read(reader).zip(messages::read_messages(reader));
-        match parts {
-            Some((state, messages)) if reader.is_empty() => Ok(Self { state, messages }),
-            Some(_) | None => Err("the handoff is malformed".to_owned()),
+        let state = State::read(reader);
+        let messages = messages::read_messages(reader);
+        match (state, messages) {
+            (Some(state), Some(messages)) if reader.is_empty() => Ok(Self { state, messages }),
+            _ => Err("the handoff is malformed".to_owned()),
         }
     }
 }
@@ -101,9 +127,10 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         self.recover_state(&mut cx, name);
         handoff.state.rename_connections(ids);
-        let validated = self.validate_handoff(&handoff);
-        let result = validated.map(|holders| self.import(&mut cx, handoff, &holders));
+        let result = handoff
+            .validate(self)
+            .map(|validated| validated.import(self, &mut cx));
         self.begin_service(&mut cx);
-        result.map_err(|why| format!("the handoff does not match the log: {why}"))
+        result.map_err(|reason| format!("the handoff does not match the log: {reason}"))
     }
 }

@@ -19,6 +19,7 @@ use crate::mqtt::{Options, RetainedDeliveryCursor, SharedMessageAssignment, Topi
 use crate::queue::{MovedEntry, RecoveredMarks};
 use crate::stream::ConsumerOffsetTracker;
 
+/// The state of a shard that its journal lacks.
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) next_queue: u64,
@@ -176,6 +177,7 @@ pub(crate) struct MovedSessionClient {
 /// A refused publish that waits to be dead-lettered.
 #[derive(Debug)]
 pub(super) struct MovedRefusal {
+    /// The queue that refused the message.
     pub(super) by: QueueId,
     pub(super) message: usize,
     pub(super) was_durable: bool,
@@ -217,29 +219,45 @@ wire_struct! {
 impl State {
     /// Gives the connections their new ids, and removes those without one.
     pub(super) fn rename_connections(&mut self, ids: &BTreeMap<ConnectionId, ConnectionId>) {
-        let rename = |id: &mut ConnectionId| ids.get(id).map(|new| *id = *new).is_some();
-        self.connections.retain_mut(|one| rename(&mut one.id));
+        let rename = |id: &mut ConnectionId| {
+            let Some(new_id) = ids.get(id) else {
+                return false;
+            };
+            *id = *new_id;
+            true
+        };
+        self.connections
+            .retain_mut(|connection| rename(&mut connection.id));
         self.consumers
-            .retain_mut(|one| rename(&mut one.channel.connection));
+            .retain_mut(|consumer| rename(&mut consumer.channel.connection));
         for queue in &mut self.queues {
-            queue.owner.take_if(|owner| !rename(owner));
+            queue.owner = queue.owner.and_then(|owner| ids.get(&owner).copied());
         }
         if !self.readers.is_empty() {
-            let mut used: BTreeSet<_> = self
-                .connections
-                .iter()
-                .flat_map(|one| one.channels.values())
-                .flat_map(MovedChannel::all_deliveries)
-                .filter_map(|one| one.consumer)
-                .collect();
-            used.extend(self.consumers.iter().map(|one| one.id));
-            self.readers.retain(|one| used.contains(&one.consumer));
+            self.remove_unused_readers();
         }
     }
 
+    /// Removes the stream readers that have neither a consumer nor an unacknowledged delivery.
+    fn remove_unused_readers(&mut self) {
+        let mut used: BTreeSet<_> = self
+            .connections
+            .iter()
+            .flat_map(|connection| connection.channels.values())
+            .flat_map(MovedChannel::all_deliveries)
+            .filter_map(|delivery| delivery.consumer)
+            .collect();
+        used.extend(self.consumers.iter().map(|consumer| consumer.id));
+        self.readers
+            .retain(|reader| used.contains(&reader.consumer));
+    }
+
     pub(super) fn queue(&self, id: QueueId) -> Option<&MovedQueue> {
-        let at = self.queues.binary_search_by_key(&id, |one| one.id).ok()?;
-        self.queues.get(at)
+        let position = self
+            .queues
+            .binary_search_by_key(&id, |queue| queue.id)
+            .ok()?;
+        self.queues.get(position)
     }
 }
 
@@ -255,9 +273,9 @@ impl MovedChannel {
 
 impl MovedQueue {
     pub(super) fn entry(&self, sequence: Sequence) -> Option<&MovedEntry> {
-        let at = self
+        let position = self
             .entries
             .binary_search_by_key(&sequence, |entry| entry.sequence);
-        self.entries.get(at.ok()?)
+        self.entries.get(position.ok()?)
     }
 }

@@ -4,33 +4,51 @@ use menzil_model::{ConnectionId, Map, QueueId, Sequence, Set};
 
 use super::Handoff;
 use super::export::is_exported;
+use super::import::Importer;
 use super::state::{MovedChannel, MovedQueue, MovedSession, State};
-use crate::api::ChannelKey;
+use crate::api::{ChannelKey, Context};
 use crate::delivery::ConsumerId;
 use crate::queue::{Placement, Queue};
 use crate::shard::Shard;
 
-/// The unacknowledged entries that stay so, each with the consumer that has it, if any.
+/// The entries that remain unacknowledged after the import, each with its consumer if it has one.
 pub(super) type Holders = Map<(QueueId, Sequence), Option<ConsumerId>>;
 
-/// The result of a check, with what is wrong.
-type Checked = Result<(), &'static str>;
+/// The result of a check. An error describes the inconsistency.
+type CheckResult = Result<(), &'static str>;
 
 /// Counters are below this, so that they cannot overflow.
 const COUNTER_MAX: u64 = 1 << 63;
 
-impl Shard {
-    pub(super) fn validate_handoff(&self, handoff: &Handoff) -> Result<Holders, &'static str> {
+/// A handoff that is consistent with itself and with the successor's shard.
+pub(super) struct ValidatedHandoff {
+    handoff: Handoff,
+    holders: Holders,
+}
+
+impl ValidatedHandoff {
+    /// Adds the handoff to the shard that it was validated against.
+    pub(super) fn import(self, shard: &mut Shard, cx: &mut Context<'_>) {
+        let Handoff { state, messages } = self.handoff;
+        Importer::new(shard, &messages, &self.holders).import(cx, state);
+    }
+}
+
+impl Handoff {
+    pub(super) fn validate(self, shard: &Shard) -> Result<ValidatedHandoff, &'static str> {
         let mut validator = Validator {
-            shard: self,
-            state: &handoff.state,
-            message_count: handoff.messages.len(),
+            shard,
+            state: &self.state,
+            message_count: self.messages.len(),
             connections: Map::default(),
             channels: Set::default(),
             holders: Holders::default(),
         };
         validator.check()?;
-        Ok(validator.holders)
+        Ok(ValidatedHandoff {
+            holders: validator.holders,
+            handoff: self,
+        })
     }
 }
 
@@ -45,34 +63,41 @@ struct Validator<'a> {
 }
 
 impl Validator<'_> {
-    fn check(&mut self) -> Checked {
+    fn check(&mut self) -> CheckResult {
         let shard = self.shard;
         let state = self.state;
         ensure(shard.is_resumable(), "the log has no transient objects")?;
         ensure_counters([state.next_queue, state.next_consumer])?;
         let is_sorted = state.queues.is_sorted_by(|a, b| a.id < b.id);
         ensure(is_sorted, "queues are out of order")?;
-        // A policy that the old leader had yet to apply may have created an exchange's store.
-        let is_known = |queue: &Queue| {
-            let id = queue.definition.id;
-            // A follower keeps a clean session that had a will until it is promoted, if a leader
-            // without that session never ended it.
-            let is_leftover = queue.role.session().is_some()
-                && !queue.is_durable()
-                && shard.pending_owner_of(id).is_none();
-            state.queue(id).is_some() == is_exported(queue) || id.is_store() || is_leftover
-        };
-        let are_known = shard.queues.by_id.values().all(is_known);
+        let are_known = shard
+            .queues
+            .by_id
+            .values()
+            .all(|queue| self.is_expected(queue));
         ensure(are_known, "a queue is unknown to the old leader")?;
         self.check_connections()?;
         self.check_consumers()?;
         for moved in &state.queues {
             self.check_queue(moved)?;
         }
-        self.check_messages(state.refused.iter().map(|one| one.message))
+        self.check_messages(state.refused.iter().map(|refusal| refusal.message))
     }
 
-    fn check_connections(&mut self) -> Checked {
+    /// Whether a queue of the successor is in the handoff, or has a reason to be absent from it.
+    fn is_expected(&self, queue: &Queue) -> bool {
+        let id = queue.definition.id;
+        let is_listed = self.state.queue(id).is_some();
+        // A follower keeps a clean session that had a will until it is promoted, if a leader
+        // without that session never ended it.
+        let is_leftover = queue.role.session().is_some()
+            && !queue.is_durable()
+            && self.shard.resumption.pending_owner_of(id).is_none();
+        // A policy that the old leader had yet to apply may have created an exchange's store.
+        is_listed == is_exported(queue) || id.is_store() || is_leftover
+    }
+
+    fn check_connections(&mut self) -> CheckResult {
         let mut pending: Set<_> = self
             .shard
             .pending_clients()
@@ -103,9 +128,14 @@ impl Validator<'_> {
         Ok(())
     }
 
-    fn check_channel(&mut self, channel: &MovedChannel) -> Checked {
+    fn check_channel(&mut self, channel: &MovedChannel) -> CheckResult {
         ensure_counters([channel.last_tag, channel.last_confirm.unwrap_or(0)])?;
-        let mut tags: Vec<u64> = channel.all_deliveries().map(|one| one.tag.0).collect();
+
+        // The tags must be distinct, and at most `last_tag`.
+        let mut tags: Vec<u64> = channel
+            .all_deliveries()
+            .map(|delivery| delivery.tag.0)
+            .collect();
         tags.sort_unstable();
         tags.push(channel.last_tag + 1);
         ensure(tags.is_sorted_by(|a, b| a < b), "a delivery tag is invalid")?;
@@ -125,22 +155,23 @@ impl Validator<'_> {
                 "a delivery has no queue",
             )?;
             if !queue.role.is_stream() {
-                self.hold(delivery.queue, delivery.sequence, delivery.consumer)?;
+                self.add_holder(delivery.queue, delivery.sequence, delivery.consumer)?;
             }
         }
+
         let Some(transaction) = &channel.transaction else {
             return Ok(());
         };
         ensure_counters([transaction.bytes])?;
-        self.check_messages(transaction.publishes.iter().map(|one| one.message))
+        self.check_messages(transaction.publishes.iter().map(|publish| publish.message))
     }
 
-    fn check_consumers(&self) -> Checked {
+    fn check_consumers(&self) -> CheckResult {
         let queues = &self.shard.queues;
         let sessions = &self.shard.sessions;
         let mut queue_of = Map::default();
         let mut tags = Set::default();
-        let mut of_streams = Set::default();
+        let mut stream_consumers = Set::default();
         for moved in &self.state.consumers {
             let is_new = moved.id.0 < self.state.next_consumer
                 && queue_of.insert(moved.id, moved.queue).is_none()
@@ -153,8 +184,8 @@ impl Validator<'_> {
             let queue = queues
                 .by_id
                 .get(&moved.queue)
-                .filter(|queue| queue.role.is_visible_to_clients());
-            let queue = queue.ok_or("a consumer has no queue")?;
+                .filter(|queue| queue.role.is_visible_to_clients())
+                .ok_or("a consumer has no queue")?;
             // The start may delete such a queue, and could not tell its consumers.
             let is_abandoned = queue.role.shared_subscription_filter().is_some()
                 && !sessions.shared_queue_has_members(queues, moved.queue);
@@ -162,8 +193,11 @@ impl Validator<'_> {
                 !is_abandoned,
                 "a consumer's shared subscription has no members",
             )?;
-            of_streams.extend(queue.role.is_stream().then_some(moved.id));
+            if queue.role.is_stream() {
+                stream_consumers.insert(moved.id);
+            }
         }
+
         let mut readers = Set::default();
         for moved in &self.state.readers {
             ensure_counters([moved.delivered])?;
@@ -177,13 +211,14 @@ impl Validator<'_> {
                 "a stream reader is invalid",
             )?;
         }
+
         ensure(
-            of_streams.is_subset(&readers),
+            stream_consumers.is_subset(&readers),
             "a stream consumer has no position",
         )
     }
 
-    fn check_queue(&mut self, moved: &MovedQueue) -> Checked {
+    fn check_queue(&mut self, moved: &MovedQueue) -> CheckResult {
         let Some(queue) = self.shard.queues.by_id.get(&moved.id) else {
             // An owner without a record has ended, possibly with an auto-delete exchange.
             let has_ended = moved.ends_with_owner && moved.owner.is_none() || moved.id.is_store();
@@ -195,7 +230,7 @@ impl Validator<'_> {
                 queue.role.is_visible_to_clients(),
                 "a dead letter has no queue",
             )?;
-            self.hold(moved.id, *sequence, None)?;
+            self.add_holder(moved.id, *sequence, None)?;
         }
         match (&moved.session, queue.role.session()) {
             (Some(session), Some(_)) => self.check_session(moved, session, queue),
@@ -204,7 +239,7 @@ impl Validator<'_> {
         }
     }
 
-    fn check_entries(&self, moved: &MovedQueue, queue: &Queue) -> Checked {
+    fn check_entries(&self, moved: &MovedQueue, queue: &Queue) -> CheckResult {
         ensure_counters([moved.next_sequence])?;
         let entries = &moved.entries;
         let is_sorted = entries.is_sorted_by(|a, b| a.sequence < b.sequence);
@@ -238,7 +273,7 @@ impl Validator<'_> {
         moved: &MovedQueue,
         session: &MovedSession,
         queue: &Queue,
-    ) -> Checked {
+    ) -> CheckResult {
         ensure_counters([session.dropped_offline])?;
         if let Some(owner) = moved.owner {
             let is_valid =
@@ -246,42 +281,50 @@ impl Validator<'_> {
             ensure(is_valid, "a session's connection is invalid")?;
             let sent = session.sent_entries();
             for sequence in sent.ok_or("a packet identifier is used twice")? {
-                self.hold(moved.id, sequence, None)?;
+                self.add_holder(moved.id, sequence, None)?;
             }
         }
         let found = queue.index.contains_each(session.assigned.keys().copied());
         for ((sequence, assignment), is_found) in session.assigned.iter().zip(found) {
-            let is_there = is_found || moved.entry(*sequence).is_some();
-            ensure(is_there, "an assigned entry is missing")?;
+            let exists = is_found || moved.entry(*sequence).is_some();
+            ensure(exists, "an assigned entry is missing")?;
             if let Some(group) = self.shard.queues.by_id.get(&assignment.group) {
                 let is_shared = group.role.shared_subscription_filter().is_some();
                 ensure(is_shared, "an assigned entry has no shared subscription")?;
-                self.hold(assignment.group, assignment.group_sequence, None)?;
+                self.add_holder(assignment.group, assignment.group_sequence, None)?;
             }
         }
         Ok(())
     }
 
     /// Records that a delivery, a session or a pending dead letter keeps an entry unacknowledged.
-    fn hold(&mut self, queue: QueueId, sequence: Sequence, by: Option<ConsumerId>) -> Checked {
-        let entry = self.state.queue(queue).and_then(|one| one.entry(sequence));
+    fn add_holder(
+        &mut self,
+        queue: QueueId,
+        sequence: Sequence,
+        consumer: Option<ConsumerId>,
+    ) -> CheckResult {
+        let entry = self
+            .state
+            .queue(queue)
+            .and_then(|moved| moved.entry(sequence));
         let is_unacked = entry.is_some_and(|entry| entry.placement == Placement::Unacked);
         ensure(is_unacked, "an unacknowledged entry is missing")?;
-        let is_first = self.holders.insert((queue, sequence), by).is_none();
+        let is_first = self.holders.insert((queue, sequence), consumer).is_none();
         ensure(is_first, "an entry is delivered twice")
     }
 
-    fn check_messages(&self, mut positions: impl Iterator<Item = usize>) -> Checked {
-        let are_there = positions.all(|position| position < self.message_count);
-        ensure(are_there, "a message is missing")
+    fn check_messages(&self, mut positions: impl Iterator<Item = usize>) -> CheckResult {
+        let all_exist = positions.all(|position| position < self.message_count);
+        ensure(all_exist, "a message is missing")
     }
 }
 
-fn ensure(holds: bool, otherwise: &'static str) -> Checked {
-    if holds { Ok(()) } else { Err(otherwise) }
+fn ensure(condition: bool, error: &'static str) -> CheckResult {
+    if condition { Ok(()) } else { Err(error) }
 }
 
-fn ensure_counters<const N: usize>(counters: [u64; N]) -> Checked {
+fn ensure_counters<const N: usize>(counters: [u64; N]) -> CheckResult {
     let are_small = counters.iter().all(|counter| *counter < COUNTER_MAX);
     ensure(are_small, "a counter is out of range")
 }

@@ -14,7 +14,7 @@ pub(super) struct TransientBindings {
     numbers: Map<Binding, u64>,
     /// The numbers of the bindings from and to each exchange or queue.
     by_end: BTreeSet<(Destination, u64)>,
-    next: u64,
+    last_number: u64,
     arguments_bytes: usize,
 }
 
@@ -24,12 +24,12 @@ impl TransientBindings {
         if self.numbers.contains_key(&binding) {
             return;
         }
-        self.next += 1;
+        self.last_number += 1;
         self.arguments_bytes += binding.arguments.as_bytes().len();
         self.by_end
-            .extend(ends_of(&binding).map(|end| (end, self.next)));
-        self.numbers.insert(binding.clone(), self.next);
-        self.by_number.insert(self.next, binding);
+            .extend(ends_of(&binding).map(|end| (end, self.last_number)));
+        self.numbers.insert(binding.clone(), self.last_number);
+        self.by_number.insert(self.last_number, binding);
     }
 
     pub(super) fn remove(&mut self, binding: Binding) {
@@ -40,8 +40,12 @@ impl TransientBindings {
 
     /// Removes the bindings from and to an exchange or queue.
     pub(super) fn remove_end(&mut self, end: Destination) {
-        let numbers = self.by_end.range((end, 0)..=(end, u64::MAX));
-        for number in numbers.map(|(_, number)| *number).collect::<Vec<_>>() {
+        let numbers: Vec<_> = self
+            .by_end
+            .range((end, 0)..=(end, u64::MAX))
+            .map(|(_, number)| *number)
+            .collect();
+        for number in numbers {
             self.remove_number(number);
         }
     }
@@ -65,7 +69,7 @@ impl TransientBindings {
         self.arguments_bytes
     }
 
-    /// Oldest first.
+    /// Iterates over the bindings, oldest first.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Binding> {
         self.by_number.values()
     }

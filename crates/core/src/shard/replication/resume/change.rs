@@ -15,6 +15,21 @@ use crate::api::resume::{ClientId, Progress, put_numbers, read_name, read_number
 pub(super) const SECTION: &str = "resume";
 const VERSION: u8 = 1;
 
+// The `kind` byte of each change.
+const STARTED: u8 = 1;
+const STOPPED: u8 = 2;
+const SPLIT: u8 = 3;
+const TRANSIENT_MESSAGES: u8 = 4;
+const OPENED: u8 = 5;
+const CLOSED: u8 = 6;
+const PROGRESS: u8 = 7;
+const EXTRAS: u8 = 8;
+const OWNED: u8 = 9;
+const SESSION: u8 = 10;
+const CONSUMED: u8 = 11;
+const TRANSIENT: u8 = 12;
+
+/// A change of the resumption table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     /// The table is empty and active.
@@ -27,9 +42,11 @@ pub(super) enum Change {
     TransientMessages(bool),
     /// A client has a new, empty record.
     Opened(ClientId),
+    /// A client's record is removed.
     Closed(ClientId),
-    /// New counts of some channels. Their outcomes replace only those from the first listed one on.
+    /// New counts of some channels. Recorded outcomes that precede the listed ones are kept.
     Progress(ClientId, Progress),
+    /// New state of a channel that its client does not know.
     Extras(ClientId, ChannelExtras),
     /// The client owns an exclusive queue.
     Owned(ClientId, QueueId),
@@ -57,63 +74,63 @@ impl Change {
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        let mut begin = |kind: u8, client: &ClientId| {
+        let mut put_header = |kind: u8, client: &ClientId| {
             out.put_u8(kind);
             put_numbers([client.node, client.number], out);
         };
         match self {
-            Self::Started => out.put_u8(1),
-            Self::Stopped => out.put_u8(2),
-            Self::Split(flag) => out.put(&[3, u8::from(*flag)]),
-            Self::TransientMessages(flag) => out.put(&[4, u8::from(*flag)]),
-            Self::Opened(client) => begin(5, client),
-            Self::Closed(client) => begin(6, client),
+            Self::Started => out.put_u8(STARTED),
+            Self::Stopped => out.put_u8(STOPPED),
+            Self::Split(flag) => out.put(&[SPLIT, u8::from(*flag)]),
+            Self::TransientMessages(flag) => out.put(&[TRANSIENT_MESSAGES, u8::from(*flag)]),
+            Self::Opened(client) => put_header(OPENED, client),
+            Self::Closed(client) => put_header(CLOSED, client),
             Self::Progress(client, progress) => {
-                begin(7, client);
+                put_header(PROGRESS, client);
                 progress.encode(out);
             }
             Self::Extras(client, extras) => {
-                begin(8, client);
+                put_header(EXTRAS, client);
                 out.put_u16(extras.channel);
                 put_numbers([extras.opening, extras.announces_ids.into()], out);
                 out.put_short_string(extras.reply_address.as_ref().map_or(b"", Name::as_bytes));
             }
             Self::Owned(client, queue) => {
-                begin(9, client);
+                put_header(OWNED, client);
                 out.put_varint(queue.0);
             }
             Self::Session(client, session) => {
-                begin(10, client);
+                put_header(SESSION, client);
                 out.put_varint(session.0);
             }
             Self::Consumed(queue) => {
-                out.put_u8(11);
+                out.put_u8(CONSUMED);
                 out.put_varint(queue.0);
             }
             Self::Transient(fact) => {
-                out.put_u8(12);
+                out.put_u8(TRANSIENT);
                 fact.encode(out);
             }
         }
     }
 
-    /// Returns `None` for a value of another version.
+    /// Decodes the value of a fact. Returns `None` if it is malformed or has another version.
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
         let reader = &mut Reader::new(value.strip_prefix(&[VERSION])?);
-        let queue = |reader: &mut Reader<'_>| reader.varint().ok().map(QueueId);
+        let read_queue = |reader: &mut Reader<'_>| reader.varint().ok().map(QueueId);
         Some(match reader.u8().ok()? {
-            1 => Self::Started,
-            2 => Self::Stopped,
-            3 => Self::Split(reader.u8().ok()? != 0),
-            4 => Self::TransientMessages(reader.u8().ok()? != 0),
-            5 => Self::Opened(read_client(reader)?),
-            6 => Self::Closed(read_client(reader)?),
-            7 => Self::Progress(read_client(reader)?, Progress::decode(reader)?),
-            8 => Self::Extras(read_client(reader)?, read_extras(reader)?),
-            9 => Self::Owned(read_client(reader)?, queue(reader)?),
-            10 => Self::Session(read_client(reader)?, queue(reader)?),
-            11 => Self::Consumed(queue(reader)?),
-            12 => Self::Transient(Fact::decode(reader.rest(), Content::Keep).ok()?),
+            STARTED => Self::Started,
+            STOPPED => Self::Stopped,
+            SPLIT => Self::Split(reader.u8().ok()? != 0),
+            TRANSIENT_MESSAGES => Self::TransientMessages(reader.u8().ok()? != 0),
+            OPENED => Self::Opened(read_client(reader)?),
+            CLOSED => Self::Closed(read_client(reader)?),
+            PROGRESS => Self::Progress(read_client(reader)?, Progress::decode(reader)?),
+            EXTRAS => Self::Extras(read_client(reader)?, read_extras(reader)?),
+            OWNED => Self::Owned(read_client(reader)?, read_queue(reader)?),
+            SESSION => Self::Session(read_client(reader)?, read_queue(reader)?),
+            CONSUMED => Self::Consumed(read_queue(reader)?),
+            TRANSIENT => Self::Transient(Fact::decode(reader.rest(), Content::Keep).ok()?),
             _ => return None,
         })
     }
@@ -157,7 +174,8 @@ pub fn is_resume_fact(fact: &Fact) -> bool {
 /// leader whose log ends between the two resumes no client.
 #[doc(hidden)]
 pub fn batch_split_fact(is_split: bool) -> Fact {
-    Change::Split(is_split).to_fact().0
+    let (fact, _) = Change::Split(is_split).to_fact();
+    fact
 }
 
 fn read_client(reader: &mut Reader<'_>) -> Option<ClientId> {

@@ -12,6 +12,7 @@ use crate::api::resume::{
 use crate::api::{ChannelKey, DIRECT_REPLY_TO, Log};
 use crate::delivery::{Channel, ChannelMode};
 use crate::shard::Shard;
+use crate::shard::clients::Connection;
 
 impl Shard {
     /// Makes an open connection resumable, with the channels, queues and session that it has.
@@ -26,22 +27,43 @@ impl Shard {
         if let Some(known) = self.tracked(connection) {
             return (known.id == client).then_some(known.index);
         }
-        if !self.resume.is_wanted {
+        if !self.resumption.is_wanted {
             return None;
         }
+
         self.start_table_if_possible(log);
         let open = self.clients.connections.get(&connection)?;
-        if self.resume.table.records.contains_key(&client)
-            || self.resume.pending.contains_key(&client)
-        {
+        if self.resumption.has_record(client) {
             return None;
         }
-        let mut tracked = TrackedClient {
-            id: client,
-            openings: open.channels.len() as u64,
-            channels: Vec::new(),
-            index: 0,
-        };
+
+        let tracked = self.new_tracked_client(connection, open, client);
+        self.clients
+            .tracker
+            .as_mut()?
+            .clients
+            .insert(connection, tracked);
+
+        let mut changes = Vec::new();
+        self.record_of(connection)?
+            .describe(client, &mut |change| changes.push(change));
+        let mut index = self.resumption.report_after;
+        for change in changes {
+            index = index.max(self.resumption.record_change(log, change));
+        }
+        let tracker = self.clients.tracker.as_mut()?;
+        tracker.clients.get_mut(&connection)?.index = index;
+        Some(index)
+    }
+
+    /// Starts the counts of a connection from the channels or the session that it already has.
+    fn new_tracked_client(
+        &self,
+        connection: ConnectionId,
+        open: &Connection,
+        client: ClientId,
+    ) -> TrackedClient {
+        let mut tracked = TrackedClient::new(client, open.channels.len() as u64);
         if open.session.is_some() {
             tracked.set_counts(Counts::new(ChannelProgress::default(), 0));
         }
@@ -56,21 +78,7 @@ impl Shard {
             };
             tracked.set_counts(Counts::new(progress, publishes));
         }
-        self.clients
-            .tracker
-            .as_mut()?
-            .clients
-            .insert(connection, tracked);
-        let mut changes = Vec::new();
-        self.record_of(connection)?
-            .describe(client, &mut |change| changes.push(change));
-        let mut index = self.resume.report_after;
-        for change in changes {
-            index = index.max(self.record_change(log, change));
-        }
-        let tracker = self.clients.tracker.as_mut()?;
-        tracker.clients.get_mut(&connection)?.index = index;
-        Some(index)
+        tracked
     }
 
     /// The client that a resumable connection belongs to.
@@ -99,17 +107,17 @@ impl Shard {
         })
     }
 
-    fn describe_channel(&self, open: &Channel, counts: &Counts) -> ChannelState {
+    fn describe_channel(&self, channel: &Channel, counts: &Counts) -> ChannelState {
         let mut state = ChannelState {
-            progress: counts.progress_at(Some(open.publishes.published)),
-            last_tag: open.last_tag,
-            has_open_work: open.deliveries.len() > 0,
-            prefetch_next: open.prefetch_next,
-            prefetch_channel: open.prefetch_channel,
-            last_queue: open.last_queue.clone(),
+            progress: counts.progress_at(Some(channel.publishes.published)),
+            last_tag: channel.last_tag,
+            has_open_work: channel.deliveries.len() > 0,
+            prefetch_next: channel.prefetch_next,
+            prefetch_channel: channel.prefetch_channel,
+            last_queue: channel.last_queue.clone(),
             ..ChannelState::default()
         };
-        match &open.mode {
+        match &channel.mode {
             ChannelMode::Plain => {}
             ChannelMode::Confirm { last } => state.last_confirm = Some(*last),
             ChannelMode::Transaction(transaction) => {
@@ -118,7 +126,8 @@ impl Shard {
                     !transaction.publishes.is_empty() || !transaction.settles.is_empty();
             }
         }
-        let mut ids: Vec<_> = open.consumers.values().collect();
+
+        let mut ids: Vec<_> = channel.consumers.values().collect();
         ids.sort_unstable();
         let consumers = ids.into_iter().filter_map(|id| {
             let consumer = self.clients.consumers.get(id)?;
@@ -132,7 +141,7 @@ impl Shard {
                 arguments: consumer.arguments.clone(),
             })
         });
-        let of_replies = open.replies.iter().map(|replies| ConsumerState {
+        let reply_consumer = channel.replies.iter().map(|replies| ConsumerState {
             tag: replies.consumer_tag.clone(),
             queue: Name::cut(DIRECT_REPLY_TO),
             no_ack: true,
@@ -140,7 +149,7 @@ impl Shard {
             prefetch: 0,
             arguments: Table::empty(),
         });
-        state.consumers = consumers.chain(of_replies).collect();
+        state.consumers = consumers.chain(reply_consumer).collect();
         state
     }
 
@@ -151,26 +160,30 @@ impl Shard {
         let mut channels = Vec::new();
         for counts in &self.tracked(connection)?.channels {
             let channel = self.open_channel_of(connection, counts.progress.channel);
-            channels.push(counts.progress_at(channel.map(|one| one.publishes.published)));
-            let extras = channel.map(|channel| extras_of(channel, counts));
-            if let Some(extras) =
-                extras.filter(|one| one.announces_ids || one.reply_address.is_some())
-            {
-                record.set_extras(extras);
+            channels.push(counts.progress_at(channel.map(|channel| channel.publishes.published)));
+            if let Some(channel) = channel {
+                let extras = extras_of(channel, counts);
+                if extras.announces_ids || extras.reply_address.is_some() {
+                    record.set_extras(extras);
+                }
             }
         }
         record.progress = Progress { channels };
         record.queues.clone_from(&open.owned);
-        record.session = open.session.map(|(id, _)| id);
+        record.session = open.session.map(|session| session.id);
         record.clean_session = record
             .session
             .and_then(|id| self.clean_session(id).map(Box::new));
         Some(record)
     }
 
+    /// Copies an MQTT session for its client's record. Returns `None` if it is durable.
     fn clean_session(&self, id: QueueId) -> Option<CleanSession> {
         let queue = self.queues.by_id.get(&id)?;
-        let session = queue.role.session().filter(|_| !queue.is_durable())?;
+        let session = queue.role.session()?;
+        if queue.is_durable() {
+            return None;
+        }
         let subscriptions = session
             .subscriptions
             .iter()
@@ -187,18 +200,18 @@ impl Shard {
         })
     }
 
-    /// Records what the client does not know of its channel, with the direct reply-to address that
-    /// the channel is about to get, if any.
+    /// Records the [`ChannelExtras`] of a channel if they have changed. `new_address` is the direct
+    /// reply-to address that the channel is about to get, if any.
     pub(crate) fn record_channel_extras(
         &mut self,
         log: &mut dyn Log,
         key: ChannelKey,
         new_address: Option<Name>,
     ) {
-        let (Some(tracked), Some(open)) = (
-            self.tracked(key.connection),
-            self.clients.channels.get(&key),
-        ) else {
+        let Some(tracked) = self.tracked(key.connection) else {
+            return;
+        };
+        let Some(open) = self.clients.channels.get(&key) else {
             return;
         };
         let Some(counts) = tracked.counts(key.channel.number()) else {
@@ -206,18 +219,21 @@ impl Shard {
         };
         let mut extras = extras_of(open, counts);
         extras.reply_address = extras.reply_address.or(new_address);
-        let record = self.resume.table.records.get(&tracked.id);
+        let record = self.resumption.table.records.get(&tracked.id);
         if record.and_then(|record| record.extras_of(&counts.progress)) != Some(&extras) {
-            let index = self.record_change(log, Change::Extras(tracked.id, extras));
+            let index = self
+                .resumption
+                .record_change(log, Change::Extras(tracked.id, extras));
             self.topology_index = self.topology_index.max(index);
         }
     }
 
     /// Removes the record of a connection that is closing.
     pub(crate) fn unregister_client(&mut self, log: &mut dyn Log, connection: ConnectionId) {
-        let tracker = self.clients.tracker.as_mut();
-        if let Some(client) = tracker.and_then(|tracker| tracker.clients.remove(&connection)) {
-            self.record_closing(log, client.id);
+        if let Some(tracker) = &mut self.clients.tracker
+            && let Some(client) = tracker.clients.remove(&connection)
+        {
+            self.resumption.record_closing(log, client.id);
         }
     }
 
@@ -238,11 +254,11 @@ impl Shard {
     }
 }
 
-fn extras_of(open: &Channel, counts: &Counts) -> ChannelExtras {
+fn extras_of(channel: &Channel, counts: &Counts) -> ChannelExtras {
     ChannelExtras {
         channel: counts.progress.channel,
         opening: counts.progress.opening,
-        announces_ids: open.publish_ids.is_some(),
-        reply_address: open.replies.as_ref().map(|replies| replies.name.clone()),
+        announces_ids: channel.publish_ids.is_some(),
+        reply_address: channel.replies.as_ref().map(|replies| replies.name.clone()),
     }
 }

@@ -1,10 +1,33 @@
-//! What a replicated shard keeps so that clients can continue on its next leader (ADR 0037).
+//! Resumption: the state that lets clients continue on a shard's next leader (ADR 0037).
 //!
-//! The replicated [`Table`] has a record of each resumable client, and the transient objects without
-//! their messages. The leader writes a [`Change`] of it in the same batch of commands as its cause.
+//! The replicated [`Table`] has a record of each resumable client, and the transient objects
+//! without their messages. The leader writes each [`Change`] of the table in the same batch of
+//! commands as its cause.
 //!
-//! Invariant: at the end of each batch an active table is exact. If a change does not fit on the
-//! disk, the whole table is stopped, and it is written anew when there is room.
+//! # States of the table
+//!
+//! - **Absent**: the log has no table. It becomes active when a resumable leader writes one.
+//! - **Active**: each change is recorded. The table is stopped if a change does not fit on the
+//!   disk, if a new leader cannot use it, or if resumption is turned off.
+//! - **Stopped**: the table was dropped. A resumable leader writes a new one when the disk has room
+//!   and no client is pending.
+//!
+//! # States of a client
+//!
+//! - **Registered**: the client is connected, and the [`Tracker`] counts its input. Its record is
+//!   removed when its connection closes.
+//! - **Pending**: a new leader has found the client's record, and keeps its exclusive queues and
+//!   its session. The client either resumes, which registers it again, or is abandoned.
+//!
+//! # Why resumption is safe
+//!
+//! - At the end of each batch, the table is either exact or empty. A change that cannot be written
+//!   or decoded stops the whole table, so no client resumes from an incomplete record.
+//! - A client's progress is in the same Raft entry as the effects of its input, so a new leader has
+//!   both or neither. A leader whose log ends inside a split batch resumes no client.
+//! - The client's entry node keeps its input until the progress is reported, and a report waits for
+//!   the commit of what it reports (see [`Shard::take_progress`]).
+//! - A client stops being pending when it resumes, so a leader resumes it at most once.
 
 mod bindings;
 mod change;
@@ -20,27 +43,31 @@ mod transient;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use menzil_model::{Fact, Map, QueueId};
+use menzil_model::fact::SessionChange;
+use menzil_model::{ExchangeId, Fact, Map, QueueId};
 
 use self::change::Change;
 use self::record::Record;
+use self::table::Table;
 use crate::api::Log;
 use crate::api::resume::ClientId;
 use crate::shard::Shard;
 
 pub use change::{batch_split_fact, is_resume_fact};
 pub(crate) use progress::Tracker;
-pub(crate) use table::{Table, TableSnapshot};
+pub(crate) use table::TableSnapshot;
 
 /// The replicated table, and what only the leader knows about it.
 #[derive(Debug, Default)]
 pub(crate) struct Resumption {
-    pub(crate) table: Table,
+    table: Table,
     /// See [`Shard::set_resumable`].
     is_wanted: bool,
     /// See [`Shard::keep_transient_state`].
     keeps_table: bool,
+    /// Whether the shard has started as the leader.
     is_started: bool,
+    /// See [`Shard::may_have_lost_transient_messages`].
     may_have_lost_messages: bool,
     /// The records of an earlier leader's clients that have neither resumed nor been abandoned.
     pending: BTreeMap<ClientId, Arc<Record>>,
@@ -50,50 +77,70 @@ pub(crate) struct Resumption {
     unclaimed: BTreeSet<QueueId>,
     /// The index of the last change that all reports of progress wait for.
     report_after: u64,
-    /// Once this index is committed, no later leader resumes a client that has been removed here.
-    pub(crate) closed_index: u64,
+    /// See [`Resumption::closed_index`].
+    closed_index: u64,
     retry: snapshot::Retry,
 }
 
-impl Shard {
-    /// Sets whether a replicated shard keeps what lets clients resume on its next leader. Call it
-    /// before [`Shard::start`]. A later call takes effect in the next [`Shard::finish`].
-    #[doc(hidden)]
-    pub fn set_resumable(&mut self, is_resumable: bool) {
-        self.resume.is_wanted = is_resumable;
-        if is_resumable {
-            self.clients.tracker.get_or_insert_default();
+impl Resumption {
+    /// Whether changes are being recorded in the table.
+    #[inline]
+    pub(crate) fn is_active(&self) -> bool {
+        self.table.is_active()
+    }
+
+    /// Returns the index after whose commit no later leader resumes a client that was removed here.
+    pub(crate) fn closed_index(&self) -> u64 {
+        self.closed_index
+    }
+
+    /// Removes a deleted exchange and its bindings from the table.
+    pub(crate) fn remove_exchange(&mut self, id: ExchangeId) {
+        self.table.remove_exchange(id);
+    }
+
+    /// Removes a deleted queue and its bindings from the table.
+    pub(crate) fn remove_queue(&mut self, id: QueueId) {
+        self.table.remove_queue(id);
+    }
+
+    /// Applies a change of an MQTT session to the record of its client, if there is one.
+    #[inline]
+    pub(crate) fn change_session(&mut self, id: QueueId, change: &SessionChange) {
+        if self.is_active() {
+            self.table.change_session(id, change);
         }
     }
 
-    /// Whether the next leader will have the records of the registered clients.
-    #[doc(hidden)]
-    pub fn is_resumable(&self) -> bool {
-        self.resume.table.is_active
+    /// Copies the table for a checkpoint.
+    pub(crate) fn snapshot(&self) -> TableSnapshot {
+        self.table.snapshot()
     }
 
-    /// Ends a batch of commands: writes the progress of clients, and starts or stops the table.
-    #[inline(never)]
-    pub(crate) fn finish_resumable_batch(&mut self, log: &mut dyn Log) {
-        if !self.resume.is_started {
-            return;
-        }
-        let has_appended = log.has_appended();
-        if self.queues.has_transient_messages && !self.resume.table.has_transient_messages {
+    /// Returns an upper bound on the size of the table in a checkpoint.
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
+        self.table.checkpoint_bytes()
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        self.table.check_invariants();
+    }
+
+    fn has_record(&self, client: ClientId) -> bool {
+        self.table.records.contains_key(&client) || self.pending.contains_key(&client)
+    }
+
+    /// Records that the leader has queued a transient message, unless the table already says so.
+    fn record_transient_messages(&mut self, log: &mut dyn Log) {
+        if !self.table.has_transient_messages {
             let index = self.record_change(log, Change::TransientMessages(true));
-            self.resume.report_after = self.resume.report_after.max(index);
-        }
-        self.record_progress(log, has_appended);
-        if self.resume.is_wanted {
-            self.start_table_if_possible(log);
-        } else {
-            self.stop_table(log);
+            self.report_after = self.report_after.max(index);
         }
     }
 
     /// Writes and applies a change if the table is active. Returns the index to wait for, or 0.
     fn record_change(&mut self, log: &mut dyn Log, change: Change) -> u64 {
-        if !self.resume.table.is_active {
+        if !self.is_active() {
             return 0;
         }
         let (fact, bytes) = change.to_fact();
@@ -113,22 +160,63 @@ impl Shard {
     fn record_closing(&mut self, log: &mut dyn Log, client: ClientId) {
         let index = self.record_change(log, Change::Closed(client));
         // If the table is stopped, the fact that stopped it has removed the record.
-        self.resume.closed_index = index.max(self.resume.report_after);
+        self.closed_index = index.max(self.report_after);
     }
 
     fn write_change(&mut self, log: &mut dyn Log, change: Change, fact: &Fact) -> u64 {
-        self.resume.table.apply(change);
+        debug_assert!(
+            self.is_active() || matches!(change, Change::Started),
+            "replicas would ignore a change of an inactive table"
+        );
+        self.table.apply(change);
         log.append(fact, 0)
     }
 
     /// Makes all replicas drop the table. Returns the index to wait for, or 0.
     fn stop_table(&mut self, log: &mut dyn Log) -> u64 {
-        if !self.resume.table.is_active {
+        if !self.is_active() {
             return 0;
         }
-        let index = self.write_change(log, Change::Stopped, &Change::Stopped.to_fact().0);
-        self.resume.report_after = index;
+        let (fact, _) = Change::Stopped.to_fact();
+        let index = self.write_change(log, Change::Stopped, &fact);
+        self.report_after = index;
         index
+    }
+}
+
+impl Shard {
+    /// Sets whether a replicated shard keeps what lets clients resume on its next leader. Call it
+    /// before [`Shard::start`]. A later call takes effect in the next [`Shard::finish`].
+    #[doc(hidden)]
+    pub fn set_resumable(&mut self, is_resumable: bool) {
+        self.resumption.is_wanted = is_resumable;
+        if is_resumable {
+            self.clients.tracker.get_or_insert_default();
+        }
+    }
+
+    /// Whether the next leader will have the records of the registered clients.
+    #[doc(hidden)]
+    pub fn is_resumable(&self) -> bool {
+        self.resumption.is_active()
+    }
+
+    /// Ends a batch of commands: writes the progress of clients, and starts or stops the table.
+    #[inline(never)]
+    pub(crate) fn finish_resumable_batch(&mut self, log: &mut dyn Log) {
+        if !self.resumption.is_started {
+            return;
+        }
+        let has_appended = log.has_appended();
+        if self.queues.has_transient_messages {
+            self.resumption.record_transient_messages(log);
+        }
+        self.record_progress(log, has_appended);
+        if self.resumption.is_wanted {
+            self.start_table_if_possible(log);
+        } else {
+            self.resumption.stop_table(log);
+        }
     }
 
     /// Applies the value of a fact for which [`is_resume_fact`] holds.
@@ -140,9 +228,10 @@ impl Shard {
         } else if let Change::Session(_, session) = &change {
             self.next_queue = self.next_queue.max(session.number() + 1);
         }
-        self.resume.table.apply(change);
+        self.resumption.table.apply(change);
     }
 
+    /// Keeps the id of a transient queue or exchange from being given to another object.
     fn reserve_ids_of(&mut self, fact: &Fact) {
         if let Fact::QueueDeclared(queue) = fact {
             self.next_queue = self.next_queue.max(queue.id.number() + 1);

@@ -1,12 +1,12 @@
 //! Counts the input that a leader has executed for each resumable client.
 //!
-//! A publish costs nothing here. Its channel counts it anyway, and each lookup of another channel
-//! than the last notes that channel. The counts of the noted channels are read when the batch ends.
+//! Publishes are not counted one by one, because each channel already has a counter. Instead, the
+//! tracker notes which channels a batch of commands uses, and reads their counters when it ends.
 
 use menzil_model::{ChannelId, ConnectionId, Map};
 
 use super::change::Change;
-use super::record::{limit_outcomes, put};
+use super::record::{insert_or_replace, limit_outcomes};
 use crate::api::resume::{ChannelProgress, ClientId, Outcome, Progress};
 use crate::api::{ChannelKey, Log};
 use crate::delivery::ChannelMode;
@@ -21,19 +21,23 @@ pub(crate) struct Tracker {
     touched: Vec<(ConnectionId, u16)>,
     /// How many of a channel's next publishes the previous leader may have executed.
     pub(super) resent: Map<ChannelKey, u64>,
+    /// The result of the next [`Shard::take_progress`].
     reports: Vec<(ConnectionId, u64, Progress)>,
 }
 
+/// The progress of one registered client.
 #[derive(Debug)]
 pub(super) struct TrackedClient {
     pub(super) id: ClientId,
+    /// The number of times that the client has opened a channel.
     pub(super) openings: u64,
-    /// By channel number.
+    /// The counts of its channels, sorted by channel number.
     pub(super) channels: Vec<Counts>,
     /// The index of the last fact with its progress.
     pub(super) index: u64,
 }
 
+/// The progress of one channel. An MQTT connection counts as channel 0.
 #[derive(Debug)]
 pub(super) struct Counts {
     pub(super) progress: ChannelProgress,
@@ -42,6 +46,17 @@ pub(super) struct Counts {
     /// `progress.publishes` at the last report.
     reported: u64,
     /// Whether the next leader must know of a change, even if the batch writes nothing else.
+    needs_fact: bool,
+}
+
+/// The progress that one client has made in a batch of commands.
+#[derive(Default)]
+struct BatchProgress {
+    /// The changed channels with all their outcomes, for the client's entry node.
+    report: Progress,
+    /// The changed channels with only their new outcomes, for the log.
+    change: Progress,
+    /// Whether `change` must be written even if the batch has written nothing else.
     needs_fact: bool,
 }
 
@@ -70,14 +85,20 @@ impl Counts {
         self.needs_fact = true;
         let number = self.progress.publishes;
         let outcomes = &mut self.progress.outcomes;
-        if let Some(mut earlier) = outcomes.pop_if(|last| last.last == number)
-            && earlier.first < number
+
+        // If the publish already has an outcome, take it out of that run.
+        if let Some(run) = outcomes.last_mut()
+            && run.last == number
         {
-            earlier.last -= 1;
-            outcomes.push(earlier);
+            if run.first < number {
+                run.last -= 1;
+            } else {
+                outcomes.pop();
+            }
         }
+
         match outcomes.last_mut() {
-            Some(last) if last.code == code && last.last + 1 == number => last.last = number,
+            Some(run) if run.code == code && run.last + 1 == number => run.last = number,
             Some(_) | None => outcomes.push(Outcome {
                 first: number,
                 last: number,
@@ -89,6 +110,15 @@ impl Counts {
 }
 
 impl TrackedClient {
+    pub(super) fn new(id: ClientId, openings: u64) -> Self {
+        Self {
+            id,
+            openings,
+            channels: Vec::new(),
+            index: 0,
+        }
+    }
+
     fn position_of(&self, channel: u16) -> Result<usize, usize> {
         self.channels
             .binary_search_by_key(&channel, |counts| counts.progress.channel)
@@ -99,13 +129,13 @@ impl TrackedClient {
     }
 
     fn counts_mut(&mut self, channel: u16) -> Option<&mut Counts> {
-        let at = self.position_of(channel).ok()?;
-        self.channels.get_mut(at)
+        let position = self.position_of(channel).ok()?;
+        self.channels.get_mut(position)
     }
 
     pub(super) fn set_counts(&mut self, counts: Counts) {
-        let at = self.position_of(counts.progress.channel);
-        put(&mut self.channels, at, counts);
+        let position = self.position_of(counts.progress.channel);
+        insert_or_replace(&mut self.channels, position, counts);
     }
 }
 
@@ -127,7 +157,10 @@ impl Tracker {
     pub(super) fn take_resent_publish(&mut self, key: ChannelKey) -> bool {
         match self.resent.get_mut(&key) {
             None => false,
-            Some(0) => self.resent.remove(&key).is_none(),
+            Some(0) => {
+                self.resent.remove(&key);
+                false
+            }
             Some(left) => {
                 *left -= 1;
                 true
@@ -137,7 +170,7 @@ impl Tracker {
 }
 
 impl Clients {
-    /// The current counts of an open channel of a resumable client.
+    /// Updates and returns the counts of an open channel of a resumable client.
     fn current_counts(&mut self, key: ChannelKey) -> Option<&mut Counts> {
         let tracker = self.tracker.as_mut()?;
         let published = self.channels.get(&key)?.publishes.published;
@@ -173,7 +206,7 @@ impl Clients {
         }
     }
 
-    /// Takes back the channel's last publish, which closes the channel.
+    /// Removes the channel's last publish from its count, because that publish closes the channel.
     pub(crate) fn uncount_publish(&mut self, key: ChannelKey) {
         if let Some(counts) = self.current_counts(key) {
             counts.base = counts.base.wrapping_sub(1);
@@ -187,12 +220,12 @@ impl Clients {
         }
     }
 
-    /// Counts a `basic.return`. Outside a transaction it is that of the last publish.
-    pub(crate) fn count_return(&mut self, key: ChannelKey, is_of_last: bool) {
+    /// Counts a `basic.return`. Outside a transaction, it returns the channel's last publish.
+    pub(crate) fn count_return(&mut self, key: ChannelKey, returns_last_publish: bool) {
         if let Some(counts) = self.current_counts(key) {
             counts.progress.returned += 1;
             counts.needs_fact = true;
-            if is_of_last {
+            if returns_last_publish {
                 counts.set_outcome(Outcome::RETURNED);
             }
         }
@@ -200,13 +233,14 @@ impl Clients {
 
     /// Whether the previous leader may have executed the channel's next commit.
     pub(crate) fn take_resent_commit(&mut self, key: ChannelKey) -> bool {
-        self.tracker.as_mut().is_some_and(|tracker| {
-            let left = tracker.resent.get(&key).copied();
-            if left == Some(0) {
-                tracker.resent.remove(&key);
-            }
-            left.is_some()
-        })
+        let Some(tracker) = &mut self.tracker else {
+            return false;
+        };
+        let left = tracker.resent.get(&key).copied();
+        if left == Some(0) {
+            tracker.resent.remove(&key);
+        }
+        left.is_some()
     }
 
     /// Counts a PUBLISH of an MQTT client. With `is_answered`, the batch writes the progress even
@@ -241,12 +275,9 @@ impl Clients {
         self.tracker.as_mut()?.counts_mut(connection, 0)
     }
 
-    /// Takes the changed counts of some channels of one connection, as its report and as its fact.
-    /// The flag says whether the fact is needed even if the batch has written nothing.
-    fn take_changes(&mut self, touched: &[(ConnectionId, u16)]) -> (Progress, Progress, bool) {
-        let mut report = Progress::default();
-        let mut written = Progress::default();
-        let mut needs_fact = false;
+    /// Takes the progress of the `touched` channels, which all belong to one connection.
+    fn take_changes(&mut self, touched: &[(ConnectionId, u16)]) -> BatchProgress {
+        let mut batch = BatchProgress::default();
         for &(connection, number) in touched {
             let tracker = self.tracker.as_mut();
             let client = tracker.and_then(|tracker| tracker.clients.get_mut(&connection));
@@ -262,23 +293,34 @@ impl Clients {
             if let Some(open) = open {
                 counts.progress.publishes = counts.base.wrapping_add(open.publishes.published);
             }
-            let reported = std::mem::replace(&mut counts.reported, counts.progress.publishes);
-            if reported == counts.reported && !counts.needs_fact {
+            let reported = counts.reported;
+            if reported == counts.progress.publishes && !counts.needs_fact {
                 continue;
             }
-            let is_plain = open.map_or(number == 0, |open| matches!(open.mode, ChannelMode::Plain));
-            needs_fact |= std::mem::take(&mut counts.needs_fact) || !is_plain;
-            let outcomes = counts.progress.outcomes.iter();
-            written.channels.push(ChannelProgress {
-                outcomes: outcomes
-                    .filter(|one| one.last > reported)
-                    .copied()
-                    .collect(),
+
+            // Publishes need no fact of their own if their client expects no answer.
+            let is_plain = match open {
+                Some(open) => matches!(open.mode, ChannelMode::Plain),
+                None => number == 0,
+            };
+            batch.needs_fact |= counts.needs_fact || !is_plain;
+            counts.needs_fact = false;
+            counts.reported = counts.progress.publishes;
+
+            let outcomes = counts
+                .progress
+                .outcomes
+                .iter()
+                .filter(|outcome| outcome.last > reported)
+                .copied()
+                .collect();
+            batch.change.channels.push(ChannelProgress {
+                outcomes,
                 ..counts.progress
             });
-            report.channels.push(counts.progress.clone());
+            batch.report.channels.push(counts.progress.clone());
         }
-        (report, written, needs_fact)
+        batch
     }
 }
 
@@ -314,29 +356,33 @@ impl Shard {
         let mut touched = std::mem::take(&mut tracker.touched);
         touched.sort_unstable();
         touched.dedup();
-        for of_client in touched.chunk_by(|a, b| a.0 == b.0) {
-            let Some(&(connection, _)) = of_client.first() else {
+        for channels in touched.chunk_by(|(a, _), (b, _)| a == b) {
+            let Some(&(connection, _)) = channels.first() else {
                 continue;
             };
-            let (report, written, needs_fact) = self.clients.take_changes(of_client);
-            let Some(id) = self
-                .client_of(connection)
-                .filter(|_| !report.channels.is_empty())
-            else {
+            let batch = self.clients.take_changes(channels);
+            if batch.report.channels.is_empty() {
                 continue;
-            };
-            let mut index = 0;
-            if needs_fact || has_appended {
-                index = self.record_change(log, Change::Progress(id, written));
             }
+            let Some(id) = self.client_of(connection) else {
+                continue;
+            };
+
+            let index = if batch.needs_fact || has_appended {
+                self.resumption
+                    .record_change(log, Change::Progress(id, batch.change))
+            } else {
+                0
+            };
             if let Some(tracker) = &mut self.clients.tracker
                 && let Some(client) = tracker.clients.get_mut(&connection)
             {
                 client.index = client.index.max(index);
-                let after = client.index.max(self.resume.report_after);
-                tracker.reports.push((connection, after, report));
+                let after = client.index.max(self.resumption.report_after);
+                tracker.reports.push((connection, after, batch.report));
             }
         }
+
         if let Some(tracker) = &mut self.clients.tracker {
             touched.clear();
             tracker.touched = touched;

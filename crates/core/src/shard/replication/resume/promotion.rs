@@ -8,6 +8,7 @@ use menzil_model::{ConnectionId, QueueId};
 use super::Resumption;
 use super::change::Change;
 use super::record::Record;
+use super::table::TableState;
 use crate::api::resume::{ClientId, Progress};
 use crate::api::{Context, Effects, Log};
 use crate::shard::Shard;
@@ -30,6 +31,48 @@ impl Resumption {
     pub(crate) fn has_unclaimed_queues(&self) -> bool {
         !self.unclaimed.is_empty() && self.pending.is_empty()
     }
+
+    /// Returns the pending client that owns an MQTT session.
+    pub(crate) fn pending_owner_of(&self, session: QueueId) -> Option<ClientId> {
+        self.pending_sessions.get(&session).copied()
+    }
+
+    fn add_pending_client(&mut self, client: ClientId, record: Arc<Record>) {
+        debug_assert!(self.is_started, "only a leader has pending clients");
+        if let Some(session) = record.session {
+            self.pending_sessions.insert(session, client);
+        }
+        self.pending.insert(client, record);
+    }
+
+    /// Removes a client from the pending ones, and returns its record.
+    pub(super) fn take_pending_client(&mut self, client: ClientId) -> Option<Arc<Record>> {
+        let record = self.pending.remove(&client)?;
+        if let Some(session) = record.session {
+            self.pending_sessions.remove(&session);
+        }
+        debug_assert!(
+            self.pending_sessions.len() <= self.pending.len(),
+            "each pending session must have its own pending client"
+        );
+        Some(record)
+    }
+
+    /// Notes that the shard now leads, and whether transient messages may have been lost.
+    fn start_leading(&mut self, is_new_shard: bool) {
+        self.is_started = true;
+        self.may_have_lost_messages = match self.table.state {
+            TableState::Active => self.table.has_transient_messages || self.table.is_split,
+            TableState::Stopped => true,
+            // The first start of a cluster finds no table, and follows no leader.
+            TableState::Absent => self.keeps_table && !is_new_shard,
+        };
+    }
+
+    /// Whether clients can resume from the previous leader's table.
+    fn can_keep_table(&self) -> bool {
+        self.is_active() && !self.table.is_split && self.is_wanted && self.keeps_table
+    }
 }
 
 impl Shard {
@@ -38,36 +81,32 @@ impl Shard {
     /// may have been restarted or restored, which transient objects must not survive.
     #[doc(hidden)]
     pub fn keep_transient_state(&mut self) {
-        self.resume.keeps_table = true;
+        self.resumption.keeps_table = true;
     }
 
     /// Creates the transient objects of the table, or drops it.
     pub(crate) fn restore_transient_state(&mut self, cx: &mut Context<'_>, is_new: bool) {
-        let resume = &mut self.resume;
-        let table = &resume.table;
-        resume.is_started = true;
-        // The first start of a cluster finds no table, and follows no leader.
-        let is_unknown = !table.is_active && (table.is_stopped || resume.keeps_table && !is_new);
-        resume.may_have_lost_messages =
-            is_unknown || table.has_transient_messages || table.is_split;
-        let is_usable = table.is_active && !table.is_split;
-        if !(is_usable && resume.is_wanted && resume.keeps_table) || self.has_name_conflict() {
-            self.stop_table(cx.log);
+        self.resumption.start_leading(is_new);
+        if !self.resumption.can_keep_table() || self.has_name_conflict() {
+            self.resumption.stop_table(cx.log);
             return;
         }
-        self.record_change(cx.log, Change::TransientMessages(false));
-        for fact in self.resume.table.topology_facts().collect::<Vec<_>>() {
+        self.resumption
+            .record_change(cx.log, Change::TransientMessages(false));
+        for fact in self.resumption.table.topology_facts().collect::<Vec<_>>() {
             self.apply(0, fact);
         }
-        for (client, record) in self.resume.table.records.clone() {
-            self.add_pending_client(client, record);
+
+        for (client, record) in self.resumption.table.records.clone() {
+            self.restore_client_objects(&record);
+            self.resumption.add_pending_client(client, record);
         }
         let mut ownerless = Vec::new();
-        for (id, queue) in &self.resume.table.queues {
+        for (id, queue) in &self.resumption.table.queues {
             if queue.definition.exclusive && queue.owner.is_none() {
                 ownerless.push(*id);
             } else if queue.has_had_consumer {
-                self.resume.unclaimed.insert(*id);
+                self.resumption.unclaimed.insert(*id);
             }
         }
         for id in ownerless {
@@ -77,53 +116,47 @@ impl Shard {
 
     /// Whether a durable object has the name of a transient one, as after a repair of the journal.
     fn has_name_conflict(&self) -> bool {
-        let table = &self.resume.table;
+        let table = &self.resumption.table;
         let topology = &self.topology;
         table
             .exchanges
             .values()
-            .any(|one| topology.exchange(one.name.as_bytes()).is_some())
+            .any(|exchange| topology.exchange(exchange.name.as_bytes()).is_some())
             || table
                 .queues
                 .values()
-                .any(|one| topology.queue(one.definition.name.as_bytes()).is_some())
+                .any(|queue| topology.queue(queue.definition.name.as_bytes()).is_some())
     }
 
-    fn add_pending_client(&mut self, client: ClientId, record: Arc<Record>) {
+    /// Locks the exclusive queues of a pending client, and creates its clean session.
+    fn restore_client_objects(&mut self, record: &Record) {
         for id in &record.queues {
             if let Some(queue) = self.queues.by_id.get_mut(id) {
                 queue.owner = Some(PENDING_OWNER);
             }
         }
-        if let Some(id) = record.session {
-            if let Some(session) = &record.clean_session {
-                for fact in session.facts(id) {
-                    self.apply(0, fact);
-                }
+        if let Some(id) = record.session
+            && let Some(session) = &record.clean_session
+        {
+            for fact in session.facts(id) {
+                self.apply(0, fact);
             }
-            self.resume.pending_sessions.insert(id, client);
         }
-        self.resume.pending.insert(client, record);
     }
 
     /// The clients of earlier leaders that have neither resumed nor been abandoned.
     #[doc(hidden)]
     pub fn pending_clients(&self) -> Vec<(ClientId, Progress)> {
-        self.resume
+        self.resumption
             .pending
             .iter()
             .map(|(client, record)| (*client, record.progress.clone()))
             .collect()
     }
 
-    /// The pending client whose MQTT session this is.
-    pub(crate) fn pending_owner_of(&self, session: QueueId) -> Option<ClientId> {
-        self.resume.pending_sessions.get(&session).copied()
-    }
-
     /// The MQTT session of a pending client, if it still exists.
     pub(crate) fn pending_session_of(&self, client: ClientId) -> Option<QueueId> {
-        let session = self.resume.pending.get(&client)?.session;
+        let session = self.resumption.pending.get(&client)?.session;
         session.filter(|id| self.queues.by_id.contains_key(id))
     }
 
@@ -152,38 +185,30 @@ impl Shard {
 
     /// Removes a pending client's record and exclusive queues, but leaves its session as it is.
     pub(crate) fn remove_pending_record(&mut self, cx: &mut Context<'_>, client: ClientId) {
-        let Some(record) = self.take_pending_client(client) else {
+        let Some(record) = self.resumption.take_pending_client(client) else {
             return;
         };
-        self.record_closing(cx.log, client);
+        self.resumption.record_closing(cx.log, client);
         for queue in &record.queues {
             self.delete_queue(cx, *queue);
         }
         self.delete_unclaimed_queues(cx);
     }
 
-    pub(super) fn take_pending_client(&mut self, client: ClientId) -> Option<Arc<Record>> {
-        let record = self.resume.pending.remove(&client)?;
-        if let Some(session) = record.session {
-            self.resume.pending_sessions.remove(&session);
-        }
-        Some(record)
-    }
-
     /// Once no client is pending, deletes the auto-delete queues whose consumers have not returned.
     /// [`Shard::expire`] continues if there are many.
     pub(crate) fn delete_unclaimed_queues(&mut self, cx: &mut Context<'_>) {
-        if !self.resume.has_unclaimed_queues() {
+        if !self.resumption.has_unclaimed_queues() {
             return;
         }
         for _ in 0..UNCLAIMED_PER_CALL {
-            let Some(id) = self.resume.unclaimed.pop_first() else {
+            let Some(id) = self.resumption.unclaimed.pop_first() else {
                 return;
             };
-            let queue = self.queues.by_id.get(&id);
-            if queue.is_some_and(|queue| {
-                queue.consumers.has_no_consumers() && !self.lockout.keeps(queue)
-            }) {
+            if let Some(queue) = self.queues.by_id.get(&id)
+                && queue.consumers.has_no_consumers()
+                && !self.lockout.keeps(queue)
+            {
                 self.delete_queue(cx, id);
             }
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use menzil_model::{ChannelId, ConnectionId, Name};
+use menzil_model::{ChannelId, ConnectionId, Name, Set};
 
 use super::change::Change;
 use super::progress::{Counts, TrackedClient};
@@ -20,7 +20,7 @@ use crate::shard::clients::method_ids::NO_METHOD;
 /// No real counter gets this high, and adding to it cannot overflow.
 const COUNT_MAX: u64 = 1 << 62;
 
-const LOST: &str = "its state was lost when the virtual host's leader changed";
+const STATE_LOST: &str = "its state was lost when the virtual host's leader changed";
 
 impl Shard {
     /// Continues a pending AMQP 0-9-1 client on a new connection, after a crash. The connection has
@@ -40,7 +40,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> Result<(), &'static str> {
         let record = self
-            .resume
+            .resumption
             .pending
             .get(&client)
             .map(Arc::clone)
@@ -49,12 +49,14 @@ impl Shard {
         if !is_valid(state) || self.clients.connections.contains_key(&connection) {
             return Err("the connection's state is invalid");
         }
+
         let cx = &mut Context { now, log, effects };
         self.clients
             .open_connection(&self.settings, connection, user, cancel_notify);
         if let Some(open) = self.clients.connections.get_mut(&connection) {
             open.credit = 0;
         }
+
         for (key, channel) in channels_of(connection, state) {
             self.restore_channel(key, channel);
         }
@@ -79,7 +81,7 @@ impl Shard {
         client: ClientId,
         state: &ClientState,
     ) -> bool {
-        let Some(record) = self.take_pending_client(client) else {
+        let Some(record) = self.resumption.take_pending_client(client) else {
             return false;
         };
         if let Some(open) = self.clients.connections.get_mut(&connection) {
@@ -91,29 +93,26 @@ impl Shard {
                 }
             }
         }
+
         let mut channels: Vec<_> = state
             .channels
             .iter()
-            .map(|one| one.progress.clone())
+            .map(|channel| channel.progress.clone())
             .collect();
         channels.iter_mut().for_each(limit_outcomes);
-        let mut tracked = TrackedClient {
-            id: client,
-            openings: state.openings,
-            channels: Vec::new(),
-            index: 0,
-        };
+        let mut tracked = TrackedClient::new(client, state.openings);
         for progress in record.progress.channels.iter().chain(&channels) {
             let open = self.open_channel_of(connection, progress.channel);
             let published = open.map_or(0, |open| open.publishes.published);
             tracked.set_counts(Counts::new(progress.clone(), published));
         }
-        if !channels
+
+        let is_recorded = channels
             .iter()
-            .all(|one| record.progress.channels.contains(one))
-        {
+            .all(|channel| record.progress.channels.contains(channel));
+        if !is_recorded {
             let change = Change::Progress(client, Progress { channels });
-            tracked.index = self.record_change(cx.log, change);
+            tracked.index = self.resumption.record_change(cx.log, change);
         }
         let tracker = self.clients.tracker.get_or_insert_default();
         tracker.clients.insert(connection, tracked);
@@ -136,21 +135,25 @@ impl Shard {
             mode,
             ..Channel::default()
         };
-        // The entry node does not know that a global `basic.qos` then acts for each consumer.
+
+        // With `global_qos` disabled, a global `basic.qos` applies to each consumer. The entry node
+        // does not know that, and reports it as the channel's limit.
         if state.prefetch_channel != 0 && self.settings.rules.disables("global_qos") {
             channel.prefetch_next = state.prefetch_channel;
             channel.prefetch_channel = 0;
         }
+
         if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
             connection.channels.insert(key.channel);
         }
         self.queues.counters.channels_opened += 1;
         self.clients.last_channel = None;
         self.clients.channels.insert(key, channel);
-        self.watch
+        self.monitoring
             .emit_channel_event(&self.settings, "channel.created", key);
     }
 
+    /// Restores the consumers of a channel, or closes the channel if it cannot continue.
     fn resume_channel(
         &mut self,
         cx: &mut Context<'_>,
@@ -161,12 +164,15 @@ impl Shard {
     ) {
         let extras = record.extras_of(&state.progress);
         if extras.is_some_and(|extras| extras.announces_ids) {
-            let refusal = lost(Object::Exchange(Name::empty()), "confirm.identify");
+            let refusal = state_lost_refusal(Object::Exchange(Name::empty()), "confirm.identify");
             return self.refuse_request(cx, key, refusal, NO_METHOD);
         }
-        if let Some(tracker) = self.clients.tracker.as_mut().filter(|_| state.resent > 0) {
+        if let Some(tracker) = &mut self.clients.tracker
+            && state.resent > 0
+        {
             tracker.resent.insert(key, state.resent);
         }
+
         let address = extras.and_then(|extras| extras.reply_address.as_ref());
         let is_per_consumer = self.settings.rules.disables("global_qos");
         for mut consumer in state.consumers.iter().cloned() {
@@ -179,12 +185,10 @@ impl Shard {
             match restored {
                 Ok(()) => {}
                 Err(_) if cancel_notify => {
-                    let consumer_tag = consumer.tag;
-                    cx.send_to_channel(
-                        key,
-                        self.topology_index,
-                        Output::Cancelled { consumer_tag },
-                    );
+                    let output = Output::Cancelled {
+                        consumer_tag: consumer.tag,
+                    };
+                    cx.send_to_channel(key, self.topology_index, output);
                 }
                 Err(refusal) => return self.refuse_request(cx, key, refusal, NO_METHOD),
             }
@@ -209,13 +213,17 @@ impl Shard {
                 !queue.definition.auto_delete && queue.settings.expires.is_none()
             })
         {
-            // Nothing else tells it that acknowledgements may be lost. A queue that is auto-delete
-            // or expires might not outlast the cancellation.
+            // Only a cancellation tells this consumer that its acknowledgements may be lost. It is
+            // not cancelled if its queue could then be auto-deleted or expire.
             NACK_ON_CLOSE
         } else {
             return Ok(());
         };
-        Err(lost(Object::Queue(consumer.queue.clone()), argument))
+
+        Err(state_lost_refusal(
+            Object::Queue(consumer.queue.clone()),
+            argument,
+        ))
     }
 
     /// Adds a consumer to a restored channel, without a reply. A consumer of direct replies needs
@@ -231,9 +239,10 @@ impl Shard {
             return Ok(());
         };
         if consumer.queue.as_bytes() == DIRECT_REPLY_TO {
-            let name = reply_address
-                .filter(|_| channel.replies.is_none())
-                .ok_or(Refusal::NoReplyConsumer)?;
+            if channel.replies.is_some() {
+                return Err(Refusal::NoReplyConsumer);
+            }
+            let name = reply_address.ok_or(Refusal::NoReplyConsumer)?;
             self.queues.has_transient_messages = true;
             self.clients.reply_consumers.insert(name.clone(), key);
             channel.replies = Some(Box::new(DirectReplyConsumer {
@@ -242,6 +251,8 @@ impl Shard {
             }));
             return Ok(());
         }
+
+        // A new consumer takes its prefetch limit from the channel, so set that temporarily.
         let prefetch_next = std::mem::replace(&mut channel.prefetch_next, consumer.prefetch);
         let consume = Consume {
             queue: consumer.queue.clone(),
@@ -278,30 +289,36 @@ fn channels_of(
 
 /// Checks what another node has sent: distinct channels, and counts that leave room to grow.
 fn is_valid(state: &ClientState) -> bool {
-    let mut numbers = menzil_model::Set::default();
-    state.openings < COUNT_MAX
-        && state.channels.iter().all(|channel| {
-            let progress = &channel.progress;
-            let counts = [
-                progress.publishes,
-                progress.requests,
-                progress.returned,
-                channel.last_tag,
-                channel.last_confirm.unwrap_or(0),
-            ];
-            numbers.insert(progress.channel)
-                && counts.iter().all(|count| *count < COUNT_MAX)
-                && progress
-                    .outcomes
-                    .iter()
-                    .all(|one| one.last <= progress.publishes)
-        })
+    let numbers: Set<_> = state
+        .channels
+        .iter()
+        .map(|channel| channel.progress.channel)
+        .collect();
+    numbers.len() == state.channels.len()
+        && state.openings < COUNT_MAX
+        && state.channels.iter().all(has_valid_counts)
 }
 
-fn lost(object: Object, argument: &'static str) -> Refusal {
+fn has_valid_counts(channel: &ChannelState) -> bool {
+    let progress = &channel.progress;
+    let counts = [
+        progress.publishes,
+        progress.requests,
+        progress.returned,
+        channel.last_tag,
+        channel.last_confirm.unwrap_or(0),
+    ];
+    counts.iter().all(|count| *count < COUNT_MAX)
+        && progress
+            .outcomes
+            .iter()
+            .all(|outcome| outcome.last <= progress.publishes)
+}
+
+fn state_lost_refusal(object: Object, argument: &'static str) -> Refusal {
     Refusal::InvalidArgument {
         object,
         argument: Name::from(argument),
-        reason: LOST.to_owned(),
+        reason: STATE_LOST.to_owned(),
     }
 }

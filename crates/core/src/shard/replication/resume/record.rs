@@ -12,18 +12,29 @@ use crate::api::resume::{ChannelProgress, ClientId, Progress};
 /// The most outcomes that a channel keeps.
 const OUTCOMES_MAX: usize = 256;
 
+// Upper bounds on the size of a record's parts in a checkpoint.
+const RECORD_BYTES: usize = 192;
+const CHANNEL_BYTES: usize = 64;
+const OUTCOME_BYTES: usize = 24;
+const EXTRAS_BYTES: usize = 128;
+const QUEUE_BYTES: usize = 64;
+const SESSION_BYTES: usize = 768;
+const SUBSCRIPTION_BYTES: usize = 64;
+
+/// The state from which a new leader resumes a client.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Record {
-    /// By channel number. A closed channel stays until it is opened again.
+    /// The counts, sorted by channel number. A closed channel stays until it is opened again.
     pub(super) progress: Progress,
-    /// By channel number.
+    /// The extras, sorted by channel number.
     extras: Vec<ChannelExtras>,
     /// The exclusive queues.
     pub(super) queues: BTreeSet<QueueId>,
     pub(super) session: Option<QueueId>,
     /// The content of the session, if it ends with its connection.
     pub(super) clean_session: Option<Box<CleanSession>>,
-    /// The number of outcomes in `progress`. Only the records of a table keep this and the next.
+    /// The number of outcomes in `progress`. This and `filter_bytes` are maintained only for the
+    /// records in a table.
     outcome_count: usize,
     /// The total length of the filters in `clean_session`, if there is one.
     filter_bytes: usize,
@@ -52,38 +63,47 @@ pub(super) struct CleanSession {
 }
 
 impl Record {
+    /// Replaces the counts of a channel. Unless the channel was opened again, the recorded outcomes
+    /// that precede those in `new` are kept.
     pub(super) fn add_progress(&mut self, mut new: ChannelProgress) {
         let channels = &mut self.progress.channels;
-        let at = channels.binary_search_by_key(&new.channel, |one| one.channel);
-        let old = at.ok().and_then(|at| channels.get_mut(at));
+        let position = channels.binary_search_by_key(&new.channel, |progress| progress.channel);
+        let old = position
+            .ok()
+            .and_then(|position| channels.get_mut(position));
         self.outcome_count -= old.as_ref().map_or(0, |old| old.outcomes.len());
         if let Some(old) = old.filter(|old| old.opening == new.opening) {
-            let listed = new.outcomes.first().map_or(u64::MAX, |one| one.first);
+            let first_new = new
+                .outcomes
+                .first()
+                .map_or(u64::MAX, |outcome| outcome.first);
             let mut outcomes = std::mem::take(&mut old.outcomes);
-            outcomes.retain(|one| {
-                new.forgotten < one.last && one.last <= new.publishes && one.first < listed
+            outcomes.retain(|outcome| {
+                new.forgotten < outcome.last
+                    && outcome.last <= new.publishes
+                    && outcome.first < first_new
             });
             outcomes.append(&mut new.outcomes);
             new.outcomes = outcomes;
         }
         limit_outcomes(&mut new);
         self.outcome_count += new.outcomes.len();
-        put(channels, at, new);
+        insert_or_replace(channels, position, new);
     }
 
     pub(super) fn set_extras(&mut self, extras: ChannelExtras) {
-        let at = self
+        let position = self
             .extras
-            .binary_search_by_key(&extras.channel, |one| one.channel);
-        put(&mut self.extras, at, extras);
+            .binary_search_by_key(&extras.channel, |other| other.channel);
+        insert_or_replace(&mut self.extras, position, extras);
     }
 
     pub(super) fn extras_of(&self, channel: &ChannelProgress) -> Option<&ChannelExtras> {
-        let at = self
+        let position = self
             .extras
-            .binary_search_by_key(&channel.channel, |one| one.channel);
+            .binary_search_by_key(&channel.channel, |other| other.channel);
         self.extras
-            .get(at.ok()?)
+            .get(position.ok()?)
             .filter(|extras| extras.opening == channel.opening)
     }
 
@@ -122,29 +142,43 @@ impl Record {
         }
         if let Some(session) = self.session {
             sink(Change::Session(client, session));
-            for fact in self.clean_session.iter().flat_map(|one| one.facts(session)) {
-                sink(Change::Transient(fact));
+            if let Some(clean_session) = &self.clean_session {
+                for fact in clean_session.facts(session) {
+                    sink(Change::Transient(fact));
+                }
             }
         }
     }
 
     /// An upper bound on the size of [`Record::describe`]'s facts.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
-        let counts = 64 * self.progress.channels.len() + 24 * self.outcome_count;
-        let session = self.clean_session.as_deref().map_or(0, |session| {
-            let filters = 64 * session.subscriptions.len() + self.filter_bytes;
-            let will = session.state.will.as_ref();
-            (768 + session.client_id.len() + filters) as u64
-                + will.map_or(0, |will| will.message.total_bytes())
-        });
-        (192 + counts + 128 * self.extras.len() + 64 * self.queues.len()) as u64 + session
+        let mut bytes = RECORD_BYTES
+            + CHANNEL_BYTES * self.progress.channels.len()
+            + OUTCOME_BYTES * self.outcome_count
+            + EXTRAS_BYTES * self.extras.len()
+            + QUEUE_BYTES * self.queues.len();
+        let Some(session) = &self.clean_session else {
+            return bytes as u64;
+        };
+
+        bytes += SESSION_BYTES + session.client_id.len();
+        bytes += SUBSCRIPTION_BYTES * session.subscriptions.len() + self.filter_bytes;
+        let will = session.state.will.as_ref();
+        bytes as u64 + will.map_or(0, |will| will.message.total_bytes())
     }
 
     pub(super) fn check_invariants(&self) {
-        let outcomes = self.progress.channels.iter().map(|one| one.outcomes.len());
+        let outcomes = self
+            .progress
+            .channels
+            .iter()
+            .map(|channel| channel.outcomes.len());
         assert_eq!(self.outcome_count, outcomes.sum::<usize>());
         if let Some(session) = &self.clean_session {
-            let filters = session.subscriptions.iter().map(|one| one.filter.len());
+            let filters = session
+                .subscriptions
+                .iter()
+                .map(|subscription| subscription.filter.len());
             assert_eq!(self.filter_bytes, filters.sum::<usize>());
         }
     }
@@ -159,15 +193,15 @@ impl CleanSession {
         if let SessionChange::State(state) = change {
             self.state = state.clone();
         } else if let SessionChange::Subscribed(subscription) = change {
-            let at = find(&subscription.filter);
-            if at.is_err() {
+            let position = find(&subscription.filter);
+            if position.is_err() {
                 *filter_bytes += subscription.filter.len();
             }
-            put(&mut self.subscriptions, at, subscription.clone());
+            insert_or_replace(&mut self.subscriptions, position, subscription.clone());
         } else if let SessionChange::Unsubscribed { filter } = change
-            && let Ok(at) = find(filter)
+            && let Ok(position) = find(filter)
         {
-            *filter_bytes -= self.subscriptions.remove(at).filter.len();
+            *filter_bytes -= self.subscriptions.remove(position).filter.len();
         }
     }
 
@@ -205,19 +239,20 @@ pub(super) fn describes_clean_session(change: &SessionChange) -> bool {
     )
 }
 
-/// Replaces or inserts an item at the result of a binary search. Most lists have only one.
-pub(super) fn put<T>(items: &mut Vec<T>, at: Result<usize, usize>, item: T) {
-    match at {
-        Ok(at) => {
-            if let Some(place) = items.get_mut(at) {
-                *place = item;
+/// Replaces or inserts an item at the result of a binary search.
+pub(super) fn insert_or_replace<T>(items: &mut Vec<T>, position: Result<usize, usize>, item: T) {
+    match position {
+        Ok(position) => {
+            if let Some(existing) = items.get_mut(position) {
+                *existing = item;
             }
         }
-        Err(at) => {
+        Err(position) => {
+            // Most lists never get a second item.
             if items.is_empty() {
                 items.reserve_exact(1);
             }
-            items.insert(at, item);
+            items.insert(position, item);
         }
     }
 }

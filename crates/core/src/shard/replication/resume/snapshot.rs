@@ -4,6 +4,7 @@
 use menzil_model::Fact;
 use menzil_model::fact::{Binding, Destination};
 
+use super::Resumption;
 use super::change::Change;
 use crate::api::Log;
 use crate::queue::{Queue, QueueRole};
@@ -25,46 +26,66 @@ pub(super) struct Retry {
     attempts_left: u32,
 }
 
-impl Shard {
-    pub(super) fn start_table_if_possible(&mut self, log: &mut dyn Log) {
-        let resume = &mut self.resume;
+impl Retry {
+    /// Counts a batch, and returns whether to build the table now. Building it takes long, so this
+    /// first reserves the size that it had at the last attempt.
+    fn begin_attempt(&mut self, log: &dyn Log) -> bool {
+        if self.batches_left > 0 {
+            self.batches_left -= 1;
+            return false;
+        }
+        if self.bytes == 0 || log.may_grow(self.bytes) {
+            return true;
+        }
+
+        self.batches_left = RETRY_BATCHES;
+        self.attempts_left = self.attempts_left.saturating_sub(1);
+        if self.attempts_left == 0 {
+            self.bytes = 0;
+        }
+        false
+    }
+}
+
+impl Resumption {
+    fn can_start_table(&self) -> bool {
         // A new table would lack the pending clients, although their queues and sessions exist.
-        if resume.table.is_active
-            || !resume.is_started
-            || !resume.pending.is_empty()
-            || !log.has_room(0)
-        {
-            return;
-        }
-        let retry = &mut resume.retry;
-        if let Some(left) = retry.batches_left.checked_sub(1) {
-            retry.batches_left = left;
-            return;
-        }
-        // Building the table takes long, so first reserve the size that it had.
-        let reserved = retry.bytes;
-        if reserved > 0 && !log.may_grow(reserved) {
-            retry.batches_left = RETRY_BATCHES;
-            retry.attempts_left = retry.attempts_left.saturating_sub(1);
-            if retry.attempts_left == 0 {
-                retry.bytes = 0;
-            }
-            return;
-        }
-        let changes = self.changes_of_new_table();
+        !self.is_active() && self.is_started && self.pending.is_empty()
+    }
+
+    /// Writes all changes of a new table. If they do not fit on the disk, it writes none of them
+    /// and schedules another attempt.
+    fn start_table(&mut self, log: &mut dyn Log, changes: Vec<Change>) {
+        debug_assert!(self.can_start_table());
+
         let facts: Vec<(Fact, u64)> = changes.iter().map(Change::to_fact).collect();
         let bytes: u64 = facts.iter().map(|(_, bytes)| 2 * bytes).sum();
+        let reserved = self.retry.bytes;
         if bytes > reserved && !log.may_grow(bytes - reserved) {
-            self.resume.retry = Retry {
+            self.retry = Retry {
                 batches_left: RETRY_BATCHES,
                 bytes,
                 attempts_left: ATTEMPTS_PER_MEASUREMENT,
             };
             return;
         }
-        self.resume.retry = Retry::default();
+
+        self.retry = Retry::default();
         for (change, (fact, _)) in changes.into_iter().zip(facts) {
-            self.resume.report_after = self.write_change(log, change, &fact);
+            self.report_after = self.write_change(log, change, &fact);
+        }
+        debug_assert!(self.is_active());
+    }
+}
+
+impl Shard {
+    pub(super) fn start_table_if_possible(&mut self, log: &mut dyn Log) {
+        if !self.resumption.can_start_table() || !log.has_room(0) {
+            return;
+        }
+        if self.resumption.retry.begin_attempt(log) {
+            let changes = self.changes_of_new_table();
+            self.resumption.start_table(log, changes);
         }
     }
 
@@ -73,13 +94,20 @@ impl Shard {
         if self.queues.has_transient_messages {
             changes.push(Change::TransientMessages(true));
         }
+        self.describe_transient_topology(&mut changes);
+        self.describe_registered_clients(&mut changes);
+        changes
+    }
+
+    fn describe_transient_topology(&self, changes: &mut Vec<Change>) {
         let mut exchanges: Vec<_> = self.topology.exchanges().collect();
         exchanges.sort_unstable_by_key(|exchange| exchange.id);
-        let transient = exchanges.iter().filter(|exchange| !exchange.durable);
-        changes.extend(
-            transient
-                .map(|exchange| Change::Transient(Fact::ExchangeDeclared((*exchange).clone()))),
-        );
+        for &exchange in &exchanges {
+            if !exchange.durable {
+                changes.push(Change::Transient(Fact::ExchangeDeclared(exchange.clone())));
+            }
+        }
+
         let is_transient =
             |queue: &&Queue| matches!(queue.role, QueueRole::Classic) && !queue.is_durable();
         for queue in self.queues.by_id.resident().filter(is_transient) {
@@ -89,6 +117,7 @@ impl Shard {
                 changes.push(Change::Consumed(definition.id));
             }
         }
+
         for source in exchanges {
             let mut bindings: Vec<_> = self
                 .topology
@@ -96,17 +125,20 @@ impl Shard {
                 .filter(|(_, binding)| !source.durable || self.has_transient_destination(binding))
                 .collect();
             bindings.sort_by_key(|(rank, _)| *rank);
-            let facts = bindings
-                .into_iter()
-                .map(|(_, binding)| Fact::Bound(binding.clone()));
-            changes.extend(facts.map(Change::Transient));
+            for (_, binding) in bindings {
+                changes.push(Change::Transient(Fact::Bound(binding.clone())));
+            }
         }
-        let mut clients: Vec<_> = self
+    }
+
+    fn describe_registered_clients(&self, changes: &mut Vec<Change>) {
+        let Some(tracker) = &self.clients.tracker else {
+            return;
+        };
+        let mut clients: Vec<_> = tracker
             .clients
-            .tracker
             .iter()
-            .flat_map(|one| &one.clients)
-            .map(|(key, client)| (client.id, *key))
+            .map(|(connection, client)| (client.id, *connection))
             .collect();
         clients.sort_unstable();
         for (client, connection) in clients {
@@ -114,7 +146,6 @@ impl Shard {
                 record.describe(client, &mut |change| changes.push(change));
             }
         }
-        changes
     }
 
     fn has_transient_destination(&self, binding: &Binding) -> bool {

@@ -1,4 +1,4 @@
-//! The table of resumable clients and transient objects, which all replicas have alike.
+//! The table of resumable clients and transient objects, which is the same on all replicas.
 //!
 //! A follower keeps transient objects only here, so that one change can drop them all.
 //! Invariant: an inactive table is empty.
@@ -18,10 +18,8 @@ use crate::api::resume::ClientId;
 const OBJECT_BYTES: usize = 384;
 
 #[derive(Debug, Default)]
-pub(crate) struct Table {
-    pub(crate) is_active: bool,
-    /// The table was active, and has been dropped.
-    pub(super) is_stopped: bool,
+pub(super) struct Table {
+    pub(super) state: TableState,
     /// The log ends in the middle of a batch, so the records may lack its progress.
     pub(super) is_split: bool,
     pub(super) has_transient_messages: bool,
@@ -37,7 +35,16 @@ pub(crate) struct Table {
     arguments_bytes: usize,
 }
 
-/// What a checkpoint writes of a table.
+/// The state of a table. The parent module describes the transitions.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum TableState {
+    #[default]
+    Absent,
+    Active,
+    Stopped,
+}
+
+/// A copy of a table, for a checkpoint.
 #[derive(Debug, Default)]
 pub(crate) struct TableSnapshot {
     changes: Vec<Change>,
@@ -54,16 +61,23 @@ pub(super) struct TransientQueue {
 }
 
 impl Table {
+    fn empty(state: TableState) -> Self {
+        Self {
+            state,
+            ..Self::default()
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_active(&self) -> bool {
+        matches!(self.state, TableState::Active)
+    }
+
     pub(super) fn apply(&mut self, change: Change) {
         match change {
-            Change::Started | Change::Stopped => {
-                *self = Self {
-                    is_active: matches!(change, Change::Started),
-                    is_stopped: matches!(change, Change::Stopped),
-                    ..Self::default()
-                };
-            }
-            _ if !self.is_active => {}
+            Change::Started => *self = Self::empty(TableState::Active),
+            Change::Stopped => *self = Self::empty(TableState::Stopped),
+            _ if !self.is_active() => {}
             Change::Split(is_split) => self.is_split = is_split,
             Change::TransientMessages(has_any) => self.has_transient_messages = has_any,
             Change::Opened(client) => {
@@ -159,7 +173,7 @@ impl Table {
     }
 
     /// Forgets a durable or transient exchange, with its bindings.
-    pub(crate) fn remove_exchange(&mut self, id: ExchangeId) {
+    pub(super) fn remove_exchange(&mut self, id: ExchangeId) {
         if let Some(exchange) = self.exchanges.remove(&id) {
             self.arguments_bytes -= exchange.arguments.as_bytes().len();
         }
@@ -167,7 +181,7 @@ impl Table {
     }
 
     /// Forgets a durable or transient queue, with its bindings.
-    pub(crate) fn remove_queue(&mut self, id: QueueId) {
+    pub(super) fn remove_queue(&mut self, id: QueueId) {
         if let Some(queue) = self.queues.remove(&id) {
             self.arguments_bytes -= queue.definition.arguments.as_bytes().len();
             if let Some(owner) = queue.owner {
@@ -179,8 +193,9 @@ impl Table {
         self.bindings.remove_end(Destination::Queue(id));
     }
 
-    /// Follows a change of any MQTT session. Those that concern a will are durable facts.
-    pub(crate) fn change_session(&mut self, id: QueueId, change: &SessionChange) {
+    /// Applies a change of an MQTT session to the record of its client. Durable facts come here
+    /// too, because the will of a clean session is stored durably.
+    pub(super) fn change_session(&mut self, id: QueueId, change: &SessionChange) {
         if *change == SessionChange::Ended {
             if let Some(owner) = self.session_owners.remove(&id) {
                 self.change_record(owner, |record| {
@@ -208,42 +223,61 @@ impl Table {
             .chain(self.bindings.iter().cloned().map(Fact::Bound))
     }
 
-    pub(crate) fn snapshot(&self) -> TableSnapshot {
-        let mut snapshot = TableSnapshot::default();
-        let changes = &mut snapshot.changes;
-        if self.is_stopped {
-            changes.push(Change::Stopped);
+    pub(super) fn snapshot(&self) -> TableSnapshot {
+        debug_assert!(
+            self.is_active() || self.checkpoint_bytes() == 0,
+            "an inactive table must be empty"
+        );
+
+        let mut changes = Vec::new();
+        match self.state {
+            TableState::Absent => {}
+            TableState::Stopped => changes.push(Change::Stopped),
+            TableState::Active => {
+                changes.push(Change::Started);
+                changes.push(Change::Split(self.is_split));
+                changes.push(Change::TransientMessages(self.has_transient_messages));
+                changes.extend(self.topology_facts().map(Change::Transient));
+                for (id, queue) in &self.queues {
+                    if queue.has_had_consumer {
+                        changes.push(Change::Consumed(*id));
+                    }
+                }
+            }
         }
-        if self.is_active {
-            changes.push(Change::Started);
-            changes.push(Change::Split(self.is_split));
-            changes.push(Change::TransientMessages(self.has_transient_messages));
-            changes.extend(self.topology_facts().map(Change::Transient));
-            let consumed = self.queues.iter().filter(|(_, one)| one.has_had_consumer);
-            changes.extend(consumed.map(|(id, _)| Change::Consumed(*id)));
-            let records = self.records.iter();
-            snapshot.records = records.map(|(id, one)| (*id, Arc::clone(one))).collect();
-        }
-        snapshot
+
+        let records = self
+            .records
+            .iter()
+            .map(|(client, record)| (*client, Arc::clone(record)))
+            .collect();
+        TableSnapshot { changes, records }
     }
 
     /// An upper bound on the size of [`TableSnapshot::write_to_checkpoint`]'s facts.
-    pub(crate) fn checkpoint_bytes(&self) -> u64 {
+    pub(super) fn checkpoint_bytes(&self) -> u64 {
         let objects = self.exchanges.len() + self.queues.len() + self.bindings.count();
         let arguments = self.arguments_bytes + self.bindings.arguments_bytes();
         (OBJECT_BYTES * objects + arguments) as u64 + self.record_bytes
     }
 
     /// Asserts that the running totals are exact.
-    pub(crate) fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         let objects = self
             .exchanges
             .values()
-            .map(|one| &one.arguments)
-            .chain(self.queues.values().map(|one| &one.definition.arguments))
-            .chain(self.bindings.iter().map(|one| &one.arguments))
-            .map(|one| (OBJECT_BYTES + one.as_bytes().len()) as u64);
-        let records = self.records.values().map(|one| one.checkpoint_bytes());
+            .map(|exchange| &exchange.arguments)
+            .chain(
+                self.queues
+                    .values()
+                    .map(|queue| &queue.definition.arguments),
+            )
+            .chain(self.bindings.iter().map(|binding| &binding.arguments))
+            .map(|arguments| (OBJECT_BYTES + arguments.as_bytes().len()) as u64);
+        let records = self
+            .records
+            .values()
+            .map(|record| record.checkpoint_bytes());
         assert_eq!(self.checkpoint_bytes(), objects.chain(records).sum::<u64>());
         for record in self.records.values() {
             record.check_invariants();
@@ -253,10 +287,13 @@ impl Table {
 
 impl TableSnapshot {
     pub(crate) fn write_to_checkpoint(self, sink: &mut dyn FnMut(&Fact)) {
-        let mut put = |change: Change| sink(&change.to_fact().0);
-        self.changes.into_iter().for_each(&mut put);
+        let mut write = |change: Change| {
+            let (fact, _) = change.to_fact();
+            sink(&fact);
+        };
+        self.changes.into_iter().for_each(&mut write);
         for (client, record) in self.records {
-            record.describe(client, &mut put);
+            record.describe(client, &mut write);
         }
     }
 }

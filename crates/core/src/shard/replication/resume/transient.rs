@@ -10,8 +10,8 @@ use crate::routing::Route;
 use crate::shard::Shard;
 
 impl Shard {
-    /// Writes the parts of a fact that is not durable to the table. Returns the index that a reply
-    /// waits for, or 0.
+    /// Records in the table those parts of a transient fact that change the topology or a clean
+    /// session. Returns the index that a reply waits for, or 0.
     #[inline(never)]
     pub(crate) fn record_transient_fact(&mut self, log: &mut dyn Log, fact: &Fact) -> u64 {
         let mut index = 0;
@@ -26,7 +26,8 @@ impl Shard {
                     | Fact::Unbound(_)
             );
             if is_topology || self.changes_recorded_session(part) {
-                index = index.max(self.record_change(log, Change::Transient(part.clone())));
+                let change = Change::Transient(part.clone());
+                index = index.max(self.resumption.record_change(log, change));
             }
             if is_topology {
                 self.topology_index = self.topology_index.max(index);
@@ -40,7 +41,7 @@ impl Shard {
             return false;
         };
         (describes_clean_session(change) || *change == SessionChange::Ended)
-            && self.resume.table.has_session(*session)
+            && self.resumption.table.has_session(*session)
     }
 
     /// Records the owner of a new exclusive queue.
@@ -51,15 +52,16 @@ impl Shard {
         queue: QueueId,
     ) {
         if let Some(client) = self.client_of(connection) {
-            self.record_change(log, Change::Owned(client, queue));
+            self.resumption
+                .record_change(log, Change::Owned(client, queue));
         }
     }
 
     /// Records that a queue has a consumer, if it is to be deleted with its last one.
     pub(crate) fn record_queue_consumer(&mut self, log: &mut dyn Log, id: QueueId) {
-        let queue = self.resume.table.queues.get(&id);
+        let queue = self.resumption.table.queues.get(&id);
         if queue.is_some_and(|queue| queue.definition.auto_delete && !queue.has_had_consumer) {
-            self.record_change(log, Change::Consumed(id));
+            self.resumption.record_change(log, Change::Consumed(id));
         }
     }
 
@@ -69,12 +71,11 @@ impl Shard {
     pub(crate) fn begin_replicated_publish(&mut self, key: ChannelKey, route: &Route) -> bool {
         // The fast path notes only the messages that no queue stores.
         if !self.queues.has_transient_messages {
-            let mut queues = route.target_queues();
-            self.queues.has_transient_messages = queues.any(|id| {
+            self.queues.has_transient_messages = route.target_queues().any(|id| {
                 self.queues
                     .by_id
                     .get(&id)
-                    .is_some_and(|one| !one.is_durable())
+                    .is_some_and(|queue| !queue.is_durable())
             });
         }
         self.clients
@@ -88,6 +89,6 @@ impl Shard {
     /// not resumable, or if an MQTT client was pending at the start.
     #[doc(hidden)]
     pub fn may_have_lost_transient_messages(&self) -> bool {
-        self.resume.may_have_lost_messages
+        self.resumption.may_have_lost_messages
     }
 }
