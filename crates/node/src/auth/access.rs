@@ -1,12 +1,12 @@
 //! Identities and permission checks.
 //!
 //! A login yields an [`Identity`], whichever backend accepted it and whichever protocol it used.
-//! Every permission check is an [`PermissionCheck`], answered by the identity's [`Authority`].
+//! Every permission check is a [`PermissionCheck`], answered by the identity's [`Authority`].
 
 mod attempts;
 mod authority;
 mod backlog;
-mod guard;
+mod cache;
 mod identity;
 mod internal;
 mod owner;
@@ -17,7 +17,7 @@ pub(crate) use attempts::Logins;
 #[cfg(feature = "auth-http")]
 pub(crate) use authority::Lookup;
 pub use authority::{Authority, AuthorityKind, PermissionCheck};
-pub use guard::PermissionCache;
+pub use cache::PermissionCache;
 pub use identity::Identity;
 pub use internal::{absent, anonymous, known};
 pub(crate) use internal::{certificate_only, restore_account};

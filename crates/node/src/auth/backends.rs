@@ -83,7 +83,7 @@ trait Backend: Send + Sync {
         None
     }
 
-    /// `None` unless the backend verifies signatures.
+    /// Adds a key for verifying tokens. Returns `None` if the backend verifies no signatures.
     fn add_signing_key(&self, _id: &str, _text: &str) -> Option<Result<(), &'static str>> {
         None
     }
@@ -100,15 +100,17 @@ impl Backends {
             users: Arc::clone(users),
             rehashes: Arc::new(Rehashes::new(settings)),
         };
+
         let chain = |entries: &[String]| -> Result<Vec<Step>, String> {
             entries
                 .iter()
                 .map(|entry| Step::new(entry, settings, &internal))
                 .collect()
         };
+
         let steps = chain(&settings.auth_backends)?;
         let http_steps = chain(&settings.http_auth_backends)
-            .map_err(|why| format!("http_auth_backends: {why}"))?;
+            .map_err(|error| format!("http_auth_backends: {error}"))?;
         Ok(Self {
             steps,
             http_steps,
@@ -145,8 +147,8 @@ impl Backends {
         })
     }
 
-    /// If all refuse, a temporary refusal wins, because that backend might have accepted the
-    /// login. Otherwise the first specific reason does.
+    /// Tries the backends in order. If all refuse, a temporary refusal is returned, because that
+    /// backend might have accepted the login. Otherwise the first specific reason is returned.
     pub(crate) async fn identify(
         &self,
         clock: &Clock,
@@ -159,6 +161,7 @@ impl Backends {
         } else {
             &self.steps
         };
+
         for step in steps {
             match step.identify(clock, claim).await {
                 Ok(identity) => {
@@ -167,8 +170,8 @@ impl Backends {
                         .check_source_address(identity.name.as_bytes(), claim.from)?;
                     return Ok(identity);
                 }
-                Err(why) if refused == LoginRefused::Credentials || why.is_temporary() => {
-                    refused = why;
+                Err(error) if refused == LoginRefused::Credentials || error.is_temporary() => {
+                    refused = error;
                 }
                 Err(_) => {}
             }
@@ -190,31 +193,35 @@ impl Step {
             None => (entry, None),
         };
         Ok(Self {
-            authentication: named(first, settings, internal)?,
+            authentication: new_backend(first, settings, internal)?,
             authorization: second
-                .map(|name| named(name, settings, internal))
+                .map(|name| new_backend(name, settings, internal))
                 .transpose()?,
         })
     }
 
     async fn identify(&self, clock: &Clock, claim: Claim<'_>) -> Result<Identity, LoginRefused> {
-        let proved = self.authentication.identify(clock, claim).await?;
+        let authenticated = self.authentication.identify(clock, claim).await?;
         let Some(authorization) = &self.authorization else {
-            return Ok(proved);
+            return Ok(authenticated);
         };
         let claim = Claim {
-            user: proved.name.as_bytes(),
+            user: authenticated.name.as_bytes(),
             proof: Proof::AlreadyGiven,
             ..claim
         };
         let mut identity = authorization.identify(clock, claim).await?;
-        identity.expires_at_ms = proved.expires_at_ms;
-        identity.stamp = identity.stamp.or(proved.stamp);
+        identity.expires_at_ms = authenticated.expires_at_ms;
+        identity.stamp = identity.stamp.or(authenticated.stamp);
         Ok(identity)
     }
 }
 
-fn named(name: &str, settings: &Settings, internal: &Internal) -> Result<Box<dyn Backend>, String> {
+fn new_backend(
+    name: &str,
+    settings: &Settings,
+    internal: &Internal,
+) -> Result<Box<dyn Backend>, String> {
     match name {
         "internal" => Ok(Box::new(internal.clone())),
         "oauth2" => Ok(Box::new(oauth2::OAuth2::new(settings)?)),

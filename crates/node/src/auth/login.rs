@@ -28,13 +28,13 @@ pub async fn login_to(
     attempt: Attempt<'_>,
     session: Option<Session<'_>>,
 ) -> Result<Identity, LoginRefused> {
-    let trial = PendingLogin::begin(node, &attempt)?;
+    let pending = PendingLogin::begin(node, &attempt)?;
     let verdict = tokio::select! {
         biased;
         verdict = authenticate(node, attempt, session) => verdict,
         () = node.stopped() => Err(LoginRefused::Busy),
     };
-    trial.end(verdict)
+    pending.end(verdict)
 }
 
 /// Where browsers log in with OAuth 2, if that is configured.
@@ -42,7 +42,7 @@ pub fn authorization_server(node: &Node) -> Option<&AuthorizationServer> {
     authorization_servers(node).first()
 }
 
-/// The same for every resource server.
+/// The authorization servers of all resource servers.
 pub fn authorization_servers(node: &Node) -> &[AuthorizationServer] {
     &node.backends.authorization_servers
 }
@@ -123,6 +123,7 @@ pub async fn login_certified(
             break;
         }
     }
+
     // The owner of a session is stored as a marker byte and the name.
     let is_storable = first.as_bytes().len() < Name::BYTES_MAX;
     let is_unknown = matches!(verdict, Err(LoginRefused::Credentials));
@@ -144,43 +145,48 @@ pub struct PendingLogin<'a> {
     from: IpAddr,
     /// The key for counting guesses. `None` for tokens, which cannot be guessed and often expire
     /// many at once.
-    who: Option<u64>,
+    guesser: Option<u64>,
     password: u64,
 }
 
 impl<'a> PendingLogin<'a> {
-    /// Fails if the address has used up its guesses for that user.
+    /// Begins a login. Fails if the address has used up its guesses for that user.
     pub fn begin(node: &'a Node, attempt: &Attempt<'_>) -> Result<Self, LoginRefused> {
         let hasher = &node.logins.hasher;
         let is_limited = !attempt.user.is_empty()
             && !is_token(attempt.password.reveal())
             && node.settings.login_failures_max > 0;
-        let trial = Self {
+        let pending = Self {
             node,
             protocol: attempt.protocol,
             user: Name::cut(attempt.user),
             from: attempt.from,
-            who: is_limited.then(|| hasher.hash_one((lane_of(attempt.from), folded(attempt.user)))),
+            guesser: is_limited
+                .then(|| hasher.hash_one((lane_of(attempt.from), normalize_user(attempt.user)))),
             password: hasher.hash_one(attempt.password.reveal()),
         };
-        if trial.who.is_none_or(|who| {
-            node.logins.count_guess(
-                who,
-                trial.password,
-                node.clock.now_ms(),
-                node.settings.login_failures_max,
-            )
-        }) {
-            Ok(trial)
-        } else {
-            trial.end(Err(LoginRefused::Guessing))
+
+        let Some(guesser) = pending.guesser else {
+            return Ok(pending);
+        };
+        let is_allowed = node.logins.count_guess(
+            guesser,
+            pending.password,
+            node.clock.now_ms(),
+            node.settings.login_failures_max,
+        );
+        if !is_allowed {
+            return pending.end(Err(LoginRefused::Guessing));
         }
+        Ok(pending)
     }
 
     /// Records the verdict and returns it.
     pub fn end<T>(self, verdict: Result<T, LoginRefused>) -> Result<T, LoginRefused> {
-        if let Some(who) = self.who.filter(|_| verdict.is_ok()) {
-            self.node.logins.forget_guess(who, self.password);
+        if let Some(guesser) = self.guesser
+            && verdict.is_ok()
+        {
+            self.node.logins.forget_guess(guesser, self.password);
         }
         let refused = verdict.as_ref().err().copied();
         record(self.node, &self.user, self.from, self.protocol, refused);
@@ -188,7 +194,7 @@ impl<'a> PendingLogin<'a> {
     }
 }
 
-/// Counts a login and raises its event. One that the server could not check has not failed.
+/// Counts a login and raises its event, unless the server could not check it.
 fn record(
     node: &Node,
     user: &Name,
@@ -212,13 +218,13 @@ fn record(
 /// enough, because a guess can be padded: with the nonce in SCRAM, or with trailing zeros in
 /// PBKDF2.
 fn is_token(secret: &[u8]) -> bool {
-    let is_of_a_token = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(byte);
-    secret.len() >= TOKEN_BYTES_MIN && secret.iter().all(is_of_a_token)
+    let is_token_byte = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(byte);
+    secret.len() >= TOKEN_BYTES_MIN && secret.iter().all(is_token_byte)
 }
 
 /// Normalizes a user name. LDAP treats `Alice` and ` alice` as one user, so they share a guess
 /// limit.
-fn folded(user: &[u8]) -> Vec<u8> {
+fn normalize_user(user: &[u8]) -> Vec<u8> {
     user.iter()
         .filter(|byte| !byte.is_ascii_whitespace())
         .map(u8::to_ascii_lowercase)

@@ -21,8 +21,9 @@ use crate::metadata::catalog::Catalog;
 use crate::metadata::catalog::link::{CAPTURE, INGEST_RULE};
 use crate::metadata::ingest_rules::{Checker, by_collection};
 
-/// A reload runs beside changes of the catalog, and must not set rules that are out of date.
-static TURN: Mutex<()> = Mutex::new(());
+/// Serializes the updates of ingest rules. A reload runs beside changes of the catalog, and must
+/// not set rules that are out of date.
+static RULES_LOCK: Mutex<()> = Mutex::new(());
 
 /// The checks of ingest rules on a running node.
 pub fn rule_checker(node: &Node) -> Checker<'_> {
@@ -42,7 +43,8 @@ pub fn capture_name(exchange: &Name) -> Name {
     })
 }
 
-/// A capture gets messages with any key, as a binding with `#` does.
+/// Checks that a user may start a capture on an exchange. A capture gets messages with any key, as
+/// a binding with `#` does.
 pub fn check_capture(owner: &Owner, vhost: &Name, exchange: &Name) -> Result<(), Denial> {
     let vhost = vhost.as_bytes();
     let name = capture_name(exchange);
@@ -61,17 +63,19 @@ pub fn denied_captures(node: &Node, vhost: &Name) -> Vec<(Name, Denial)> {
         .creators(vhost, CAPTURE)
         .filter_map(|(exchange, creator)| {
             let owner = Owner::stored(&node.users, Some(creator));
-            Some((
-                exchange.clone(),
-                check_capture(&owner, vhost, exchange).err()?,
-            ))
+            let denial = check_capture(&owner, vhost, exchange).err()?;
+            Some((exchange.clone(), denial))
         })
         .collect()
 }
 
 /// Applies a change of the catalog to the virtual hosts that it concerns.
 pub(crate) fn after_change(node: &Node, changed: &Catalog) {
-    let users = changed.users_with_changed_rights();
+    apply_changed_rules(node, changed);
+    apply_changed_rights(node, changed);
+}
+
+fn apply_changed_rules(node: &Node, changed: &Catalog) {
     let mut vhosts: BTreeSet<&Name> = changed
         .links
         .changes()
@@ -84,10 +88,11 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
         .iter()
         .filter_map(|name| node.shards.get(name.as_bytes()))
     {
-        if add_ingest_rule(node, &shard, changed).is_none() {
+        if !try_add_ingest_rule(node, &shard, changed) {
             set_ingest_rules(node, &shard);
         }
     }
+
     // A rule of the settings begins to split arrays when the feature level rises.
     let splits = node
         .settings
@@ -95,16 +100,22 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
         .iter()
         .any(|rule| rule.split == Some(true));
     if splits && changed.cluster.changes().next().is_some() {
-        node.shards
-            .all()
-            .for_each(|shard| set_ingest_rules(node, &shard));
+        for shard in node.shards.all() {
+            set_ingest_rules(node, &shard);
+        }
     }
     if !vhosts.is_empty() || changed.deleted_collections.changes().next().is_some() {
         node.ingest_changed.notify_one();
     }
+}
+
+/// Reviews the definitions of the users whose tags or permissions have changed.
+fn apply_changed_rights(node: &Node, changed: &Catalog) {
+    let users = changed.users_with_changed_rights();
     if users.is_empty() {
         return;
     }
+
     for shard in node.shards.all() {
         traces::stop_recording(node, &shard);
     }
@@ -132,30 +143,33 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
 pub(crate) fn review(node: &Node, shard: &ShardDriver) {
     traces::stop_recording(node, shard);
     let vhost = &shard.name;
-    if node
+    let has_rule_creators = node
         .catalog
         .read()
         .creators(vhost, INGEST_RULE)
         .next()
-        .is_some()
-    {
+        .is_some();
+    if has_rule_creators {
         set_ingest_rules(node, shard);
     }
-    for (rule, why) in rule_checker(node).suspended(vhost) {
+
+    for (rule, denial) in rule_checker(node).suspended(vhost) {
         log::warn(
             "an ingest rule is suspended, and stores no messages",
             &[
                 ("virtual_host", vhost),
                 ("rule", &rule),
-                ("why", &why.to_string()),
+                ("why", &denial.to_string()),
             ],
         );
     }
-    for (exchange, why) in denied_captures(node, vhost) {
+
+    for (exchange, denial) in denied_captures(node, vhost) {
         let policy = capture_name(&exchange);
-        if shard.with_batch(node, |batch, touched| {
+        let was_running = shard.with_batch(node, |batch, touched| {
             batch.clear_policy(&policy, false, touched)
-        }) {
+        });
+        if was_running {
             // The exchange captures messages until its settings are recomputed.
             shard.finish_policies(node);
             log::warn(
@@ -163,27 +177,39 @@ pub(crate) fn review(node: &Node, shard: &ShardDriver) {
                 &[
                     ("virtual_host", vhost),
                     ("exchange", &exchange),
-                    ("why", &why.to_string()),
+                    ("why", &denial.to_string()),
                 ],
             );
         }
     }
 }
 
-/// Applies a change that only adds one permitted rule, in a time that hardly depends on the others.
-fn add_ingest_rule(node: &Node, shard: &ShardDriver, changed: &Catalog) -> Option<()> {
-    let ([vhost, name], rule) = changed.ingest_rules.only_addition()?;
+/// Applies a change that only adds one permitted rule, without rebuilding the other rules. Returns
+/// false, and does nothing, for any other change.
+fn try_add_ingest_rule(node: &Node, shard: &ShardDriver, changed: &Catalog) -> bool {
+    let Some(([vhost, name], rule)) = changed.ingest_rules.only_addition() else {
+        return false;
+    };
     let key = [vhost.clone(), Name::from(INGEST_RULE), name.clone()];
-    let is_alone = changed.links.changes().all(|(other, _)| *other == key);
-    let is_alone = is_alone && rule.split != Some(true);
-    let _turn = (is_alone && *vhost == shard.name).then(|| TURN.lock())?;
+    let is_only_change = changed.links.changes().all(|(other, _)| *other == key);
+    if !is_only_change || rule.split == Some(true) || *vhost != shard.name {
+        return false;
+    }
+
+    let _guard = RULES_LOCK.lock();
     let owner = Owner::stored(&node.users, changed.creator(key));
-    rule_checker(node).check(&owner, vhost, rule).ok()?;
-    shard.add_ingest_rule(node, (by_collection(&[rule]).pop()?, rule.backlog_max));
-    Some(())
+    if rule_checker(node).check(&owner, vhost, rule).is_err() {
+        return false;
+    }
+
+    let Some(collection_rules) = by_collection(&[rule]).pop() else {
+        return false;
+    };
+    shard.add_ingest_rule(node, (collection_rules, rule.backlog_max));
+    true
 }
 
 pub(crate) fn set_ingest_rules(node: &Node, shard: &ShardDriver) {
-    let _turn = TURN.lock();
+    let _guard = RULES_LOCK.lock();
     shard.set_ingest_rules(node, rule_checker(node).in_effect(&shard.name));
 }

@@ -22,7 +22,7 @@ pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
         exchange: settings.mqtt_exchange.clone(),
         other_exchanges: listeners
             .iter()
-            .filter_map(|one| other_exchange(settings, one))
+            .filter_map(|listener| other_exchange(settings, listener))
             .collect(),
         sender_headers: settings.mqtt_sender_headers,
         translation: settings.topic_translation(),
@@ -41,6 +41,6 @@ pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
 
 /// The listener's MQTT exchange, if it differs from the global one.
 pub fn other_exchange(common: &Settings, listener: &Listener) -> Option<Name> {
-    let own = &listener.settings.mqtt_exchange;
-    (*own != common.mqtt_exchange).then(|| Name::cut(own.as_bytes()))
+    let exchange = &listener.settings.mqtt_exchange;
+    (*exchange != common.mqtt_exchange).then(|| Name::cut(exchange.as_bytes()))
 }

@@ -48,16 +48,16 @@ impl TopicRules {
     /// Loads the rules. `None` if no listener has any, which allows everything. An error names the
     /// file and the line.
     pub fn load(settings: &Settings) -> Result<Option<Self>, String> {
-        let mut all = Self {
+        let mut rules = Self {
             common: RuleSet::load(settings, settings)?,
             scoped: BTreeMap::new(),
         };
         for listener in settings.scoped_listeners()? {
-            let own = RuleSet::load(settings, &listener.settings)?;
-            all.scoped.insert(listener.scope.into_bytes(), own);
+            let rule_set = RuleSet::load(settings, &listener.settings)?;
+            rules.scoped.insert(listener.scope.into_bytes(), rule_set);
         }
-        let has_any = all.common.is_some() || all.scoped.values().any(Option::is_some);
-        Ok(has_any.then_some(all))
+        let has_any = rules.common.is_some() || rules.scoped.values().any(Option::is_some);
+        Ok(has_any.then_some(rules))
     }
 
     /// The topic permissions of a client on the listener named `scope`; `None` if that has no
@@ -83,17 +83,20 @@ impl RuleSet {
             dynamic_security: DynamicSecurity::read(&listener.mqtt_dynamic_security_file)?,
             ..Self::default()
         };
-        for written in &settings.mqtt_topics {
+
+        for configured in &settings.mqtt_topics {
             let rule = Rule {
-                pattern: Pattern::of_settings(&written.filter)?,
-                access: written.access,
-                code: written.code,
+                pattern: Pattern::of_settings(&configured.filter)?,
+                access: configured.access,
+                code: configured.code,
             };
-            match &written.users {
+            match &configured.users {
                 None => rules.of_everybody.push(rule),
-                Some(users) => users
-                    .iter()
-                    .for_each(|user| rules.of_user(user).push(rule.clone())),
+                Some(users) => {
+                    for user in users {
+                        rules.of_user(user).push(rule.clone());
+                    }
+                }
             }
         }
         acl::read(listener, &mut rules)?;
@@ -105,18 +108,30 @@ impl RuleSet {
     }
 
     fn rights_of(&self, client_id: &[u8], user: &[u8], is_anonymous: bool) -> TopicRights {
-        let lists = [
-            Some(&self.of_everybody),
-            is_anonymous.then_some(&self.of_anonymous),
-            self.by_user.get(user),
-        ];
+        let anonymous_rules = if is_anonymous {
+            self.of_anonymous.as_slice()
+        } else {
+            &[]
+        };
+
+        let user_rules = self
+            .by_user
+            .get(user)
+            .map(Vec::as_slice)
+            .unwrap_or_default();
         let name = (!is_anonymous).then_some(user);
         let ordered = |file| Box::new(ordered::rules_of(file, client_id, name, self.has_lists));
         let mut rights = TopicRights {
             ordered: self.dynamic_security.as_ref().map(ordered),
             ..TopicRights::default()
         };
-        for rule in lists.into_iter().flatten().flatten() {
+
+        for rule in self
+            .of_everybody
+            .iter()
+            .chain(anonymous_rules)
+            .chain(user_rules)
+        {
             match (rule.access, rule.pattern.fill(client_id, name)) {
                 (Access::Deny, Filled::Whole(filter) | Filled::Wider(filter)) => {
                     let code = rule

@@ -46,10 +46,11 @@ pub struct Users {
     table: Arc<Mutex<Arc<UserTable>>>,
     /// The catalog, which holds the users that are not in the settings once it is recovered.
     pub catalog: Arc<Store>,
-    /// What decides their access to MQTT messages, besides the catalog.
+    /// The topic rules, which restrict the users' access to MQTT messages in addition to the
+    /// catalog.
     #[doc(hidden)]
     pub topics: Arc<TopicAccess>,
-    verified: Mutex<HashSet<Proof>>,
+    verified: Mutex<HashSet<LoginDigest>>,
     cache_key: [u8; 64],
     checks: Arc<Checks>,
     /// The most logins that are cached; beyond it the cache is cleared.
@@ -68,10 +69,10 @@ impl PasswordFingerprint {
 }
 
 /// A keyed digest of user, stored hash and password.
-type Proof = [u8; 64];
+type LoginDigest = [u8; 64];
 
 /// A check gets the scope and the user as one name, with this byte between them. No scope has it.
-const AFTER_SCOPE: u8 = b'/';
+const SCOPE_SEPARATOR: u8 = b'/';
 
 /// The minimum size of the login cache, however low `connections_max` is.
 const VERIFIED_MIN: usize = 10_000;
@@ -90,13 +91,16 @@ impl Users {
         let current = Arc::clone(&table);
         let store = Arc::clone(&catalog);
         let work = move |scoped: &[u8], password: &Secret, memory: &mut Memory| {
-            let mut parts = scoped.splitn(2, |byte| *byte == AFTER_SCOPE);
+            let mut parts = scoped.splitn(2, |byte| *byte == SCOPE_SEPARATOR);
             let scope = parts.next().unwrap_or_default();
             let user = parts.next().unwrap_or_default();
             let table = Arc::clone(&current.lock());
-            let table = &*table;
-            let catalog = &*store.read();
-            Directory { table, catalog }.matches((user, scope), password, memory)
+            let catalog = store.read();
+            let directory = Directory {
+                table: &table,
+                catalog: &catalog,
+            };
+            directory.matches(user, scope, password, memory)
         };
         Ok(Self {
             table,
@@ -122,9 +126,9 @@ impl Users {
         Ok(())
     }
 
-    /// Calls `ask` with a consistent view of all users.
-    pub fn look<T>(&self, ask: impl FnOnce(Directory<'_>) -> T) -> T {
-        ask(Directory {
+    /// Calls `inspect` with a consistent view of all users.
+    pub fn look<T>(&self, inspect: impl FnOnce(Directory<'_>) -> T) -> T {
+        inspect(Directory {
             table: &self.table(),
             catalog: &self.catalog.read(),
         })
@@ -160,14 +164,16 @@ impl Users {
     /// Checks a password against the files of the listener named `scope`; see [`UserTable`].
     pub async fn verify_in(&self, attempt: Attempt<'_>, scope: &[u8]) -> Result<(), LoginRefused> {
         let Attempt { user, from, .. } = attempt;
-        let proof = self.proof(user, scope, &attempt.password);
-        let known = if self.look(|all| matches!(all.account(user), Some(Account::Guest))) {
-            self.proof(user, scope, &Secret::new("guest")) == proof
+        let digest = self.login_digest(user, scope, &attempt.password);
+        let is_guest =
+            self.look(|directory| matches!(directory.account(user), Some(Account::Guest)));
+        let is_correct = if is_guest {
+            self.login_digest(user, scope, &Secret::new("guest")) == digest
         } else {
-            let cached = self.verified.lock().contains(&proof);
-            cached || self.check(proof, attempt, scope).await?
+            let cached = self.verified.lock().contains(&digest);
+            cached || self.check(digest, attempt, scope).await?
         };
-        if !known {
+        if !is_correct {
             return Err(LoginRefused::Credentials);
         }
         self.check_source_address(user, from)
@@ -175,9 +181,11 @@ impl Users {
 
     /// A fingerprint of the user's stored password, or `None` for an unknown user.
     pub fn stamp(&self, user: &[u8]) -> Option<PasswordFingerprint> {
-        let proof = self.proof(user, &[], &Secret::new(""));
-        self.look(|all| all.account(user).map(drop))?;
-        proof.first_chunk().copied().map(PasswordFingerprint)
+        let digest = self.login_digest(user, &[], &Secret::new(""));
+        if self.look(|directory| directory.account(user).is_none()) {
+            return None;
+        }
+        digest.first_chunk().copied().map(PasswordFingerprint)
     }
 
     /// Whether a client that logged in with that stamp may stay connected. As in RabbitMQ, changing
@@ -188,7 +196,8 @@ impl Users {
         stamp: PasswordFingerprint,
         from: IpAddr,
     ) -> Result<(), LoginRefused> {
-        let is_of_catalog = self.look(|all| matches!(all.account(user), Some(Account::Catalog(_))));
+        let is_of_catalog =
+            self.look(|directory| matches!(directory.account(user), Some(Account::Catalog(_))));
         if !is_of_catalog && self.stamp(user) != Some(stamp) {
             return Err(LoginRefused::Credentials);
         }
@@ -207,13 +216,14 @@ impl Users {
 
     /// Whether the user may log in only over MQTT.
     pub(crate) fn is_mqtt_only(&self, user: &[u8]) -> bool {
-        self.look(|all| all.account(user).is_some_and(Account::is_mqtt_only))
+        self.look(|directory| directory.account(user).is_some_and(Account::is_mqtt_only))
     }
 
     /// The user's tags; empty for an unknown user.
     pub(crate) fn tags(&self, user: &[u8]) -> Tags {
-        self.look(|all| {
-            all.account(user)
+        self.look(|directory| {
+            directory
+                .account(user)
                 .into_iter()
                 .flat_map(Account::tags)
                 .collect()
@@ -235,34 +245,39 @@ impl Users {
     /// Queues the slow password hash check, and waits for its result.
     async fn check(
         &self,
-        proof: Proof,
+        digest: LoginDigest,
         attempt: Attempt<'_>,
         scope: &[u8],
     ) -> Result<bool, LoginRefused> {
-        let scoped = [scope, &[AFTER_SCOPE], attempt.user].concat();
+        let scoped = [scope, &[SCOPE_SEPARATOR], attempt.user].concat();
         let attempt = Attempt {
             user: &scoped,
             ..attempt
         };
-        let answer = tokio::time::timeout(self.wait_max, self.checks.ask(proof, attempt)).await;
-        if !answer.ok().flatten().ok_or(LoginRefused::Busy)? {
+
+        let answer = tokio::time::timeout(self.wait_max, self.checks.ask(digest, attempt)).await;
+        let Ok(Some(is_correct)) = answer else {
+            return Err(LoginRefused::Busy);
+        };
+        if !is_correct {
             return Ok(false);
         }
+
         let mut verified = self.verified.lock();
         if verified.len() >= self.verified_max {
             verified.clear();
         }
-        verified.insert(proof);
+        verified.insert(digest);
         Ok(true)
     }
 
     /// The cache key of a login. It needs this process's secret key, so the timing of a cache
     /// lookup reveals nothing about the password.
-    fn proof(&self, user: &[u8], scope: &[u8], password: &Secret) -> Proof {
+    fn login_digest(&self, user: &[u8], scope: &[u8], password: &Secret) -> LoginDigest {
         let table = &*self.table();
         let catalog = &*self.catalog.read();
         let account = Directory { table, catalog }.account(user);
-        let [hash, keys] = account.map(Account::marks).unwrap_or_default();
+        let [hash, keys] = account.map(Account::fingerprint_input).unwrap_or_default();
         let Ok(mut mac) = Blake2bMac512::new_from_slice(&self.cache_key) else {
             // Unreachable: the key has the length that the type requires.
             return [0; 64];
@@ -279,7 +294,8 @@ impl Account<'_> {
     /// As [`Users::stamp`], but the same on all nodes that store the same hash. It does not help to
     /// guess a password, because that needs the salt.
     pub(crate) fn password_digest(self) -> u64 {
-        let digest = ring::digest::digest(&ring::digest::SHA256, &self.marks().concat());
+        let digest =
+            ring::digest::digest(&ring::digest::SHA256, &self.fingerprint_input().concat());
         digest
             .as_ref()
             .first_chunk()

@@ -26,7 +26,8 @@ use crate::driver::Node;
 const VERSION: u8 = 1;
 const UNREADABLE: &str = "the login cannot be verified by the new leader";
 
-/// `None` if no other node could rebuild the identity, or if its user is deleted.
+/// Encodes an identity as a voucher. Returns `None` if no other node could rebuild the identity, or
+/// if its user is deleted.
 pub fn issue(node: &Node, identity: &Identity) -> Option<Vec<u8>> {
     Verifier::of(node).issue(identity)
 }
@@ -82,6 +83,7 @@ impl<'a> Verifier<'a> {
                 user.password = 0;
             }
         }
+
         let flags = [
             identity.stamp.is_some(),
             identity.expires_at_ms.is_some(),
@@ -90,6 +92,7 @@ impl<'a> Verifier<'a> {
             identity.is_certificate_only,
             identity.has_user_limits,
         ];
+
         // The nodes' own clocks are not comparable.
         let expiry_ms = identity.expires_at_ms.map_or(0, |at_ms| {
             at_ms
@@ -119,8 +122,8 @@ impl<'a> Verifier<'a> {
             self.check_user(&identity.name, user, protocol)?;
         }
         if !identity.is_anonymous {
-            let allowed = self.users.check_source_address(name, from);
-            allowed
+            self.users
+                .check_source_address(name, from)
                 .map_err(|_| format!("user '{}' may log in over loopback only", identity.name))?;
         }
         if identity.has_expired(self.clock) {
@@ -129,11 +132,13 @@ impl<'a> Verifier<'a> {
         Ok(identity)
     }
 
-    /// A login from before its password was cleared stays outdated, so that it ends no hold.
-    fn stamp(&self, name: &[u8], then: Incarnation) -> Option<PasswordFingerprint> {
-        let is_cleared = self.users.look(|all| match all.account(name) {
+    /// Returns the password fingerprint for a rebuilt identity. A login from before its password
+    /// was cleared stays outdated, so that it ends no hold.
+    fn stamp(&self, name: &[u8], at_login: Incarnation) -> Option<PasswordFingerprint> {
+        let is_cleared = self.users.look(|directory| match directory.account(name) {
             Some(account @ Account::Catalog(user)) => {
-                user.password == StoredPassword::None && account.password_digest() != then.password
+                user.password == StoredPassword::None
+                    && account.password_digest() != at_login.password
             }
             _ => false,
         });
@@ -144,7 +149,8 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    /// `None` also if this node lacks the backend that granted the permissions.
+    /// Decodes a voucher. Returns `None` if it is malformed, or if this node lacks the backend that
+    /// granted the permissions.
     fn decode(&self, voucher: &[u8]) -> Option<(Identity, Option<Incarnation>)> {
         let reader = &mut Reader::new(voucher.strip_prefix(&[VERSION])?);
         let name = read_name(reader)?;
@@ -171,6 +177,7 @@ impl<'a> Verifier<'a> {
                 self.backends.restore_authority(kind, encoded)?
             }
         };
+
         let identity = Identity {
             expires_at_ms: expires.then(|| self.clock.at_system_ms(expiry_ms)),
             is_anonymous,
@@ -184,26 +191,31 @@ impl<'a> Verifier<'a> {
         Some((identity, user))
     }
 
-    /// As on a single node, a new password closes only MQTT connections, and only if the settings or
-    /// their files define the user.
-    fn check_user(&self, name: &Name, then: Incarnation, protocol: Protocol) -> Result<(), String> {
-        let now = self.incarnation(name);
-        let Some(now) = now.filter(|now| now.deletion == then.deletion) else {
+    /// Checks that an internal user may stay connected. As on a single node, a new password closes
+    /// only MQTT connections, and only if the settings or their files define the user.
+    fn check_user(
+        &self,
+        name: &Name,
+        at_login: Incarnation,
+        protocol: Protocol,
+    ) -> Result<(), String> {
+        let current = self.incarnation(name);
+        let Some(current) = current.filter(|current| current.deletion == at_login.deletion) else {
             return Err(format!("user '{name}' is deleted"));
         };
+
         let user = name.as_bytes();
         if !protocol.is_mqtt() {
-            let is_refused = self.users.is_mqtt_only(user);
-            return if is_refused {
-                Err(LoginRefused::MqttOnly.advice().to_owned())
-            } else {
-                Ok(())
-            };
+            if self.users.is_mqtt_only(user) {
+                return Err(LoginRefused::MqttOnly.advice().to_owned());
+            }
+            return Ok(());
         }
+
         let is_of_catalog = self
             .users
-            .look(|all| matches!(all.account(user), Some(Account::Catalog(_))));
-        if !is_of_catalog && now.password != then.password {
+            .look(|directory| matches!(directory.account(user), Some(Account::Catalog(_))));
+        if !is_of_catalog && current.password != at_login.password {
             return Err(format!(
                 "user '{name}' has another password hash on the new leader"
             ));
@@ -211,12 +223,17 @@ impl<'a> Verifier<'a> {
         Ok(())
     }
 
-    /// `None` for an unknown user.
+    /// Returns the current incarnation of a user, or `None` for an unknown user.
     fn incarnation(&self, name: &Name) -> Option<Incarnation> {
-        self.users.look(|all| {
+        self.users.look(|directory| {
             Some(Incarnation {
-                deletion: all.catalog.deleted_users.get([name]).copied().unwrap_or(0),
-                password: all.account(name.as_bytes())?.password_digest(),
+                deletion: directory
+                    .catalog
+                    .deleted_users
+                    .get([name])
+                    .copied()
+                    .unwrap_or(0),
+                password: directory.account(name.as_bytes())?.password_digest(),
             })
         })
     }

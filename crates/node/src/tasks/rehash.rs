@@ -21,7 +21,7 @@ pub(crate) async fn rehash_loop(node: Arc<Node>) {
             node.backends.rehashes().waiting.lock().pop_first()
         else {
             tokio::select! {
-                () = node.backends.rehashes().came.notified() => {}
+                () = node.backends.rehashes().added.notified() => {}
                 _ = stopping.changed() => {}
             }
             continue;

@@ -18,20 +18,24 @@ use parking_lot::Mutex;
 /// Login counters, and the recent wrong passwords of each address and user.
 #[derive(Default)]
 pub struct Logins {
-    counts: Mutex<BTreeMap<Protocol, (u64, u64)>>,
+    counts: Mutex<BTreeMap<Protocol, LoginCounts>>,
     /// The same counts by source. `None` unless that is enabled.
-    sources: Mutex<Option<BTreeMap<Source, (u64, u64)>>>,
+    sources: Mutex<Option<BTreeMap<Source, LoginCounts>>>,
     /// Recent wrong passwords, keyed by a hash of address and user.
     guesses: Mutex<HashMap<u64, Guesses>>,
     pub(crate) hasher: RandomState,
-    lines: RateLimiter,
+    log_limiter: RateLimiter,
     /// Refusals since the last one that was logged.
     not_logged: AtomicU64,
 }
 
+/// The numbers of successful and of failed logins.
+type LoginCounts = (u64, u64);
+
 /// The address, user name and protocol of a login.
 type Source = (IpAddr, String, Protocol);
 
+/// The hashes of the passwords that one address has tried for one user in the current window.
 #[derive(Default)]
 struct Guesses {
     until_ms: u64,
@@ -51,18 +55,21 @@ impl Logins {
 
     pub fn count(&self, protocol: Protocol, has_succeeded: bool) {
         let mut counts = self.counts.lock();
-        let (succeeded, failed) = counts.entry(protocol).or_default();
-        *(if has_succeeded { succeeded } else { failed }) += 1;
+        increment(counts.entry(protocol).or_default(), has_succeeded);
     }
 
     /// Starts or stops counting by source. Stopping discards those counts.
     pub fn track_sources(&self, is_on: bool) {
         let mut sources = self.sources.lock();
-        *sources = is_on.then(|| sources.take().unwrap_or_default());
+        if is_on {
+            sources.get_or_insert_default();
+        } else {
+            *sources = None;
+        }
     }
 
     /// The successful and failed logins of each source.
-    pub fn source_counts(&self) -> BTreeMap<Source, (u64, u64)> {
+    pub fn source_counts(&self) -> BTreeMap<Source, LoginCounts> {
         self.sources.lock().clone().unwrap_or_default()
     }
 
@@ -73,18 +80,17 @@ impl Logins {
         protocol: Protocol,
         has_succeeded: bool,
     ) {
-        if let Some(all) = self.sources.lock().as_mut() {
+        if let Some(sources) = self.sources.lock().as_mut() {
             let source = (from, text_of(user.as_bytes()), protocol);
-            if all.len() < SOURCES_MAX || all.contains_key(&source) {
-                let (succeeded, failed) = all.entry(source).or_default();
-                *(if has_succeeded { succeeded } else { failed }) += 1;
+            if sources.len() < SOURCES_MAX || sources.contains_key(&source) {
+                increment(sources.entry(source).or_default(), has_succeeded);
             }
         }
     }
 
     /// Logs a refused login, at most 100 in ten seconds. The next line counts those left out.
     pub fn log_refusal(&self, uptime_ms: u64, fields: &[log::Field<'_>]) {
-        if !self.lines.take_over(10, uptime_ms) {
+        if !self.log_limiter.take_over(10, uptime_ms) {
             self.not_logged.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -96,34 +102,41 @@ impl Logins {
         log::warn("login refused", &fields);
     }
 
-    /// Records a password guess. Returns false if the password is new and `most` different ones
-    /// were already tried in the current window.
-    pub(crate) fn count_guess(&self, who: u64, password: u64, now_ms: u64, most: usize) -> bool {
-        let mut all = self.guesses.lock();
-        if all.len() >= GUESSERS_MAX {
-            make_room(&mut all, now_ms);
+    /// Records a password guess. Returns false if the password is new and `guesses_max` different
+    /// ones were already tried in the current window.
+    pub(crate) fn count_guess(
+        &self,
+        guesser: u64,
+        password: u64,
+        now_ms: u64,
+        guesses_max: usize,
+    ) -> bool {
+        let mut table = self.guesses.lock();
+        if table.len() >= GUESSERS_MAX {
+            make_room(&mut table, now_ms);
         }
-        let own = all.entry(who).or_default();
-        if own.until_ms <= now_ms {
-            own.until_ms = now_ms + WINDOW_MS;
-            own.passwords.clear();
+        let guesses = table.entry(guesser).or_default();
+        if guesses.until_ms <= now_ms {
+            guesses.until_ms = now_ms + WINDOW_MS;
+            guesses.passwords.clear();
         }
-        if own.passwords.contains(&password) {
+        if guesses.passwords.contains(&password) {
             return true;
         }
-        let is_allowed = own.passwords.len() < most;
+        let is_allowed = guesses.passwords.len() < guesses_max;
         if is_allowed {
-            own.passwords.push(password);
+            guesses.passwords.push(password);
         }
         is_allowed
     }
 
-    pub(crate) fn forget_guess(&self, who: u64, password: u64) {
-        let mut all = self.guesses.lock();
-        if let Some(own) = all.get_mut(&who) {
-            own.passwords.retain(|other| *other != password);
-            if own.passwords.is_empty() {
-                all.remove(&who);
+    /// Stops counting a password as a guess, after it was found to be correct.
+    pub(crate) fn forget_guess(&self, guesser: u64, password: u64) {
+        let mut table = self.guesses.lock();
+        if let Some(guesses) = table.get_mut(&guesser) {
+            guesses.passwords.retain(|other| *other != password);
+            if guesses.passwords.is_empty() {
+                table.remove(&guesser);
             }
         }
     }
@@ -138,12 +151,23 @@ impl Logins {
     }
 }
 
+fn increment(counts: &mut LoginCounts, has_succeeded: bool) {
+    let (succeeded, failed) = counts;
+    if has_succeeded {
+        *succeeded += 1;
+    } else {
+        *failed += 1;
+    }
+}
+
 /// Shrinks the table to half its limit, removing the entries with the fewest guesses first.
-fn make_room(all: &mut HashMap<u64, Guesses>, now_ms: u64) {
-    let mut least = 1;
-    while all.len() > GUESSERS_MAX / 2 {
-        all.retain(|_, one| one.until_ms > now_ms && one.passwords.len() >= least);
-        least *= 2;
+fn make_room(table: &mut HashMap<u64, Guesses>, now_ms: u64) {
+    let mut guesses_min = 1;
+    while table.len() > GUESSERS_MAX / 2 {
+        table.retain(|_, guesses| {
+            guesses.until_ms > now_ms && guesses.passwords.len() >= guesses_min
+        });
+        guesses_min *= 2;
     }
 }
 

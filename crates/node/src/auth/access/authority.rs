@@ -41,18 +41,18 @@ pub enum AuthorityKind {
 
 impl AuthorityKind {
     pub(crate) fn from_number(number: u8) -> Option<Self> {
-        let all = [Self::Account, Self::Scopes, Self::WebService];
-        all.into_iter().find(|kind| *kind as u8 == number)
+        let kinds = [Self::Account, Self::Scopes, Self::WebService];
+        kinds.into_iter().find(|kind| *kind as u8 == number)
     }
 }
 
 /// The source of one user's permissions. Connections cache its answers.
 pub trait Authority: Send + Sync {
     /// Returns the answer if it is available without waiting. The caller may hold a shard's lock.
-    fn answer(&self, ask: PermissionCheck<'_>) -> Option<bool>;
+    fn answer(&self, check: PermissionCheck<'_>) -> Option<bool>;
 
     /// Fetches an answer that [`Authority::answer`] does not have, in bounded time.
-    fn look_up<'a>(&'a self, _ask: PermissionCheck<'a>) -> Lookup<'a> {
+    fn look_up<'a>(&'a self, _check: PermissionCheck<'a>) -> Lookup<'a> {
         Box::pin(std::future::ready(Some(false)))
     }
 
@@ -61,8 +61,8 @@ pub trait Authority: Send + Sync {
         None
     }
 
-    /// If the answers depend only on the node's catalog: the user whose permissions apply, and
-    /// whether the client is anonymous.
+    /// Returns the user whose permissions apply, and whether the client is anonymous. Returns
+    /// `None` unless the answers depend only on the node's catalog.
     fn account(&self) -> Option<(&menzil_model::Name, bool)> {
         None
     }

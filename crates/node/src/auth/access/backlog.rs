@@ -1,6 +1,6 @@
 //! The permissions on the queue of an MQTT shared subscription.
 //!
-//! Invariant: reading or deleting `mqtt.share/GROUP/FILTER` needs what reading its filter needs.
+//! Invariant: reading or deleting `mqtt.share/GROUP/FILTER` requires permission to read the filter.
 //! Connections, the HTTP API and owners all ask through [`BacklogAuthority`].
 
 use std::sync::Arc;
@@ -49,52 +49,56 @@ impl BacklogAuthority {
     }
 
     /// The check of the queue, followed by those of a binding with this key.
-    fn checks<'a>(&'a self, ask: PermissionCheck<'a>, key: &'a [u8]) -> [PermissionCheck<'a>; 3] {
+    fn checks<'a>(&'a self, check: PermissionCheck<'a>, key: &'a [u8]) -> [PermissionCheck<'a>; 3] {
         let exchange = self.topics.exchange.as_bytes();
-        let right = Right::Read;
+
         let topic = Subject::Topic {
             exchange,
             key,
-            right,
+            right: Right::Read,
         };
-        [ask.subject, Subject::exchange(exchange, right), topic]
-            .map(|subject| PermissionCheck { subject, ..ask })
+        [
+            check.subject,
+            Subject::exchange(exchange, Right::Read),
+            topic,
+        ]
+        .map(|subject| PermissionCheck { subject, ..check })
     }
 
-    async fn ask_inner(&self, ask: PermissionCheck<'_>) -> Option<bool> {
-        match self.inner.answer(ask) {
+    async fn ask_inner(&self, check: PermissionCheck<'_>) -> Option<bool> {
+        match self.inner.answer(check) {
             Some(answer) => Some(answer),
-            None => self.inner.look_up(ask).await,
+            None => self.inner.look_up(check).await,
         }
     }
 }
 
 impl Authority for BacklogAuthority {
-    fn answer(&self, ask: PermissionCheck<'_>) -> Option<bool> {
-        let Some(filter) = guarded_filter(ask.subject) else {
-            return self.inner.answer(ask);
+    fn answer(&self, check: PermissionCheck<'_>) -> Option<bool> {
+        let Some(filter) = guarded_filter(check.subject) else {
+            return self.inner.answer(check);
         };
-        let Some(key) = self.permitted_key(ask.subject, &filter) else {
+        let Some(key) = self.permitted_key(check.subject, &filter) else {
             return Some(false);
         };
-        for check in self.checks(ask, &key) {
-            if !self.inner.answer(check)? {
+        for required in self.checks(check, &key) {
+            if !self.inner.answer(required)? {
                 return Some(false);
             }
         }
         Some(true)
     }
 
-    fn look_up<'a>(&'a self, ask: PermissionCheck<'a>) -> Lookup<'a> {
-        let Some(filter) = guarded_filter(ask.subject) else {
-            return self.inner.look_up(ask);
+    fn look_up<'a>(&'a self, check: PermissionCheck<'a>) -> Lookup<'a> {
+        let Some(filter) = guarded_filter(check.subject) else {
+            return self.inner.look_up(check);
         };
         Box::pin(async move {
-            let Some(key) = self.permitted_key(ask.subject, &filter) else {
+            let Some(key) = self.permitted_key(check.subject, &filter) else {
                 return Some(false);
             };
-            for check in self.checks(ask, &key) {
-                if !self.ask_inner(check).await? {
+            for required in self.checks(check, &key) {
+                if !self.ask_inner(required).await? {
                     return Some(false);
                 }
             }

@@ -82,7 +82,7 @@ impl Identity {
         } = self;
         authority
             .account()
-            .is_some_and(|own| other.authority.account() == Some(own))
+            .is_some_and(|account| other.authority.account() == Some(account))
             && *name == other.name
             && *tags == other.tags
             && *expires_at_ms == other.expires_at_ms
@@ -96,18 +96,18 @@ impl Identity {
     }
 
     /// Checks a permission, waiting for a backend if needed. `None` if the backend is unreachable.
-    pub async fn may(&self, users: &Users, ask: PermissionCheck<'_>) -> Option<bool> {
+    pub async fn may(&self, users: &Users, check: PermissionCheck<'_>) -> Option<bool> {
         let authority = BacklogAuthority::new(users, self);
-        match authority.answer(ask) {
+        match authority.answer(check) {
             Some(answer) => Some(answer),
-            None => authority.look_up(ask).await,
+            None => authority.look_up(check).await,
         }
     }
 
     /// Checks a permission without waiting. Denies it if a backend or the topic rules would have to
     /// be asked.
-    pub fn may_now(&self, ask: PermissionCheck<'_>) -> bool {
-        guarded_filter(ask.subject).is_none() && self.authority.answer(ask) == Some(true)
+    pub fn may_now(&self, check: PermissionCheck<'_>) -> bool {
+        guarded_filter(check.subject).is_none() && self.authority.answer(check) == Some(true)
     }
 
     /// Returns this identity with its current tags. `None` if it has expired, or if its user was

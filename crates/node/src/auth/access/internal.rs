@@ -46,19 +46,19 @@ impl Internal {
         })
     }
 
-    fn permission<'a>(&self, all: Directory<'a>, vhost: &[u8]) -> Option<&'a Permission> {
+    fn permission<'a>(&self, directory: Directory<'a>, vhost: &[u8]) -> Option<&'a Permission> {
         if self.is_anonymous {
-            all.anonymous_permission(self.user.as_bytes(), vhost)
+            directory.anonymous_permission(self.user.as_bytes(), vhost)
         } else {
-            all.permission(self.user.as_bytes(), vhost)
+            directory.permission(self.user.as_bytes(), vhost)
         }
     }
 
-    fn allows(&self, all: Directory<'_>, ask: PermissionCheck<'_>) -> bool {
-        let Some(permission) = self.permission(all, ask.vhost) else {
+    fn allows(&self, directory: Directory<'_>, check: PermissionCheck<'_>) -> bool {
+        let Some(permission) = self.permission(directory, check.vhost) else {
             return false;
         };
-        match ask.subject {
+        match check.subject {
             Subject::VirtualHost => true,
             Subject::Queue(name, right) | Subject::Exchange(name, right) => {
                 permission.allows(right, name)
@@ -68,37 +68,36 @@ impl Internal {
                 key,
                 right,
             } => {
-                let said =
-                    all.catalog
-                        .topic_permissions
-                        .get([self.user.as_bytes(), ask.vhost, exchange]);
-                let expression = said.map(|said| {
-                    if right == Right::Read {
-                        &said.read
-                    } else {
-                        &said.write
-                    }
-                });
-                expression.is_none_or(|expression| self.allows_key(expression, ask, key))
+                let entry_key = [self.user.as_bytes(), check.vhost, exchange];
+                let Some(topics) = directory.catalog.topic_permissions.get(entry_key) else {
+                    return true;
+                };
+                let expression = if right == Right::Read {
+                    &topics.read
+                } else {
+                    &topics.write
+                };
+                self.allows_key(expression, check, key)
             }
         }
     }
 
-    fn allows_key(&self, expression: &Expression, ask: PermissionCheck<'_>, key: &[u8]) -> bool {
+    fn allows_key(&self, expression: &Expression, check: PermissionCheck<'_>, key: &[u8]) -> bool {
         if !expression.has_variables() {
             return expression.is_match(key);
         }
-        let client_id = ask.client_id.filter(|id| id.len() <= Name::BYTES_MAX);
-        let filled = expression.filled([Some(self.user.as_bytes()), Some(ask.vhost), client_id]);
+        let client_id = check.client_id.filter(|id| id.len() <= Name::BYTES_MAX);
+        let filled = expression.filled([Some(self.user.as_bytes()), Some(check.vhost), client_id]);
         let mut last = self.filled.lock();
+        // An equal expression is kept, because it is already compiled.
         last.take_if(|last| *last != filled);
         last.get_or_insert(filled).is_match(key)
     }
 }
 
 impl Authority for Internal {
-    fn answer(&self, ask: PermissionCheck<'_>) -> Option<bool> {
-        Some(self.users.look(|all| self.allows(all, ask)))
+    fn answer(&self, check: PermissionCheck<'_>) -> Option<bool> {
+        Some(self.users.look(|directory| self.allows(directory, check)))
     }
 
     fn tags(&self) -> Option<Tags> {
@@ -120,17 +119,20 @@ impl Authority for Internal {
     }
 
     fn allows_everything(&self, vhost: &[u8]) -> bool {
-        self.users.look(|all| {
-            let mut topics = all.catalog.topic_permissions.under(self.user.as_bytes());
-            self.permission(all, vhost)
+        self.users.look(|directory| {
+            let mut topics = directory
+                .catalog
+                .topic_permissions
+                .under(self.user.as_bytes());
+            self.permission(directory, vhost)
                 .is_some_and(Permission::is_everything)
                 && topics.all(|([_, other, _], _)| other.as_bytes() != vhost)
         })
     }
 
     fn allows_some_name(&self, vhost: &[u8], right: Right) -> bool {
-        self.users.look(|all| {
-            self.permission(all, vhost)
+        self.users.look(|directory| {
+            self.permission(directory, vhost)
                 .is_some_and(|permission| !permission.of(right).is_nothing())
         })
     }
@@ -138,7 +140,7 @@ impl Authority for Internal {
     fn allows_every_topic(&self, vhost: &[u8], exchange: &[u8]) -> bool {
         let key = [self.user.as_bytes(), vhost, exchange];
         self.users
-            .look(|all| all.catalog.topic_permissions.get(key).is_none())
+            .look(|directory| directory.catalog.topic_permissions.get(key).is_none())
     }
 }
 

@@ -67,14 +67,13 @@ impl Owner {
         if identity.stamp.is_some() && identity.authority.tags().is_some() {
             return Ok(Some(menzil_model::text_of(identity.name.as_bytes())));
         }
-        self.check_tag(Tag::Administrator)
-            .map(|()| None)
-            .map_err(|_| {
-                self.refuse(
-                    "comes from an authentication backend, and this definition outlives the login: \
-                 use an administrator, or a user that is stored in Menzil",
-                )
-            })
+        if self.is_administrator() {
+            return Ok(None);
+        }
+        Err(self.refuse(
+            "comes from an authentication backend, and this definition outlives the login: \
+             use an administrator, or a user that is stored in Menzil",
+        ))
     }
 
     pub fn is_administrator(&self) -> bool {
@@ -89,13 +88,14 @@ impl Owner {
     /// Whether the user may read every queue of a virtual host, including future ones.
     pub(crate) fn reads_everything(&self, vhost: &[u8]) -> bool {
         self.may_do_everything(vhost)
-            || self.users.look(|all| {
-                let permission = all.permission(self.identity.name.as_bytes(), vhost);
+            || self.users.look(|directory| {
+                let permission = directory.permission(self.identity.name.as_bytes(), vhost);
                 permission.is_some_and(|permission| permission.read.is_everything())
             })
     }
 
-    /// Read permission on every name that a pattern matches, including those of future objects.
+    /// Checks that the user may read every name that a pattern matches, including those of future
+    /// objects.
     pub fn check_reads_all(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
         if self.may_do_everything(vhost) {
             return Ok(());
@@ -103,16 +103,17 @@ impl Owner {
         self.creator()?;
         let read = self
             .users
-            .look(|all| {
-                let permission = all.permission(self.identity.name.as_bytes(), vhost);
+            .look(|directory| {
+                let permission = directory.permission(self.identity.name.as_bytes(), vhost);
                 permission.map(|permission| permission.read.clone())
             })
-            .ok_or_else(|| self.lacks(vhost, Subject::VirtualHost))?;
+            .ok_or_else(|| self.missing_permission(vhost, Subject::VirtualHost))?;
         if read.is_everything() {
             return Ok(());
         }
-        let own = if read.is_nothing() { "^$" } else { read.text() };
-        let why = match Inclusion::of(pattern, own.as_bytes()) {
+
+        let permitted = if read.is_nothing() { "^$" } else { read.text() };
+        let reason = match Inclusion::of(pattern, permitted.as_bytes()) {
             Inclusion::Complete => return Ok(()),
             Inclusion::Lacks(name) => format!(
                 "also matches names such as '{}': narrow it (with ^ and \\.), or extend the \
@@ -124,19 +125,19 @@ impl Owner {
                 .to_owned(),
         };
         Err(self.refuse(format_args!(
-            "has the read permission '{own}' in vhost '{}', and the pattern {why}",
+            "has the read permission '{permitted}' in vhost '{}', and the pattern {reason}",
             Escaped(vhost)
         )))
     }
 
-    /// The topic permission to bind with `#` to every exchange whose name a pattern matches.
+    /// Checks that the user may bind with `#` to every exchange whose name a pattern matches.
     pub fn check_reads_all_topics(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
-        let restricted: Vec<Name> = self.users.look(|all| {
-            let own = all
+        let restricted: Vec<Name> = self.users.look(|directory| {
+            directory
                 .catalog
                 .topic_permissions
-                .under(self.identity.name.as_bytes());
-            own.filter(|([_, other, _], _)| other.as_bytes() == vhost)
+                .under(self.identity.name.as_bytes())
+                .filter(|([_, other, _], _)| other.as_bytes() == vhost)
                 .map(|([.., exchange], _)| exchange.clone())
                 .collect()
         });
@@ -172,46 +173,46 @@ impl Owner {
         )))
     }
 
-    /// The permissions that binding to an exchange with that key needs.
+    /// Checks that the user may bind to an exchange with this binding key.
     pub fn check_binds(&self, vhost: &[u8], exchange: &[u8], key: &[u8]) -> Result<(), Denial> {
-        let right = Right::Read;
-        self.check(vhost, Subject::exchange(exchange, right))?;
-        self.check(
-            vhost,
-            Subject::Topic {
-                exchange,
-                key,
-                right,
-            },
-        )
+        self.check(vhost, Subject::exchange(exchange, Right::Read))?;
+        let topic = Subject::Topic {
+            exchange,
+            key,
+            right: Right::Read,
+        };
+        self.check(vhost, topic)
     }
 
+    /// Checks one permission. Blocks the thread if a backend must be asked.
     pub fn check(&self, vhost: &[u8], subject: Subject<'_>) -> Result<(), Denial> {
-        let ask = PermissionCheck {
+        let check = PermissionCheck {
             subject,
             ..PermissionCheck::virtual_host(vhost)
         };
-        let look_up = || {
-            Handle::try_current()
-                .ok()?
-                .block_on(self.authority.look_up(ask))
-        };
-        match self.authority.answer(ask).or_else(look_up) {
+        let mut answer = self.authority.answer(check);
+        if answer.is_none()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            answer = runtime.block_on(self.authority.look_up(check));
+        }
+        match answer {
             Some(true) => Ok(()),
-            Some(false) => Err(self.lacks(vhost, subject)),
+            Some(false) => Err(self.missing_permission(vhost, subject)),
             None => Err(Denial::Unreachable),
         }
     }
 
-    /// Builds a denial that names the user, followed by `what`.
-    pub fn refuse(&self, what: impl fmt::Display) -> Denial {
-        Denial::Refused(format!("{} '{}' {what}", self.role, self.identity.name))
+    /// Builds a denial that names the user, followed by `reason`.
+    pub fn refuse(&self, reason: impl fmt::Display) -> Denial {
+        Denial::Refused(format!("{} '{}' {reason}", self.role, self.identity.name))
     }
 
-    fn lacks(&self, vhost: &[u8], subject: Subject<'_>) -> Denial {
+    /// Builds a denial that names the missing permission and the command that grants it.
+    fn missing_permission(&self, vhost: &[u8], subject: Subject<'_>) -> Denial {
         let permission =
             |right: Right, name| format!("{} permission on '{}'", right.name(), Escaped(name));
-        let (what, command) = match subject {
+        let (missing, command) = match subject {
             Subject::VirtualHost => ("access to".to_owned(), "set_permissions"),
             Subject::Queue(name, right) | Subject::Exchange(name, right) => {
                 (format!("{} in", permission(right, name)), "set_permissions")
@@ -229,21 +230,23 @@ impl Owner {
                 "set_topic_permissions",
             ),
         };
+
         let hint = match subject {
             Subject::Queue(name, _) => shared_queue_hint(name),
             Subject::VirtualHost | Subject::Exchange(..) | Subject::Topic { .. } => "",
         };
+
         let vhost = Escaped(vhost);
         let is_known = self
             .users
-            .look(|all| all.account(self.identity.name.as_bytes()).is_some());
+            .look(|directory| directory.account(self.identity.name.as_bytes()).is_some());
         if is_known {
             self.refuse(format_args!(
-                "has no {what} vhost '{vhost}': grant it with `menzil ctl {command}`{hint}"
+                "has no {missing} vhost '{vhost}': grant it with `menzil ctl {command}`{hint}"
             ))
         } else {
             self.refuse(format_args!(
-                "has no {what} vhost '{vhost}', and was deleted or is not stored in Menzil"
+                "has no {missing} vhost '{vhost}', and was deleted or is not stored in Menzil"
             ))
         }
     }
@@ -252,7 +255,7 @@ impl Owner {
 impl fmt::Display for Denial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Refused(why) => why,
+            Self::Refused(reason) => reason,
             Self::Unreachable => "the authorization backend is unreachable",
         })
     }

@@ -49,7 +49,8 @@ impl Recheck {
         }
     }
 
-    /// When this is ready, the caller must forget all answers and review the session.
+    /// Waits for the time of the next review. When this is ready, the caller must forget all
+    /// answers and review the session.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let delay = if self.is_urgent {
             CONFIRMATION_DELAY

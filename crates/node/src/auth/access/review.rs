@@ -14,8 +14,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 /// How long deliveries continue while a review lacks an answer.
 const GRACE_PERIOD: Duration = Duration::from_mins(5);
 
+/// After a failed lookup, the next one waits for this delay and a random part of the jitter.
+const RETRY_DELAY_MS: u64 = 1000;
+const RETRY_JITTER_MS: u128 = 4000;
+
 /// Reviews leave 8 of a backend's 32 concurrent requests to logins and clients' requests.
-static TURNS: Semaphore = Semaphore::const_new(24);
+static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(24);
 
 /// An encoded permission check.
 pub(super) type Key = Box<[u8]>;
@@ -31,8 +35,8 @@ pub(super) struct Review {
     current: Key,
     /// At most one task, which looks up `current`.
     lookup: JoinSet<Option<bool>>,
-    has_failed: bool,
-    has_changed: bool,
+    has_last_failed: bool,
+    has_new_answers: bool,
 }
 
 pub(super) enum Progress {
@@ -50,8 +54,8 @@ impl Review {
             due: Instant::now() + GRACE_PERIOD,
             current: Key::default(),
             lookup: JoinSet::new(),
-            has_failed: false,
-            has_changed: false,
+            has_last_failed: false,
+            has_new_answers: false,
         }
     }
 
@@ -64,6 +68,7 @@ impl Review {
         }
     }
 
+    /// Looks up the unknown checks one at a time, and reports each answer.
     pub(super) fn poll<F>(
         &mut self,
         cx: &mut Context<'_>,
@@ -75,9 +80,9 @@ impl Review {
         loop {
             if let Some(outcome) = ready!(self.lookup.poll_join_next(cx)) {
                 let answer = outcome.ok().flatten();
-                self.has_failed = answer.is_none();
+                self.has_last_failed = answer.is_none();
                 if let Some(answer) = answer {
-                    self.has_changed = true;
+                    self.has_new_answers = true;
                     self.unknown.remove(&self.current);
                     self.answers.insert(self.current.clone(), answer);
                     return Poll::Ready(Progress::Answer(self.current.clone(), answer));
@@ -87,8 +92,8 @@ impl Review {
                 self.is_overdue = true;
                 return Poll::Ready(Progress::Changed);
             }
-            if (self.has_failed || self.unknown.is_empty()) && std::mem::take(&mut self.has_changed)
-            {
+            if (self.has_last_failed || self.unknown.is_empty()) && self.has_new_answers {
+                self.has_new_answers = false;
                 return Poll::Ready(Progress::Changed);
             }
             let Some(next) = self.next_check() else {
@@ -99,8 +104,8 @@ impl Review {
         }
     }
 
-    /// The order is random, so that neither frequent reloads nor a check that keeps failing can
-    /// keep another from being made.
+    /// Chooses the next check to look up. The order is random, so that neither frequent reloads nor
+    /// a check that keeps failing can keep another from being made.
     fn next_check(&self) -> Option<&Key> {
         let count = u128::try_from(self.unknown.len()).ok()?;
         let start = usize::try_from(entropy().checked_rem(count)?).ok()?;
@@ -113,21 +118,21 @@ impl Review {
     }
 
     fn start(&mut self, lookup: impl Future<Output = Option<bool>> + Send + 'static) {
-        let has_failed = self.has_failed;
-        let in_turn = async move {
-            if has_failed {
-                let jitter_ms = u64::try_from(entropy() % 4000).unwrap_or(0);
-                sleep(Duration::from_millis(1000 + jitter_ms)).await;
+        let has_last_failed = self.has_last_failed;
+        let task = async move {
+            if has_last_failed {
+                let jitter_ms = u64::try_from(entropy() % RETRY_JITTER_MS).unwrap_or(0);
+                sleep(Duration::from_millis(RETRY_DELAY_MS + jitter_ms)).await;
             }
-            let _turn = TURNS.acquire().await.ok()?;
+            let _permit = LOOKUP_PERMITS.acquire().await.ok()?;
             lookup.await
         };
         if self.is_overdue {
-            self.lookup.spawn(in_turn);
+            self.lookup.spawn(task);
         } else {
             let due = self.due;
             self.lookup
-                .spawn(async move { timeout_at(due, in_turn).await.ok()? });
+                .spawn(async move { timeout_at(due, task).await.ok()? });
         }
     }
 }

@@ -33,7 +33,7 @@ pub(super) struct WebService {
 }
 
 /// A user whom the web service has accepted.
-struct Admitted {
+struct AcceptedUser {
     service: Arc<WebService>,
     name: Name,
     tags: String,
@@ -44,44 +44,46 @@ type Form<'a> = Vec<(&'static str, &'a [u8])>;
 
 impl WebService {
     pub(super) fn new(settings: &Settings) -> Result<Arc<Self>, String> {
-        let own = &settings.auth_http;
+        let config = &settings.auth_http;
         let url = |key: &str, text: Option<&str>| {
             text.map(|text| http_client::url(&format!("auth_http.{key}"), text))
                 .transpose()
         };
+
         let gives_rights = settings
             .auth_backends
             .iter()
             .chain(&settings.http_auth_backends)
             .any(|entry| entry.ends_with("http"));
-        if gives_rights && (own.vhost_path.is_none() || own.resource_path.is_none()) {
+        if gives_rights && (config.vhost_path.is_none() || config.resource_path.is_none()) {
             return Err(
                 "[auth_http] needs vhost_path and resource_path, unless another backend provides \
                  permissions, as in \"http+internal\""
                     .into(),
             );
         }
+
         let tls = ClientOptions {
             table: "auth_http",
-            ca: own.ca.as_deref(),
-            certificate: own.certificate.as_deref(),
-            key: own.key.as_deref(),
-            key_password: own.key_password.as_deref(),
+            ca: config.ca.as_deref(),
+            certificate: config.certificate.as_deref(),
+            key: config.key.as_deref(),
+            key_password: config.key_password.as_deref(),
         };
         Ok(Arc::new(Self {
             remote: Remote::new("http", settings, tls)?.with_pool(),
-            is_get: match own.http_method.as_deref() {
+            is_get: match config.http_method.as_deref() {
                 None | Some("post") => false,
                 Some("get") => true,
                 Some(_) => return Err("auth_http.http_method must be \"post\" or \"get\"".into()),
             },
             user: http_client::url(
                 "auth_http.user_path",
-                own.user_path.as_deref().unwrap_or_default(),
+                config.user_path.as_deref().unwrap_or_default(),
             )?,
-            vhost: url("vhost_path", own.vhost_path.as_deref())?,
-            resource: url("resource_path", own.resource_path.as_deref())?,
-            topic: url("topic_path", own.topic_path.as_deref())?,
+            vhost: url("vhost_path", config.vhost_path.as_deref())?,
+            resource: url("resource_path", config.resource_path.as_deref())?,
+            topic: url("topic_path", config.topic_path.as_deref())?,
         }))
     }
 
@@ -97,11 +99,12 @@ impl WebService {
             .ok_or(Credentials)
     }
 
+    /// Sends an encoded form. Returns the tags for `allow`, and `None` for `deny`.
     async fn submit(&self, url: &Uri, form: String) -> Result<Option<Tags>, Failure> {
         let body = if self.is_get {
-            let joint = if url.query().is_some() { '&' } else { '?' };
+            let separator = if url.query().is_some() { '&' } else { '?' };
             self.remote
-                .fetch(&format!("{url}{joint}{form}").parse()?, None)
+                .fetch(&format!("{url}{separator}{form}").parse()?, None)
                 .await?
         } else {
             self.remote.fetch(url, Some(form)).await?
@@ -119,9 +122,10 @@ impl WebService {
 impl Backend for Arc<WebService> {
     fn identify<'a>(&'a self, _: &'a Clock, claim: Claim<'a>) -> Verdict<'a> {
         Box::pin(async move {
-            let name = Name::new(claim.user)
-                .filter(|_| !claim.user.is_empty())
-                .ok_or(Credentials)?;
+            if claim.user.is_empty() {
+                return Err(Credentials);
+            }
+            let name = Name::new(claim.user).ok_or(Credentials)?;
             let mut form = vec![("username", claim.user)];
             match claim.proof {
                 // Many form parsers treat an empty field as absent, and an absent password means
@@ -136,13 +140,13 @@ impl Backend for Arc<WebService> {
                 form.extend([("vhost", session.vhost), ("client_id", session.client_id)]);
             }
             let tags = self.ask(&self.user, form).await?;
-            let admitted = Admitted {
+            let user = AcceptedUser {
                 service: Self::clone(self),
                 name: name.clone(),
                 tags: tags.names().join(" "),
                 from: claim.from.to_canonical(),
             };
-            Ok(Identity::new(name, tags, Arc::new(admitted)))
+            Ok(Identity::new(name, tags, Arc::new(user)))
         })
     }
 
@@ -151,7 +155,7 @@ impl Backend for Arc<WebService> {
             return None;
         }
         let reader = &mut Reader::new(encoded);
-        Some(Arc::new(Admitted {
+        Some(Arc::new(AcceptedUser {
             service: Self::clone(self),
             name: read_name(reader)?,
             tags: str::from_utf8(reader.long_string().ok()?).ok()?.to_owned(),
@@ -160,7 +164,7 @@ impl Backend for Arc<WebService> {
     }
 }
 
-impl Authority for Admitted {
+impl Authority for AcceptedUser {
     fn encode(&self, out: &mut Vec<u8>) -> Option<AuthorityKind> {
         out.put_short_string(self.name.as_bytes());
         out.put_long_string(self.tags.as_bytes());
@@ -168,43 +172,51 @@ impl Authority for Admitted {
         Some(AuthorityKind::WebService)
     }
 
-    fn answer(&self, ask: PermissionCheck<'_>) -> Option<bool> {
-        (matches!(ask.subject, Subject::Topic { .. }) && self.service.topic.is_none())
-            .then_some(true)
+    fn answer(&self, check: PermissionCheck<'_>) -> Option<bool> {
+        // Without `topic_path`, every topic is allowed. All other checks need a request.
+        match check.subject {
+            Subject::Topic { .. } if self.service.topic.is_none() => Some(true),
+            Subject::VirtualHost
+            | Subject::Queue(..)
+            | Subject::Exchange(..)
+            | Subject::Topic { .. } => None,
+        }
     }
 
-    fn look_up<'a>(&'a self, ask: PermissionCheck<'a>) -> Lookup<'a> {
+    fn look_up<'a>(&'a self, check: PermissionCheck<'a>) -> Lookup<'a> {
         Box::pin(async move {
             let service = &self.service;
             let user = self.name.as_bytes();
             let ip = self.from.to_string();
-            let (url, mut form) = match ask.subject {
+            let (url, mut form) = match check.subject {
                 Subject::VirtualHost => (&service.vhost, vec![("ip", ip.as_bytes())]),
-                Subject::Queue(name, right) => (&service.resource, about(b"queue", name, right)),
+                Subject::Queue(name, right) => {
+                    (&service.resource, resource_form(b"queue", name, right))
+                }
                 Subject::Exchange(name, right) => {
-                    (&service.resource, about(b"exchange", name, right))
+                    (&service.resource, resource_form(b"exchange", name, right))
                 }
                 Subject::Topic {
                     exchange,
                     key,
                     right,
                 } => {
-                    let mut form = about(b"topic", exchange, right);
+                    let mut form = resource_form(b"topic", exchange, right);
                     form.extend([
                         ("routing_key", key),
                         ("variable_map.username", user),
-                        ("variable_map.vhost", ask.vhost),
+                        ("variable_map.vhost", check.vhost),
                     ]);
-                    form.extend(ask.client_id.map(|id| ("variable_map.client_id", id)));
+                    form.extend(check.client_id.map(|id| ("variable_map.client_id", id)));
                     (&service.topic, form)
                 }
             };
             form.extend([
                 ("username", user),
-                ("vhost", ask.vhost),
+                ("vhost", check.vhost),
                 ("tags", self.tags.as_bytes()),
             ]);
-            form.extend(ask.client_id.map(|id| ("client_id", id)));
+            form.extend(check.client_id.map(|id| ("client_id", id)));
             let Some(url) = url else { return Some(false) };
             match service.ask(url, form).await {
                 Err(LoginRefused::Unreachable) => None,
@@ -218,7 +230,7 @@ impl Authority for Admitted {
     }
 }
 
-fn about<'a>(resource: &'a [u8], name: &'a [u8], right: Right) -> Form<'a> {
+fn resource_form<'a>(resource: &'a [u8], name: &'a [u8], right: Right) -> Form<'a> {
     vec![
         ("resource", resource),
         ("name", name),

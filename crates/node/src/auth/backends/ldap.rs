@@ -41,54 +41,59 @@ struct Server {
 
 impl Directory {
     pub(super) fn new(settings: &Settings) -> Result<Self, String> {
-        let own = &settings.ldap;
-        let is_url = |url: &String| matches!(url.split_once("://"), Some(("ldap" | "ldaps", host)) if !host.is_empty());
-        if own.servers.is_empty() || !own.servers.iter().all(is_url) {
+        let config = &settings.ldap;
+
+        if config.servers.is_empty() || !config.servers.iter().all(|url| is_ldap_url(url)) {
             return Err("ldap.servers must be a list such as [\"ldaps://HOST\"]".into());
         }
         let server = |url: &String| Server {
             url: url.clone(),
             failed_at: Mutex::default(),
         };
+
         let tls = ClientOptions {
             table: "ldap",
-            ca: own.ca.as_deref(),
-            certificate: own.certificate.as_deref(),
-            key: own.key.as_deref(),
-            key_password: own.key_password.as_deref(),
+            ca: config.ca.as_deref(),
+            certificate: config.certificate.as_deref(),
+            key: config.key.as_deref(),
+            key_password: config.key_password.as_deref(),
         };
         Ok(Self {
-            servers: own.servers.iter().map(server).collect(),
-            use_starttls: own.use_starttls,
-            queries: Queries::new(own)?,
+            servers: config.servers.iter().map(server).collect(),
+            use_starttls: config.use_starttls,
+            queries: Queries::new(config)?,
             remote: Remote::new("ldap", settings, tls)?,
         })
     }
 
     /// The user's scopes, from the first server that answers; `None` if the login is refused.
-    async fn consult(&self, user: &str, proof: Proof<'_>) -> Result<Option<Vec<&str>>, Failure> {
+    async fn query_servers(
+        &self,
+        user: &str,
+        proof: Proof<'_>,
+    ) -> Result<Option<Vec<&str>>, Failure> {
         let mut servers: Vec<&Server> = self.servers.iter().collect();
-        servers.sort_by_cached_key(|server| server.failed_recently());
+        servers.sort_by_cached_key(|server| server.recent_failure());
         let start = Instant::now();
         let mut failures = Vec::new();
         for server in servers {
             // The servers that have not been tried share the remaining time.
             let untried = u32::try_from(self.servers.len() - failures.len())?;
             let share = self.remote.patience.saturating_sub(start.elapsed()) / untried;
-            let asked = Box::pin(self.ask(server, user, proof));
-            let why = match tokio::time::timeout(share, asked).await {
+            let query = Box::pin(self.ask(server, user, proof));
+            let reason = match tokio::time::timeout(share, query).await {
                 Ok(Ok(scopes)) => return Ok(scopes),
                 Ok(Err(failure)) => failure.to_string(),
                 Err(_) => "no response within its share of auth_timeout_seconds".to_owned(),
             };
-            if server.failed_recently().is_none() && untried > 1 {
+            if server.recent_failure().is_none() && untried > 1 {
                 log::warn(
                     "an LDAP server failed, trying the next",
-                    &[("server", &server.url), ("why", &why)],
+                    &[("server", &server.url), ("why", &reason)],
                 );
             }
             *server.failed_at.lock() = Some(Instant::now());
-            failures.push(format!("{}: {why}", server.url));
+            failures.push(format!("{}: {reason}", server.url));
         }
         Err(failures.join("; ").into())
     }
@@ -105,8 +110,15 @@ impl Directory {
     }
 }
 
+fn is_ldap_url(url: &str) -> bool {
+    match url.split_once("://") {
+        Some(("ldap" | "ldaps", host)) => !host.is_empty(),
+        _ => false,
+    }
+}
+
 impl Server {
-    fn failed_recently(&self) -> Option<Instant> {
+    fn recent_failure(&self) -> Option<Instant> {
         self.failed_at.lock().filter(|at| at.elapsed() < DEMOTION)
     }
 }
@@ -118,13 +130,14 @@ impl Backend for Directory {
 
     fn identify<'a>(&'a self, _: &'a Clock, claim: Claim<'a>) -> Verdict<'a> {
         Box::pin(async move {
-            let user = str::from_utf8(claim.user)
-                .ok()
-                .filter(|user| !user.is_empty());
-            let (user, name) = user.zip(Name::new(claim.user)).ok_or(Credentials)?;
+            let user = str::from_utf8(claim.user).map_err(|_| Credentials)?;
+            if user.is_empty() {
+                return Err(Credentials);
+            }
+            let name = Name::new(claim.user).ok_or(Credentials)?;
             let found = self
                 .remote
-                .ask(self.consult(user, claim.proof))
+                .ask(self.query_servers(user, claim.proof))
                 .await?
                 .ok_or(Credentials)?;
             Ok(scopes::identity(name, &found, &|word| {

@@ -41,14 +41,14 @@ struct ResourceServer {
     expectations: Expectations,
     algorithms: Vec<String>,
     default_key: Option<String>,
-    own_keys: Arc<[Key]>,
+    configured_keys: Arc<[Key]>,
     /// Keys from `add_signing_key`, by `kid`. They replace others with that `kid`.
     added_keys: RwLock<BTreeMap<String, Arc<[Key]>>>,
     published: Option<Arc<KeySet>>,
 }
 
 /// A JWS in compact form (RFC 7515 §7.1).
-struct Signed<'a> {
+struct SignedToken<'a> {
     header: Header,
     payload: &'a str,
     /// The signed input: the header and payload as received.
@@ -68,28 +68,34 @@ impl OAuth2 {
         let servers = settings
             .oauth2
             .each()
-            .map(|own| ResourceServer::new(settings, &own));
+            .map(|config| ResourceServer::new(settings, &config));
         Ok(Self {
             servers: servers.collect::<Result<_, _>>()?,
         })
     }
 
     /// The one server that `aud` names, or else the one that accepts any audience.
-    fn server_for(&self, token: &Signed<'_>) -> Result<&ResourceServer, LoginRefused> {
+    fn server_for(&self, token: &SignedToken<'_>) -> Result<&ResourceServer, LoginRefused> {
         if let [only] = self.servers.as_slice() {
             return Ok(only);
         }
-        let claims = json(token.payload).unwrap_or_default();
-        let all = self.servers.iter();
-        let mut found: Vec<_> = all
-            .clone()
-            .filter(|one| one.expectations.is_audience_of(&claims))
+        let claims = decode_json(token.payload).unwrap_or_default();
+
+        let mut found: Vec<_> = self
+            .servers
+            .iter()
+            .filter(|server| server.expectations.is_audience_of(&claims))
             .collect();
         if found.is_empty() {
-            found.extend(all.filter(|one| !one.expectations.verifies_audience()));
+            found.extend(
+                self.servers
+                    .iter()
+                    .filter(|server| !server.expectations.verifies_audience()),
+            );
         }
+
         match found.as_slice() {
-            [one] => Ok(one),
+            [server] => Ok(server),
             _ => Err(Unproved(
                 "the token's aud must name exactly one of the resource servers",
             )),
@@ -98,11 +104,11 @@ impl OAuth2 {
 }
 
 impl ResourceServer {
-    fn new(settings: &Settings, own: &OAuth2Settings) -> Result<Self, String> {
-        if !own.resource_servers.is_empty() {
+    fn new(settings: &Settings, config: &OAuth2Settings) -> Result<Self, String> {
+        if !config.resource_servers.is_empty() {
             return Err("oauth2.resource_servers cannot be nested".into());
         }
-        if let Some(name) = own
+        if let Some(name) = config
             .algorithms
             .iter()
             .find(|name| !ALGORITHMS.contains(&name.as_str()))
@@ -112,22 +118,24 @@ impl ResourceServer {
                 ALGORITHMS.join(", ")
             ));
         }
-        let keys = own
+
+        let keys = config
             .signing_keys
             .iter()
             .map(|(id, path)| Key::load(id, path));
         Ok(Self {
-            expectations: Expectations::new(own)?,
-            algorithms: own.algorithms.clone(),
-            default_key: own.default_key.clone(),
-            own_keys: keys.collect::<Result<_, _>>()?,
+            expectations: Expectations::new(config)?,
+            algorithms: config.algorithms.clone(),
+            default_key: config.default_key.clone(),
+            configured_keys: keys.collect::<Result<_, _>>()?,
             added_keys: RwLock::default(),
-            published: KeySet::new(settings, own)?.map(Arc::new),
+            published: KeySet::new(settings, config)?.map(Arc::new),
         })
     }
 
-    async fn verify(&self, token: &Signed<'_>) -> Result<(), LoginRefused> {
-        let Header { alg, kid, crit } = &token.header;
+    /// Checks that the header names an accepted algorithm, and requires no extensions.
+    fn check_header(&self, header: &Header) -> Result<(), LoginRefused> {
+        let Header { alg, crit, .. } = header;
         if alg == "ES512" {
             return Err(Unproved(
                 "the token's alg is ES512, which is not supported: have the issuer sign with \
@@ -147,15 +155,23 @@ impl ResourceServer {
                 "the token's crit header requires unsupported extensions",
             ));
         }
+        Ok(())
+    }
+
+    /// Verifies the token's signature with the key that its header selects.
+    async fn verify(&self, token: &SignedToken<'_>) -> Result<(), LoginRefused> {
+        self.check_header(&token.header)?;
+
+        let Header { alg, kid, .. } = &token.header;
         let id = kid.as_ref().or(self.default_key.as_ref());
         let is_selected = |key: &Key| key.id.as_ref() == id;
         let added = id.and_then(|id| self.added_keys.read().get(id).cloned());
         let keys = match (added, &self.published) {
             (Some(added), _) => added,
-            (None, Some(published)) if !self.own_keys.iter().any(is_selected) => {
-                published.with(is_selected).await?
+            (None, Some(published)) if !self.configured_keys.iter().any(is_selected) => {
+                published.keys_including(is_selected).await?
             }
-            _ => Arc::clone(&self.own_keys),
+            _ => Arc::clone(&self.configured_keys),
         };
         if !keys.iter().any(is_selected) {
             return Err(Unproved(
@@ -163,13 +179,14 @@ impl ResourceServer {
                  without a kid)",
             ));
         }
+
         let has_signed = |key: &Key| {
             is_selected(key) && key.verifies(alg, token.input.as_bytes(), &token.signature)
         };
-        keys.iter()
-            .any(has_signed)
-            .then_some(())
-            .ok_or(Unproved("the token's signature is invalid"))
+        if !keys.iter().any(has_signed) {
+            return Err(Unproved("the token's signature is invalid"));
+        }
+        Ok(())
     }
 }
 
@@ -179,11 +196,11 @@ impl Backend for OAuth2 {
             let Proof::Password(password) = claim.proof else {
                 return Err(Credentials);
             };
-            let token = Signed::read(password.reveal()).ok_or(Credentials)?;
+            let token = SignedToken::read(password.reveal()).ok_or(Credentials)?;
             let server = self.server_for(&token)?;
             server.verify(&token).await?;
-            let claims =
-                json(token.payload).ok_or(Unproved("the token's claims are not valid JSON"))?;
+            let claims = decode_json(token.payload)
+                .ok_or(Unproved("the token's claims are not valid JSON"))?;
             let mut identity = server
                 .expectations
                 .identity(&claims, menzil_base::clock::system_ms())
@@ -210,7 +227,7 @@ impl Backend for OAuth2 {
     }
 }
 
-impl<'a> Signed<'a> {
+impl<'a> SignedToken<'a> {
     fn read(bytes: &'a [u8]) -> Option<Self> {
         let text = str::from_utf8(bytes)
             .ok()
@@ -218,29 +235,29 @@ impl<'a> Signed<'a> {
         let (input, signature) = text.rsplit_once('.')?;
         let (header, payload) = input.split_once('.')?;
         Some(Self {
-            header: json(header)?,
+            header: decode_json(header)?,
             payload,
             input,
-            signature: decoded(signature)?,
+            signature: decode_base64(signature)?,
         })
     }
 }
 
 /// The HTTP client for the issuer's endpoints.
-fn remote(settings: &Settings, own: &OAuth2Settings) -> Result<Remote, String> {
+fn remote(settings: &Settings, config: &OAuth2Settings) -> Result<Remote, String> {
     let tls = ClientOptions {
         table: "oauth2",
-        ca: own.ca.as_deref(),
+        ca: config.ca.as_deref(),
         ..ClientOptions::default()
     };
     Ok(Remote::new("oauth2", settings, tls)?.with_proxy())
 }
 
-fn json<T: DeserializeOwned>(part: &str) -> Option<T> {
-    serde_json::from_slice(&decoded(part)?).ok()
+fn decode_json<T: DeserializeOwned>(part: &str) -> Option<T> {
+    serde_json::from_slice(&decode_base64(part)?).ok()
 }
 
-fn decoded(text: &str) -> Option<Vec<u8>> {
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     Base64UrlUnpadded::decode_vec(text.trim_end_matches('=')).ok()
 }
 

@@ -19,7 +19,7 @@ pub(crate) struct Rehashes {
     /// `None` unless `password_rehash` is set.
     hashing: Option<Hashing>,
     pub(crate) waiting: Mutex<BTreeMap<Name, (Secret, Option<PasswordFingerprint>)>>,
-    pub(crate) came: Notify,
+    pub(crate) added: Notify,
 }
 
 impl Rehashes {
@@ -29,21 +29,22 @@ impl Rehashes {
                 .password_rehash
                 .then_some(settings.password_hashing),
             waiting: Mutex::default(),
-            came: Notify::new(),
+            added: Notify::new(),
         }
     }
 
-    /// Called after a successful login. If the queue is full, a later login tries again.
+    /// Queues the password of a successful login, if its stored hash uses another algorithm.
     pub(super) fn offer(&self, users: &Users, identity: &Identity, password: &Secret) {
         let Some(hashing) = self.hashing else { return };
-        let is_of_other_kind = users.look(|all| {
-            matches!(all.account(identity.name.as_bytes()),
-                Some(Account::Catalog(user)) if user.password.hashing() != hashing)
+        let name = identity.name.as_bytes();
+        let needs_rehash = users.look(|directory| match directory.account(name) {
+            Some(Account::Catalog(user)) => user.password.hashing() != hashing,
+            _ => false,
         });
         let mut waiting = self.waiting.lock();
-        if is_of_other_kind && waiting.len() < WAITING_MAX {
+        if needs_rehash && waiting.len() < WAITING_MAX {
             waiting.insert(identity.name.clone(), (password.clone(), identity.stamp));
-            self.came.notify_one();
+            self.added.notify_one();
         }
     }
 }

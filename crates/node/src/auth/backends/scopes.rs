@@ -15,13 +15,15 @@ use percent_encoding::percent_decode_str;
 use crate::auth::access::{Authority, AuthorityKind, Identity, PermissionCheck, Right, Subject};
 
 /// Resolves a `{word}` variable in a scope.
-pub(crate) type Words<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Builds an identity from scopes. A scope that is malformed or has an unknown variable grants
 /// nothing.
-pub(crate) fn identity(name: Name, scopes: &[&str], words: Words<'_>) -> Identity {
+pub(crate) fn identity(name: Name, scopes: &[&str], variables: Variables<'_>) -> Identity {
     let tags = scopes.iter().filter_map(|scope| scope.strip_prefix("tag:"));
-    let grants = scopes.iter().filter_map(|scope| Grant::read(scope, words));
+    let grants = scopes
+        .iter()
+        .filter_map(|scope| Grant::read(scope, variables));
     Identity::new(name, tags.collect(), Arc::new(Grants(grants.collect())))
 }
 
@@ -46,7 +48,7 @@ pub(super) fn check(setting: &str, scope: &str) -> Result<(), String> {
 
 /// Whether `text` matches a pattern without variables.
 pub(super) fn matches(pattern: &str, text: &str) -> bool {
-    Pattern::read(pattern, &|_| None).is_some_and(|one| one.matches(text.as_bytes(), b""))
+    Pattern::read(pattern, &|_| None).is_some_and(|pattern| pattern.matches(text.as_bytes(), b""))
 }
 
 struct Grants(Vec<Grant>);
@@ -59,20 +61,28 @@ struct Grant {
 }
 
 /// A wildcard pattern, stored as the pieces between its `*` characters.
-struct Pattern(Vec<Piece>);
+struct Pattern {
+    pieces: Vec<Piece>,
+}
 
 /// Literal fragments, to be joined with the name of the virtual host.
-struct Piece(Vec<Vec<u8>>);
+struct Piece {
+    fragments: Vec<Vec<u8>>,
+}
 
 impl Grants {
-    fn within<'a>(&'a self, vhost: &'a [u8]) -> impl Iterator<Item = &'a Grant> {
+    fn in_vhost<'a>(&'a self, vhost: &'a [u8]) -> impl Iterator<Item = &'a Grant> {
         self.0
             .iter()
             .filter(move |grant| grant.vhost.matches(vhost, vhost))
     }
 
-    fn about<'a>(&'a self, vhost: &'a [u8], name: &'a [u8]) -> impl Iterator<Item = &'a Grant> {
-        self.within(vhost)
+    fn for_resource<'a>(
+        &'a self,
+        vhost: &'a [u8],
+        name: &'a [u8],
+    ) -> impl Iterator<Item = &'a Grant> {
+        self.in_vhost(vhost)
             .filter(move |grant| grant.name.matches(name, vhost))
     }
 }
@@ -87,51 +97,55 @@ impl Authority for Grants {
         true
     }
 
-    fn answer(&self, PermissionCheck { vhost, subject, .. }: PermissionCheck<'_>) -> Option<bool> {
+    fn answer(&self, check: PermissionCheck<'_>) -> Option<bool> {
+        let PermissionCheck { vhost, subject, .. } = check;
         Some(match subject {
-            Subject::VirtualHost => self.within(vhost).next().is_some(),
-            Subject::Queue(name, right) | Subject::Exchange(name, right) => {
-                self.about(vhost, name).any(|grant| grant.right == right)
-            }
+            Subject::VirtualHost => self.in_vhost(vhost).next().is_some(),
+            Subject::Queue(name, right) | Subject::Exchange(name, right) => self
+                .for_resource(vhost, name)
+                .any(|grant| grant.right == right),
             Subject::Topic {
                 exchange,
                 key,
                 right,
             } => self
-                .about(vhost, exchange)
+                .for_resource(vhost, exchange)
                 .any(|grant| grant.right == right && grant.key.matches_key(key, vhost)),
         })
     }
 
     fn allows_everything(&self, vhost: &[u8]) -> bool {
         RIGHTS.into_iter().all(|right| {
-            self.within(vhost)
-                .any(|one| one.right == right && one.name.is_any() && one.key.is_any())
+            self.in_vhost(vhost)
+                .any(|grant| grant.right == right && grant.name.is_any() && grant.key.is_any())
         })
     }
 
     fn allows_some_name(&self, vhost: &[u8], right: Right) -> bool {
-        self.within(vhost).any(|grant| grant.right == right)
+        self.in_vhost(vhost).any(|grant| grant.right == right)
     }
 
     fn allows_every_topic(&self, vhost: &[u8], exchange: &[u8]) -> bool {
         [Right::Write, Right::Read].into_iter().all(|right| {
-            self.about(vhost, exchange)
-                .any(|one| one.right == right && one.key.is_any())
+            self.for_resource(vhost, exchange)
+                .any(|grant| grant.right == right && grant.key.is_any())
         })
     }
 }
 
 impl Grant {
-    fn read(scope: &str, words: Words<'_>) -> Option<Self> {
+    fn read(scope: &str, variables: Variables<'_>) -> Option<Self> {
         let (right, parts) = scope.split_once(':')?;
         let mut parts = parts.split('/');
-        let of_key = |word: &str| words(word).filter(|value| !has_wildcard(value.as_bytes()));
+        let key_variables =
+            |word: &str| variables(word).filter(|value| !has_wildcard(value.as_bytes()));
         let grant = Self {
-            right: RIGHTS.into_iter().find(|one| one.name() == right)?,
-            vhost: Pattern::read(parts.next()?, words)?,
-            name: Pattern::read(parts.next()?, words)?,
-            key: Pattern::read(parts.next().unwrap_or("*"), &of_key)?,
+            right: RIGHTS
+                .into_iter()
+                .find(|candidate| candidate.name() == right)?,
+            vhost: Pattern::read(parts.next()?, variables)?,
+            name: Pattern::read(parts.next()?, variables)?,
+            key: Pattern::read(parts.next().unwrap_or("*"), &key_variables)?,
         };
         parts.next().is_none().then_some(grant)
     }
@@ -148,7 +162,7 @@ impl Grant {
         Some(Self {
             right: RIGHTS
                 .into_iter()
-                .find(|one| one.name().as_bytes() == right)?,
+                .find(|candidate| candidate.name().as_bytes() == right)?,
             vhost: Pattern::decode(reader)?,
             name: Pattern::decode(reader)?,
             key: Pattern::decode(reader)?,
@@ -159,81 +173,104 @@ impl Grant {
 impl Pattern {
     /// The pieces are encoded, not the text, so that a substituted value stays a literal.
     fn encode(&self, out: &mut Vec<u8>) {
-        let put = |piece: &Piece, out: &mut Vec<u8>| {
-            put_list(&piece.0, |bytes, out| out.put_long_string(bytes), out);
-        };
-        put_list(&self.0, put, out);
+        put_list(&self.pieces, Piece::encode, out);
     }
 
     fn decode(reader: &mut Reader<'_>) -> Option<Self> {
-        let fragment = |reader: &mut Reader<'_>| Some(reader.long_string().ok()?.to_vec());
-        read_list(reader, |reader| read_list(reader, fragment).map(Piece)).map(Self)
+        let pieces = read_list(reader, Piece::decode)?;
+        Some(Self { pieces })
     }
 
-    fn read(text: &str, words: Words<'_>) -> Option<Self> {
-        text.split('*')
-            .map(|piece| Piece::read(piece, words))
-            .collect::<Option<_>>()
-            .map(Self)
+    fn read(text: &str, variables: Variables<'_>) -> Option<Self> {
+        let pieces = text
+            .split('*')
+            .map(|piece| Piece::read(piece, variables))
+            .collect::<Option<_>>()?;
+        Some(Self { pieces })
     }
 
+    /// Whether the pattern consists only of `*` characters.
     fn is_any(&self) -> bool {
-        self.0.len() > 1 && self.0.iter().all(|piece| piece.0 == [b""])
+        self.pieces.len() > 1 && self.pieces.iter().all(|piece| piece.fragments == [b""])
     }
 
     fn matches_key(&self, key: &[u8], vhost: &[u8]) -> bool {
-        let names_vhost = self.0.iter().any(|piece| piece.0.len() > 1);
+        let names_vhost = self.pieces.iter().any(|piece| piece.fragments.len() > 1);
         !(names_vhost && has_wildcard(vhost)) && self.matches(key, vhost)
     }
 
     fn matches(&self, text: &[u8], vhost: &[u8]) -> bool {
-        let mut pieces = self.0.iter();
-        let rest = pieces.next().and_then(|first| first.strip(text, vhost));
-        let Some(last) = pieces.next_back() else {
-            return rest == Some(&[]);
+        let mut pieces = self.pieces.iter();
+        let Some(mut rest) = pieces.next().and_then(|first| first.strip(text, vhost)) else {
+            return false;
         };
+        let Some(last) = pieces.next_back() else {
+            return rest.is_empty();
+        };
+
         // The earliest match of each piece leaves the most text for the rest, so no backtracking is
         // needed.
-        rest.and_then(|rest| {
-            pieces.try_fold(rest, |rest, piece| {
-                tails(rest).find_map(|tail| piece.strip(tail, vhost))
-            })
-        })
-        .is_some_and(|rest| {
-            tails(rest)
-                .rev()
-                .any(|tail| last.strip(tail, vhost) == Some(&[]))
-        })
+        for piece in pieces {
+            match suffixes(rest).find_map(|suffix| piece.strip(suffix, vhost)) {
+                Some(after) => rest = after,
+                None => return false,
+            }
+        }
+        suffixes(rest)
+            .rev()
+            .any(|suffix| last.strip(suffix, vhost) == Some(&[]))
     }
 }
 
 impl Piece {
-    fn read(text: &str, words: Words<'_>) -> Option<Self> {
-        let literal = |mut text: &str| {
-            let mut bytes = Vec::new();
-            while let Some((before, rest)) = text.split_once('{') {
-                let (word, rest) = rest.split_once('}')?;
-                bytes.extend(percent_decode_str(before));
-                bytes.extend(words(word)?.bytes());
-                text = rest;
-            }
-            bytes.extend(percent_decode_str(text));
-            Some(bytes)
-        };
-        text.split("{vhost}")
-            .map(literal)
-            .collect::<Option<_>>()
-            .map(Self)
+    fn read(text: &str, variables: Variables<'_>) -> Option<Self> {
+        let fragments = text
+            .split("{vhost}")
+            .map(|fragment| read_fragment(fragment, variables))
+            .collect::<Option<_>>()?;
+        Some(Self { fragments })
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_list(
+            &self.fragments,
+            |bytes, out| out.put_long_string(bytes),
+            out,
+        );
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let fragments = read_list(reader, |reader| Some(reader.long_string().ok()?.to_vec()))?;
+        Some(Self { fragments })
     }
 
     /// Returns the rest of `text` if it starts with this piece.
     fn strip<'t>(&self, text: &'t [u8], vhost: &[u8]) -> Option<&'t [u8]> {
-        let mut parts = self.0.iter().flat_map(|bytes| [vhost, bytes]).skip(1);
-        parts.try_fold(text, <[u8]>::strip_prefix)
+        let mut rest = text;
+        for (index, fragment) in self.fragments.iter().enumerate() {
+            if index > 0 {
+                rest = rest.strip_prefix(vhost)?;
+            }
+            rest = rest.strip_prefix(fragment.as_slice())?;
+        }
+        Some(rest)
     }
 }
 
-fn tails(text: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
+/// Percent-decodes text and substitutes its variables. Returns `None` for an invalid variable.
+fn read_fragment(mut text: &str, variables: Variables<'_>) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    while let Some((before, rest)) = text.split_once('{') {
+        let (word, rest) = rest.split_once('}')?;
+        bytes.extend(percent_decode_str(before));
+        bytes.extend(variables(word)?.bytes());
+        text = rest;
+    }
+    bytes.extend(percent_decode_str(text));
+    Some(bytes)
+}
+
+fn suffixes(text: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
     (0..=text.len()).filter_map(move |at| text.get(at..))
 }
 

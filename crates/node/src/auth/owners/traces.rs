@@ -1,4 +1,4 @@
-//! What a message trace needs in order to start and to keep running.
+//! The checks that a message trace must pass in order to start and to keep running.
 
 use menzil_core::story::{Trace, TraceKind};
 use menzil_core::{Right, Shard, Subject};
@@ -38,9 +38,9 @@ pub(crate) fn end_invalid(
     let now = shard.system_time_ms(node);
     let mut ended = Vec::new();
     for trace in traces.iter_mut().filter(|trace| trace.ends_at > now) {
-        if let Some(why) = reason_to_end(node, shard, trace, now) {
+        if let Some(reason) = reason_to_end(node, shard, trace, now) {
             trace.ends_at = now;
-            ended.push((trace.name.clone(), why));
+            ended.push((trace.name.clone(), reason));
         }
     }
     ended

@@ -53,12 +53,11 @@ pub fn owner_of(node: &Node, identity: &Identity) -> SessionOwner {
 pub fn is_owner(node: &Node, identity: &Identity, client: &SessionClient) -> bool {
     let owner = &client.owner;
     let scopes = [client.listener.as_bytes(), identity.scope.as_bytes()];
-    owner.admits(&owner_of(node, identity))
-        && (owner.is_anonymous()
-            || !node
-                .users
-                .table()
-                .has_namesake(owner.name().as_bytes(), scopes))
+    if !owner.admits(&owner_of(node, identity)) {
+        return false;
+    }
+    let user = owner.name().as_bytes();
+    owner.is_anonymous() || !node.users.table().has_namesake(user, scopes)
 }
 
 /// The session with that client identifier, if it is offline and belongs to this client.
@@ -72,8 +71,9 @@ pub fn offline_session(
     (client.connection.is_none() && is_owner(node, identity, &client)).then_some(client.session)
 }
 
-/// Whether sessions record that a file defines this user. Once it is removed, only that mark tells
-/// it from an external backend's user. Earlier releases cannot continue a marked connection.
+/// Whether this user's sessions are marked as belonging to a user from a file. After the user is
+/// removed from the file, only the mark distinguishes it from a user of an external backend. The
+/// mark needs feature level 3, because earlier releases cannot continue a marked connection.
 pub(super) fn marks_file_user(node: &Node, name: &Name, scope: &Name) -> bool {
     /// The marks of the user and the listener, and the length of the listener's name.
     const MARK_BYTES: usize = 3;
@@ -82,7 +82,8 @@ pub(super) fn marks_file_user(node: &Node, name: &Name, scope: &Name) -> bool {
         && node.has_feature_level(3)
 }
 
-/// That owner as a session stores it. `None` if the record has no room for the name and the scope.
+/// Encodes the owner of this client's sessions. Returns `None` if a session record has no room for
+/// the name and the scope.
 pub fn stored_owner(node: &Node, identity: &Identity) -> Option<Name> {
     let stored = owner_of(node, identity).encode_on(identity.scope.as_bytes())?;
     let is_internal =
@@ -93,15 +94,15 @@ pub fn stored_owner(node: &Node, identity: &Identity) -> Option<Name> {
     Some(SessionOwner::mark_external(stored))
 }
 
-/// Version 0.1.0 stored the sessions of anonymous clients under a plain user name. If no user has
-/// that name, they are marked as anonymous before one can be created. Otherwise a session goes to
-/// whichever of the two resumes it first.
+/// Upgrades the owners of stored anonymous sessions. Version 0.1.0 stored the sessions of anonymous
+/// clients under a plain user name. If no user has that name, they are marked as anonymous before
+/// one can be created. Otherwise a session goes to whichever of the two resumes it first.
 pub(crate) fn mark_stored_sessions(node: &Node) {
     let is_unmarked = |stored: &Name| {
         is_anonymous_name(node, stored)
             && node
                 .users
-                .look(|all| all.account(stored.as_bytes()).is_none())
+                .look(|directory| directory.account(stored.as_bytes()).is_none())
     };
     for shard in node.shards.all() {
         shard.change_sessions(node, is_unmarked, |client, batch, touched| {

@@ -67,6 +67,7 @@ impl Authorization {
             Some(name) => (name.as_bytes(), false),
             None => (identity.name.as_bytes(), identity.is_anonymous),
         };
+
         let AccessContext {
             rules,
             scope,
@@ -85,16 +86,22 @@ impl Authorization {
             )
         });
         let translation = node.settings.topic_translation();
-        let new = |guard| Permissions::new(guard, exchange, translation, client_id);
+        let permissions =
+            guard.map(|guard| Box::new(Permissions::new(guard, exchange, translation, client_id)));
         Self {
             identity,
             topics: topics.map(Arc::new),
-            permissions: guard.map(new).map(Box::new),
+            permissions,
         }
     }
 
     /// Why the login from that address is no longer valid, if it is not.
-    pub fn revocation(&self, node: &Node, link: &ConnectionHandle, from: IpAddr) -> Option<String> {
+    pub fn revocation(
+        &self,
+        node: &Node,
+        connection: &ConnectionHandle,
+        from: IpAddr,
+    ) -> Option<String> {
         let identity = &self.identity;
         let user = identity.name.as_bytes();
         if let Some(stamp) = identity.stamp
@@ -102,9 +109,9 @@ impl Authorization {
         {
             return Some(refused.advice().to_owned());
         }
-        close_reason(node, link, identity).or_else(|| {
-            let ask = PermissionCheck::virtual_host(link.shard()?.name.as_bytes());
-            let is_denied = identity.authority.answer(ask) == Some(false);
+        close_reason(node, connection, identity).or_else(|| {
+            let check = PermissionCheck::virtual_host(connection.shard()?.name.as_bytes());
+            let is_denied = identity.authority.answer(check) == Some(false);
             is_denied.then(|| "the user's permissions were cleared".to_owned())
         })
     }
@@ -117,14 +124,15 @@ impl Authorization {
         Some(&mut self.permissions.as_mut()?.guard)
     }
 
-    /// See [`Permissions::may`] and [`forbids_filter`].
+    /// Whether the client may write to a topic or read a filter. Returns `None` until the backend
+    /// has been asked. See [`Permissions::may`] and [`forbids_filter`].
     pub fn is_permitted(&mut self, right: Right, text: &[u8]) -> Option<bool> {
         if forbids_filter(self.topics.as_deref(), right, text) {
             return Some(false);
         }
         self.permissions
             .as_mut()
-            .map_or(Some(true), |all| all.may(right, text))
+            .map_or(Some(true), |permissions| permissions.may(right, text))
     }
 
     /// Applies the known permissions to a session's subscriptions and will. Its forbidden messages
@@ -140,9 +148,10 @@ impl Authorization {
         let mut denied = Vec::new();
         let mut is_complete = true;
         let mut may = |right: Right, text: &[u8]| {
-            let answer = self
-                .is_permitted(right, text)
-                .filter(|is_permitted| !(*is_permitted && only_suspends));
+            let answer = match self.is_permitted(right, text) {
+                Some(true) if only_suspends => None,
+                answer => answer,
+            };
             if is_remote && right == Right::Read {
                 is_complete &= answer.is_some();
                 if answer == Some(false) {
@@ -154,18 +163,24 @@ impl Authorization {
         batch.defer_discards(id, true, touched);
         batch.review_permissions(id, &mut may, touched);
         let has_permitted_filter = batch.shard().has_permitted_filter(id);
-        if is_complete
-            && self
-                .guard()
-                .is_none_or(|guard| guard.confirm_denials(denied, has_permitted_filter))
-        {
+        if !is_complete {
+            return;
+        }
+
+        let may_discard = match self.guard() {
+            Some(guard) => guard.confirm_denials(denied, has_permitted_filter),
+            None => true,
+        };
+        if may_discard {
             batch.defer_discards(id, false, touched);
         }
     }
 
     /// Replaces the authorization of a connection. See [`PermissionCache::continue_review_of`].
     pub fn replace(&mut self, mut new: Self) {
-        if let Some((guard, replaced)) = new.guard().zip(self.guard()) {
+        if let Some(guard) = new.guard()
+            && let Some(replaced) = self.guard()
+        {
             guard.continue_review_of(replaced);
         }
         *self = new;
@@ -187,7 +202,7 @@ impl Authorization {
             && self
                 .permissions
                 .as_mut()
-                .is_none_or(|all| all.may(Right::Write, topic) == Some(true))
+                .is_none_or(|permissions| permissions.may(Right::Write, topic) == Some(true))
             && self
                 .topics
                 .as_ref()
@@ -196,18 +211,19 @@ impl Authorization {
 
     /// The permission that the client lacks for a denied filter or topic.
     pub fn lacking(&mut self, right: Right, text: &[u8]) -> String {
-        let is_permitted = self
-            .permissions
-            .as_mut()
-            .is_none_or(|all| all.may(right, text) == Some(true));
+        if let Some(permissions) = &mut self.permissions
+            && permissions.may(right, text) != Some(true)
+        {
+            return permissions.lacking(right);
+        }
         let is_dynamic = self
             .topics
             .as_ref()
-            .is_some_and(|all| all.ordered.is_some());
-        match self.permissions.as_mut().filter(|_| !is_permitted) {
-            Some(permissions) => permissions.lacking(right),
-            None if is_dynamic => format!("{} access in the dynamic security file", right.name()),
-            None => format!("{} access in mqtt_topics or mqtt_acl_file", right.name()),
+            .is_some_and(|topics| topics.ordered.is_some());
+        if is_dynamic {
+            format!("{} access in the dynamic security file", right.name())
+        } else {
+            format!("{} access in mqtt_topics or mqtt_acl_file", right.name())
         }
     }
 
@@ -216,7 +232,11 @@ impl Authorization {
         if is_reserved(topic) {
             return "only the server publishes to $SYS".to_owned();
         }
-        match self.topics.as_ref().and_then(|all| all.denying(topic)) {
+        match self
+            .topics
+            .as_ref()
+            .and_then(|topics| topics.denying(topic))
+        {
             Some(filter) => format!(
                 "a rule in mqtt_topics or mqtt_acl_file denies {}",
                 Name::cut(filter)
@@ -233,7 +253,10 @@ impl Authorization {
         if let Some(guard) = self.guard() {
             guard.expedite_recheck();
         }
-        let refusal = self.topics.as_ref().and_then(|all| all.refusal(filter));
+        let refusal = self
+            .topics
+            .as_ref()
+            .and_then(|topics| topics.refusal(filter));
         refusal.map_or(Permission::Granted, |code| {
             Permission::Denied(ReasonCode::new(code).unwrap_or(ReasonCode::NotAuthorized))
         })

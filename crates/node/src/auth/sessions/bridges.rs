@@ -12,7 +12,7 @@ use crate::driver::shard_driver::ShardDriver;
 /// The bridges of the settings in one virtual host.
 pub struct Bridges<'a> {
     shard: &'a ShardDriver,
-    all: Vec<Bridge>,
+    bridges: Vec<Bridge>,
 }
 
 struct Bridge {
@@ -22,60 +22,71 @@ struct Bridge {
 }
 
 impl<'a> Bridges<'a> {
-    /// Reads them from the settings, which were checked at the start.
+    /// Reads the bridges from the settings, which were checked at the start.
     pub fn of(node: &Node, shard: &'a ShardDriver) -> Self {
         let settings = &node.settings;
-        let usual = std::iter::once(&settings.mqtt_virtual_host)
+        let default_vhost = std::iter::once(&settings.mqtt_virtual_host)
             .chain(&settings.virtual_hosts)
             .find(|name| !name.is_empty())
             .map_or("/", String::as_str);
-        let all = settings.mqtt_bridges.iter().filter_map(|table| {
+        let mut bridges = Vec::new();
+        for table in &settings.mqtt_bridges {
             let text = |key: &str| {
                 let value = table.get(key).or_else(|| table.get(&key.replace('_', "-")));
                 value?.as_str()
             };
-            let (client_id, suffix) = match (text("local_clientid"), text("remote_clientid")) {
-                (Some(local), _) => (local.to_owned(), None),
-                (None, Some(remote)) => (format!("local.{remote}"), None),
-                (None, None) => {
-                    let suffix = format!(".{}", text("name")?);
-                    (format!("local.{}{suffix}", host_name(node)), Some(suffix))
-                }
-            };
-            let is_here = text("vhost").unwrap_or(usual).as_bytes() == shard.name.as_bytes();
-            is_here.then_some(Bridge { client_id, suffix })
-        });
-        Self {
-            shard,
-            all: all.collect(),
+            if text("vhost").unwrap_or(default_vhost).as_bytes() != shard.name.as_bytes() {
+                continue;
+            }
+            if let Some(local) = text("local_clientid") {
+                bridges.push(Bridge {
+                    client_id: local.to_owned(),
+                    suffix: None,
+                });
+            } else if let Some(remote) = text("remote_clientid") {
+                bridges.push(Bridge {
+                    client_id: format!("local.{remote}"),
+                    suffix: None,
+                });
+            } else if let Some(name) = text("name") {
+                bridges.push(Bridge {
+                    client_id: format!("local.{}.{name}", host_name(node)),
+                    suffix: Some(format!(".{name}")),
+                });
+            }
         }
+        Self { shard, bridges }
     }
 
     /// The session of the bridge whose settings give it this local client identifier.
     pub fn session_of(&self, client_id: &str) -> String {
         let stored = self.stored();
-        let session = self.find(&stored, client_id);
-        session.map_or_else(|| client_id.to_owned(), |one| text_of(&one.client_id))
+        match self.find(&stored, client_id) {
+            Some(session) => text_of(&session.client_id),
+            None => client_id.to_owned(),
+        }
     }
 
     /// The sessions of bridges that no bridge of the settings uses.
     pub fn unused(&self) -> Vec<SessionSummary> {
         let stored = self.stored();
         let used: Vec<_> = self
-            .all
+            .bridges
             .iter()
-            .filter_map(|one| self.find(&stored, &one.client_id))
+            .filter_map(|bridge| self.find(&stored, &bridge.client_id))
             .collect();
         stored
             .iter()
-            .filter(|one| !used.contains(one))
+            .filter(|session| !used.contains(session))
             .cloned()
             .collect()
     }
 
     /// Whether the settings give a bridge this local client identifier.
     pub(super) fn contains(&self, client_id: &str) -> bool {
-        self.all.iter().any(|one| one.client_id == client_id)
+        self.bridges
+            .iter()
+            .any(|bridge| bridge.client_id == client_id)
     }
 
     /// Whether the bridge that would continue a session with this identifier already has one.
@@ -95,35 +106,40 @@ impl<'a> Bridges<'a> {
         })
     }
 
-    /// Of several sessions from earlier host names, a bridge takes the one that was used last.
+    /// Finds the stored session of a bridge. Of several sessions from earlier host names, a bridge
+    /// takes the one that was used last.
     fn find<'s>(
         &self,
         stored: &'s [SessionSummary],
         client_id: &str,
     ) -> Option<&'s SessionSummary> {
-        let is_own = |one: &&SessionSummary| {
-            self.bridge_for(&one.client_id)
+        let belongs_to_bridge = |session: &&SessionSummary| {
+            self.bridge_for(&session.client_id)
                 .is_some_and(|bridge| bridge.client_id == client_id)
         };
-        stored.iter().filter(is_own).max_by_key(|one| {
-            let is_current = one.client_id == client_id.as_bytes();
-            (is_current, one.connection.is_some(), one.left_at)
-        })
+        stored
+            .iter()
+            .filter(belongs_to_bridge)
+            .max_by_key(|session| {
+                let is_current = session.client_id == client_id.as_bytes();
+                (is_current, session.connection.is_some(), session.left_at)
+            })
     }
 
-    /// Host names and bridge names can both contain dots, so the longest bridge name wins.
+    /// Finds the bridge to which a session's client identifier belongs. Host names and bridge names
+    /// can both contain dots, so the longest bridge name wins.
     fn bridge_for(&self, client_id: &[u8]) -> Option<&Bridge> {
         let exact = self
-            .all
+            .bridges
             .iter()
-            .find(|one| one.client_id.as_bytes() == client_id);
+            .find(|bridge| bridge.client_id.as_bytes() == client_id);
         exact.or_else(|| {
             let rest = client_id.strip_prefix(b"local.")?;
             let fits = |suffix: &String| rest.ends_with(suffix.as_bytes());
-            self.all
+            self.bridges
                 .iter()
-                .filter(|one| one.suffix.as_ref().is_some_and(fits))
-                .max_by_key(|one| one.client_id.len())
+                .filter(|bridge| bridge.suffix.as_ref().is_some_and(fits))
+                .max_by_key(|bridge| bridge.client_id.len())
         })
     }
 }

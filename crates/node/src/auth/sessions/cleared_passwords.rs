@@ -17,7 +17,8 @@ use crate::driver::link::ConnectionHandle;
 use crate::driver::shard_driver::ShardDriver;
 use crate::metadata::catalog::Catalog;
 
-/// Call it while the previous passwords still apply. It blocks until the holds are on disk.
+/// Begins the holds for the users whose passwords a change clears. Call it while the previous
+/// passwords still apply. It blocks until the holds are on disk.
 pub(super) fn before_change(node: &Node, changed: &Catalog) {
     let restored = changed_users(node, changed, false);
     if !restored.is_empty() {
@@ -27,10 +28,12 @@ pub(super) fn before_change(node: &Node, changed: &Catalog) {
                 .set_logins_outdated(|name| restored.contains(name), false);
         }
     }
+
     let users = changed_users(node, changed, true);
     if users.is_empty() {
         return;
     }
+
     let is_selected = |stored: &Name| is_owned_by(node, stored, &users);
     for shard in node.shards.all() {
         shard
@@ -45,7 +48,8 @@ pub(super) fn before_change(node: &Node, changed: &Catalog) {
     }
 }
 
-/// Either the users who lose their password, or those who had none and get one.
+/// Returns the users who lose their password if `is_cleared`, and otherwise those who had none and
+/// get one.
 fn changed_users<'a>(node: &Node, changed: &'a Catalog, is_cleared: bool) -> BTreeSet<&'a Name> {
     changed
         .users
@@ -65,17 +69,19 @@ fn is_login_outdated(node: &Node, identity: &Identity) -> bool {
         && identity.stamp != node.users.stamp(identity.name.as_bytes())
 }
 
-/// Call it for a connection from the previous leader, before its consumers or session are restored.
+/// Marks a login as outdated if its password was cleared. Call it for a connection from the
+/// previous leader, before its consumers or session are restored.
 pub fn before_resume(node: &Node, shard: &ShardDriver, id: ConnectionId, identity: &Identity) {
     if is_login_outdated(node, identity) {
         shard.batch(node).mark_login_outdated(id);
     }
 }
 
-/// Call it when a connection has ended. Clearing a password disconnects nobody, so a policy may
-/// have given its queues an expiry since.
-pub fn after_disconnect(node: &Node, link: &ConnectionHandle, client_id: Option<&[u8]>) {
-    let (Some(shard), Some(identity)) = (link.shard(), link.identity()) else {
+/// Puts the queues or the session of an outdated login on hold. Call it when a connection has
+/// ended. Clearing a password disconnects nobody, so a policy may have given its queues an expiry
+/// since.
+pub fn after_disconnect(node: &Node, connection: &ConnectionHandle, client_id: Option<&[u8]>) {
+    let (Some(shard), Some(identity)) = (connection.shard(), connection.identity()) else {
         return;
     };
     let user = &identity.name;
@@ -92,13 +98,14 @@ pub fn after_disconnect(node: &Node, link: &ConnectionHandle, client_id: Option<
     });
 }
 
-/// `None` unless the API can change this user.
+/// Whether the user has a password. Returns `None` unless the API can change this user.
 fn has_password(node: &Node, user: &Name) -> Option<bool> {
-    node.users.look(|all| match all.account(user.as_bytes())? {
-        Account::Guest => Some(true),
-        Account::Catalog(user) => Some(user.password != StoredPassword::None),
-        Account::Settings(_) | Account::PasswordFile(_) => None,
-    })
+    node.users
+        .look(|directory| match directory.account(user.as_bytes())? {
+            Account::Guest => Some(true),
+            Account::Catalog(user) => Some(user.password != StoredPassword::None),
+            Account::Settings(_) | Account::PasswordFile(_) => None,
+        })
 }
 
 fn hold_queues(node: &Node, shard: &ShardDriver, is_selected: impl Fn(&Name) -> bool) {

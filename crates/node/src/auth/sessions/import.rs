@@ -29,6 +29,7 @@ use crate::storage::commit_log::NotLeader;
 
 /// How long one step waits for the disk to catch up.
 const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// What a request has imported.
 #[derive(Default, Serialize)]
@@ -48,7 +49,7 @@ struct LeftOut {
     kind: &'static str,
     /// The topic of a retained message, or the client identifier.
     name: String,
-    /// For a subscription.
+    /// The topic filter, if the item is a subscription.
     filter: Option<String>,
     count: u64,
 }
@@ -60,7 +61,7 @@ enum Reason {
     Expired,
     /// No listener would admit the session's client.
     Owner,
-    /// Several listeners would, as different users or with different rules.
+    /// Several listeners would admit the client, as different users or with different rules.
     Listener,
     Denied,
     /// The publisher of a retained message may no longer publish it.
@@ -112,14 +113,18 @@ pub fn import(
         bridges: Bridges::of(node, shard),
         outcome: Outcome::default(),
     };
+
     for message in &request.retained {
-        let done = import.retain(message);
-        import.outcome.retained += import.count(done, ("retained", &message.topic, None))?;
+        let result = import.retain(message);
+        import.outcome.retained += import.count(result, "retained", &message.topic, None)?;
     }
+
     for session in &request.sessions {
-        let done = import.session(session);
-        let count = import.count(done, ("session", &session.client.client_id, None))?;
-        import.outcome.sessions += count * u64::from(!session.more);
+        let result = import.session(session);
+        let count = import.count(result, "session", &session.client.client_id, None)?;
+        if !session.more {
+            import.outcome.sessions += count;
+        }
     }
     node.log.sync_blocking(&shard.marks)?;
     Ok(import.outcome)
@@ -148,28 +153,33 @@ impl Import<'_> {
         } else {
             SessionAccess::of(node, &self.shard.name, &self.listeners, session)?
         };
+
         let id = match session.continues {
             Some(id) => QueueId(id),
             None => self.begin(name)?,
         };
-        let checked = |one: &request::Subscription| {
-            let subscription = one.check(&node.settings)?;
+
+        let check = |requested: &request::Subscription| {
+            let subscription = requested.check(&node.settings)?;
             require(access.may_subscribe(&subscription.filter), Reason::Denied)?;
             Ok::<_, Failure>(subscription)
         };
-        let subscriptions: Vec<_> = session.subscriptions.iter().map(checked).collect();
+
+        let subscriptions: Vec<_> = session.subscriptions.iter().map(check).collect();
         for message in &session.messages {
-            let done = self.enqueue(id, message, &mut access, &subscriptions);
-            self.outcome.messages += self.count(done, ("message", name, None))?;
+            let result = self.enqueue(id, message, &mut access, &subscriptions);
+            self.outcome.messages += self.count(result, "message", name, None)?;
         }
         if session.more {
             self.outcome.unfinished = Some(id.0);
             return Ok(());
         }
-        for (written, checked) in session.subscriptions.iter().zip(subscriptions) {
-            let done = checked.and_then(|one| self.step(Step::Subscribe(id, one)).map(drop));
-            let item = ("subscription", name.as_str(), Some(written.filter.as_str()));
-            self.outcome.subscriptions += self.count(done, item)?;
+        for (requested, checked) in session.subscriptions.iter().zip(subscriptions) {
+            let result = checked
+                .and_then(|subscription| self.step(Step::Subscribe(id, subscription)).map(drop));
+
+            self.outcome.subscriptions +=
+                self.count(result, "subscription", name, Some(&requested.filter))?;
         }
         let completion = Completion {
             user: access.owner,
@@ -184,10 +194,10 @@ impl Import<'_> {
     }
 
     fn begin(&self, client_id: &str) -> Result<QueueId, Failure> {
-        let most = self.node.settings.mqtt_sessions_max;
+        let sessions_max = self.node.settings.mqtt_sessions_max;
         let has_room = self.shard.inspect(|shard| {
-            most == 0
-                || shard.session_count() < most
+            sessions_max == 0
+                || shard.session_count() < sessions_max
                 || shard.session_id(client_id.as_bytes()).is_some()
         });
         require(has_room, Reason::Limit)?;
@@ -205,7 +215,10 @@ impl Import<'_> {
         let content = message.check(&self.node.settings)?;
         self.check_caller(&message.topic)?;
         let topic = message.topic.as_bytes();
-        let mut filters = subscriptions.iter().flatten().map(|one| &one.filter);
+        let mut filters = subscriptions
+            .iter()
+            .flatten()
+            .map(|subscription| &subscription.filter);
         let is_readable = access.may_receive(topic)
             && (access.may_subscribe(topic) || filters.any(|filter| matches(filter, topic)));
         require(is_readable, Reason::Denied)?;
@@ -242,52 +255,60 @@ impl Import<'_> {
             .map_err(|denial| Failure::Stop(ImportError::Denied(denial)))
     }
 
-    fn step(&self, step: Step<'_>) -> Result<Option<QueueId>, Failure> {
+    /// Waits until the journal can take more. Fails if publishers are blocked.
+    fn wait_for_room(&self) -> Result<(), Failure> {
         let node = self.node;
-        let stop = |why: &str| Failure::Stop(ImportError::Unavailable(why.to_owned()));
         let deadline = Instant::now() + TIMEOUT;
         loop {
             if *node.stopping.borrow() || node.refuses_in_process() {
-                return Err(stop("the node is stopping or in maintenance mode"));
+                return Err(unavailable("the node is stopping or in maintenance mode"));
             } else if let Some(reason) = node.blocked_reason() {
-                return Err(stop(&format!("publishing is blocked: {reason}")));
+                return Err(unavailable(&format!("publishing is blocked: {reason}")));
             } else if !node.is_journal_behind() {
-                break;
+                return Ok(());
             } else if Instant::now() > deadline {
-                return Err(stop("the disk is behind"));
+                return Err(unavailable("the disk is behind"));
             }
-            std::thread::sleep(Duration::from_millis(2));
+            std::thread::sleep(POLL_INTERVAL);
         }
-        let done = self
+    }
+
+    /// Executes one step of the import on the shard.
+    fn step(&self, step: Step<'_>) -> Result<Option<QueueId>, Failure> {
+        self.wait_for_room()?;
+        let result = self
             .shard
-            .with_batch(node, |batch, touched| batch.import_mqtt(step, touched));
-        done.map_err(|refusal| match refusal {
+            .with_batch(self.node, |batch, touched| batch.import_mqtt(step, touched));
+        result.map_err(|refusal| match refusal {
             Refusal::Exists => Failure::LeftOut(Reason::Exists),
             Refusal::Limit => Failure::LeftOut(Reason::Limit),
             Refusal::Qos0 => Failure::LeftOut(Reason::Qos0),
             Refusal::Replaced => {
-                stop("a client or another import has replaced a session meanwhile")
+                unavailable("a client or another import has replaced a session meanwhile")
             }
-            Refusal::DiskFull => stop("the disk is full"),
+            Refusal::DiskFull => unavailable("the disk is full"),
         })
     }
 
     /// Returns 1 for an item that was imported, and records one that was left out.
     fn count(
         &mut self,
-        done: Result<(), Failure>,
-        (kind, name, filter): (&'static str, &str, Option<&str>),
+        result: Result<(), Failure>,
+        kind: &'static str,
+        name: &str,
+        filter: Option<&str>,
     ) -> Result<u64, ImportError> {
-        let reason = match done {
+        let reason = match result {
             Ok(()) => return Ok(1),
             Err(Failure::Stop(error)) => return Err(error),
             Err(Failure::LeftOut(reason)) => reason,
         };
+
         let left_out = &mut self.outcome.left_out;
-        let mut alike = left_out.iter_mut().rev().take_while(|one| {
-            (one.kind, one.name.as_str(), one.filter.as_deref()) == (kind, name, filter)
+        let mut same_item = left_out.iter_mut().rev().take_while(|item| {
+            item.kind == kind && item.name == name && item.filter.as_deref() == filter
         });
-        match alike.find(|one| one.reason == reason) {
+        match same_item.find(|item| item.reason == reason) {
             Some(known) => known.count += 1,
             None => left_out.push(LeftOut {
                 reason,
@@ -301,13 +322,21 @@ impl Import<'_> {
     }
 }
 
-fn require(holds: bool, otherwise: Reason) -> Result<(), Failure> {
-    holds.then_some(()).ok_or(Failure::LeftOut(otherwise))
+fn unavailable(reason: &str) -> Failure {
+    Failure::Stop(ImportError::Unavailable(reason.to_owned()))
+}
+
+fn require(condition: bool, otherwise: Reason) -> Result<(), Failure> {
+    if condition {
+        Ok(())
+    } else {
+        Err(Failure::LeftOut(otherwise))
+    }
 }
 
 impl From<NotLeader> for ImportError {
-    fn from(why: NotLeader) -> Self {
-        Self::Unavailable(why.to_string())
+    fn from(error: NotLeader) -> Self {
+        Self::Unavailable(error.to_string())
     }
 }
 

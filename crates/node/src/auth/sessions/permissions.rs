@@ -13,6 +13,7 @@ pub struct Permissions {
     translation: Translation,
     /// The queues that RabbitMQ would create for the client's subscriptions.
     queues: [Vec<u8>; 2],
+    /// A reusable buffer for the routing key or binding key of a check.
     key: Vec<u8>,
 }
 
@@ -48,14 +49,14 @@ impl Permissions {
         self.translation.write_key(text, &mut self.key);
         let exchange = self.exchange.as_bytes();
         let key = self.key.as_slice();
-        Some(
-            self.guard.may(Subject::exchange(exchange, right))?
-                && self.guard.may(Subject::Topic {
-                    exchange,
-                    key,
-                    right,
-                })?,
-        )
+        if !self.guard.may(Subject::exchange(exchange, right))? {
+            return Some(false);
+        }
+        self.guard.may(Subject::Topic {
+            exchange,
+            key,
+            right,
+        })
     }
 
     /// Describes the permission that a denied subscription or publish lacks.
@@ -107,7 +108,8 @@ impl Permissions {
         Some(false)
     }
 
-    /// A session is one queue here, so permission on either name is enough.
+    /// Whether the client may configure, write and read one of its queues. A session is one queue
+    /// here, so permission on either name is enough.
     fn may_have_queue(&mut self) -> Option<bool> {
         for queue in &self.queues {
             let mut may = |right| self.guard.may(Subject::Queue(queue, right));

@@ -48,6 +48,7 @@ fn affected_users<'a>(node: &Node, changed: &'a Catalog) -> BTreeMap<Name, BTree
     for (user, vhost) in plain.chain(topics) {
         by_vhost.entry(vhost.clone()).or_default().insert(user);
     }
+
     // Creating or deleting the user of anonymous clients changes their permissions everywhere.
     for ([user], _) in changed.users.changes() {
         if node.settings.is_mqtt_anonymous_user(user.as_bytes()) {
@@ -72,7 +73,7 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
         let is_selected = |stored: &Name| {
             users.contains(SessionOwner::decode(stored).name()) && !is_of_backend(node, stored)
         };
-        let has_any = shard.change_sessions(node, is_selected, |client, batch, touched| {
+        let has_sessions = shard.change_sessions(node, is_selected, |client, batch, touched| {
             if client.connection.is_none() || has_internal_rights(node, client) {
                 if let Some(connection) = client.connection
                     && may_resume(node, &vhost, client, batch.shard())
@@ -84,8 +85,9 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
             }
         });
         let used = shard.inspect(|shard| shard.queue_users(|name| users.contains(name)));
-        if hold_unreadable_queues(node, &shard, &used) || has_any {
-            // The next leader reviews all sessions.
+        let has_unreadable = hold_unreadable_queues(node, &shard, &used);
+        if has_unreadable || has_sessions {
+            // If this fails, the next leader reviews all sessions.
             let _ = node.log.sync_blocking(&shard.marks);
         }
     }
@@ -116,8 +118,8 @@ fn may_read(node: &Node, shard: &ShardDriver, queue: &Name, user: &Name) -> bool
         })
 }
 
-/// Begins the holds after a change of the settings, and those that a crash or a change of leader
-/// has prevented.
+/// Puts queues on hold whose users may no longer read them. This covers changes of the settings,
+/// and holds that a crash or a change of leader has prevented.
 fn review_queue_users(node: &Node, shard: &ShardDriver) {
     shard.apply_configured_users(node);
     let catalog = node.catalog.read();
@@ -133,13 +135,13 @@ fn review_queue_users(node: &Node, shard: &ShardDriver) {
 /// Whether the settings and the catalog tell if this user may read a queue.
 fn is_internal_user(node: &Node, user: &QueueUser) -> bool {
     let name = user.name.as_bytes();
-    node.users.look(|all| {
-        let account = all.account(name);
-        let is_disabled_guest = account.is_none() && all.table.decides(name);
+    node.users.look(|directory| {
+        let account = directory.account(name);
+        let is_disabled_guest = account.is_none() && directory.table.decides(name);
         let is_removed = user.is_configured && account.is_none_or(Account::is_mqtt_only);
         let is_known = account.is_some_and(|account| !account.is_mqtt_only())
-            || all.catalog.deleted_users.get([name]).is_some();
-        is_removed || (is_known || is_disabled_guest) && has_any_internal_rights(node)
+            || directory.catalog.deleted_users.get([name]).is_some();
+        is_removed || ((is_known || is_disabled_guest) && has_any_internal_rights(node))
     })
 }
 
@@ -205,16 +207,16 @@ pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
 /// In a cluster, applies the deletions of users that are new to the shard. True if sessions ended.
 pub(crate) fn end_sessions_of_deleted(node: &Node, shard: &ShardDriver, catalog: &Catalog) -> bool {
     let applied = shard.inspect(Shard::users_deleted_through);
-    let new = || {
+    let new_deletions = || {
         catalog
             .deleted_users
             .iter()
             .filter(|(_, number)| **number > applied)
     };
-    let Some(last) = new().map(|(_, number)| *number).max() else {
+    let Some(last) = new_deletions().map(|(_, number)| *number).max() else {
         return false;
     };
-    let users: BTreeSet<_> = new().map(|([user], _)| user).collect();
+    let users: BTreeSet<_> = new_deletions().map(|([user], _)| user).collect();
     let has_any = shard.revoke_sessions(node, |stored| is_owned_by(node, stored, &users));
     shard.set_users_deleted_through(node, last);
     has_any
@@ -273,7 +275,10 @@ fn is_internal_user_locked_out(
     shard: &Shard,
 ) -> bool {
     let name = client.owner.name().as_bytes();
-    if node.users.look(|all| all.account(name).is_none()) {
+    if node
+        .users
+        .look(|directory| directory.account(name).is_none())
+    {
         return matches!(client.owner, SessionOwner::User(_)) || node.users.table().decides(name);
     }
     if has_any_internal_rights(node) {
@@ -326,6 +331,7 @@ fn has_any_internal_rights(node: &Node) -> bool {
         .any(|step| authorizes_internally(step))
 }
 
+/// Whether an entry of `auth_backends` takes its permissions from the node's own users.
 fn authorizes_internally(step: &str) -> bool {
     step.rsplit('+').next() == Some("internal")
 }
@@ -343,7 +349,7 @@ fn identity_of(node: &Node, client: &SessionClient) -> Identity {
     }
 }
 
-/// `None` if the client may do everything.
+/// Returns the permissions of a session's client, or `None` if it may do everything.
 fn permissions_of(node: &Node, vhost: &Name, client: &SessionClient) -> Option<Permissions> {
     let guard = PermissionCache::of(
         &node.users,
@@ -364,7 +370,7 @@ fn may_resume(node: &Node, vhost: &Name, client: &SessionClient, shard: &Shard) 
     !is_refused_by_files(node, client)
         && identity_of(node, client).may_now(PermissionCheck::virtual_host(vhost.as_bytes()))
         && permissions_of(node, vhost, client)
-            .is_none_or(|mut all| !all.forbids_resuming(shard, &client.client_id))
+            .is_none_or(|mut permissions| !permissions.forbids_resuming(shard, &client.client_id))
 }
 
 fn apply_permissions(
@@ -387,7 +393,7 @@ fn apply_permissions(
             }
             permissions
                 .as_mut()
-                .map_or(Some(true), |all| all.may(right, text))
+                .map_or(Some(true), |permissions| permissions.may(right, text))
         },
         touched,
     );

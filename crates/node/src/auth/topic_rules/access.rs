@@ -1,4 +1,4 @@
-//! What decides whether a user may read MQTT messages without being an MQTT client.
+//! The access to MQTT messages of users who are not connected as MQTT clients.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 
 use super::TopicRules;
 
-/// Topic rules cannot fill this in, so those with `{client_id}` allow nothing and deny for all.
+/// The client identifier for a user who has none. A wildcard cannot be substituted, so a rule with
+/// `{client_id}` allows nothing, and a denying one applies to every identifier.
 const NO_CLIENT_ID: &[u8] = b"+";
 
 /// The topic rules, and how topics map to topic permissions.

@@ -60,6 +60,7 @@ pub(super) fn read(settings: &Settings, rules: &mut RuleSet) -> Result<(), Strin
     Ok(())
 }
 
+/// Warns about a `user` line that may not mean what its author intended.
 fn check_user(name: &str, settings: &Settings, place: Place<'_>) {
     let message = if name == ANONYMOUS || settings.is_mqtt_anonymous_user(name.as_bytes()) {
         "this user's rules also apply to anonymous clients that are listed under this name, \
@@ -72,7 +73,7 @@ fn check_user(name: &str, settings: &Settings, place: Place<'_>) {
     place.warn(message, &[("user", &name)]);
 }
 
-/// `None` for a line without effect.
+/// Parses `[ACCESS] FILTER`. Returns `None` for a line without effect.
 fn rule(
     text: &str,
     pattern_of: fn(&str) -> Result<Pattern, String>,
@@ -82,6 +83,7 @@ fn rule(
     if has_comment(filter) || filter.starts_with("# ") {
         return Err("a comment needs a line of its own: move it above this line".to_owned());
     }
+
     let access = access_of(word).ok_or_else(|| {
         format!("{word:?} is not an access type: use read, write, readwrite or deny")
     })?;
@@ -112,12 +114,12 @@ fn check_overlap(denying: &Pattern, rules: &RuleSet, place: Place<'_>) {
     let named = rules
         .by_user
         .iter()
-        .map(|(user, own)| (Some(user.as_slice()), own));
-    for (user, own) in named.chain([(None, &rules.of_anonymous)]) {
+        .map(|(user, user_rules)| (Some(user.as_slice()), user_rules));
+    for (user, user_rules) in named.chain([(None, &rules.of_anonymous)]) {
         let Some(denied) = for_any_client(denying, user) else {
             continue;
         };
-        let mut allowed = own
+        let mut allowed = user_rules
             .iter()
             .filter(|rule| !matches!(rule.access, Access::Deny))
             .filter_map(|rule| for_any_client(&rule.pattern, user));

@@ -8,21 +8,22 @@ use menzil_core::ordered_rules::{OrderedRule, OrderedRules, Target};
 /// The plugin's commands contain passwords. Nothing executes them, so nobody may publish them.
 const CONTROL: Bytes = Bytes::from_static(b"$CONTROL/#");
 
-/// `user` is `None` for an anonymous client. With `has_others`, an ACL file or `mqtt_topics`
-/// decides on the topics for which the file has no rule; those never refuse a filter.
+/// Returns the rules for one client, in the order in which they apply. `user` is `None` for an
+/// anonymous client. With `has_others`, an ACL file or `mqtt_topics` decides on the topics for
+/// which the file has no rule; those never refuse a filter.
 pub(super) fn rules_of(
     file: &DynamicSecurity,
     client_id: &[u8],
     user: Option<&[u8]>,
     has_others: bool,
 ) -> OrderedRules {
-    let mut all = OrderedRules::default();
+    let mut rules = OrderedRules::default();
     let mut add = |operation, target, allows| {
         let list = match operation {
-            Operation::Send => &mut all.send,
-            Operation::Receive => &mut all.receive,
-            Operation::Subscribe => &mut all.subscribe,
-            Operation::Unsubscribe => &mut all.unsubscribe,
+            Operation::Send => &mut rules.send,
+            Operation::Receive => &mut rules.receive,
+            Operation::Subscribe => &mut rules.subscribe,
+            Operation::Unsubscribe => &mut rules.unsubscribe,
         };
         list.push(OrderedRule { target, allows });
     };
@@ -46,7 +47,7 @@ pub(super) fn rules_of(
         add(Operation::Subscribe, Target::All, true);
         add(Operation::Unsubscribe, Target::All, true);
     }
-    all
+    rules
 }
 
 fn target_of(rule: &Rule, client_id: &[u8], user: Option<&[u8]>) -> Option<Target> {

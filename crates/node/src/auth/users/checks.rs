@@ -22,18 +22,18 @@ use menzil_model::Name;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::Proof;
+use super::LoginDigest;
 use super::fair_queue::FairQueue;
 
 /// A shorter queue is not searched for abandoned checks.
-const SWEPT_FROM: usize = 128;
+const SWEEP_LENGTH_MIN: usize = 128;
 
 /// The function that verifies a password, given the user, the password and working memory.
-type Work = dyn Fn(&[u8], &Secret, &mut Memory) -> bool + Send + Sync;
+type Verify = dyn Fn(&[u8], &Secret, &mut Memory) -> bool + Send + Sync;
 
 /// The running and waiting password checks.
 pub(super) struct Checks {
-    work: Box<Work>,
+    verify: Box<Verify>,
     running_max: usize,
     state: Mutex<State>,
 }
@@ -43,15 +43,15 @@ struct State {
     workers: usize,
     /// The working memory of finished workers, kept for reuse.
     memories: Vec<Memory>,
-    running: HashMap<Proof, Listeners>,
-    waiting: HashMap<Proof, Check>,
+    running: HashMap<LoginDigest, Waiters>,
+    waiting: HashMap<LoginDigest, Check>,
     turns: FairQueue<Step>,
     /// The number of waiting checks after the last sweep.
     swept: usize,
 }
 
 /// The channels on which waiting logins receive the result of a check.
-type Listeners = Vec<oneshot::Sender<bool>>;
+type Waiters = Vec<oneshot::Sender<bool>>;
 
 /// One level of a check's path in [`FairQueue`].
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -59,26 +59,33 @@ enum Step {
     Protocol(Protocol),
     Peer(IpAddr),
     User(Name),
-    Login(Proof),
+    Login(LoginDigest),
 }
 
 /// A login that is to be checked.
 struct Check {
     user: Vec<u8>,
     password: Secret,
-    listeners: Listeners,
+    waiters: Waiters,
+}
+
+/// A login that a worker has taken from the queue.
+struct RunningCheck {
+    digest: LoginDigest,
+    user: Vec<u8>,
+    password: Secret,
 }
 
 impl Check {
     fn is_wanted(&self) -> bool {
-        self.listeners.iter().any(|listener| !listener.is_closed())
+        self.waiters.iter().any(|waiter| !waiter.is_closed())
     }
 }
 
 impl Checks {
-    pub(super) fn new(running_max: usize, work: Box<Work>) -> Self {
+    pub(super) fn new(running_max: usize, verify: Box<Verify>) -> Self {
         Self {
-            work,
+            verify,
             running_max,
             state: Mutex::default(),
         }
@@ -86,9 +93,14 @@ impl Checks {
 
     /// Queues a check and returns whether the password is correct; `None` if the check could not
     /// run. Dropping the future cancels the wait.
-    pub(super) async fn ask(self: &Arc<Self>, proof: Proof, attempt: Attempt<'_>) -> Option<bool> {
-        let (listener, answer) = oneshot::channel();
-        if self.enter(proof, attempt, listener) {
+    pub(super) async fn ask(
+        self: &Arc<Self>,
+        digest: LoginDigest,
+        attempt: Attempt<'_>,
+    ) -> Option<bool> {
+        let (waiter, answer) = oneshot::channel();
+        let needs_worker = self.enqueue(digest, attempt, waiter);
+        if needs_worker {
             let checks = Arc::clone(self);
             // The worker is detached: other logins may need its results if this one is abandoned.
             drop(tokio::task::spawn_blocking(move || checks.run()));
@@ -97,13 +109,19 @@ impl Checks {
     }
 
     /// Adds a login to the queue. Returns true if the caller must start a worker.
-    fn enter(&self, proof: Proof, attempt: Attempt<'_>, listener: oneshot::Sender<bool>) -> bool {
+    fn enqueue(
+        &self,
+        digest: LoginDigest,
+        attempt: Attempt<'_>,
+        waiter: oneshot::Sender<bool>,
+    ) -> bool {
         let mut state = self.state.lock();
-        if let Some(listeners) = state.listeners(&proof) {
-            if listeners.len() == listeners.capacity() {
-                listeners.retain(|other| !other.is_closed());
+        if let Some(waiters) = state.waiters(&digest) {
+            // Remove abandoned logins before the list has to grow.
+            if waiters.len() == waiters.capacity() {
+                waiters.retain(|other| !other.is_closed());
             }
-            listeners.push(listener);
+            waiters.push(waiter);
             return false;
         }
         state.sweep();
@@ -111,42 +129,48 @@ impl Checks {
             Step::Protocol(attempt.protocol),
             Step::Peer(lane_of(attempt.from)),
             Step::User(Name::cut(attempt.user)),
-            Step::Login(proof),
+            Step::Login(digest),
         ]);
         let check = Check {
             user: attempt.user.to_vec(),
             password: attempt.password,
-            listeners: vec![listener],
+            waiters: vec![waiter],
         };
-        state.waiting.insert(proof, check);
-        let starts = state.workers < self.running_max;
-        state.workers += usize::from(starts);
-        starts
+        state.waiting.insert(digest, check);
+        let needs_worker = state.workers < self.running_max;
+        if needs_worker {
+            state.workers += 1;
+        }
+        needs_worker
     }
 
     /// Runs checks until the queue is empty.
     fn run(&self) {
         let mut memory = self.state.lock().memories.pop().unwrap_or_default();
-        while let Some((proof, user, password)) = self.next(&mut memory) {
-            let is_right = (self.work)(&user, &password, &mut memory);
-            let listeners = self.state.lock().running.remove(&proof);
-            for listener in listeners.into_iter().flatten() {
+        while let Some(check) = self.next(&mut memory) {
+            let is_correct = (self.verify)(&check.user, &check.password, &mut memory);
+            let waiters = self.state.lock().running.remove(&check.digest);
+            for waiter in waiters.into_iter().flatten() {
                 // The client may have disconnected.
-                let _ = listener.send(is_right);
+                let _ = waiter.send(is_correct);
             }
         }
     }
 
     /// Takes the next check. If there is none, returns the worker's memory to the pool.
-    fn next(&self, memory: &mut Memory) -> Option<(Proof, Vec<u8>, Secret)> {
+    fn next(&self, memory: &mut Memory) -> Option<RunningCheck> {
         let mut state = self.state.lock();
-        while let Some(Step::Login(proof)) = state.turns.pop() {
-            if let Some(check) = state.waiting.remove(&proof).filter(Check::is_wanted) {
-                state.running.insert(proof, check.listeners);
-                return Some((proof, check.user, check.password));
+        while let Some(Step::Login(digest)) = state.turns.pop() {
+            if let Some(check) = state.waiting.remove(&digest).filter(Check::is_wanted) {
+                state.running.insert(digest, check.waiters);
+                return Some(RunningCheck {
+                    digest,
+                    user: check.user,
+                    password: check.password,
+                });
             }
         }
-        state.waiting.shrink_to(SWEPT_FROM);
+        state.waiting.shrink_to(SWEEP_LENGTH_MIN);
         state.swept = 0;
         state.workers -= 1;
         state.memories.push(std::mem::take(memory));
@@ -156,22 +180,20 @@ impl Checks {
 
 impl State {
     /// The logins that wait for the check with this key, if one is queued or running.
-    fn listeners(&mut self, proof: &Proof) -> Option<&mut Listeners> {
-        let waiting = self
-            .waiting
-            .get_mut(proof)
-            .map(|check| &mut check.listeners);
-        self.running.get_mut(proof).or(waiting)
+    fn waiters(&mut self, digest: &LoginDigest) -> Option<&mut Waiters> {
+        let waiting = self.waiting.get_mut(digest).map(|check| &mut check.waiters);
+        self.running.get_mut(digest).or(waiting)
     }
 
     /// Removes abandoned checks if the queue has doubled since the last time.
     fn sweep(&mut self) {
-        if self.waiting.len() < SWEPT_FROM.max(2 * self.swept) {
+        if self.waiting.len() < SWEEP_LENGTH_MIN.max(2 * self.swept) {
             return;
         }
         self.waiting.retain(|_, check| check.is_wanted());
-        self.turns
-            .retain(&|step| matches!(step, Step::Login(proof) if self.waiting.contains_key(proof)));
+        self.turns.retain(
+            &|step| matches!(step, Step::Login(digest) if self.waiting.contains_key(digest)),
+        );
         self.swept = self.waiting.len();
     }
 }
@@ -198,15 +220,15 @@ mod tests {
     const A: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
     const B: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
 
-    /// A test fixture whose checks block until `let_go` is called. The correct password is `right`.
-    struct Stage {
+    /// A fixture whose checks block until `release` is called. The correct password is `right`.
+    struct Fixture {
         checks: Arc<Checks>,
         gate: mpsc::Sender<()>,
         done: Arc<Mutex<Vec<String>>>,
         memories: Arc<AtomicUsize>,
     }
 
-    impl Stage {
+    impl Fixture {
         fn new(running_max: usize) -> Self {
             let (gate, opened) = mpsc::channel();
             let opened = Mutex::new(opened);
@@ -214,7 +236,7 @@ mod tests {
             let memories = Arc::new(AtomicUsize::new(0));
             let log = Arc::clone(&done);
             let fresh = Arc::clone(&memories);
-            let work = move |user: &[u8], password: &Secret, memory: &mut Memory| {
+            let verify = move |user: &[u8], password: &Secret, memory: &mut Memory| {
                 let _ = opened.lock().recv();
                 if memory.is_empty() {
                     fresh.fetch_add(1, Ordering::Relaxed);
@@ -224,7 +246,7 @@ mod tests {
                 password.reveal() == b"right"
             };
             Self {
-                checks: Arc::new(Checks::new(running_max, Box::new(work))),
+                checks: Arc::new(Checks::new(running_max, Box::new(verify))),
                 gate,
                 done,
                 memories,
@@ -242,18 +264,18 @@ mod tests {
             let user = user.to_owned();
             let password = Secret::new(password);
             tokio::spawn(async move {
-                let proof = [number; 64];
+                let digest = [number; 64];
                 let attempt = Attempt {
                     user: user.as_bytes(),
                     password,
                     from,
                     protocol: Protocol::Mqtt,
                 };
-                checks.ask(proof, attempt).await
+                checks.ask(digest, attempt).await
             })
         }
 
-        fn let_go(&self, count: usize) {
+        fn release(&self, count: usize) {
             for _ in 0..count {
                 self.gate.send(()).unwrap();
             }
@@ -265,9 +287,9 @@ mod tests {
                 .await;
         }
 
-        async fn until(&self, is_so: impl Fn(&mut State) -> bool) {
+        async fn until(&self, condition: impl Fn(&mut State) -> bool) {
             for _ in 0..3000 {
-                if is_so(&mut self.checks.state.lock()) {
+                if condition(&mut self.checks.state.lock()) {
                     return;
                 }
                 tokio::time::sleep(std::time::Duration::from_millis(10)).await;
@@ -278,39 +300,39 @@ mod tests {
 
     #[tokio::test]
     async fn memory_is_bounded_by_the_number_of_concurrent_checks() {
-        let stage = Stage::new(2);
+        let fixture = Fixture::new(2);
         for round in 0..3 {
-            let asked: Vec<_> = (0..40)
-                .map(|number| stage.ask(number, "ada", "wrong", A))
+            let pending: Vec<_> = (0..40)
+                .map(|number| fixture.ask(number, "ada", "wrong", A))
                 .collect();
-            stage.settle(2, 38).await;
-            stage.let_go(40);
-            for answer in asked {
+            fixture.settle(2, 38).await;
+            fixture.release(40);
+            for answer in pending {
                 assert_eq!(answer.await.unwrap(), Some(false));
             }
-            stage.settle(0, 0).await;
-            assert_eq!(stage.done.lock().len(), 40 * (round + 1));
+            fixture.settle(0, 0).await;
+            assert_eq!(fixture.done.lock().len(), 40 * (round + 1));
         }
-        assert!((1..=2).contains(&stage.memories.load(Ordering::Relaxed)));
-        assert!(stage.checks.state.lock().memories.len() <= 2);
+        assert!((1..=2).contains(&fixture.memories.load(Ordering::Relaxed)));
+        assert!(fixture.checks.state.lock().memories.len() <= 2);
     }
 
     #[tokio::test]
     async fn a_login_flood_does_not_delay_other_clients() {
-        let stage = Stage::new(1);
-        let running = stage.ask(255, "ada", "wrong", A);
-        stage.settle(1, 0).await;
+        let fixture = Fixture::new(1);
+        let running = fixture.ask(255, "ada", "wrong", A);
+        fixture.settle(1, 0).await;
         let flood: Vec<_> = (0..200)
-            .map(|number| stage.ask(number, "ada", "wrong", A))
+            .map(|number| fixture.ask(number, "ada", "wrong", A))
             .collect();
-        let bob = stage.ask(201, "bob", "right", A);
-        let eve = stage.ask(202, "ada", "right", B);
-        stage.settle(1, 202).await;
-        stage.let_go(4);
+        let bob = fixture.ask(201, "bob", "right", A);
+        let eve = fixture.ask(202, "ada", "right", B);
+        fixture.settle(1, 202).await;
+        fixture.release(4);
         assert_eq!(bob.await.unwrap(), Some(true));
         assert_eq!(eve.await.unwrap(), Some(true));
         assert_eq!(running.await.unwrap(), Some(false));
-        stage.let_go(199);
+        fixture.release(199);
         for answer in flood {
             assert_eq!(answer.await.unwrap(), Some(false));
         }
@@ -318,41 +340,43 @@ mod tests {
 
     #[tokio::test]
     async fn identical_logins_share_one_check() {
-        let stage = Stage::new(2);
-        let asked: Vec<_> = (0..1000).map(|_| stage.ask(1, "ada", "right", A)).collect();
-        stage.settle(1, 0).await;
-        while stage.checks.state.lock().running[&[1; 64]].len() < 1000 {
+        let fixture = Fixture::new(2);
+        let pending: Vec<_> = (0..1000)
+            .map(|_| fixture.ask(1, "ada", "right", A))
+            .collect();
+        fixture.settle(1, 0).await;
+        while fixture.checks.state.lock().running[&[1; 64]].len() < 1000 {
             tokio::task::yield_now().await;
         }
-        stage.let_go(1);
-        for answer in asked {
+        fixture.release(1);
+        for answer in pending {
             assert_eq!(answer.await.unwrap(), Some(true));
         }
-        assert_eq!(*stage.done.lock(), ["ada"]);
+        assert_eq!(*fixture.done.lock(), ["ada"]);
     }
 
     #[tokio::test]
     async fn abandoned_logins_are_skipped_and_removed() {
-        let stage = Stage::new(1);
-        let running = stage.ask(255, "ada", "wrong", A);
-        stage.settle(1, 0).await;
+        let fixture = Fixture::new(1);
+        let running = fixture.ask(255, "ada", "wrong", A);
+        fixture.settle(1, 0).await;
         for number in 0..100 {
-            let asked = stage.ask(number, "gone", "wrong", A);
-            stage.settle(1, usize::from(number) + 1).await;
-            asked.abort();
-            let _ = asked.await;
+            let pending = fixture.ask(number, "gone", "wrong", A);
+            fixture.settle(1, usize::from(number) + 1).await;
+            pending.abort();
+            let _ = pending.await;
         }
         for number in 100..128 {
-            drop(stage.ask(number, "ada", "wrong", A));
+            drop(fixture.ask(number, "ada", "wrong", A));
         }
-        stage.settle(1, SWEPT_FROM).await;
-        let last = stage.ask(128, "gone", "right", A);
-        stage.settle(1, 29).await;
-        stage.let_go(3);
+        fixture.settle(1, SWEEP_LENGTH_MIN).await;
+        let last = fixture.ask(128, "gone", "right", A);
+        fixture.settle(1, 29).await;
+        fixture.release(3);
         assert_eq!(last.await.unwrap(), Some(true));
         assert_eq!(running.await.unwrap(), Some(false));
         assert_eq!(
-            stage
+            fixture
                 .done
                 .lock()
                 .iter()
@@ -360,8 +384,8 @@ mod tests {
                 .count(),
             1
         );
-        stage.let_go(SWEPT_FROM);
-        stage.settle(0, 0).await;
+        fixture.release(SWEEP_LENGTH_MIN);
+        fixture.settle(0, 0).await;
     }
 
     #[test]

@@ -36,14 +36,14 @@ impl<'a> Directory<'a> {
         if self.table.decides(user) {
             return self.table.account(user);
         }
-        let own = self.catalog.users.get([user]).map(Account::Catalog);
-        own.or_else(|| self.is_first_guest(user).then_some(Account::Guest))
+        let stored = self.catalog.users.get([user]).map(Account::Catalog);
+        stored.or_else(|| self.is_default_guest(user).then_some(Account::Guest))
     }
 
     /// All users, sorted by name.
     pub fn accounts(self) -> impl Iterator<Item = (&'a [u8], Account<'a>)> {
-        let own = self.catalog.users.iter().map(|([name], _)| name.as_bytes());
-        let names: BTreeSet<_> = own
+        let stored = self.catalog.users.iter().map(|([name], _)| name.as_bytes());
+        let names: BTreeSet<_> = stored
             .chain(self.table.names())
             .chain([GUEST.as_bytes()])
             .collect();
@@ -56,8 +56,9 @@ impl<'a> Directory<'a> {
     pub fn permission(self, user: &[u8], vhost: &[u8]) -> Option<&'a Permission> {
         self.account(user)?;
         match self.catalog.permissions.get([user, vhost]) {
-            Some(said) => said.as_ref(),
-            None => self.unsaid(vhost).filter(|_| self.is_of_settings(user)),
+            Some(permission) => permission.as_ref(),
+            None if self.is_of_settings(user) => self.implicit_permission(vhost),
+            None => None,
         }
     }
 
@@ -66,30 +67,32 @@ impl<'a> Directory<'a> {
         if self.account(user).is_some() || self.catalog.retired.get([user]).is_some() {
             return self.permission(user, vhost);
         }
-        self.unsaid(vhost)
+        self.implicit_permission(vhost)
     }
 
     /// Whether the user has implicit permissions that the catalog does not list.
     pub fn is_of_settings(self, user: &[u8]) -> bool {
-        self.table.decides(user) || self.is_first_guest(user)
+        self.table.decides(user) || self.is_default_guest(user)
     }
 
-    fn unsaid(self, vhost: &[u8]) -> Option<&'a Permission> {
+    fn implicit_permission(self, vhost: &[u8]) -> Option<&'a Permission> {
         static EVERYTHING: LazyLock<Permission> = LazyLock::new(Permission::everything);
         (!self.catalog.vhost(vhost).is_added).then_some(&EVERYTHING)
     }
 
-    fn is_first_guest(self, user: &[u8]) -> bool {
+    fn is_default_guest(self, user: &[u8]) -> bool {
         user == GUEST.as_bytes() && self.catalog.retired.get([user]).is_none()
     }
 
+    /// Whether the password is correct for this user on the listener named `scope`.
     pub(super) fn matches(
         self,
-        (user, scope): (&[u8], &[u8]),
+        user: &[u8],
+        scope: &[u8],
         password: &Secret,
         memory: &mut Memory,
     ) -> bool {
-        let (is_right, was_slow) = match self.account(user) {
+        let (is_correct, was_slow) = match self.account(user) {
             None => (false, false),
             Some(Account::PasswordFile(_)) => {
                 let login = self.table.login(user, scope);
@@ -107,11 +110,12 @@ impl<'a> Directory<'a> {
                 )
             }
         };
+
         // A fast refusal would reveal whether the user exists.
-        if !is_right && !was_slow {
-            std::hint::black_box(self.table.nobody.matches(password, memory));
+        if !is_correct && !was_slow {
+            std::hint::black_box(self.table.unknown_user_hash.matches(password, memory));
         }
-        is_right
+        is_correct
     }
 }
 
@@ -148,10 +152,10 @@ impl<'a> Account<'a> {
     }
 
     /// Bytes that change whenever the user's password changes.
-    pub(super) fn marks(self) -> [&'a [u8]; 2] {
+    pub(super) fn fingerprint_input(self) -> [&'a [u8]; 2] {
         match self {
             Self::Guest => [&[], &[]],
-            Self::PasswordFile(user) => [&user.marks, &[]],
+            Self::PasswordFile(user) => [&user.fingerprint_input, &[]],
             Self::Catalog(user) => [&user.serial, &[]],
             Self::Settings(user) => {
                 let keys = user.scram_sha_256.as_ref();

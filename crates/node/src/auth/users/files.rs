@@ -11,6 +11,9 @@ use menzil_model::Name;
 
 pub(super) const NAME_TOO_LONG: &str = "a user name is longer than 255 bytes: shorten it";
 
+const INVALID_LINE: &str = "expected USER:HASH with a $6$, $7$ or $argon2id$ hash within the cost \
+                            limits; `mosquitto_passwd -U FILE` hashes plain passwords";
+
 /// What the files of one listener say about a user.
 #[derive(Default)]
 pub(super) struct FileLogin {
@@ -23,24 +26,24 @@ pub(super) struct FileLogin {
 /// A user name that the files of some listeners define.
 #[derive(Default)]
 pub struct FileUser {
-    /// Each with the number of its set of files.
+    /// The user's logins, each with the number of the set of files that defines it.
     logins: Vec<(usize, FileLogin)>,
     /// Bytes that change whenever a login does.
-    pub(super) marks: Vec<u8>,
+    pub(super) fingerprint_input: Vec<u8>,
 }
 
 impl FileUser {
-    pub(super) fn add(&mut self, files: usize, login: FileLogin) {
-        self.marks.extend(files.to_le_bytes());
-        self.marks.extend(login.hash());
-        self.marks.push(login.is_disabled.into());
-        self.marks
+    pub(super) fn add(&mut self, file_set: usize, login: FileLogin) {
+        self.fingerprint_input.extend(file_set.to_le_bytes());
+        self.fingerprint_input.extend(login.hash());
+        self.fingerprint_input.push(login.is_disabled.into());
+        self.fingerprint_input
             .extend(login.client_id.iter().flat_map(|id| id.bytes()));
-        self.logins.push((files, login));
+        self.logins.push((file_set, login));
     }
 
-    pub(super) fn login(&self, files: usize) -> Option<&FileLogin> {
-        let found = self.logins.iter().find(|(own, _)| *own == files);
+    pub(super) fn login(&self, file_set: usize) -> Option<&FileLogin> {
+        let found = self.logins.iter().find(|(number, _)| *number == file_set);
         found.map(|(_, login)| login)
     }
 }
@@ -61,7 +64,7 @@ pub(super) fn read(
     read_lines(
         "mqtt_password_file",
         &listener.mqtt_password_file,
-        |line, place| import(line, place, common, &mut logins),
+        |line, place| add_line(line, place, common, &mut logins),
     )?;
     let path = &listener.mqtt_dynamic_security_file;
     for (name, client) in DynamicSecurity::read(path)?.unwrap_or_default().clients {
@@ -87,7 +90,7 @@ fn already_defined(name: &str) -> String {
 }
 
 /// Adds a line of mosquitto's password file, which ignores anything after a second colon.
-fn import(
+fn add_line(
     line: &str,
     place: Place<'_>,
     common: &Settings,
@@ -106,12 +109,11 @@ fn import(
             "the hash has the invisible character {character}: delete it"
         ));
     }
-    let hash = MosquittoHash::read(hash)
-        .filter(|_| !name.is_empty())
-        .ok_or(
-            "expected USER:HASH with a $6$, $7$ or $argon2id$ hash within the cost limits; \
-         `mosquitto_passwd -U FILE` hashes plain passwords",
-        )?;
+
+    let hash = match MosquittoHash::read(hash) {
+        Some(hash) if !name.is_empty() => hash,
+        _ => return Err(INVALID_LINE.to_owned()),
+    };
     if name.len() > Name::BYTES_MAX {
         return Err(NAME_TOO_LONG.to_owned());
     }
@@ -119,9 +121,13 @@ fn import(
         let message = "the user name has an invisible character, which clients must send too";
         place.warn(message, &[("character", &character)]);
     }
+
     match logins.entry(name.into()) {
         Entry::Vacant(entry) if !common.users.contains_key(name) => {
-            entry.insert(FileLogin::default()).password = Some(hash);
+            entry.insert(FileLogin {
+                password: Some(hash),
+                ..FileLogin::default()
+            });
             Ok(())
         }
         Entry::Vacant(_) | Entry::Occupied(_) => Err(already_defined(name)),

@@ -25,14 +25,14 @@ pub struct UserTable {
     configured_names: Arc<BTreeSet<Name>>,
     pub(super) loopback_only: HashSet<Vec<u8>>,
     /// The hash checked for an unknown user, so that the check takes as long as for a real one.
-    pub(super) nobody: PasswordHash,
+    pub(super) unknown_user_hash: PasswordHash,
     /// Any user's SCRAM keys, from which those of unknown users are derived, so that they stay the
     /// same after a restart.
     any_scram: Option<ScramKeys>,
 }
 
 enum Entry {
-    Own(User),
+    Configured(User),
     /// A user from mosquitto's files.
     Imported(FileUser),
 }
@@ -41,40 +41,42 @@ impl UserTable {
     /// Loads the users. An error names the file and the line.
     pub(super) fn load(settings: &Settings) -> Result<Self, String> {
         let listeners = settings.scoped_listeners()?;
+        // Listeners that name the same files share one set.
         let mut sets = vec![settings];
         let mut numbers = BTreeMap::new();
         for listener in &listeners {
-            let own = &listener.settings;
+            let scoped = &listener.settings;
             let known = sets.iter().position(|other| {
-                other.mqtt_password_file == own.mqtt_password_file
-                    && other.mqtt_dynamic_security_file == own.mqtt_dynamic_security_file
+                other.mqtt_password_file == scoped.mqtt_password_file
+                    && other.mqtt_dynamic_security_file == scoped.mqtt_dynamic_security_file
             });
-            numbers.insert(
-                listener.scope.clone().into_bytes(),
-                known.unwrap_or(sets.len()),
-            );
-            sets.extend(known.is_none().then_some(own));
+            let number = known.unwrap_or(sets.len());
+            if known.is_none() {
+                sets.push(scoped);
+            }
+            numbers.insert(listener.scope.clone().into_bytes(), number);
         }
+
         let mut imported = BTreeMap::<_, FileUser>::new();
         for (number, set) in sets.into_iter().enumerate() {
             for (name, login) in files::read(settings, set)? {
                 imported.entry(name).or_default().add(number, login);
             }
         }
-        let entries: BTreeMap<Vec<u8>, Entry> = settings
-            .users
-            .iter()
-            .map(|(name, user)| (name.clone().into_bytes(), Entry::Own(user.clone())))
-            .chain(
-                imported
-                    .into_iter()
-                    .map(|(name, user)| (name, Entry::Imported(user))),
-            )
-            .collect();
+
+        let mut entries = BTreeMap::new();
+        for (name, user) in &settings.users {
+            entries.insert(name.clone().into_bytes(), Entry::Configured(user.clone()));
+        }
+
+        for (name, user) in imported {
+            entries.insert(name, Entry::Imported(user));
+        }
         // Sessions are owned by user name, so two names must not be truncated to the same one.
         if entries.keys().any(|name| name.len() > Name::BYTES_MAX) {
             return Err(NAME_TOO_LONG.to_owned());
         }
+
         let names = settings.users.keys().map(|name| Name::cut(name.as_bytes()));
         Ok(Self {
             configured_names: Arc::new(names.collect()),
@@ -86,7 +88,7 @@ impl UserTable {
                 .iter()
                 .map(|name| name.clone().into_bytes())
                 .collect(),
-            nobody: PasswordHash::try_from(NOBODY.to_owned())?,
+            unknown_user_hash: PasswordHash::try_from(UNKNOWN_USER_HASH.to_owned())?,
             any_scram: settings
                 .users
                 .values()
@@ -106,12 +108,12 @@ impl UserTable {
 
     /// Whether the settings define this user, or rule out that it exists.
     pub(crate) fn decides(&self, user: &[u8]) -> bool {
-        self.defines(user) || !self.has_guest && user == GUEST.as_bytes()
+        self.defines(user) || (!self.has_guest && user == GUEST.as_bytes())
     }
 
     pub(super) fn account(&self, user: &[u8]) -> Option<Account<'_>> {
         Some(match self.entries.get(user)? {
-            Entry::Own(user) => Account::Settings(user),
+            Entry::Configured(user) => Account::Settings(user),
             Entry::Imported(user) => Account::PasswordFile(user),
         })
     }
@@ -128,8 +130,10 @@ impl UserTable {
 
     /// Whether the name stands for different users in the two scopes.
     pub fn has_namesake(&self, user: &[u8], scopes: [&[u8]; 2]) -> bool {
-        let [one, other] = scopes.map(|scope| self.login(user, scope).map(FileLogin::hash));
-        one.zip(other).is_some_and(|(one, other)| one != other)
+        match scopes.map(|scope| self.login(user, scope)) {
+            [Some(first), Some(second)] => first.hash() != second.hash(),
+            _ => false,
+        }
     }
 
     /// Why the listener's files refuse an authenticated user, at CONNECT and in a review of its
@@ -142,16 +146,17 @@ impl UserTable {
         if login.is_disabled {
             return Some("the client is disabled in the dynamic security file");
         }
-        login
-            .client_id
-            .as_ref()
-            .filter(|own| own.as_bytes() != client_id)
-            .map(|_| "the dynamic security file gives this user another client identifier")
+        if let Some(required) = &login.client_id
+            && required.as_bytes() != client_id
+        {
+            return Some("the dynamic security file gives this user another client identifier");
+        }
+        None
     }
 
     pub(super) fn login(&self, user: &[u8], scope: &[u8]) -> Option<&FileLogin> {
         match self.entries.get(user)? {
-            Entry::Own(_) => None,
+            Entry::Configured(_) => None,
             Entry::Imported(user) => user.login(self.files.get(scope).copied().unwrap_or(0)),
         }
     }
@@ -169,9 +174,9 @@ impl UserTable {
     pub(super) fn scram(&self, user: &[u8]) -> Option<ScramCredentials> {
         let ScramKeys(any) = self.any_scram.as_ref()?;
         // Compute them for every user, so that known and unknown users take the same time.
-        let made_up = ScramCredentials::for_unknown_user(&any.server_key, user, any.iterations);
+        let fake = ScramCredentials::for_unknown_user(&any.server_key, user, any.iterations);
         Some(match self.entries.get(user) {
-            Some(Entry::Own(User {
+            Some(Entry::Configured(User {
                 scram_sha_256: Some(keys),
                 ..
             })) => ScramCredentials {
@@ -180,11 +185,11 @@ impl UserTable {
                 stored_key: keys.0.stored_key,
                 server_key: keys.0.server_key,
             },
-            _ => made_up,
+            _ => fake,
         })
     }
 }
 
 /// The hash that unknown users are checked against; its password was discarded. It costs as much as
 /// one from `menzil hash-password`, and the result is ignored.
-const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$3d0JyGTPYwr3tjgapM4p+A$SJoQBxEjDQn6tsoXeZ1NYdL3fbHA+6wu8iNJhRuNzsI";
+const UNKNOWN_USER_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$3d0JyGTPYwr3tjgapM4p+A$SJoQBxEjDQn6tsoXeZ1NYdL3fbHA+6wu8iNJhRuNzsI";

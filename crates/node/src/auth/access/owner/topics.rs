@@ -26,12 +26,12 @@ impl Owner {
         )))
     }
 
-    /// A pattern that can match the queue of a shared subscription needs access to every topic.
+    /// Checks that the user may read every topic, if the pattern can match the queue of a shared
+    /// subscription.
     pub fn check_reads_all_backlogs(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
         // No topic rule covers every topic, because `#` leaves out those that begin with `$`.
-        if self.topic_rights().is_none() && self.may_bind_topic(vhost, b"#")?
-            || matches!(Inclusion::of(pattern, OTHER_QUEUES), Inclusion::Complete)
-        {
+        let reads_all_topics = self.topic_rights().is_none() && self.may_bind_topic(vhost, b"#")?;
+        if reads_all_topics || matches!(Inclusion::of(pattern, OTHER_QUEUES), Inclusion::Complete) {
             return Ok(());
         }
         Err(self.refuse(
@@ -55,7 +55,8 @@ impl Owner {
         let topics = &self.users.topics;
         match self.check_binds(vhost, topics.exchange.as_bytes(), &topics.key_of(topic)) {
             Err(Denial::Refused(_)) => Ok(false),
-            known => known.map(|()| true),
+            Err(Denial::Unreachable) => Err(Denial::Unreachable),
+            Ok(()) => Ok(true),
         }
     }
 

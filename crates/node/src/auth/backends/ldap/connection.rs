@@ -8,7 +8,7 @@ use menzil_base::http_client::Failure;
 use rustls::ClientConfig;
 use tokio::task::JoinSet;
 
-/// The most groups that one user's nested memberships are followed through.
+/// The most groups that a search for one user's nested memberships visits.
 pub(super) const GROUPS_MAX: u16 = 1000;
 
 const NO_ATTRIBUTES: &str = "1.1";
@@ -22,7 +22,8 @@ const INVALID_CREDENTIALS: u32 = 49;
 /// An open connection to an LDAP server.
 pub(super) struct Connection {
     ldap: Ldap,
-    /// A task of its own, because the library may panic on a response. Dropping it ends the task.
+    /// The task that drives the connection. It is a separate task because the library may panic on
+    /// a response. Dropping the set ends the task.
     _driver: JoinSet<ldap3::result::Result<()>>,
 }
 

@@ -8,12 +8,13 @@ use ldap3::{dn_escape, ldap_escape};
 
 pub(super) const USERNAME: &str = "${username}";
 
-/// Whether different users get different results.
+/// Whether the pattern has a variable for the user name.
 pub(super) fn names_user(pattern: &str) -> bool {
     pattern.contains(USERNAME) || pattern.contains("${ad_user}")
 }
 
-/// False for Active Directory's bind names, `USER@DOMAIN` and `DOMAIN\USER`.
+/// Whether the pattern is a DN. Active Directory's bind names, `USER@DOMAIN` and `DOMAIN\USER`, are
+/// not.
 pub(super) fn is_dn(pattern: &str) -> bool {
     pattern.contains('=')
 }
@@ -36,7 +37,7 @@ pub(super) fn user_filter(attribute: &str, pattern: &str, user: &str) -> String 
 
 /// The filter for groups that have at least one of `members`.
 pub(super) fn group_filter(pattern: &str, user: &str, members: &[String]) -> String {
-    let filter = |dn: &String| {
+    let member_filter = |dn: &String| {
         let filter = fill(pattern, |variable| match variable {
             "user_dn" => Some(ldap_escape(dn.as_str())),
             _ => value(variable, user).map(ldap_escape),
@@ -47,9 +48,13 @@ pub(super) fn group_filter(pattern: &str, user: &str, members: &[String]) -> Str
             format!("({filter})")
         }
     };
+
     match members {
-        [only] => filter(only),
-        _ => format!("(|{})", members.iter().map(filter).collect::<String>()),
+        [only] => member_filter(only),
+        _ => format!(
+            "(|{})",
+            members.iter().map(member_filter).collect::<String>()
+        ),
     }
 }
 
@@ -63,20 +68,25 @@ fn value<'a>(variable: &str, user: &'a str) -> Option<&'a str> {
     }
 }
 
-/// Neither part is empty, because a bind with an empty name is anonymous.
+/// Splits `DOMAIN\USER`. Neither part is empty, because a bind with an empty name is anonymous.
 fn split_domain(user: &str) -> Option<(&str, &str)> {
     let parts = user.split_once('\\');
     parts.filter(|(domain, rest)| !domain.is_empty() && !rest.is_empty())
 }
 
+/// Replaces each `${variable}` for which `value` has a result, and keeps the others as they are.
 fn fill<'a>(pattern: &str, value: impl Fn(&str) -> Option<Cow<'a, str>>) -> String {
     let mut parts = pattern.split("${");
     let mut filled = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let split = part.split_once('}');
-        match split.and_then(|(variable, rest)| Some((value(variable)?, rest))) {
-            Some((value, rest)) => filled.extend([&*value, rest]),
-            None => filled.extend(["${", part]),
+        if let Some((variable, rest)) = part.split_once('}')
+            && let Some(replacement) = value(variable)
+        {
+            filled.push_str(&replacement);
+            filled.push_str(rest);
+        } else {
+            filled.push_str("${");
+            filled.push_str(part);
         }
     }
     filled

@@ -1,4 +1,4 @@
-//! What a login asks of one server: the password check, the user's DN and the user's groups.
+//! The LDAP queries of a login: the password check, the user's DN and the user's groups.
 
 use ldap3::Scope;
 use menzil_base::config::LdapSettings;
@@ -22,34 +22,39 @@ pub(super) struct Queries {
 }
 
 impl Queries {
-    pub(super) fn new(own: &LdapSettings) -> Result<Self, String> {
-        let patterns = [&own.user_dn_pattern, &own.user_bind_pattern];
-        let has_pattern = patterns.iter().any(|one| one.is_some());
-        let mut patterns = patterns.into_iter().flatten();
-        if !patterns.all(|one| pattern::names_user(one))
-            || !has_pattern && own.dn_lookup_base.is_none()
-        {
+    pub(super) fn new(config: &LdapSettings) -> Result<Self, String> {
+        let patterns = [&config.user_dn_pattern, &config.user_bind_pattern];
+        let has_pattern = config.user_dn_pattern.is_some() || config.user_bind_pattern.is_some();
+        let all_name_user = patterns
+            .into_iter()
+            .flatten()
+            .all(|text| pattern::names_user(text));
+        let can_find_user = has_pattern || config.dn_lookup_base.is_some();
+        if !all_name_user || !can_find_user {
             return Err(format!(
                 "[ldap] needs user_dn_pattern or dn_lookup_base, and a pattern must contain \
                  {USERNAME} or ${{ad_user}}"
             ));
         }
-        for scope in own.groups.values().flatten().chain(&own.scopes) {
+
+        for scope in config.groups.values().flatten().chain(&config.scopes) {
             scopes::check("[ldap]", scope)?;
         }
-        let looks_up_as_user = match own.dn_lookup_bind.as_deref() {
-            None => has_pattern && own.bind_dn.is_none(),
-            Some("as_user") => own.bind_dn.is_none(),
+        let looks_up_as_user = match config.dn_lookup_bind.as_deref() {
+            None => has_pattern && config.bind_dn.is_none(),
+            Some("as_user") => config.bind_dn.is_none(),
             Some("anon") => false,
             Some(_) => return Err("ldap.dn_lookup_bind must be \"as_user\" or \"anon\"".into()),
         };
+
         let queries = Self {
-            settings: own.clone(),
-            bind_passwords: bind_passwords(own)?,
+            settings: config.clone(),
+            bind_passwords: bind_passwords(config)?,
             looks_up_as_user,
         };
-        let needs_dn = !own.groups.is_empty() && queries.group_pattern().contains("${user_dn}");
-        if needs_dn && own.dn_lookup_base.is_none() && !pattern::is_dn(queries.dn_pattern()) {
+
+        let needs_dn = !config.groups.is_empty() && queries.group_pattern().contains("${user_dn}");
+        if needs_dn && config.dn_lookup_base.is_none() && !pattern::is_dn(queries.dn_pattern()) {
             log::warn(
                 "ldap.user_dn_pattern is not a DN, so no user is found in ldap.groups: set \
                  dn_lookup_base and dn_lookup_attribute",
@@ -74,10 +79,10 @@ impl Queries {
         let members = self.with_ancestors(server, user, dn).await?;
         let filter = pattern::group_filter(self.group_pattern(), user, &members);
         let mut scopes: Vec<&str> = self.settings.scopes.iter().map(String::as_str).collect();
-        for (group, more) in &self.settings.groups {
+        for (group, group_scopes) in &self.settings.groups {
             let found = server.find_groups(group, Scope::Base, &filter).await?;
             if !found.is_empty() {
-                scopes.extend(more.iter().map(String::as_str));
+                scopes.extend(group_scopes.iter().map(String::as_str));
             }
         }
         Ok(Some(scopes))
@@ -100,8 +105,9 @@ impl Queries {
             self.bind_for_searches(server).await?;
             return Ok(Some(dn));
         }
-        let own = self.settings.user_bind_pattern.as_deref();
-        let name = pattern::name(own.unwrap_or_else(|| self.dn_pattern()), user);
+
+        let bind_pattern = self.settings.user_bind_pattern.as_deref();
+        let name = pattern::name(bind_pattern.unwrap_or_else(|| self.dn_pattern()), user);
         if !server.bind(&name, password).await? {
             return Ok(None);
         }
@@ -142,22 +148,22 @@ impl Queries {
         user: &str,
         dn: String,
     ) -> Result<Vec<String>, Failure> {
-        let mut all = vec![dn.clone()];
+        let mut members = vec![dn.clone()];
         let mut level = vec![dn];
         let Some(base) = &self.settings.group_lookup_base else {
-            return Ok(all);
+            return Ok(members);
         };
         for _ in 0..NESTING_MAX {
             let filter = pattern::group_filter(self.group_pattern(), user, &level);
             level = server.find_groups(base, Scope::Subtree, &filter).await?;
-            level.retain(|group| !all.contains(group));
-            level.truncate(usize::from(GROUPS_MAX) + 1 - all.len());
+            level.retain(|group| !members.contains(group));
+            level.truncate(usize::from(GROUPS_MAX) + 1 - members.len());
             if level.is_empty() {
                 break;
             }
-            all.extend_from_slice(&level);
+            members.extend_from_slice(&level);
         }
-        Ok(all)
+        Ok(members)
     }
 
     async fn bind_for_searches(&self, server: &mut Connection) -> Result<(), Failure> {
@@ -173,37 +179,41 @@ impl Queries {
     }
 
     fn dn_pattern(&self) -> &str {
-        let own = &self.settings;
-        let pattern = own.user_dn_pattern.as_ref();
-        pattern
-            .or(own.user_bind_pattern.as_ref())
+        self.settings
+            .user_dn_pattern
+            .as_ref()
+            .or(self.settings.user_bind_pattern.as_ref())
             .map_or(USERNAME, String::as_str)
     }
 
     fn group_pattern(&self) -> &str {
-        let own = self.settings.group_filter.as_deref();
-        own.unwrap_or("(member=${user_dn})")
+        self.settings
+            .group_filter
+            .as_deref()
+            .unwrap_or("(member=${user_dn})")
     }
 }
 
-/// Spaces at the end of a file are usually an accident, but may be part of the password.
-fn bind_passwords(own: &LdapSettings) -> Result<Vec<Secret>, String> {
-    let file = own.bind_password_file.as_deref();
-    let password = secret::read("ldap.bind_password", own.bind_password.as_deref(), file)?;
-    if own.bind_dn.is_some() != password.is_some() {
+/// Returns the passwords to try for `bind_dn`. Spaces at the end of a file are usually an accident,
+/// but may be part of the password.
+fn bind_passwords(config: &LdapSettings) -> Result<Vec<Secret>, String> {
+    let file = config.bind_password_file.as_deref();
+    let password = secret::read("ldap.bind_password", config.bind_password.as_deref(), file)?;
+    if config.bind_dn.is_some() != password.is_some() {
         return Err(
             "[ldap] needs both bind_dn and bind_password (or bind_password_file), or neither"
                 .into(),
         );
     }
-    let mut all: Vec<Secret> = password
-        .as_deref()
-        .filter(|_| file.is_some())
-        .map(str::trim_end)
-        .into_iter()
-        .chain(password.as_deref())
-        .map(Secret::new)
-        .collect();
-    all.dedup();
-    Ok(all)
+
+    let Some(password) = password.as_deref() else {
+        return Ok(Vec::new());
+    };
+    let mut candidates = Vec::new();
+    if file.is_some() {
+        candidates.push(Secret::new(password.trim_end()));
+    }
+    candidates.push(Secret::new(password));
+    candidates.dedup();
+    Ok(candidates)
 }

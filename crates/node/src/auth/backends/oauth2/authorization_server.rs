@@ -17,21 +17,22 @@ use crate::auth::backends::secret;
 
 /// The endpoints that issue tokens, and how this broker identifies itself to them.
 pub struct AuthorizationServer {
-    /// Those of its resource server.
+    /// The settings of the resource server.
     pub settings: OAuth2Settings,
     client_id: String,
     client_secret: Option<Secret>,
     discovery: Option<Uri>,
     endpoints: OnceCell<Endpoints>,
     remote: Remote,
-    lines: RateLimiter,
+    log_limiter: RateLimiter,
 }
 
 struct Endpoints {
     authorization: Uri,
     token: Uri,
     end_session: Option<Uri>,
-    /// In the order in which they are tried, because a client is registered for only one.
+    /// The ways to send the secret, in the order in which they are tried. A client is registered
+    /// for only one of them.
     methods: &'static [SecretIn],
 }
 
@@ -80,14 +81,18 @@ struct Refusal {
 }
 
 impl AuthorizationServer {
-    /// One for each resource server that has a `client_id`.
+    /// Creates an authorization server for each resource server that has a `client_id`.
     pub(crate) fn all(settings: &Settings) -> Result<Vec<Self>, String> {
-        let each = settings.oauth2.each();
-        each.filter_map(|own| Some(Self::new(settings, own.client_id.clone()?, own)))
-            .collect()
+        let mut servers = Vec::new();
+        for config in settings.oauth2.each() {
+            if let Some(client_id) = config.client_id.clone() {
+                servers.push(Self::new(settings, client_id, config)?);
+            }
+        }
+        Ok(servers)
     }
 
-    fn new(settings: &Settings, client_id: String, own: OAuth2Settings) -> Result<Self, String> {
+    fn new(settings: &Settings, client_id: String, config: OAuth2Settings) -> Result<Self, String> {
         let mut backends = settings
             .auth_backends
             .iter()
@@ -95,30 +100,32 @@ impl AuthorizationServer {
         if !backends.any(|entry| entry.starts_with("oauth2")) {
             return Err("oauth2.client_id is set: add \"oauth2\" to auth_backends".into());
         }
+
         let mut endpoints = None;
         let mut discovery = None;
-        if own.authorization_endpoint.is_some() && own.token_endpoint.is_some() {
-            endpoints = Some(Endpoints::new(&own, &Value::Null)?);
-        } else if let Some(url) = &own.login_discovery_url {
+        if config.authorization_endpoint.is_some() && config.token_endpoint.is_some() {
+            endpoints = Some(Endpoints::new(&config, &Value::Null)?);
+        } else if let Some(url) = &config.login_discovery_url {
             discovery = Some(safe_url("oauth2.login_discovery_url", url)?);
         } else {
-            discovery = Some(discovery_url(&own)?.ok_or(
+            discovery = Some(discovery_url(&config)?.ok_or(
                 "oauth2.client_id needs issuer, or both authorization_endpoint and token_endpoint",
             )?);
         }
+
         let client_secret = secret::read(
             "oauth2.client_secret",
-            own.client_secret.as_deref(),
-            own.client_secret_file.as_deref(),
+            config.client_secret.as_deref(),
+            config.client_secret_file.as_deref(),
         )?;
         Ok(Self {
             client_id,
             client_secret: client_secret.map(|text| Secret::new(text.trim())),
             discovery,
             endpoints: OnceCell::new_with(endpoints),
-            remote: super::remote(settings, &own)?,
-            lines: RateLimiter::default(),
-            settings: own,
+            remote: super::remote(settings, &config)?,
+            log_limiter: RateLimiter::default(),
+            settings: config,
         })
     }
 
@@ -148,27 +155,32 @@ impl AuthorizationServer {
     pub fn logout_url(&self, tokens: &Tokens) -> Option<String> {
         let url = self.endpoints.get()?.end_session.as_ref()?;
         let mut fields = vec![("client_id", self.client_id.as_str())];
-        fields.extend(tokens.id_token.as_deref().map(|one| ("id_token_hint", one)));
+        if let Some(id_token) = &tokens.id_token {
+            fields.push(("id_token_hint", id_token));
+        }
         Some(with_query(url, &form(&fields, [])))
     }
 
     /// Exchanges a grant for tokens.
     pub async fn tokens(&self, grant: Grant<'_>) -> Result<Tokens, TokenError> {
-        let answer = self.remote.ask(self.request_tokens(grant)).await;
-        answer.map_err(|_| TokenError::Unavailable)?.map_err(|why| {
-            let error = Name::cut(why.error.as_bytes());
-            let description = Name::cut(why.error_description.unwrap_or_default().as_bytes());
-            if self.lines.take(clock::system_ms()) {
-                log::warn(
-                    "the authorization server refused a token request",
-                    &[("error", &error), ("error_description", &description)],
-                );
-            }
-            TokenError::Refused(error)
-        })
+        let refusal = match self.remote.ask(self.request_tokens(grant)).await {
+            Ok(Ok(tokens)) => return Ok(tokens),
+            Ok(Err(refusal)) => refusal,
+            Err(_) => return Err(TokenError::Unavailable),
+        };
+        let error = Name::cut(refusal.error.as_bytes());
+        let description = Name::cut(refusal.error_description.unwrap_or_default().as_bytes());
+        if self.log_limiter.take(clock::system_ms()) {
+            log::warn(
+                "the authorization server refused a token request",
+                &[("error", &error), ("error_description", &description)],
+            );
+        }
+        Err(TokenError::Refused(error))
     }
 
-    /// The outer error is an outage.
+    /// Sends the token request. The outer error means that the server is unavailable, and the inner
+    /// one that it refused the request.
     async fn request_tokens(&self, grant: Grant<'_>) -> Result<Result<Tokens, Refusal>, Failure> {
         let endpoints = self.endpoints().await?;
         let mut refusal = Refusal::default();
@@ -188,8 +200,9 @@ impl AuthorizationServer {
                 matches!(&*refusal.error, "server_error" | "temporarily_unavailable");
             if is_temporary || !matches!(status.as_u16(), 400 | 401 | 403) {
                 let description = refusal.error_description.unwrap_or_default();
-                let said = Name::cut(format!("{} {description}", refusal.error).trim().as_bytes());
-                return Err(format!("the server responded with {status} {said}").into());
+                let details =
+                    Name::cut(format!("{} {description}", refusal.error).trim().as_bytes());
+                return Err(format!("the server responded with {status} {details}").into());
             }
             let blames_client =
                 status == StatusCode::UNAUTHORIZED || refusal.error == "invalid_client";
@@ -200,7 +213,7 @@ impl AuthorizationServer {
         Ok(Err(refusal))
     }
 
-    /// The body and the `Authorization` header.
+    /// Builds the body and the `Authorization` header of a token request.
     fn token_request(&self, grant: Grant<'_>, method: SecretIn) -> (String, Option<String>) {
         let mut fields = match grant {
             Grant::Code {
@@ -217,6 +230,7 @@ impl AuthorizationServer {
                 vec![("grant_type", "refresh_token"), ("refresh_token", token)]
             }
         };
+
         let secret = self
             .client_secret
             .as_ref()
@@ -239,29 +253,38 @@ impl AuthorizationServer {
             let url = self.discovery.as_ref().ok_or("oauth2.issuer is not set")?;
             let document: Value = serde_json::from_slice(&self.remote.document(url).await?)?;
             Endpoints::new(&self.settings, &document)
-                .map_err(|why| format!("in the issuer's discovery document, {why}").into())
+                .map_err(|error| format!("in the issuer's discovery document, {error}").into())
         };
         self.endpoints.get_or_try_init(discover).await
     }
 }
 
 impl Endpoints {
-    /// Settings take precedence over the discovery document, which may be null.
-    fn new(own: &OAuth2Settings, document: &Value) -> Result<Self, String> {
+    /// Determines the endpoints. Settings take precedence over the discovery document, which may be
+    /// null.
+    fn new(config: &OAuth2Settings, document: &Value) -> Result<Self, String> {
         let url = |name: &str, setting: Option<&str>| {
             let text = setting.or_else(|| document.get(name)?.as_str());
             safe_url(&format!("oauth2.{name}"), text.unwrap_or_default())
         };
-        let end_session = match (own.end_session, own.end_session_endpoint.as_deref()) {
+
+        let end_session = match (config.end_session, config.end_session_endpoint.as_deref()) {
             (Some(false), _) | (None, None) => None,
             (Some(true), None) => url("end_session_endpoint", None).ok(),
             (_, given) => Some(url("end_session_endpoint", given)?),
         };
+
         let listed = document
             .get("token_endpoint_auth_methods_supported")
             .and_then(Value::as_array);
-        let has = |name: &str| listed.is_some_and(|all| all.iter().any(|one| one == name));
-        let methods: &[_] = match (has("client_secret_post"), has("client_secret_basic")) {
+        let supports = |name: &str| {
+            listed.is_some_and(|names| names.iter().any(|supported| supported == name))
+        };
+
+        let methods: &[_] = match (
+            supports("client_secret_post"),
+            supports("client_secret_basic"),
+        ) {
             (true, false) => &[SecretIn::Body],
             (false, true) => &[SecretIn::Header],
             // The default of a discovery document (RFC 8414 §2).
@@ -271,24 +294,24 @@ impl Endpoints {
         Ok(Self {
             authorization: url(
                 "authorization_endpoint",
-                own.authorization_endpoint.as_deref(),
+                config.authorization_endpoint.as_deref(),
             )?,
-            token: url("token_endpoint", own.token_endpoint.as_deref())?,
+            token: url("token_endpoint", config.token_endpoint.as_deref())?,
             end_session,
             methods,
         })
     }
 }
 
-/// Encodes `fields`, and those of `more` that have other names.
+/// Encodes `fields`, and those of `extra` that have other names.
 fn form<'a>(
     fields: &[(&str, &str)],
-    more: impl IntoIterator<Item = (&'a String, &'a String)>,
+    extra: impl IntoIterator<Item = (&'a String, &'a String)>,
 ) -> String {
-    let is_new = |name: &str| fields.iter().all(|(own, _)| *own != name);
+    let is_new = |name: &str| fields.iter().all(|(existing, _)| *existing != name);
     form_urlencoded::Serializer::new(String::new())
         .extend_pairs(fields)
-        .extend_pairs(more.into_iter().filter(|(name, _)| is_new(name)))
+        .extend_pairs(extra.into_iter().filter(|(name, _)| is_new(name)))
         .finish()
 }
 

@@ -18,7 +18,7 @@ pub(super) struct Expectations {
     settings: OAuth2Settings,
     audience: String,
     prefix: String,
-    lines: RateLimiter,
+    log_limiter: RateLimiter,
 }
 
 impl Expectations {
@@ -31,22 +31,21 @@ impl Expectations {
             .clone()
             .unwrap_or_else(|| format!("{audience}."));
         for scope in settings.scope_aliases.values().flatten() {
-            let bare = scope.strip_prefix(&prefix).ok_or_else(|| {
+            let unprefixed = scope.strip_prefix(&prefix).ok_or_else(|| {
                 format!("oauth2.scope_aliases has {scope:?}: it must begin with {prefix:?}")
             })?;
-            scopes::check("oauth2.scope_aliases", bare)?;
+            scopes::check("oauth2.scope_aliases", unprefixed)?;
         }
         Ok(Self {
             settings: settings.clone(),
             audience,
             prefix,
-            lines: RateLimiter::default(),
+            log_limiter: RateLimiter::default(),
         })
     }
 
-    /// Builds the identity from a token's claims. The error text is meant for the log.
-    pub(super) fn identity(&self, claims: &Value, now_ms: u64) -> Result<Identity, &'static str> {
-        let text = |claim: &str| claims.get(claim)?.as_str().filter(|text| !text.is_empty());
+    /// Checks the validity period, the issuer and the audience. Returns the time of expiry.
+    fn validate(&self, claims: &Value, now_ms: u64) -> Result<Option<u64>, &'static str> {
         let expires_at_ms = match claims.get("exp") {
             None if self.settings.require_exp == Some(false) => None,
             exp => Some(exp.and_then(milliseconds).ok_or("the token has no exp")?),
@@ -62,7 +61,7 @@ impl Expectations {
         }
         if let Some(issuer) = self.settings.issuer.as_deref()
             && self.settings.verify_iss != Some(false)
-            && text("iss") != Some(issuer)
+            && text_claim(claims, "iss") != Some(issuer)
         {
             self.log_mismatch(claims, "iss", issuer, now_ms);
             return Err(
@@ -74,6 +73,13 @@ impl Expectations {
             self.log_mismatch(claims, "aud", &self.audience, now_ms);
             return Err("the token's aud does not include oauth2.resource_server_id");
         }
+        Ok(expires_at_ms)
+    }
+
+    /// Builds the identity from a token's claims. The error text is meant for the log.
+    pub(super) fn identity(&self, claims: &Value, now_ms: u64) -> Result<Identity, &'static str> {
+        let expires_at_ms = self.validate(claims, now_ms)?;
+
         let preferred = self
             .settings
             .preferred_username_claims
@@ -81,12 +87,14 @@ impl Expectations {
             .map(String::as_str);
         let name = preferred
             .chain(["sub", "client_id"])
-            .find_map(text)
+            .find_map(|claim| text_claim(claims, claim))
             .and_then(|name| Name::new(name.as_bytes()))
             .ok_or("the token has no sub or client_id of at most 255 bytes")?;
         let scopes = self.scopes(claims);
         let scopes: Vec<&str> = scopes.iter().map(String::as_str).collect();
-        let mut identity = scopes::identity(name, &scopes, &|claim| text(claim).map(str::to_owned));
+        let mut identity = scopes::identity(name, &scopes, &|claim| {
+            text_claim(claims, claim).map(str::to_owned)
+        });
         identity.expires_at_ms = expires_at_ms;
         Ok(identity)
     }
@@ -100,11 +108,11 @@ impl Expectations {
             .get("aud")
             .into_iter()
             .flat_map(texts)
-            .any(|one| one == self.audience)
+            .any(|audience| audience == self.audience)
     }
 
     fn log_mismatch(&self, claims: &Value, claim: &str, expected: &str, now_ms: u64) {
-        if self.lines.take(now_ms) {
+        if self.log_limiter.take(now_ms) {
             let found: Vec<&str> = claims.get(claim).into_iter().flat_map(texts).collect();
             let found = Name::cut(found.join(" ").as_bytes());
             log::warn(
@@ -126,21 +134,28 @@ impl Expectations {
             .iter()
             .map(String::as_str)
             .chain(["scope", KEYCLOAK_SCOPES]);
-        let mut written = Vec::new();
-        for value in paths.flat_map(|path| at(claims, path)) {
+        let mut claimed = Vec::new();
+        for value in paths.flat_map(|path| values_at(claims, path)) {
             // An object has scopes for each resource server, whose name is their implied prefix.
-            let own = value.get(&self.audience);
-            written.extend(texts(own.unwrap_or(value)).map(str::to_owned));
-            let bare = own.into_iter().flat_map(texts);
-            written.extend(bare.map(|scope| format!("{}.{scope}", self.audience)));
+            if let Some(listed) = value.get(&self.audience) {
+                claimed.extend(texts(listed).map(str::to_owned));
+                claimed.extend(texts(listed).map(|scope| format!("{}.{scope}", self.audience)));
+            } else {
+                claimed.extend(texts(value).map(str::to_owned));
+            }
         }
         if let Some(kind) = &self.settings.resource_server_type {
-            let bare = super::details::scopes(claims, kind, &self.audience);
-            written.extend(bare.iter().map(|one| format!("{}.{one}", self.audience)));
+            let unprefixed = super::details::scopes(claims, kind, &self.audience);
+            claimed.extend(
+                unprefixed
+                    .iter()
+                    .map(|scope| format!("{}.{scope}", self.audience)),
+            );
         }
-        let mut scopes: Vec<String> = written
+
+        let mut scopes: Vec<String> = claimed
             .iter()
-            .flat_map(|scope| self.expanded(scope))
+            .flat_map(|scope| self.expand_alias(scope))
             .filter_map(|scope| scope.strip_prefix(&self.prefix))
             .map(str::to_owned)
             .collect();
@@ -149,25 +164,33 @@ impl Expectations {
         scopes
     }
 
-    fn expanded<'a>(&'a self, scope: &'a str) -> Vec<&'a str> {
+    fn expand_alias<'a>(&'a self, scope: &'a str) -> Vec<&'a str> {
         match self.settings.scope_aliases.get(scope) {
-            Some(meant) => meant.iter().map(String::as_str).collect(),
+            Some(scopes) => scopes.iter().map(String::as_str).collect(),
             None => vec![scope],
         }
     }
 }
 
+/// The value of a claim, if it is a string and not empty.
+fn text_claim<'a>(claims: &'a Value, claim: &str) -> Option<&'a str> {
+    claims.get(claim)?.as_str().filter(|text| !text.is_empty())
+}
+
 /// All values at a dotted path, descending into arrays too. A claim's own name may contain dots.
-fn at<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
+fn values_at<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
     if let Some(list) = value.as_array() {
-        return list.iter().flat_map(|one| at(one, path)).collect();
+        return list.iter().flat_map(|item| values_at(item, path)).collect();
     }
     if let Some(found) = value.get(path) {
         return vec![found];
     }
-    path.split_once('.')
-        .and_then(|(first, rest)| Some(at(value.get(first)?, rest)))
-        .unwrap_or_default()
+    if let Some((first, rest)) = path.split_once('.')
+        && let Some(child) = value.get(first)
+    {
+        return values_at(child, rest);
+    }
+    Vec::new()
 }
 
 /// The words of a string, or the strings of an array. Array items are not split: a group named "not

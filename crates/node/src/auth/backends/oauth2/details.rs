@@ -9,31 +9,33 @@ use crate::auth::backends::scopes;
 
 /// The scopes, without a prefix, that the details of that type grant at a resource server.
 pub(super) fn scopes(claims: &Value, kind: &str, server_id: &str) -> Vec<String> {
-    let all = claims
+    let details = claims
         .get("authorization_details")
         .and_then(Value::as_array);
     let mut scopes = Vec::new();
-    for detail in all.into_iter().flatten() {
+    for detail in details.into_iter().flatten() {
         if detail.get("type").and_then(Value::as_str) != Some(kind) {
             continue;
         }
-        let locations = strings(detail, "locations").filter_map(|one| path(one, server_id));
+        let locations =
+            strings(detail, "locations").filter_map(|location| path(location, server_id));
         for path in locations {
-            scopes.extend(
-                strings(detail, "actions").filter_map(|action| match action {
-                    "configure" | "write" | "read" => Some(format!("{action}:{path}")),
+            for action in strings(detail, "actions") {
+                match action {
+                    "configure" | "write" | "read" => scopes.push(format!("{action}:{path}")),
                     "administrator" | "monitoring" | "policymaker" | "management" => {
-                        Some(format!("tag:{action}"))
+                        scopes.push(format!("tag:{action}"));
                     }
-                    _ => None,
-                }),
-            );
+                    _ => {}
+                }
+            }
         }
     }
     scopes
 }
 
-/// `VHOST/NAME/KEY`. `None` if the location is in another cluster, or names two different objects.
+/// Converts a location to `VHOST/NAME/KEY`. Returns `None` if the location is in another cluster,
+/// or names two different objects.
 fn path(location: &str, server_id: &str) -> Option<String> {
     let part = |name: &str| {
         let mut parts = location.rsplit('/');
@@ -42,9 +44,14 @@ fn path(location: &str, server_id: &str) -> Option<String> {
     let queue = part("queue");
     let exchange = part("exchange");
     let is_ambiguous = queue.is_some() && exchange.is_some() && queue != exchange;
-    let parts = [part("vhost"), queue.or(exchange), part("routing-key")];
-    (scopes::matches(part("cluster")?, server_id) && !is_ambiguous)
-        .then(|| parts.map(|part| part.unwrap_or("*")).join("/"))
+    if !scopes::matches(part("cluster")?, server_id) || is_ambiguous {
+        return None;
+    }
+
+    let vhost = part("vhost").unwrap_or("*");
+    let name = queue.or(exchange).unwrap_or("*");
+    let key = part("routing-key").unwrap_or("*");
+    Some(format!("{vhost}/{name}/{key}"))
 }
 
 /// A member that is a string, or an array of strings.

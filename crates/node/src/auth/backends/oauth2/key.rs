@@ -21,7 +21,7 @@ use x509_cert::der::oid::db::rfc5912::{
 use x509_cert::der::oid::db::rfc8410::ID_ED_25519;
 use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
-use super::decoded;
+use super::decode_base64;
 
 pub(super) const ALGORITHMS: [&str; 12] = [
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA", "HS256",
@@ -50,14 +50,14 @@ impl Key {
         let place = format!("oauth2.signing_keys.{id} {}", path.display());
         let bytes = std::fs::read(path)
             .map_err(|error| format!("{place}: cannot read the file: {error}"))?;
-        Self::parse(id, Text::decode(&bytes).lossy()).map_err(|why| format!("{place}: {why}"))
+        Self::parse(id, Text::decode(&bytes).lossy()).map_err(|error| format!("{place}: {error}"))
     }
 
     /// Parses PEM, a JWK, or UAA's JSON, which has PEM or a shared secret in `value`.
     pub(super) fn parse(id: &str, text: &str) -> Result<Self, &'static str> {
         let key = match serde_json::from_str(text) {
-            Ok(jwk) => Self::of_jwk(&jwk).or_else(|| Self::of_uaa(&jwk)),
-            Err(_) => Self::of_pem(text),
+            Ok(jwk) => Self::from_jwk(&jwk).or_else(|| Self::from_uaa(&jwk)),
+            Err(_) => Self::from_pem(text),
         };
         let id = Some(id.to_owned());
         key.map(|key| Self { id, ..key }).ok_or(
@@ -66,47 +66,43 @@ impl Key {
         )
     }
 
-    fn of_uaa(key: &Value) -> Option<Self> {
-        let text = |member: &str| key.get(member)?.as_str();
-        let value = text("value")?;
-        let kind = match text("kty")? {
+    fn from_uaa(key: &Value) -> Option<Self> {
+        let value = text_member(key, "value")?;
+        let kind = match text_member(key, "kty")? {
             "MAC" if value.len() >= SHARED_BYTES_MIN => Kind::Shared(Secret::new(value)),
-            "RSA" => Self::of_pem(value)?.kind,
+            "RSA" => Self::from_pem(value)?.kind,
             _ => return None,
         };
-        matches!(text("use"), None | Some("sig")).then(|| Self::of_kind(kind))
+        is_for_signatures(key).then(|| Self::from_kind(kind))
     }
 
     /// Parses a JWK. `None` if the key is not for signatures, is weak, or has an unknown type.
-    pub(super) fn of_jwk(jwk: &Value) -> Option<Self> {
-        let text = |member: &str| jwk.get(member)?.as_str();
-        let bytes = |member: &str| decoded(text(member)?);
-        let point = || Some([vec![UNCOMPRESSED], bytes("x")?, bytes("y")?].concat());
-        let kind = match (text("kty")?, text("crv")) {
-            ("RSA", _) => Kind::rsa(&bytes("n")?, &bytes("e")?)?,
-            ("EC", Some("P-256")) => Kind::P256(point()?),
-            ("EC", Some("P-384")) => Kind::P384(point()?),
-            ("OKP", Some("Ed25519")) => Kind::Ed25519(bytes("x")?),
+    pub(super) fn from_jwk(jwk: &Value) -> Option<Self> {
+        let kind = match (text_member(jwk, "kty")?, text_member(jwk, "crv")) {
+            ("RSA", _) => Kind::rsa(&base64_member(jwk, "n")?, &base64_member(jwk, "e")?)?,
+            ("EC", Some("P-256")) => Kind::P256(curve_point(jwk)?),
+            ("EC", Some("P-384")) => Kind::P384(curve_point(jwk)?),
+            ("OKP", Some("Ed25519")) => Kind::Ed25519(base64_member(jwk, "x")?),
             ("oct", _) => Kind::Shared(Secret::new(
-                bytes("k").filter(|k| k.len() >= SHARED_BYTES_MIN)?,
+                base64_member(jwk, "k").filter(|k| k.len() >= SHARED_BYTES_MIN)?,
             )),
             _ => return None,
         };
-        matches!(text("use"), None | Some("sig")).then(|| Self {
-            id: text("kid").map(str::to_owned),
-            algorithm: text("alg").map(str::to_owned),
+        is_for_signatures(jwk).then(|| Self {
+            id: text_member(jwk, "kid").map(str::to_owned),
+            algorithm: text_member(jwk, "alg").map(str::to_owned),
             kind,
         })
     }
 
-    fn of_pem(text: &str) -> Option<Self> {
+    fn from_pem(text: &str) -> Option<Self> {
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
         // The PEM reader skips the label of PKCS#1.
         let text = lines.join("\n").replace("RSA PUBLIC KEY", "PUBLIC KEY");
         let text = text.as_bytes();
         let info = if let Ok(der) = SubjectPublicKeyInfoDer::from_pem_slice(text) {
             if let Some(kind) = Kind::pkcs_1(&der) {
-                return Some(Self::of_kind(kind));
+                return Some(Self::from_kind(kind));
             }
             SubjectPublicKeyInfoOwned::from_der(&der).ok()?
         } else {
@@ -117,6 +113,7 @@ impl Key {
                 .subject_public_key_info()
                 .clone()
         };
+
         let bytes = info.subject_public_key.as_bytes()?;
         let curve = info
             .algorithm
@@ -129,10 +126,10 @@ impl Key {
             (ID_ED_25519, _) => Kind::Ed25519(bytes.to_vec()),
             _ => return None,
         };
-        Some(Self::of_kind(kind))
+        Some(Self::from_kind(kind))
     }
 
-    fn of_kind(kind: Kind) -> Self {
+    fn from_kind(kind: Kind) -> Self {
         Self {
             id: None,
             algorithm: None,
@@ -145,6 +142,7 @@ impl Key {
         !matches!(self.kind, Kind::Shared(_))
     }
 
+    /// Whether `proof` is this key's signature of `input`.
     pub(super) fn verifies(&self, algorithm: &str, input: &[u8], proof: &[u8]) -> bool {
         if self
             .algorithm
@@ -153,10 +151,13 @@ impl Key {
         {
             return false;
         }
-        let rsa = |how, key: &RsaPublicKeyComponents<_>| key.verify(how, input, proof);
-        let curve = |how, key| UnparsedPublicKey::new(how, key).verify(input, proof);
-        let mac =
-            |how, key: &Secret| hmac::verify(&hmac::Key::new(how, key.reveal()), input, proof);
+
+        let rsa = |scheme, key: &RsaPublicKeyComponents<_>| key.verify(scheme, input, proof);
+        let curve = |scheme, key| UnparsedPublicKey::new(scheme, key).verify(input, proof);
+        let mac = |scheme, key: &Secret| {
+            hmac::verify(&hmac::Key::new(scheme, key.reveal()), input, proof)
+        };
+
         let verdict = match (&self.kind, algorithm) {
             (Kind::Rsa(key), "RS256") => rsa(&signature::RSA_PKCS1_2048_8192_SHA256, key),
             (Kind::Rsa(key), "RS384") => rsa(&signature::RSA_PKCS1_2048_8192_SHA384, key),
@@ -184,10 +185,30 @@ impl Kind {
 
     fn rsa(modulus: &[u8], exponent: &[u8]) -> Option<Self> {
         // Some issuers add a leading zero byte for the sign.
-        let [n, e] =
-            [modulus, exponent].map(|number| number.strip_prefix(&[0]).unwrap_or(number).to_vec());
+        let n = modulus.strip_prefix(&[0]).unwrap_or(modulus).to_vec();
+        let e = exponent.strip_prefix(&[0]).unwrap_or(exponent).to_vec();
         (n.len() >= MODULUS_BYTES_MIN).then_some(Self::Rsa(RsaPublicKeyComponents { n, e }))
     }
+}
+
+fn text_member<'a>(key: &'a Value, member: &str) -> Option<&'a str> {
+    key.get(member)?.as_str()
+}
+
+fn base64_member(key: &Value, member: &str) -> Option<Vec<u8>> {
+    decode_base64(text_member(key, member)?)
+}
+
+fn is_for_signatures(key: &Value) -> bool {
+    matches!(text_member(key, "use"), None | Some("sig"))
+}
+
+/// The public point of an elliptic curve key, in uncompressed form.
+fn curve_point(jwk: &Value) -> Option<Vec<u8>> {
+    let mut point = vec![UNCOMPRESSED];
+    point.extend(base64_member(jwk, "x")?);
+    point.extend(base64_member(jwk, "y")?);
+    Some(point)
 }
 
 /// The prefix of an uncompressed elliptic curve point (SEC 1 §2.3.3).

@@ -23,7 +23,7 @@ pub(super) struct KeySet {
     remote: Remote,
     refresh: Duration,
     fetches: watch::Sender<Fetches>,
-    wanted: Notify,
+    fetch_requested: Notify,
     started: Once,
 }
 
@@ -44,67 +44,75 @@ enum Source {
 
 impl KeySet {
     /// Returns `None` if all keys come from files.
-    pub(super) fn new(settings: &Settings, own: &OAuth2Settings) -> Result<Option<Self>, String> {
-        let source = match &own.jwks_uri {
+    pub(super) fn new(
+        settings: &Settings,
+        config: &OAuth2Settings,
+    ) -> Result<Option<Self>, String> {
+        let source = match &config.jwks_uri {
             Some(url) => Source::Keys(safe_url("oauth2.jwks_uri", url)?),
-            None if !own.signing_keys.is_empty() => return Ok(None),
+            None if !config.signing_keys.is_empty() => return Ok(None),
             None => Source::Discovery(
-                discovery_url(own)?
+                discovery_url(config)?
                     .ok_or("[oauth2] has no keys: set issuer, jwks_uri or signing_keys")?,
             ),
         };
         Ok(Some(Self {
             source,
-            remote: super::remote(settings, own)?,
-            refresh: Duration::from_secs(own.jwks_refresh_seconds.unwrap_or(300).into()),
+            remote: super::remote(settings, config)?,
+            refresh: Duration::from_secs(config.jwks_refresh_seconds.unwrap_or(300).into()),
             fetches: watch::Sender::default(),
-            wanted: Notify::new(),
+            fetch_requested: Notify::new(),
             started: Once::new(),
         }))
     }
 
     /// Returns all keys. If none matches the predicate, waits for the next fetch first.
-    pub(super) async fn with(
+    pub(super) async fn keys_including(
         self: &Arc<Self>,
         is_selected: impl Fn(&Key) -> bool,
     ) -> Result<Arc<[Key]>, LoginRefused> {
-        let is_known = |now: &Fetches| {
-            now.keys
+        let is_known = |state: &Fetches| {
+            state
+                .keys
                 .as_ref()
                 .is_some_and(|keys| keys.iter().any(&is_selected))
         };
+
         let mut fetches = self.fetches.subscribe();
         // A fetch in progress may have been answered before the key was published.
         let next = fetches.borrow().begun + 1;
         if !is_known(&fetches.borrow()) {
-            self.started
-                .call_once(|| drop(tokio::spawn(Arc::clone(self).keep_fresh())));
-            self.wanted.notify_one();
+            self.started.call_once(|| {
+                tokio::spawn(Arc::clone(self).refresh_loop());
+            });
+            self.fetch_requested.notify_one();
             let _ = fetches
-                .wait_for(|now| now.ended >= next || is_known(now))
+                .wait_for(|state| state.ended >= next || is_known(state))
                 .await;
         }
-        let now = fetches.borrow();
+
+        let state = fetches.borrow();
         // The issuer may have published the key since the last successful fetch.
-        if now.has_last_failed && !is_known(&now) {
+        if state.has_last_failed && !is_known(&state) {
             return Err(LoginRefused::Unreachable);
         }
-        now.keys.clone().ok_or(LoginRefused::Unreachable)
+        state.keys.clone().ok_or(LoginRefused::Unreachable)
     }
 
-    async fn keep_fresh(self: Arc<Self>) {
+    async fn refresh_loop(self: Arc<Self>) {
         loop {
-            let _ =
-                tokio::time::timeout(self.refresh.saturating_sub(PAUSE), self.wanted.notified())
-                    .await;
-            self.fetches.send_modify(|now| now.begun += 1);
+            let until_refresh = self.refresh.saturating_sub(FETCH_INTERVAL_MIN);
+            let _ = tokio::time::timeout(until_refresh, self.fetch_requested.notified()).await;
+            self.fetches.send_modify(|state| state.begun += 1);
             let fetched = self.remote.ask(self.fetch()).await.ok();
-            self.fetches.send_modify(|now| {
-                now.ended += 1;
-                now.has_last_failed = fetched.is_none();
-                now.keys = fetched.or_else(|| now.keys.take());
+            self.fetches.send_modify(|state| {
+                state.ended += 1;
+                state.has_last_failed = fetched.is_none();
+                if fetched.is_some() {
+                    state.keys = fetched;
+                }
             });
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(FETCH_INTERVAL_MIN).await;
         }
     }
 
@@ -117,6 +125,7 @@ impl KeySet {
                 safe_url("the issuer's jwks_uri", found.unwrap_or_default())?
             }
         };
+
         let document = self.document(&url).await?;
         let keys = document
             .get("keys")
@@ -124,7 +133,7 @@ impl KeySet {
             .ok_or("the JWKS response has no keys")?;
         Ok(keys
             .iter()
-            .filter_map(Key::of_jwk)
+            .filter_map(Key::from_jwk)
             .filter(Key::is_public)
             .collect())
     }
@@ -134,8 +143,8 @@ impl KeySet {
     }
 }
 
-pub(super) fn discovery_url(own: &OAuth2Settings) -> Result<Option<Uri>, String> {
-    match (&own.discovery_url, &own.issuer) {
+pub(super) fn discovery_url(config: &OAuth2Settings) -> Result<Option<Uri>, String> {
+    match (&config.discovery_url, &config.issuer) {
         (Some(url), _) => safe_url("oauth2.discovery_url", url).map(Some),
         (None, Some(issuer)) => {
             let issuer = issuer.trim_end_matches('/');
@@ -146,7 +155,8 @@ pub(super) fn discovery_url(own: &OAuth2Settings) -> Result<Option<Uri>, String>
     }
 }
 
-/// Requires TLS: anyone who could alter keys or read tokens in transit could log in.
+/// Parses a URL, and requires TLS unless the host is local. Anyone who could alter keys or read
+/// tokens in transit could log in.
 pub(super) fn safe_url(setting: &str, text: &str) -> Result<Uri, String> {
     let url = http_client::url(setting, text)?;
     if http_client::is_https(&url) || http_client::is_local(&url) {
@@ -157,4 +167,4 @@ pub(super) fn safe_url(setting: &str, text: &str) -> Result<Uri, String> {
     ))
 }
 
-const PAUSE: Duration = Duration::from_secs(2);
+const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(2);

@@ -13,7 +13,7 @@ use crate::driver::Node;
 
 /// The owner of a session, and what it may read.
 pub(super) struct SessionAccess {
-    /// As a session stores it.
+    /// The owner, encoded as a session stores it.
     pub(super) owner: Name,
     pub(super) exchange: Option<Name>,
     rights: Option<TopicRights>,
@@ -28,6 +28,24 @@ enum Login {
     Certificate,
     Backend,
     Anonymous,
+}
+
+/// A listener that would admit the client, and the identity that the client would have there.
+struct Admission<'a> {
+    login: Login,
+    listener: &'a Listener,
+    identity: Identity,
+}
+
+impl Admission<'_> {
+    /// The order of preference. Listeners whose mount point contains all subscriptions come first.
+    fn rank(&self, session: &Session) -> (bool, Login) {
+        let is_outside = session
+            .subscriptions
+            .iter()
+            .any(|subscription| !subscription.filter.starts_with(&self.listener.mount_point));
+        (is_outside, self.login)
+    }
 }
 
 impl SessionAccess {
@@ -52,8 +70,13 @@ impl SessionAccess {
                 .map_err(|_| Reason::Listener),
             other => other,
         };
-        let (login, listener, identity) = chosen.map_err(Failure::LeftOut)?;
-        let unknown = || Failure::LeftOut(Reason::Owner);
+
+        let Admission {
+            login,
+            listener,
+            identity,
+        } = chosen.map_err(Failure::LeftOut)?;
+
         let mut steps = node.settings.auth_backends.iter();
         let is_internal = matches!(login, Login::Certificate | Login::Anonymous)
             || steps.all(|step| step.rsplit('+').next() == Some("internal"));
@@ -70,7 +93,8 @@ impl SessionAccess {
         let exchange = Name::cut(listener.settings.mqtt_exchange.as_bytes());
         let translation = node.settings.topic_translation();
         Ok(Self {
-            owner: anonymous::stored_owner(node, &identity).ok_or_else(unknown)?,
+            owner: anonymous::stored_owner(node, &identity)
+                .ok_or(Failure::LeftOut(Reason::Owner))?,
             exchange: other_exchange(&node.settings, listener),
             rights: rights_on(
                 node,
@@ -78,9 +102,12 @@ impl SessionAccess {
                 client,
                 identity.is_anonymous && identity.unverified_name.is_none(),
             ),
-            permissions: guard
-                .filter(|_| is_internal)
-                .map(|guard| Permissions::new(guard, exchange, translation, client_id)),
+            permissions: match guard {
+                Some(guard) if is_internal => {
+                    Some(Permissions::new(guard, exchange, translation, client_id))
+                }
+                _ => None,
+            },
         })
     }
 
@@ -91,7 +118,7 @@ impl SessionAccess {
             && self
                 .permissions
                 .as_mut()
-                .is_none_or(|all| all.may(Right::Read, filter) == Some(true))
+                .is_none_or(|permissions| permissions.may(Right::Read, filter) == Some(true))
     }
 
     pub(super) fn may_receive(&self, topic: &[u8]) -> bool {
@@ -103,18 +130,18 @@ impl SessionAccess {
 
 /// The MQTT listeners through which clients can reach the virtual host.
 pub(super) fn listeners_of(node: &Node, vhost: &Name) -> Vec<Listener> {
-    let mut all = node.settings.listeners().unwrap_or_default();
-    all.retain(|one| {
-        let own = one.settings.mqtt_virtual_host.as_bytes();
-        matches!(one.protocol, Protocol::Mqtt | Protocol::MqttWs)
-            && (own.is_empty() || own == vhost.as_bytes())
+    let mut listeners = node.settings.listeners().unwrap_or_default();
+    listeners.retain(|listener| {
+        let listener_vhost = listener.settings.mqtt_virtual_host.as_bytes();
+        matches!(listener.protocol, Protocol::Mqtt | Protocol::MqttWs)
+            && (listener_vhost.is_empty() || listener_vhost == vhost.as_bytes())
     });
     // In a cluster, the leader may serve only clients that other nodes have accepted.
-    let is_on = |one: &Listener| one.address.to_string() != "off";
-    if all.iter().any(is_on) {
-        all.retain(is_on);
+    let is_on = |listener: &Listener| listener.address.to_string() != "off";
+    if listeners.iter().any(is_on) {
+        listeners.retain(is_on);
     }
-    all
+    listeners
 }
 
 /// Whether the topic rules still let a client publish its retained message. Mosquitto withholds the
@@ -135,9 +162,9 @@ pub(super) fn may_publish(
 /// The listeners with that port or, if there is none, all.
 fn at_port(listeners: &[Listener], port: u16) -> impl Iterator<Item = &Listener> {
     let suffix = format!(":{port}");
-    let has_port = move |one: &Listener| {
+    let has_port = move |listener: &Listener| {
         port != 0
-            && one
+            && listener
                 .address
                 .to_string()
                 .split(',')
@@ -146,7 +173,7 @@ fn at_port(listeners: &[Listener], port: u16) -> impl Iterator<Item = &Listener>
     let is_known = listeners.iter().any(&has_port);
     listeners
         .iter()
-        .filter(move |one| !is_known || has_port(one))
+        .filter(move |listener| !is_known || has_port(listener))
 }
 
 /// Finds the listener of a session. Mosquitto does not store that of an offline client, and a guess
@@ -155,48 +182,54 @@ fn choose<'a>(
     node: &Node,
     listeners: impl Iterator<Item = &'a Listener>,
     session: &Session,
-) -> Result<(Login, &'a Listener, Identity), Reason> {
+) -> Result<Admission<'a>, Reason> {
     let user = session.client.user.as_bytes();
     let mut admitted: Vec<_> = listeners
         .filter_map(|listener| {
             let (login, mut identity) = identify(node, listener, user)?;
             identity.scope = Name::cut(listener.scope.as_bytes());
-            Some((login, listener, identity))
+            Some(Admission {
+                login,
+                listener,
+                identity,
+            })
         })
         .collect();
-    let rank = |login: Login, listener: &Listener| {
-        let mut filters = session.subscriptions.iter().map(|one| &one.filter);
-        let is_outside = filters.any(|filter| !filter.starts_with(&listener.mount_point));
-        (is_outside, login)
-    };
-    admitted.sort_by_key(|(login, listener, _)| rank(*login, listener));
-    let mut admitted = admitted.into_iter();
-    let (login, own, identity) = admitted.next().ok_or(Reason::Owner)?;
+    admitted.sort_by_key(|admission| admission.rank(session));
+
+    let mut candidates = admitted.into_iter();
+    let best = candidates.next().ok_or(Reason::Owner)?;
+    let settings = &best.listener.settings;
     let users = node.users.table();
-    let is_clear = admitted.all(|(other_login, other, _)| {
-        let settings = &other.settings;
-        let scopes = [&own.scope, &other.scope];
-        rank(other_login, other) != rank(login, own)
-            || !users.has_namesake(user, scopes.map(String::as_bytes))
-                && settings.mqtt_acl_file == own.settings.mqtt_acl_file
-                && settings.mqtt_dynamic_security_file == own.settings.mqtt_dynamic_security_file
-    });
-    is_clear
-        .then_some((login, own, identity))
-        .ok_or(Reason::Listener)
+    for other in candidates {
+        if other.rank(session) != best.rank(session) {
+            continue;
+        }
+        let scopes = [
+            best.listener.scope.as_bytes(),
+            other.listener.scope.as_bytes(),
+        ];
+        let other_settings = &other.listener.settings;
+        if users.has_namesake(user, scopes)
+            || other_settings.mqtt_acl_file != settings.mqtt_acl_file
+            || other_settings.mqtt_dynamic_security_file != settings.mqtt_dynamic_security_file
+        {
+            return Err(Reason::Listener);
+        }
+    }
+    Ok(best)
 }
 
 /// The identity that a successful login under this name would have.
 fn identify(node: &Node, listener: &Listener, user: &[u8]) -> Option<(Login, Identity)> {
     let settings = &listener.settings;
     let users = &node.users;
-    let anonymous = (settings.mqtt_anonymous != Anonymous::Never).then(|| {
-        let listed = Some(settings.mqtt_anonymous_user.as_str()).filter(|name| !name.is_empty());
-        anonymous::identity(node, Name::cut(listed.unwrap_or(ANONYMOUS).as_bytes()))
-    });
+    let anonymous = (settings.mqtt_anonymous != Anonymous::Never)
+        .then(|| anonymous::identity(node, Name::cut(anonymous_name(listener).as_bytes())));
     if user.is_empty() {
         return Some((Login::Anonymous, anonymous?));
     }
+
     let name = Name::new(user)?;
     let takes_any_name = settings.mqtt_certificate_login && settings.mqtt_certificate_any_user;
     let is_foreign = users.table().is_foreign(user, listener.scope.as_bytes());
@@ -206,6 +239,7 @@ fn identify(node: &Node, listener: &Listener, user: &[u8]) -> Option<(Login, Ide
     if takes_any_name {
         return Some((Login::Certificate, access::certificate_only(users, &name)));
     }
+
     let has_backend = node
         .settings
         .auth_backends
@@ -221,16 +255,24 @@ fn identify(node: &Node, listener: &Listener, user: &[u8]) -> Option<(Login, Ide
     }
 }
 
+/// The name under which a listener lists anonymous clients.
+fn anonymous_name(listener: &Listener) -> &str {
+    match listener.settings.mqtt_anonymous_user.as_str() {
+        "" => ANONYMOUS,
+        name => name,
+    }
+}
+
 fn rights_on(
     node: &Node,
     listener: &Listener,
     client: &Client,
     is_anonymous: bool,
 ) -> Option<TopicRights> {
-    let user = match listener.settings.mqtt_anonymous_user.as_str() {
-        _ if !is_anonymous => client.user.as_str(),
-        "" => ANONYMOUS,
-        listed => listed,
+    let user = if is_anonymous {
+        anonymous_name(listener)
+    } else {
+        client.user.as_str()
     };
     let rules = node.topic_rules.lock().clone()?;
     let scope = listener.scope.as_bytes();

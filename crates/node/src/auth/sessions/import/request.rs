@@ -34,7 +34,7 @@ pub(super) struct Client {
     pub(super) port: u16,
     /// The port to assume if several listeners could be its own, or 0.
     pub(super) default_port: u16,
-    /// It is the local end of a bridge.
+    /// Whether the client is the local end of a bridge.
     pub(super) bridge: bool,
 }
 
@@ -97,8 +97,9 @@ impl Session {
 
     pub(super) fn check(&self, settings: &Settings) -> Result<(), Failure> {
         let id = &self.client.client_id;
-        let is_allowed =
-            |one: char| one != '\0' && (settings.mqtt_control_characters || !one.is_control());
+        let is_allowed = |character: char| {
+            character != '\0' && (settings.mqtt_control_characters || !character.is_control())
+        };
         let is_valid = (1..=usize::from(u16::MAX)).contains(&id.len())
             && id.chars().all(is_allowed)
             && u16::try_from(self.received.len()).is_ok();
@@ -133,7 +134,8 @@ impl Message {
         }
     }
 
-    /// A message that was sent does not expire, because its packet identifier is in use.
+    /// Validates the message. One that was sent does not expire, because its packet identifier is
+    /// in use.
     pub(super) fn check(&self, settings: &Settings) -> Result<Content<'_>, Failure> {
         let text = policy(settings);
         let topic = self.topic.as_bytes();
@@ -176,7 +178,8 @@ impl Content<'_> {
     }
 }
 
-/// The node's clock may differ from the system's, so times are passed on as durations.
+/// Returns the time until a system time. The node's clock may differ from the system's, so times
+/// are passed on as durations.
 pub(super) fn remaining_ms(at_ms: u64) -> u64 {
     at_ms.saturating_sub(system_ms())
 }

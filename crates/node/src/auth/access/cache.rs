@@ -1,6 +1,6 @@
 //! A connection's cache of permission checks. A user with full access needs none.
 //!
-//! Invariants: it is trimmed only between reads, so a request never loses an answer it waited for.
+//! Invariants: the cache is trimmed only between reads, so no request loses an awaited answer.
 //! A failure of the backend is not an answer, so the permission stays unknown.
 
 use std::collections::{HashMap, VecDeque};
@@ -62,24 +62,25 @@ impl PermissionCache {
             Some(_) => Arc::clone(&identity.authority),
             None => Arc::new(BacklogAuthority::new(users, identity)),
         };
-        (!authority.allows_everything(vhost.as_bytes())).then(|| {
-            Box::new(Self {
-                authority,
-                vhost: vhost.clone(),
-                client_id,
-                answers: HashMap::new(),
-                exchanges: HashMap::new(),
-                last_open: None,
-                bytes: 0,
-                since_ms: now_ms,
-                unknown: VecDeque::new(),
-                lookup: None,
-                scratch: Vec::new(),
-                review_start: None,
-                review: None,
-                recheck: None,
-            })
-        })
+        if authority.allows_everything(vhost.as_bytes()) {
+            return None;
+        }
+        Some(Box::new(Self {
+            authority,
+            vhost: vhost.clone(),
+            client_id,
+            answers: HashMap::new(),
+            exchanges: HashMap::new(),
+            last_open: None,
+            bytes: 0,
+            since_ms: now_ms,
+            unknown: VecDeque::new(),
+            lookup: None,
+            scratch: Vec::new(),
+            review_start: None,
+            review: None,
+            recheck: None,
+        }))
     }
 
     /// Checks a permission. `None` means that [`PermissionCache::look_up`] must fetch the answer first.
@@ -95,7 +96,7 @@ impl PermissionCache {
             return Some(*answer);
         }
         let key = self.scratch.as_slice().into();
-        let answer = self.authority.answer(self.ask(subject));
+        let answer = self.authority.answer(self.check_for(subject));
         match answer {
             Some(answer) => self.remember(key, answer),
             None => self.unknown.push_back(key),
@@ -109,10 +110,10 @@ impl PermissionCache {
         self.last_open
             .as_ref()
             .is_some_and(|last| last.as_bytes() == exchange)
-            || self.is_other_open(exchange)
+            || self.check_exchange(exchange)
     }
 
-    fn is_other_open(&mut self, exchange: &[u8]) -> bool {
+    fn check_exchange(&mut self, exchange: &[u8]) -> bool {
         if let Some(is_open) = self.exchanges.get(exchange) {
             return *is_open;
         }
@@ -120,6 +121,7 @@ impl PermissionCache {
         if exchange == menzil_core::import::EXCHANGE.as_bytes() || self.review_start.is_some() {
             return false;
         }
+
         let Some(may_write) = self.may(Subject::exchange(exchange, Right::Write)) else {
             return false;
         };
@@ -173,10 +175,13 @@ impl PermissionCache {
                 key.clone(),
             ));
         }
-        lookup.poll_join_next(cx).map(|outcome| outcome?.ok()?)
+        lookup.poll_join_next(cx).map(|outcome| match outcome {
+            Some(Ok(answer)) => answer,
+            Some(Err(_)) | None => None,
+        })
     }
 
-    /// Begins the checks of all that the connection holds.
+    /// Begins a review, in which the connection checks its consumers, subscriptions and will again.
     pub fn begin_review(&mut self) {
         self.review_start = Some(self.unknown.len());
     }
@@ -184,14 +189,11 @@ impl PermissionCache {
     /// Leaves the review's unanswered checks to [`Self::poll_review`]. Returns whether the
     /// review is overdue.
     pub fn end_review(&mut self) -> bool {
-        let Some(start) = self
-            .review_start
-            .take()
-            .filter(|start| *start < self.unknown.len())
-        else {
+        let start = self.review_start.take().unwrap_or(self.unknown.len());
+        if start >= self.unknown.len() {
             self.review = None;
             return false;
-        };
+        }
         let review = self.review.get_or_insert_with(|| Box::new(Review::new()));
         review.unknown = self.unknown.drain(start..).collect();
         review.is_overdue
@@ -211,7 +213,7 @@ impl PermissionCache {
         self.review = replaced
             .review
             .as_ref()
-            .map(|one| Box::new(one.restarted()));
+            .map(|review| Box::new(review.restarted()));
     }
 
     /// Records the denied filters of a complete review. Returns whether the session may discard
@@ -231,7 +233,11 @@ impl PermissionCache {
 
     /// Forgets all answers if another review could confirm denials. Returns whether it did.
     pub fn begin_recheck(&mut self) -> bool {
-        let Some(recheck) = self.recheck.as_mut().filter(|one| one.can_confirm()) else {
+        let Some(recheck) = self
+            .recheck
+            .as_mut()
+            .filter(|recheck| recheck.can_confirm())
+        else {
             return false;
         };
         recheck.begin();
@@ -239,7 +245,8 @@ impl PermissionCache {
         true
     }
 
-    /// Has unconfirmed denials checked soon, because a new subscription's messages wait for that.
+    /// Schedules an early check of unconfirmed denials, because the messages of a new subscription
+    /// wait for it.
     pub(crate) fn expedite_recheck(&mut self) {
         if let Some(recheck) = &mut self.recheck {
             recheck.expedite();
@@ -269,12 +276,12 @@ impl PermissionCache {
                 let vhost = self.vhost.clone();
                 let client_id = self.client_id.clone();
                 async move {
-                    let ask = PermissionCheck {
+                    let check = PermissionCheck {
                         vhost: vhost.as_bytes(),
                         subject: read_subject(&key)?,
                         client_id: client_id.as_deref(),
                     };
-                    authority.look_up(ask).await
+                    authority.look_up(check).await
                 }
             };
             match ready!(review.poll(cx, look_up)) {
@@ -299,15 +306,15 @@ impl PermissionCache {
     }
 
     fn clear(&mut self) {
-        (self.answers, self.exchanges, self.last_open) = Default::default();
+        self.answers = HashMap::new();
+        self.exchanges = HashMap::new();
+        self.last_open = None;
         self.bytes = 0;
     }
 
     fn remember(&mut self, key: Box<[u8]>, answer: bool) {
-        if let Some(older) = self
-            .review
-            .as_mut()
-            .and_then(|one| one.answers.get_mut(&key))
+        if let Some(review) = &mut self.review
+            && let Some(older) = review.answers.get_mut(&key)
         {
             *older = answer;
         }
@@ -315,7 +322,7 @@ impl PermissionCache {
         self.answers.insert(key, answer);
     }
 
-    fn ask<'a>(&'a self, subject: Subject<'a>) -> PermissionCheck<'a> {
+    fn check_for<'a>(&'a self, subject: Subject<'a>) -> PermissionCheck<'a> {
         PermissionCheck {
             vhost: self.vhost.as_bytes(),
             subject,
@@ -324,7 +331,8 @@ impl PermissionCache {
     }
 }
 
-/// Returns `None` if the backend stays unavailable.
+/// Asks the backend for a permission, and retries after a failure. Returns `None` if the backend
+/// stays unavailable.
 async fn look_up_with_retries(
     authority: Arc<dyn Authority>,
     vhost: Name,
@@ -334,17 +342,21 @@ async fn look_up_with_retries(
     let Some(subject) = read_subject(&key) else {
         return Some(false);
     };
-    let ask = PermissionCheck {
+    let check = PermissionCheck {
         vhost: vhost.as_bytes(),
         subject,
         client_id: client_id.as_deref(),
     };
+
     let mut failed_at = None;
     loop {
-        let answer = authority.look_up(ask).await;
-        if answer.is_some() || failed_at.get_or_insert_with(Instant::now).elapsed() >= RETRY_PERIOD
-        {
+        let answer = authority.look_up(check).await;
+        if answer.is_some() {
             return answer;
+        }
+        let first_failure = failed_at.get_or_insert_with(Instant::now);
+        if first_failure.elapsed() >= RETRY_PERIOD {
+            return None;
         }
         sleep(RETRY_INTERVAL).await;
     }
