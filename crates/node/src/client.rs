@@ -52,7 +52,7 @@ pub struct Client {
     node: Arc<Node>,
     shard: Arc<ShardDriver>,
     key: ChannelKey,
-    guard: Option<Box<PermissionCache>>,
+    permissions: Option<Box<PermissionCache>>,
     /// Each output, with the index that must be committed first.
     outputs: mpsc::UnboundedReceiver<(u64, Output)>,
     /// The output that waits for its commit.
@@ -106,15 +106,15 @@ impl Client {
         identity: &Identity,
     ) -> Result<Self, Failure> {
         let connection = next_connection();
-        let channel = ChannelId(NonZeroU16::MIN);
         let key = ChannelKey {
             connection,
-            channel,
+            channel: ChannelId(NonZeroU16::MIN),
         };
+
         let (mailbox, outputs) = mpsc::unbounded_channel();
         shard.clients.lock().insert(connection, mailbox);
         let mut client = Self {
-            guard: PermissionCache::of(
+            permissions: PermissionCache::of(
                 &node.users,
                 identity,
                 &shard.name,
@@ -137,8 +137,10 @@ impl Client {
             user: identity.name.clone(),
             cancel_notify: true,
         });
-        let who = (connection, identity.tags.has(Tag::Impersonator));
-        client.in_batch(|batch, touched| batch.review_connection(who, &mut |_| true, touched));
+        let is_impersonator = identity.tags.has(Tag::Impersonator);
+        client.in_batch(|batch, touched| {
+            batch.review_connection((connection, is_impersonator), &mut |_| true, touched);
+        });
         client.execute(Command::ChannelOpened(key));
         client.next().await?;
         client.request(Request::ConfirmSelect { nowait: true });
@@ -232,8 +234,8 @@ impl Client {
             .wait_for_turn(&self.shard.marks, &self.turn)
             .await;
         loop {
-            if let Some(why) = self.node.blocked_reason() {
-                return Err(Failure::Unavailable(why));
+            if let Some(reason) = self.node.blocked_reason() {
+                return Err(Failure::Unavailable(reason));
             }
             if !self.node.is_journal_behind() || !self.node.sleep(RETRY_AFTER).await {
                 break;
@@ -247,8 +249,11 @@ impl Client {
     /// Takes the head of a queue until [`Client::settle`]. It does not wait for a commit, so the
     /// caller must sync the log before it passes the message on.
     pub async fn get(&mut self, queue: Name) -> Result<Option<Got>, Failure> {
-        let no_ack = false;
-        self.send(Request::Get { queue, no_ack }).await?;
+        self.send(Request::Get {
+            queue,
+            no_ack: false,
+        })
+        .await?;
         let Output::GetOk {
             delivery_tag,
             redelivered,
@@ -269,19 +274,18 @@ impl Client {
     }
 
     /// Settles all messages of [`Client::get`].
-    pub fn settle(&mut self, how: Settle) {
-        let multiple = true;
+    pub fn settle(&mut self, outcome: Settle) {
         let tags = std::mem::take(&mut self.unsettled);
         for &delivery_tag in tags.chunks(SETTLED_AT_ONCE).filter_map(<[_]>::last) {
-            self.request(match how {
+            self.request(match outcome {
                 Settle::Acknowledge => Request::Ack {
                     delivery_tag,
-                    multiple,
+                    multiple: true,
                 },
                 Settle::Reject | Settle::Requeue => Request::Reject {
                     delivery_tag,
-                    multiple,
-                    requeue: how == Settle::Requeue,
+                    multiple: true,
+                    requeue: outcome == Settle::Requeue,
                     method: Rejection::Nack,
                 },
             });
@@ -300,51 +304,53 @@ impl Client {
         .await
     }
 
+    /// As [`Client::if_permitted`], for several requests. If a permission is not cached, the shard
+    /// is unlocked while the backend is asked, and the checks are repeated.
     async fn if_all_permitted<R: AsRef<[Request]>, T>(
         &mut self,
         requests: R,
         work: impl FnOnce(R, &mut Batch<'_>, &mut FlushList) -> T,
     ) -> Result<T, Failure> {
         let mut touched = FlushList::new();
-        if let Some(guard) = &mut self.guard {
-            guard.trim(self.node.clock.now_ms());
+        if let Some(permissions) = &mut self.permissions {
+            permissions.trim(self.node.clock.now_ms());
         }
-        let done = loop {
+
+        let result = loop {
             let refusal = {
                 let mut batch = self.shard.batch(&self.node);
-                let verdict = self.guard.as_mut().map_or(Ok(()), |guard| {
-                    let mut may = |subject: Subject<'_>| guard.may(subject).unwrap_or(false);
-                    requests
-                        .as_ref()
-                        .iter()
-                        .try_for_each(|request| batch.shard().permit(self.key, request, &mut may))
-                });
+                let verdict = match &mut self.permissions {
+                    Some(permissions) => {
+                        permit_all(batch.shard(), self.key, requests.as_ref(), permissions)
+                    }
+                    None => Ok(()),
+                };
                 match verdict {
                     Ok(()) => {
-                        let done = work(requests, &mut batch, &mut touched);
+                        let result = work(requests, &mut batch, &mut touched);
                         batch.count_turn(&self.turn, self.key.connection);
-                        break done;
+                        break result;
                     }
                     Err(refusal) => refusal,
                 }
             };
-            match self.guard.as_mut().filter(|guard| guard.has_unknown()) {
-                Some(guard) => guard
+            match &mut self.permissions {
+                Some(permissions) if permissions.has_unknown() => permissions
                     .look_up()
                     .await
-                    .map_err(|why| Failure::Unavailable(why.retry_text()))?,
-                None => return Err(self.refused(&refusal)),
+                    .map_err(|reason| Failure::Unavailable(reason.retry_text()))?,
+                _ => return Err(self.refused(&refusal)),
             }
         };
         self.node.flush(&mut touched);
-        Ok(done)
+        Ok(result)
     }
 
     /// Replaces the cached permissions by those of `identity`. The client's tags do not change.
     #[doc(hidden)]
     pub fn reload_permissions(&mut self, identity: &Identity) {
         let now_ms = self.node.clock.now_ms();
-        self.guard =
+        self.permissions =
             PermissionCache::of(&self.node.users, identity, &self.shard.name, None, now_ms);
     }
 
@@ -421,6 +427,20 @@ impl Drop for Client {
         self.shard.clients.lock().remove(&connection);
         self.execute(Command::ConnectionClosed { connection });
     }
+}
+
+/// Checks requests against the cached permissions. A permission that is not known counts as denied.
+fn permit_all(
+    shard: &menzil_core::Shard,
+    channel: ChannelKey,
+    requests: &[Request],
+    cache: &mut PermissionCache,
+) -> Result<(), Refusal> {
+    let mut may = |subject: Subject<'_>| cache.may(subject).unwrap_or(false);
+    for request in requests {
+        shard.permit(channel, request, &mut may)?;
+    }
+    Ok(())
 }
 
 fn next_connection() -> ConnectionId {

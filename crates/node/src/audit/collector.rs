@@ -27,8 +27,14 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The approximate journal space for a record and the eviction that it causes.
 const RECORD_BYTES: usize = 512;
+/// Space is reserved for this many records more than are stored.
+const SPARE_RECORDS: usize = 8;
 
-type Outbox = (Arc<ShardDriver>, Vec<(u64, Bytes)>);
+/// The committed audit records of a virtual host, each with its number.
+struct Outbox {
+    shard: Arc<ShardDriver>,
+    records: Vec<(u64, Bytes)>,
+}
 
 /// Appends a record to the log of a virtual host, without waiting for a commit. Returns false if
 /// it is kept in memory instead.
@@ -59,7 +65,7 @@ pub async fn commit(node: &Arc<Node>, shard: Option<&ShardDriver>, record: Recor
             }
             node.defer_audit_record(record);
         }
-        has_current_catalog(node) && collect_here(node).await
+        has_current_catalog(node) && collect_local(node).await
     };
     timeout(COMMIT_TIMEOUT, committed).await.unwrap_or(false)
 }
@@ -77,12 +83,14 @@ fn has_current_catalog(node: &Node) -> bool {
 /// Waits briefly until the catalog has the records of all actions so far, from every node.
 pub async fn collect(node: &Arc<Node>) {
     let others = async {
-        if let Some(cluster) = node.cluster.as_ref().filter(|_| node.is_auditing()) {
+        if let Some(cluster) = &node.cluster
+            && node.is_auditing()
+        {
             let nodes = cluster.view().alive.clone();
             cluster.ask::<bool>(&nodes, SERVICE, &(), TIMEOUT).await;
         }
     };
-    let both = async { tokio::join!(collect_here(node), others) };
+    let both = async { tokio::join!(collect_local(node), others) };
     let _ = timeout(TIMEOUT, both).await;
 }
 
@@ -92,9 +100,10 @@ pub(crate) async fn collect_loop(node: Arc<Node>) {
         let node = Arc::clone(&node);
         cluster.peers.answer(SERVICE, move |_, (): ()| {
             let node = Arc::clone(&node);
-            async move { timeout(TIMEOUT, collect_here(&node)).await.is_ok() }
+            async move { timeout(TIMEOUT, collect_local(&node)).await.is_ok() }
         });
     }
+
     while node
         .until_stopped(node.audit.added.notified())
         .await
@@ -102,9 +111,9 @@ pub(crate) async fn collect_loop(node: Arc<Node>) {
     {
         // A single node's commit must end before its journal closes. A cluster's may never end.
         let is_done = if node.cluster.is_some() {
-            node.until_stopped(collect_here(&node)).await == Some(true)
+            node.until_stopped(collect_local(&node)).await == Some(true)
         } else {
-            collect_here(&node).await
+            collect_local(&node).await
         };
         if !is_done {
             node.audit.added.notify_one();
@@ -115,22 +124,23 @@ pub(crate) async fn collect_loop(node: Arc<Node>) {
     }
 }
 
-/// Returns false if records remain. A round that has begun runs to its end.
-async fn collect_here(node: &Arc<Node>) -> bool {
+/// Moves this node's records to the catalog. Returns false if records remain. The work runs in a
+/// separate task, so it finishes even if the caller stops waiting.
+async fn collect_local(node: &Arc<Node>) -> bool {
     let turn = Arc::clone(&node.audit.turn).lock_owned().await;
     let node = Arc::clone(node);
     let round = tokio::spawn(async move {
         let _turn = turn;
-        // Taken first, so that no record of a later round is older than these.
+        // These are taken first, so that no record of a later round is older.
         let mut deferred = std::mem::take(&mut *node.audit.deferred.lock());
         let (outboxes, is_complete) = committed_outboxes(&node).await;
-        if outboxes.is_empty() && deferred.0.is_empty() {
+        if outboxes.is_empty() && deferred.categories.is_empty() {
             return is_complete;
         }
         let stored = tokio::task::spawn_blocking(move || {
             let is_stored = store(&node, &outboxes, &deferred).is_ok();
             if is_stored {
-                deferred.0.clear();
+                deferred.categories.clear();
             } else {
                 let records_max = node.settings.audit_records_max;
                 node.audit.deferred.lock().restore(deferred, records_max);
@@ -142,7 +152,8 @@ async fn collect_here(node: &Arc<Node>) -> bool {
     round.await.unwrap_or(false)
 }
 
-/// The outboxes that have records and could commit them, and whether all could.
+/// Waits for the commit of each outbox that has records. Returns the outboxes that were committed,
+/// and whether all of them were.
 async fn committed_outboxes(node: &Node) -> (Vec<Outbox>, bool) {
     let mut outboxes = Vec::new();
     let mut is_complete = true;
@@ -153,7 +164,7 @@ async fn committed_outboxes(node: &Node) -> (Vec<Outbox>, bool) {
         }
         let synced = timeout(TIMEOUT, node.log.sync(&shard.marks)).await;
         if matches!(synced, Ok(Ok(()))) {
-            outboxes.push((shard, records));
+            outboxes.push(Outbox { shard, records });
         } else {
             is_complete = false;
         }
@@ -163,24 +174,29 @@ async fn committed_outboxes(node: &Node) -> (Vec<Outbox>, bool) {
 
 /// Commits the records to the catalog, without using a full disk's reserve. Blocks the thread.
 fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result<(), ChangeError> {
-    let counts = outboxes
-        .iter()
-        .map(|(_, records)| records.len())
-        .chain(deferred.0.values().map(|waiting| waiting.records.len()));
-    let bytes = (counts.sum::<usize>() + 8) * RECORD_BYTES;
+    let outbox_count: usize = outboxes.iter().map(|outbox| outbox.records.len()).sum();
+    let deferred_count: usize = deferred
+        .categories
+        .values()
+        .map(|waiting| waiting.records.len())
+        .sum();
+    let bytes = (outbox_count + deferred_count + SPARE_RECORDS) * RECORD_BYTES;
     if !node.journal.make_room(bytes as u64) {
         return Err(ChangeError::NoRoom);
     }
+
     let lock = CatalogLock::take(node, &Name::empty());
     lock.check_granted()?;
     let mut draft = lock.draft();
     let trail = &mut draft.catalog.audit;
     let mut new = Vec::new();
+
     // A deleted virtual host has no cursor, and a deposed leader's successor has its records.
-    for outbox in outboxes.iter().filter(|(shard, _)| !shard.is_deleted()) {
+    for outbox in outboxes.iter().filter(|outbox| !outbox.shard.is_deleted()) {
         take_new_records(trail, outbox, &mut new);
     }
-    for (category, waiting) in &deferred.0 {
+
+    for (category, waiting) in &deferred.categories {
         trail.add_evictions(*category, waiting.lost);
         new.extend(waiting.records.iter().cloned());
     }
@@ -190,7 +206,7 @@ fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result
     }
     lock.commit(draft)?;
     drop(lock);
-    for (shard, records) in outboxes.iter().filter(|(shard, _)| !shard.is_deleted()) {
+    for Outbox { shard, records } in outboxes.iter().filter(|outbox| !outbox.shard.is_deleted()) {
         if let Some((last, _)) = records.last() {
             shard.with_batch(node, |batch, touched| {
                 batch.remove_audit_records(*last, touched);
@@ -201,7 +217,8 @@ fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result
 }
 
 /// Adds the records after the outbox's cursor to `new`, and advances the cursor.
-fn take_new_records(trail: &mut Trail, (shard, records): &Outbox, new: &mut Vec<Record>) {
+fn take_new_records(trail: &mut Trail, outbox: &Outbox, new: &mut Vec<Record>) {
+    let Outbox { shard, records } = outbox;
     let cursor = trail.cursors.get([&shard.name]).copied().unwrap_or(0);
     for (number, bytes) in records.iter().filter(|(number, _)| *number > cursor) {
         new.extend(Record::decode(bytes));

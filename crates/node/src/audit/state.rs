@@ -24,7 +24,9 @@ pub(crate) struct AuditState {
 
 /// Records that no outbox could take. Those that are still here when it is dropped are logged.
 #[derive(Default)]
-pub(crate) struct DeferredRecords(pub(crate) BTreeMap<Category, DeferredCategory>);
+pub(crate) struct DeferredRecords {
+    pub(crate) categories: BTreeMap<Category, DeferredCategory>,
+}
 
 #[derive(Default)]
 pub(crate) struct DeferredCategory {
@@ -34,27 +36,29 @@ pub(crate) struct DeferredCategory {
 }
 
 impl DeferredRecords {
+    /// Adds a record. `records_max` limits each share: the records of one user in one virtual host.
     pub(crate) fn push(&mut self, record: Record, records_max: u64) {
-        let category = self.0.entry(record.category()).or_default();
+        let category = self.categories.entry(record.category()).or_default();
         category.add(record);
         // Trimming visits every record, so it waits until there is a whole share too many.
-        if (category.records.len() / (FULL_SHARES_MAX + 1)) as u64 >= records_max {
+        let records_per_share = category.records.len() / (FULL_SHARES_MAX + 1);
+        if records_per_share as u64 >= records_max {
             category.trim(records_max);
         }
     }
 
     /// Puts back records that were taken earlier and could not be stored.
     pub(crate) fn restore(&mut self, earlier: Self, records_max: u64) {
-        let recent = std::mem::take(&mut self.0);
+        let recent = std::mem::take(&mut self.categories);
         *self = earlier;
         for (category, later) in recent {
-            let all = self.0.entry(category).or_default();
-            all.lost.add_evictions(later.lost);
+            let merged = self.categories.entry(category).or_default();
+            merged.lost.add_evictions(later.lost);
             for record in later.records {
-                all.add(record);
+                merged.add(record);
             }
         }
-        for category in self.0.values_mut() {
+        for category in self.categories.values_mut() {
             category.trim(records_max);
         }
     }
@@ -62,7 +66,10 @@ impl DeferredRecords {
 
 impl Drop for DeferredRecords {
     fn drop(&mut self) {
-        let records = self.0.values().flat_map(|category| &category.records);
+        let records = self
+            .categories
+            .values()
+            .flat_map(|category| &category.records);
         for record in records.filter(|record| record.stage() != Stage::Withdrawn) {
             log::warn(
                 "an audit record could not be committed before the stop",
@@ -73,15 +80,17 @@ impl Drop for DeferredRecords {
 }
 
 impl DeferredCategory {
+    /// Adds a record, which replaces the earlier stage of the same request. A withdrawal that finds
+    /// the earlier stage only removes it.
     fn add(&mut self, record: Record) {
         if record.revision.is_some()
             && record.stage() != Stage::Begun
-            && let Some(first) = self
+            && let Some(position) = self
                 .records
                 .iter()
-                .rposition(|one| one.request() == record.request())
+                .rposition(|earlier| earlier.request() == record.request())
         {
-            self.records.remove(first);
+            self.records.remove(position);
             if record.stage() == Stage::Withdrawn {
                 return;
             }

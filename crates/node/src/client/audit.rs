@@ -9,19 +9,25 @@ use crate::driver::Node;
 use crate::metadata::catalog::audit::Actor;
 
 /// Ends the attribution when it is dropped.
-pub struct Attribution(Arc<Node>, ConnectionId);
+pub struct Attribution {
+    node: Arc<Node>,
+    connection: ConnectionId,
+}
 
 impl Client {
     #[must_use]
     pub fn attribute_to(&self, actor: Actor) -> Attribution {
         let connection = self.key.connection;
         self.node.audit.actors.lock().insert(connection, actor);
-        Attribution(Arc::clone(&self.node), connection)
+        Attribution {
+            node: Arc::clone(&self.node),
+            connection,
+        }
     }
 }
 
 impl Drop for Attribution {
     fn drop(&mut self) {
-        self.0.audit.actors.lock().remove(&self.1);
+        self.node.audit.actors.lock().remove(&self.connection);
     }
 }

@@ -19,7 +19,7 @@ impl Client {
             return Err(MAINTENANCE);
         }
         match self.node.blocked_reason() {
-            Some(why) => Err(why),
+            Some(reason) => Err(reason),
             None if self.node.is_journal_behind() => Ok(0),
             None => Ok(UNCONFIRMED_MAX.saturating_sub(self.published - self.confirmed)),
         }
@@ -49,9 +49,9 @@ impl Client {
     }
 
     /// As [`Client::next`], and also takes the committed outputs that follow. Those before a
-    /// refusal are passed to `each`.
-    pub async fn next_batch(&mut self, mut each: impl FnMut(Output)) -> Result<(), Failure> {
-        each(self.next().await?);
+    /// refusal are passed to `on_output`.
+    pub async fn next_batch(&mut self, mut on_output: impl FnMut(Output)) -> Result<(), Failure> {
+        on_output(self.next().await?);
         let committed = self.shard.marks.committed();
         let mut bytes = 0;
         for _ in 0..OUTPUTS_AT_ONCE {
@@ -60,7 +60,7 @@ impl Client {
                 break;
             };
             bytes += self.count(&output)?;
-            each(output);
+            on_output(output);
         }
         self.give_credit(bytes);
         Ok(())

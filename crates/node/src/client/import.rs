@@ -7,7 +7,7 @@ use super::{Client, Failure, RETRY_AFTER, STOPPING};
 
 /// Why a message was not imported.
 pub enum ImportError {
-    /// It is invalid, or the user may not publish it.
+    /// The message is invalid, or the user may not publish it.
     Refused(String),
     Destination(TransferError),
     /// The same import may succeed later.
@@ -18,7 +18,7 @@ impl From<Failure> for ImportError {
     fn from(failure: Failure) -> Self {
         match failure {
             Failure::Refused(violation) => Self::Refused(text_of(&violation.detail)),
-            Failure::Unavailable(why) => Self::Unavailable(why.to_owned()),
+            Failure::Unavailable(reason) => Self::Unavailable(reason.to_owned()),
         }
     }
 }
@@ -35,10 +35,13 @@ impl Client {
         waits: &mut u32,
     ) -> Result<ImportedLine, ImportError> {
         loop {
-            match self.try_import(&publish, target).await {
-                Err(ImportError::Destination(error))
-                    if self.wait_for_consumers(error, waits).await => {}
-                outcome => return outcome,
+            let outcome = self.try_import(&publish, target).await;
+            let Err(ImportError::Destination(error)) = outcome else {
+                return outcome;
+            };
+            let should_retry = self.wait_for_consumers(error, waits).await;
+            if !should_retry {
+                return outcome;
             }
         }
     }

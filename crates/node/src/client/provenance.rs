@@ -24,7 +24,8 @@ impl Client {
         self.if_permitted(as_publish(message), |_, _, _| ()).await
     }
 
-    /// Also checks every origin of a dead letter, with which a replay could return a copy unchecked.
+    /// As [`Client::check_provenance`], and also checks each origin in a dead letter's history. A
+    /// replay could later return the copy to such an origin without a check.
     pub(super) async fn check_provenance_of_copy(
         &mut self,
         message: &Message,
@@ -41,8 +42,8 @@ impl Client {
     }
 
     fn may_use_any_key(&mut self, exchange: &[u8]) -> bool {
-        self.guard
+        self.permissions
             .as_mut()
-            .is_none_or(|guard| guard.is_open(exchange))
+            .is_none_or(|permissions| permissions.is_open(exchange))
     }
 }

@@ -20,7 +20,7 @@ use crate::inspection::reader::spawn_blocking;
 use crate::inspection::selection::{Run, Selected, Selection};
 
 /// A replay stops after this many messages that it did not move.
-const STAYING_MAX: u64 = 100_000;
+const UNMOVED_MAX: u64 = 100_000;
 
 /// The most reasons that one replay reports.
 const REFUSALS_MAX: usize = 10;
@@ -39,7 +39,7 @@ pub struct ReplayWork {
     pub options: ReplayOptions,
     /// The most messages to try.
     pub count: u64,
-    /// The `full` of the previous call.
+    /// The targets that the previous call found to be full.
     pub full: FullTargets,
     /// Whether the user has the `administrator` tag, whose removal ends `login`.
     pub is_administrator: bool,
@@ -49,9 +49,9 @@ pub struct ReplayWork {
 
 /// What the queue's messages are.
 pub enum ReplayKind {
-    /// They still name their exchange.
+    /// Captured messages, which still name their exchange.
     Captured,
-    /// The function selects them by their most recent dead-lettering.
+    /// Dead letters. The function selects them by their most recent dead-lettering.
     DeadLetters(Box<dyn Fn(&LastDeath<'_>) -> bool + Send + Sync>),
 }
 
@@ -74,9 +74,9 @@ pub struct Replayed {
     /// The part of `skipped` that is not wanted or not a dead letter.
     pub unwanted: u64,
     pub full: FullTargets,
-    /// Whether it stopped because the user lost the login or the read permission.
+    /// Whether the replay stopped because the user lost the login or the read permission.
     pub is_revoked: bool,
-    /// Why it could not continue.
+    /// Why the replay could not continue.
     pub interruption: Option<&'static str>,
     /// Where to continue; `None` at the end of the selection.
     pub next: Option<Sequence>,
@@ -94,7 +94,9 @@ pub struct Missed {
 
 impl Missed {
     pub(super) fn count(&mut self, targets: &[TargetName]) {
-        self.messages += u64::from(!targets.is_empty());
+        if !targets.is_empty() {
+            self.messages += 1;
+        }
         for target in targets {
             if self.targets.len() < LEFT_OUT_MAX || self.targets.contains_key(target) {
                 *self.targets.entry(target.clone()).or_default() += 1;
@@ -132,61 +134,62 @@ impl Replayed {
 }
 
 impl Client {
-    /// Each message moves in one journal record. The caller must sync the log before it reports
-    /// the result.
+    /// Replays the selected messages, each in one journal record. The caller must sync the log
+    /// before it reports the result.
     pub async fn replay(&mut self, mut work: ReplayWork) -> Result<Replayed, Failure> {
-        let mut done = Replayed {
+        let mut progress = Replayed {
             next: Some(work.selection.cursor.after),
             full: std::mem::take(&mut work.full),
             ..Replayed::default()
         };
-        'runs: while let Some(after) = done.next {
+        'runs: while let Some(after) = progress.next {
             work.selection.cursor.after = after;
             if !self.renew_permissions(&work) {
-                done.is_revoked = true;
+                progress.is_revoked = true;
                 break;
             }
             let run = match self.read_for_replay(work.selection.clone()).await {
-                Err(Failure::Refused(_)) if done.scanned() > 0 => {
-                    done.is_revoked = true;
+                Err(Failure::Refused(_)) if progress.scanned() > 0 => {
+                    progress.is_revoked = true;
                     break;
                 }
-                Err(Failure::Unavailable(why)) if done.replayed > 0 => {
-                    done.interruption = Some(why);
+                Err(Failure::Unavailable(reason)) if progress.replayed > 0 => {
+                    progress.interruption = Some(reason);
                     break;
                 }
                 run => run?,
             };
             let read_at = Instant::now();
             let mut skipped = 0;
-            for one in &run.selected {
-                if done.tried() >= work.count || done.scanned() - done.replayed >= STAYING_MAX {
+            for selected in &run.selected {
+                let unmoved = progress.scanned() - progress.replayed;
+                if progress.tried() >= work.count || unmoved >= UNMOVED_MAX {
                     break 'runs;
                 }
-                // A memory alarm does not stop it, because a replay to consumers frees memory.
+                // A memory alarm does not stop a replay, because one to consumers frees memory.
                 if self.node.alarms.is_low_on_disk() {
-                    done.interruption = Some("low on disk");
+                    progress.interruption = Some("low on disk");
                     break 'runs;
                 }
-                done.skipped += one.skipped - skipped;
-                skipped = one.skipped;
-                done.next = Some(one.position);
-                self.replay_one(&work, one, &mut done).await;
+                progress.skipped += selected.skipped - skipped;
+                skipped = selected.skipped;
+                progress.next = Some(selected.position);
+                self.replay_one(&work, selected, &mut progress).await;
                 if read_at.elapsed() >= RUN_TIME_MAX {
                     continue 'runs;
                 }
             }
-            if run.skipped > skipped && done.tried() >= work.count {
+            if run.skipped > skipped && progress.tried() >= work.count {
                 break;
             }
-            done.skipped += run.skipped - skipped;
-            done.next = run.next;
+            progress.skipped += run.skipped - skipped;
+            progress.next = run.next;
         }
-        self.finish_replay(&work.selection.name, &mut done);
-        Ok(done)
+        self.finish_replay(&work.selection.name, &mut progress);
+        Ok(progress)
     }
 
-    /// Returns false if the login has ended.
+    /// Reloads the user's permissions. Returns false if the login has ended.
     fn renew_permissions(&mut self, work: &ReplayWork) -> bool {
         let Some(identity) = (work.login)() else {
             return false;
@@ -214,30 +217,49 @@ impl Client {
         Ok(run)
     }
 
-    async fn replay_one(&mut self, work: &ReplayWork, one: &Selected, done: &mut Replayed) {
+    async fn replay_one(
+        &mut self,
+        work: &ReplayWork,
+        selected: &Selected,
+        progress: &mut Replayed,
+    ) {
         let (message, origin, is_verified) = match &work.kind {
             // Any queue can be replayed, so nothing proves that the message had no route.
-            ReplayKind::Captured => (Arc::clone(&one.message), Name::empty(), false),
+            ReplayKind::Captured => (Arc::clone(&selected.message), Name::empty(), false),
             ReplayKind::DeadLetters(is_wanted) => {
-                let Some(death) = LastDeath::of(&one.message).filter(is_wanted) else {
-                    done.unwanted += 1;
-                    done.skipped += 1;
+                let Some(death) = LastDeath::of(&selected.message).filter(is_wanted) else {
+                    progress.unwanted += 1;
+                    progress.skipped += 1;
                     return;
                 };
-                let message = Arc::new(death.restore(&one.message));
+                let message = Arc::new(death.restore(&selected.message));
                 (message, Name::cut(death.queue), !death.is_from_client)
             }
         };
         if !self.may_replay(work, &message, is_verified).await {
-            done.denied += 1;
+            progress.denied += 1;
             return;
         }
+        self.move_to_origin(work, selected.position, message, origin, progress)
+            .await;
+    }
+
+    /// Moves one message and counts the outcome. It retries while the target's consumers are busy.
+    async fn move_to_origin(
+        &mut self,
+        work: &ReplayWork,
+        position: Sequence,
+        message: Arc<Message>,
+        origin: Name,
+        progress: &mut Replayed,
+    ) {
         // Over AMQP, a message for one queue is published to the default exchange.
         let publish = match work.target {
             ReplayTarget::Queue => as_publish(&Message::copied(b"", origin.as_bytes(), b"", b"")),
             ReplayTarget::Exchange => as_publish(&message),
         };
-        let entry = (work.selection.cursor.queue, one.position);
+
+        let entry = (work.selection.cursor.queue, position);
         let mut waits = 0;
         let outcome = loop {
             let replayed = ReplayedMessage {
@@ -245,8 +267,8 @@ impl Client {
                 options: work.options,
                 // After a restart, any message of a stream may be from this replay.
                 step: Some(work.selection.began.step(&self.shard, u64::MAX)),
-                full: &done.full,
-                has_waited: done.has_waited,
+                full: &progress.full,
+                has_waited: progress.has_waited,
                 is_captured: matches!(work.kind, ReplayKind::Captured),
             };
             let moved = self
@@ -259,23 +281,24 @@ impl Client {
             };
             let has_refused = refusal
                 .queue
-                .is_some_and(|id| done.full.queues.contains_key(&id));
+                .is_some_and(|id| progress.full.queues.contains_key(&id));
             if !has_refused && refusal.error.is_busy() {
                 if self.wait_for_consumers(refusal.error, &mut waits).await {
                     continue;
                 }
                 let has_override = work.options.allows_discard || work.options.allows_full;
-                if has_override && waits >= WAITS_MAX && !done.has_waited {
-                    done.has_waited = true;
+                if has_override && waits >= WAITS_MAX && !progress.has_waited {
+                    progress.has_waited = true;
                     continue;
                 }
             }
-            done.full.record(refusal);
+            progress.full.record(refusal);
             break moved;
         };
+
         match outcome.transpose() {
-            Some(outcome) => done.count(&outcome),
-            None => done.skipped += 1,
+            Some(outcome) => progress.count(&outcome),
+            None => progress.skipped += 1,
         }
         if self.node.is_journal_behind() {
             // This only paces the work; its next reply reports a lost leadership.
@@ -283,7 +306,8 @@ impl Client {
         }
     }
 
-    /// `is_verified` says whether the message is a dead letter whose history the broker wrote.
+    /// Whether the user may replay the message. `is_verified` says whether the message is a dead
+    /// letter whose history the broker wrote.
     async fn may_replay(
         &mut self,
         work: &ReplayWork,
@@ -306,8 +330,8 @@ impl Client {
     }
 
     /// Fills in `remaining` and logs the result.
-    fn finish_replay(&self, queue: &Name, done: &mut Replayed) {
-        done.remaining = self
+    fn finish_replay(&self, queue: &Name, progress: &mut Replayed) {
+        progress.remaining = self
             .shard
             .queue_stats(queue.as_bytes())
             .map_or(0, |left| left.ready);
@@ -316,8 +340,8 @@ impl Client {
             &[
                 ("virtual_host", &self.shard.name),
                 ("queue", queue),
-                ("replayed", &done.replayed),
-                ("remaining", &done.remaining),
+                ("replayed", &progress.replayed),
+                ("remaining", &progress.remaining),
             ],
         );
     }

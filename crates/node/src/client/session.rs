@@ -22,6 +22,7 @@ pub struct Session {
     node: Arc<Node>,
     shard: Arc<ShardDriver>,
     connection: ConnectionId,
+    /// Each output, with the index that must be committed first.
     outputs: mpsc::UnboundedReceiver<(u64, SessionOutput)>,
     /// The output that waits for its commit.
     waiting: Option<(u64, SessionOutput)>,
@@ -45,7 +46,10 @@ impl Session {
                 .shard()
                 .session_id(&client_id)
                 .and_then(|id| batch.shard().session_client(id));
-            if let Some(client) = stored.filter(|one| !is_clean && one.connection.is_none()) {
+            if let Some(client) = stored
+                && !is_clean
+                && client.connection.is_none()
+            {
                 batch.set_session_owner(client.session, &SessionOwner::bridge(), touched);
             }
         });
@@ -106,18 +110,21 @@ impl Session {
         &mut self,
         publish: &TopicPublish<'_>,
     ) -> Result<Option<Verdict>, Failure> {
-        while self.node.is_journal_behind()
-            && self.node.blocked_reason().is_none()
-            && self.node.sleep(RETRY_AFTER).await
-        {}
+        while self.node.is_journal_behind() && self.node.blocked_reason().is_none() {
+            let is_running = self.node.sleep(RETRY_AFTER).await;
+            if !is_running {
+                break;
+            }
+        }
         if self.node.refuses_in_process() {
             return Err(Failure::Unavailable(MAINTENANCE));
         }
+
         // As for a connection, alarms do not block the clearing of a retained message.
-        if let Some(why) = self.node.blocked_reason()
+        if let Some(reason) = self.node.blocked_reason()
             && !self.shard.inspect(|shard| shard.clears_retained(publish))
         {
-            return Err(Failure::Unavailable(why));
+            return Err(Failure::Unavailable(reason));
         }
         self.publish(publish);
         let mut result = None;
@@ -173,11 +180,15 @@ impl Session {
 
     /// The reason why publishing is blocked, if it is.
     pub fn why_blocked(&self) -> Option<&'static str> {
-        let node = &self.node;
-        node.refuses_in_process()
-            .then_some(MAINTENANCE)
-            .or_else(|| node.blocked_reason())
-            .or_else(|| node.is_journal_behind().then_some("the disk is behind"))
+        if self.node.refuses_in_process() {
+            return Some(MAINTENANCE);
+        }
+        if let Some(reason) = self.node.blocked_reason() {
+            return Some(reason);
+        }
+        self.node
+            .is_journal_behind()
+            .then_some("the disk is behind")
     }
 
     /// The next output. Cancelling the future loses nothing.
@@ -189,7 +200,9 @@ impl Session {
                 .await
                 .ok_or(STOPPING)?;
         }
-        let after = self.waiting.as_ref().ok_or(DELETED)?.0;
+        let Some((after, _)) = self.waiting else {
+            return Err(DELETED);
+        };
         self.node.log.committed(&self.shard.marks, after).await?;
         self.try_next().ok_or(DELETED)
     }

@@ -96,94 +96,109 @@ pub enum TransferStop {
 }
 
 impl Client {
-    /// Fails only if it changed nothing. The caller must sync the log before it reports the result.
+    /// Moves, copies or deletes the selected messages for a limited time. It fails only if it
+    /// changed nothing. The caller must sync the log before it reports the result.
     #[doc(hidden)]
     pub async fn transfer(&mut self, mut work: Transfer) -> Result<Transferred, Failure> {
         self.if_all_permitted(work.requests(), |_, _, _| ()).await?;
         let mut deadline = None;
-        let mut done = Transferred {
+        let mut progress = Transferred {
             next: Some(work.selection.cursor.after),
             checked: work.checked,
             ..Transferred::default()
         };
-        while let Some(after) = done.next
-            && done.affected < work.count
+
+        while let Some(after) = progress.next
+            && progress.affected < work.count
             && deadline.is_none_or(|deadline| Instant::now() < deadline)
         {
             work.selection.cursor.after = after;
-            if let Err(stop) = self.transfer_run(&work, &mut deadline, &mut done).await {
-                done.next = None;
-                done.stopped = Some(stop);
+            if let Err(stop) = self.transfer_run(&work, &mut deadline, &mut progress).await {
+                progress.next = None;
+                progress.stopped = Some(stop);
             }
         }
-        Ok(done)
+        Ok(progress)
     }
 
+    /// Reads the next run of selected messages, and acts on them until the deadline.
     async fn transfer_run(
         &mut self,
         work: &Transfer,
         deadline: &mut Option<Instant>,
-        done: &mut Transferred,
+        progress: &mut Transferred,
     ) -> Result<(), TransferStop> {
         self.take_turn().await.map_err(TransferStop::Failed)?;
         let mut run = read_run(work.selection.clone(), self.reader.clone()).await?;
         self.keep(run.memory_bytes());
-        done.unreadable = done.unreadable.or(run.unreadable);
-        done.has_unrecognized |= run.has_unrecognized;
-        done.removed = done.removed.take().or_else(|| run.removed.take());
+        progress.unreadable = progress.unreadable.or(run.unreadable);
+        progress.has_unrecognized |= run.has_unrecognized;
+        if progress.removed.is_none() {
+            progress.removed = run.removed.take();
+        }
+
         let denial = self.keep_permitted(work, &mut run.selected).await;
         // The first read does not count, because the next call may have to repeat it.
         let deadline = deadline.get_or_insert_with(|| Instant::now() + WORK_TIME_MAX);
-        let scanned = done.scanned;
+        let scanned = progress.scanned;
         let mut skipped = 0;
         let mut rest = run.selected.as_slice();
         let mut has_begun = false;
         let mut waits = 0;
         while !rest.is_empty() {
             let is_late = has_begun && Instant::now() >= *deadline;
-            if is_late || done.affected >= work.count || !self.has_room(work, *deadline).await? {
+            if is_late
+                || progress.affected >= work.count
+                || !self.wait_until_unblocked(work, *deadline).await?
+            {
                 return Ok(());
             }
             let (count, stop) = self
                 .if_all_permitted(work.requests(), |_, batch, touched| {
-                    work.apply(batch, touched, rest, done)
+                    work.apply(batch, touched, rest, progress)
                 })
                 .await
                 .map_err(TransferStop::Failed)?;
             let (handled, later) = rest.split_at(count);
             if let Some(last) = handled.last() {
-                done.next = Some(last.position);
-                done.scanned = scanned + last.scanned;
-                done.skipped += last.skipped - std::mem::replace(&mut skipped, last.skipped);
+                progress.next = Some(last.position);
+                progress.scanned = scanned + last.scanned;
+                progress.skipped += last.skipped - skipped;
+                skipped = last.skipped;
             }
             if count > 0 {
                 has_begun = true;
                 waits = 0;
             }
             match stop {
-                Some(TransferStop::Refused(error))
-                    if self.wait_for_consumers(error, &mut waits).await => {}
-                Some(TransferStop::Refused(_))
-                    if waits >= WAITS_MAX && work.allows_discard() && !done.has_waited =>
-                {
-                    done.has_waited = true;
-                    // The next call waits again, so this one must make progress.
-                    *deadline = Instant::now() + WORK_TIME_MAX;
+                Some(TransferStop::Refused(error)) => {
+                    let should_retry = self.wait_for_consumers(error, &mut waits).await;
+                    if !should_retry {
+                        let may_discard =
+                            waits >= WAITS_MAX && work.allows_discard() && !progress.has_waited;
+                        if !may_discard {
+                            return Err(TransferStop::Refused(error));
+                        }
+                        progress.has_waited = true;
+                        // The next call waits again, so this one must make progress.
+                        *deadline = Instant::now() + WORK_TIME_MAX;
+                    }
                 }
                 Some(stop) => return Err(stop),
                 None => {}
             }
             rest = later;
-            self.pace(done).await?;
+            self.pace(progress).await?;
         }
+
         match denial {
-            Some(_) if done.affected >= work.count => return Ok(()),
+            Some(_) if progress.affected >= work.count => return Ok(()),
             Some(failure) => return Err(TransferStop::Failed(failure)),
             None => {}
         }
-        done.next = run.next;
-        done.scanned = scanned + run.scanned;
-        done.skipped += run.skipped - skipped;
+        progress.next = run.next;
+        progress.scanned = scanned + run.scanned;
+        progress.skipped += run.skipped - skipped;
         Ok(())
     }
 
@@ -193,14 +208,14 @@ impl Client {
         work: &Transfer,
         selected: &mut Vec<Selected>,
     ) -> Option<Failure> {
-        for (at, one) in selected.iter().enumerate() {
+        for (index, candidate) in selected.iter().enumerate() {
             let checked = match work.action {
-                Action::Move(_) => self.check_provenance(&one.message).await,
-                Action::Copy(_) => self.check_provenance_of_copy(&one.message).await,
+                Action::Move(_) => self.check_provenance(&candidate.message).await,
+                Action::Copy(_) => self.check_provenance_of_copy(&candidate.message).await,
                 Action::Delete => return None,
             };
             if let Err(failure) = checked {
-                selected.truncate(at);
+                selected.truncate(index);
                 return Some(failure);
             }
         }
@@ -208,11 +223,15 @@ impl Client {
     }
 
     /// Waits until a publisher could publish. Returns false at the deadline.
-    async fn has_room(&self, work: &Transfer, deadline: Instant) -> Result<bool, TransferStop> {
+    async fn wait_until_unblocked(
+        &self,
+        work: &Transfer,
+        deadline: Instant,
+    ) -> Result<bool, TransferStop> {
         if work.is_dry_run || work.action.destination().is_none() {
             return Ok(true);
         }
-        let blocked = |why| TransferStop::Failed(Failure::Unavailable(why));
+        let blocked = |reason| TransferStop::Failed(Failure::Unavailable(reason));
         while self.room().map_err(blocked)? == 0 {
             if Instant::now() >= deadline || !self.node.sleep(RETRY_AFTER).await {
                 return Ok(false);
@@ -235,9 +254,9 @@ impl Client {
     }
 
     /// Lets other tasks run, and waits for a commit if enough has been written.
-    async fn pace(&self, done: &mut Transferred) -> Result<(), TransferStop> {
-        if done.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX {
-            done.uncommitted_bytes = 0;
+    async fn pace(&self, progress: &mut Transferred) -> Result<(), TransferStop> {
+        if progress.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX {
+            progress.uncommitted_bytes = 0;
             let synced = self.node.log.sync(&self.shard.marks).await;
             synced.map_err(|lost| TransferStop::Failed(lost.into()))?;
         }
@@ -283,16 +302,17 @@ impl Transfer {
     fn allows_discard(&self) -> bool {
         self.action
             .destination()
-            .is_some_and(|to| to.target.allows_discard)
+            .is_some_and(|destination| destination.target.allows_discard)
     }
 
-    /// The requests with which a client would do the same, for their permissions.
+    /// Returns the AMQP requests that need the same permissions as this transfer.
     fn requests(&self) -> Vec<Request> {
-        let queue = self.selection.name.clone();
-        let no_ack = false;
-        let mut requests = vec![Request::Get { queue, no_ack }];
-        if let Some(to) = self.action.destination() {
-            let message = Message::copied(b"", to.name.as_bytes(), b"", b"");
+        let mut requests = vec![Request::Get {
+            queue: self.selection.name.clone(),
+            no_ack: false,
+        }];
+        if let Some(destination) = self.action.destination() {
+            let message = Message::copied(b"", destination.name.as_bytes(), b"", b"");
             requests.push(as_publish(&message));
         }
         requests
@@ -304,73 +324,82 @@ impl Transfer {
         batch: &mut Batch<'_>,
         touched: &mut FlushList,
         messages: &[Selected],
-        done: &mut Transferred,
+        progress: &mut Transferred,
     ) -> (usize, Option<TransferStop>) {
         let source = self.selection.cursor.queue;
-        let left = usize::try_from(self.count - done.affected).unwrap_or(usize::MAX);
+        let left = usize::try_from(self.count - progress.affected).unwrap_or(usize::MAX);
         let messages = messages.get(..left).unwrap_or(messages);
         if self.is_dry_run && self.action.destination().is_none() {
-            for one in messages {
-                done.count(one.position);
+            for selected in messages {
+                progress.count(selected.position);
             }
             return (messages.len(), None);
         }
-        let Some(to) = self.action.destination() else {
-            let sequences = messages.iter().map(|one| one.position).collect();
+
+        let Some(destination) = self.action.destination() else {
+            let sequences = messages.iter().map(|selected| selected.position).collect();
             let deleted = batch.delete_messages((source, sequences), touched);
-            done.affected += deleted as u64;
-            done.skipped += (messages.len() - deleted) as u64;
+            progress.affected += deleted as u64;
+            progress.skipped += (messages.len() - deleted) as u64;
             return (messages.len(), None);
         };
+
         let locked_at = Instant::now();
-        for (at, one) in messages.iter().enumerate() {
+        for (index, selected) in messages.iter().enumerate() {
             let is_long = locked_at.elapsed() >= HOLD_TIME_MAX;
-            if at > 0 && (is_long || done.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX) {
-                return (at, None);
+            if index > 0 && (is_long || progress.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX) {
+                return (index, None);
             }
-            match self.send(batch, touched, one, to, done) {
-                Ok(()) if self.is_dry_run => done.affected += 1,
+            match self.send(batch, touched, selected, destination, progress) {
+                Ok(()) if self.is_dry_run => progress.affected += 1,
                 Ok(()) => {
-                    done.affected += 1;
-                    done.uncommitted_bytes += one.message.total_bytes() + RECORD_OVERHEAD_BYTES;
+                    progress.affected += 1;
+                    progress.uncommitted_bytes +=
+                        selected.message.total_bytes() + RECORD_OVERHEAD_BYTES;
                 }
-                Err(TransferError::NotReady) => done.skipped += 1,
+                Err(TransferError::NotReady) => progress.skipped += 1,
                 Err(TransferError::TooLarge) => {
-                    done.skipped += 1;
-                    done.has_oversized = true;
+                    progress.skipped += 1;
+                    progress.has_oversized = true;
                 }
-                Err(error) => return (at, Some(TransferStop::Refused(error))),
+                Err(error) => return (index, Some(TransferStop::Refused(error))),
             }
         }
         (messages.len(), None)
     }
 
+    /// Moves or copies one message. A dry run only checks that the destination would accept it.
     fn send(
         &self,
         batch: &mut Batch<'_>,
         touched: &mut FlushList,
-        one: &Selected,
-        to: &Destination,
-        done: &mut Transferred,
+        selected: &Selected,
+        destination: &Destination,
+        progress: &mut Transferred,
     ) -> Result<(), TransferError> {
         let source = self.selection.cursor.queue;
-        let original = (&one.message, one.is_durable);
+        let original = (&selected.message, selected.is_durable);
         let target = TransferTarget {
-            has_waited: done.has_waited,
-            ..to.target
+            has_waited: progress.has_waited,
+            ..destination.target
         };
         if self.is_dry_run {
-            let missed = batch.check_transfer(original, target, &mut done.checked, touched)?;
-            done.missed.count(&missed);
+            let missed = batch.check_transfer(original, target, &mut progress.checked, touched)?;
+            progress.missed.count(&missed);
             return Ok(());
         }
+
         let (bytes, missed) = if matches!(self.action, Action::Move(_)) {
-            batch.move_message((source, one.position), (&one.message, target), touched)?
+            batch.move_message(
+                (source, selected.position),
+                (&selected.message, target),
+                touched,
+            )?
         } else {
             batch.copy_message(source, original, target, touched)?
         };
-        done.checked.bytes += bytes;
-        done.missed.count(&missed);
+        progress.checked.bytes += bytes;
+        progress.missed.count(&missed);
         Ok(())
     }
 }

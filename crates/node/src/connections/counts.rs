@@ -5,17 +5,26 @@
 use std::collections::HashMap;
 
 use menzil_model::Name;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 /// The open connections and channels, for checking the limits of users and virtual hosts.
 #[derive(Default)]
-pub(crate) struct ConnectionCounts(pub(crate) Mutex<Taken>);
+pub(crate) struct ConnectionCounts(Mutex<OpenCounts>);
+
+impl ConnectionCounts {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, OpenCounts> {
+        self.0.lock()
+    }
+}
 
 #[derive(Default)]
-pub(crate) struct Taken {
+pub(crate) struct OpenCounts {
+    /// Connections by virtual host.
     pub(crate) vhosts: Counts,
+    /// Connections by user.
     pub(crate) users: Counts,
+    /// Channels by user.
     pub(crate) channels: Counts,
     /// In a cluster: what users with limits have on the other nodes, as those last reported.
     pub(crate) elsewhere: HashMap<Name, Usage>,
@@ -28,7 +37,7 @@ pub(crate) struct Usage {
     pub(crate) channels: u64,
 }
 
-impl Taken {
+impl OpenCounts {
     pub(crate) fn here(&self, user: &Name) -> Usage {
         Usage {
             connections: self.users.of(user),
@@ -56,18 +65,22 @@ impl Counts {
 
     /// Fails with the limit if the count has reached it.
     pub(crate) fn check(&self, name: &Name, limit: Option<u64>) -> Result<(), u64> {
-        let count = self.of(name);
-        limit.filter(|limit| count >= *limit).map_or(Ok(()), Err)
+        match limit {
+            Some(limit) if self.of(name) >= limit => Err(limit),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn add(&mut self, name: &Name) {
         *self.0.entry(name.clone()).or_default() += 1;
     }
 
-    pub(crate) fn subtract(&mut self, name: &Name, less: u64) {
+    pub(crate) fn subtract(&mut self, name: &Name, amount: u64) {
         match self.0.get_mut(name) {
-            Some(count) if *count > less => *count -= less,
-            _ => drop(self.0.remove(name)),
+            Some(count) if *count > amount => *count -= amount,
+            _ => {
+                self.0.remove(name);
+            }
         }
     }
 }

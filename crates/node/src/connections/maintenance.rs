@@ -31,6 +31,7 @@ const DEFERRED: u8 = 0x80;
 /// The node's current maintenance stage.
 #[derive(Debug, Default)]
 pub struct Maintenance {
+    /// The [`Stage`], combined with the flag [`DEFERRED`].
     state: AtomicU8,
     is_stopping: AtomicBool,
     is_redirecting: AtomicBool,
@@ -72,8 +73,7 @@ impl Maintenance {
     /// being moved, other nodes still admit their clients.
     #[inline]
     pub(crate) fn locks_out(&self) -> bool {
-        (Stage::Refusing as u8..DEFERRED).contains(&self.state())
-            || self.is_stopping.load(Ordering::Acquire)
+        self.is_in_effect(Stage::Refusing) || self.is_stopping.load(Ordering::Acquire)
     }
 
     pub(crate) fn end_deferral(&self) {
@@ -90,15 +90,22 @@ impl Maintenance {
     }
 
     pub(crate) fn refuses(&self, is_forwarded: bool) -> bool {
-        self.closes_connections() || !is_forwarded && self.is_draining()
+        self.closes_connections() || (!is_forwarded && self.is_draining())
     }
 
     pub fn closes_connections(&self) -> bool {
-        (Stage::Closing as u8..DEFERRED).contains(&self.state())
+        self.is_in_effect(Stage::Closing)
     }
 
     pub fn is_stopped(&self) -> bool {
         self.state() & !DEFERRED == Stage::Stopped as u8
+    }
+
+    /// Whether the drain has reached this stage, and is not deferred.
+    #[inline]
+    fn is_in_effect(&self, stage: Stage) -> bool {
+        let state = self.state();
+        state >= stage as u8 && state < DEFERRED
     }
 
     fn state(&self) -> u8 {

@@ -25,7 +25,9 @@ pub struct ConnectionSlot {
 }
 
 #[derive(Default)]
-struct OpenChannels(BTreeSet<ChannelId>);
+struct OpenChannels {
+    ids: BTreeSet<ChannelId>,
+}
 
 impl ConnectionSlot {
     /// Admits a connection to a virtual host if permissions and limits allow it.
@@ -33,21 +35,20 @@ impl ConnectionSlot {
     /// no longer leads the virtual host. Any refusal renews the queues that the user has read.
     pub async fn take(
         node: &Arc<Node>,
-        link: &ConnectionHandle,
+        connection: &ConnectionHandle,
         identity: &Identity,
-        ask: PermissionCheck<'_>,
+        check: PermissionCheck<'_>,
     ) -> Result<Self, OpenError> {
-        let shard = node.shards.get(ask.vhost).ok_or_else(|| {
-            let group = node
-                .cluster
-                .as_ref()
-                .and_then(|one| one.group_of(ask.vhost));
-            group.map_or(OpenError::NotFound, |_| OpenError::Down)
-        })?;
-        let slot = Self::admit(node, &shard, identity, ask).await;
+        let Some(shard) = node.shards.get(check.vhost) else {
+            if exists_in_cluster(node, check.vhost) {
+                return Err(OpenError::Down);
+            }
+            return Err(OpenError::NotFound);
+        };
+        let slot = Self::admit(node, &shard, identity, check).await;
         if slot.is_ok() {
-            link.set_shard(shard);
-        } else if !link.protocol.is_mqtt() {
+            connection.set_shard(shard);
+        } else if !connection.protocol.is_mqtt() {
             shard.batch(node).renew_queues_of(identity.name.clone());
         }
         slot
@@ -57,21 +58,21 @@ impl ConnectionSlot {
         node: &Arc<Node>,
         shard: &Arc<ShardDriver>,
         identity: &Identity,
-        ask: PermissionCheck<'_>,
+        check: PermissionCheck<'_>,
     ) -> Result<Self, OpenError> {
-        if !identity
-            .may(&node.users, ask)
-            .await
-            .ok_or(OpenError::Down)?
-        {
-            return Err(OpenError::Refused);
+        match identity.may(&node.users, check).await {
+            Some(true) => {}
+            Some(false) => return Err(OpenError::Refused),
+            None => return Err(OpenError::Down),
         }
         let user = limited_user(identity);
-        let of_user = user_limit(node, &user, Limits::CONNECTIONS);
-        let (slot, here) = Self::count(node, user, shard, of_user)?;
+        let user_max = user_limit(node, &user, Limits::CONNECTIONS);
+        let (slot, local_count) = Self::count(node, user, shard, user_max)?;
         if node.cluster.is_some() && node.catalog.read().user_limits.get([&slot.user]).is_some() {
             let elsewhere = Box::pin(cluster::refresh(node, &slot.user)).await;
-            if let Some(limit) = of_user.filter(|limit| here + elsewhere.connections > *limit) {
+            if let Some(limit) = user_max
+                && local_count + elsewhere.connections > limit
+            {
                 return Err(OpenError::UserLimit(limit));
             }
         }
@@ -81,15 +82,15 @@ impl ConnectionSlot {
     /// Counts a connection that comes from the previous leader, where the limits have admitted it.
     pub fn resume(
         node: &Arc<Node>,
-        link: &ConnectionHandle,
+        connection: &ConnectionHandle,
         identity: &Identity,
         shard: &Arc<ShardDriver>,
     ) -> Self {
         let user = limited_user(identity);
-        let mut taken = node.connection_counts.0.lock();
-        taken.vhosts.add(&shard.name);
-        taken.users.add(&user);
-        link.set_shard(Arc::clone(shard));
+        let mut counts = node.connection_counts.lock();
+        counts.vhosts.add(&shard.name);
+        counts.users.add(&user);
+        connection.set_shard(Arc::clone(shard));
         Self {
             node: Arc::clone(node),
             user,
@@ -100,9 +101,9 @@ impl ConnectionSlot {
 
     /// As [`ConnectionSlot::resume`], for one of its channels.
     pub fn resume_channel(&mut self, channel: ChannelId) {
-        if self.channels.get_or_insert_default().0.insert(channel) {
-            let mut taken = self.node.connection_counts.0.lock();
-            taken.channels.add(&self.user);
+        if self.channels.get_or_insert_default().ids.insert(channel) {
+            let mut counts = self.node.connection_counts.lock();
+            counts.channels.add(&self.user);
         }
     }
 
@@ -111,39 +112,39 @@ impl ConnectionSlot {
         node: &Arc<Node>,
         user: Name,
         shard: &Arc<ShardDriver>,
-        of_user: Option<u64>,
+        user_max: Option<u64>,
     ) -> Result<(Self, u64), OpenError> {
         let vhost = &shard.name;
-        let of_vhost = vhost_limit(node, vhost);
-        let mut taken = node.connection_counts.0.lock();
-        taken
+        let vhost_max = vhost_limit(node, vhost);
+        let mut counts = node.connection_counts.lock();
+        counts
             .vhosts
-            .check(vhost, of_vhost)
+            .check(vhost, vhost_max)
             .map_err(OpenError::VhostLimit)?;
-        taken
+        counts
             .users
-            .check(&user, of_user)
+            .check(&user, user_max)
             .map_err(OpenError::UserLimit)?;
-        taken.vhosts.add(vhost);
-        taken.users.add(&user);
-        let here = taken.users.of(&user);
+        counts.vhosts.add(vhost);
+        counts.users.add(&user);
+        let local_count = counts.users.of(&user);
         let slot = Self {
             node: Arc::clone(node),
             user,
             shard: Arc::clone(shard),
             channels: None,
         };
-        Ok((slot, here))
+        Ok((slot, local_count))
     }
 
     /// Whether its virtual host or its user is near the limit of connections.
     pub fn is_crowded(&self) -> bool {
-        let of_vhost = vhost_limit(&self.node, &self.shard.name);
-        let of_user = user_limit(&self.node, &self.user, Limits::CONNECTIONS);
-        let taken = self.node.connection_counts.0.lock();
-        let of_cluster = taken.users.of(&self.user) + taken.elsewhere(&self.user).connections;
-        of_vhost.is_some_and(|most| takes_last_places(taken.vhosts.of(&self.shard.name), most))
-            || of_user.is_some_and(|most| takes_last_places(of_cluster, most))
+        let vhost_max = vhost_limit(&self.node, &self.shard.name);
+        let user_max = user_limit(&self.node, &self.user, Limits::CONNECTIONS);
+        let counts = self.node.connection_counts.lock();
+        let cluster_count = counts.users.of(&self.user) + counts.elsewhere(&self.user).connections;
+        vhost_max.is_some_and(|limit| takes_last_places(counts.vhosts.of(&self.shard.name), limit))
+            || user_max.is_some_and(|limit| takes_last_places(cluster_count, limit))
     }
 
     /// Counts a channel against the limits of the user and the node. The error is RabbitMQ's text.
@@ -151,34 +152,33 @@ impl ConnectionSlot {
         self.close_channel(channel);
         let user = &self.user;
         let limit = user_limit(&self.node, user, Limits::CHANNELS);
-        let mut taken = self.node.connection_counts.0.lock();
-        let open = || taken.channels.of(user) + taken.elsewhere(user).channels;
-        if let Some(limit) = limit.filter(|limit| open() >= *limit) {
+        let mut counts = self.node.connection_counts.lock();
+        if let Some(limit) = limit
+            && counts.channels.of(user) + counts.elsewhere(user).channels >= limit
+        {
             return Err(format!(
                 "number of channels opened for user '{user}' has reached the maximum allowed user limit of {limit}"
             ));
         }
+
         let limit = self.node.settings.channels_per_node_max;
-        if limit > 0 && taken.channels.total() >= limit {
+        if limit > 0 && counts.channels.total() >= limit {
             return Err(format!(
                 "number of channels opened on node '{}' has reached the maximum allowed limit of {limit}",
                 menzil_base::host::node_name()
             ));
         }
-        taken.channels.add(user);
-        self.channels.get_or_insert_default().0.insert(channel);
+        counts.channels.add(user);
+        self.channels.get_or_insert_default().ids.insert(channel);
         Ok(())
     }
 
     pub fn close_channel(&mut self, channel: ChannelId) {
-        if self
-            .channels
-            .as_mut()
-            .is_some_and(|open| open.0.remove(&channel))
+        if let Some(open) = &mut self.channels
+            && open.ids.remove(&channel)
         {
             self.node
                 .connection_counts
-                .0
                 .lock()
                 .channels
                 .subtract(&self.user, 1);
@@ -188,18 +188,21 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut taken = self.node.connection_counts.0.lock();
-        taken.vhosts.subtract(&self.shard.name, 1);
-        taken.users.subtract(&self.user, 1);
-        let channels = self.channels.as_ref().map_or(0, |open| open.0.len());
-        taken.channels.subtract(&self.user, channels as u64);
+        let mut counts = self.node.connection_counts.lock();
+        counts.vhosts.subtract(&self.shard.name, 1);
+        counts.users.subtract(&self.user, 1);
+        let channels = self.channels.as_ref().map_or(0, |open| open.ids.len());
+        counts.channels.subtract(&self.user, channels as u64);
     }
 }
 
 /// The user whose limits apply; empty for none.
 fn limited_user(identity: &Identity) -> Name {
-    let limited = identity.has_user_limits.then(|| identity.name.clone());
-    limited.unwrap_or_else(Name::empty)
+    if identity.has_user_limits {
+        identity.name.clone()
+    } else {
+        Name::empty()
+    }
 }
 
 fn vhost_limit(node: &Node, vhost: &Name) -> Option<u64> {
@@ -215,15 +218,19 @@ fn user_limit(node: &Node, user: &Name, limit: &str) -> Option<u64> {
 }
 
 /// The reason why the connection must be closed, if any, in RabbitMQ's words.
-pub fn close_reason(node: &Node, link: &ConnectionHandle, identity: &Identity) -> Option<String> {
-    if let Some(shard) = link.shard().filter(|shard| shard.is_deleted()) {
+pub fn close_reason(
+    node: &Node,
+    connection: &ConnectionHandle,
+    identity: &Identity,
+) -> Option<String> {
+    if let Some(shard) = connection.shard().filter(|shard| shard.is_deleted()) {
         let deleted = || format!("vhost '{}' is deleted", shard.name);
-        return Some(failover_reason(node, link).unwrap_or_else(deleted));
+        return Some(failover_reason(node, connection).unwrap_or_else(deleted));
     }
     if identity.stamp.is_some()
         && node
             .users
-            .look(|all| all.account(identity.name.as_bytes()).is_none())
+            .look(|directory| directory.account(identity.name.as_bytes()).is_none())
     {
         return Some(format!("user '{}' is deleted", identity.name));
     }
@@ -233,19 +240,21 @@ pub fn close_reason(node: &Node, link: &ConnectionHandle, identity: &Identity) -
 }
 
 /// The reason to close a connection whose virtual host this node has stopped leading.
-pub fn failover_reason(node: &Node, link: &ConnectionHandle) -> Option<String> {
-    let shard = link.shard().filter(|shard| shard.is_deleted())?;
+pub fn failover_reason(node: &Node, connection: &ConnectionHandle) -> Option<String> {
+    let shard = connection.shard().filter(|shard| shard.is_deleted())?;
     let group = node.cluster.as_ref()?.group_of(shard.name.as_bytes())?;
     (group == shard.marks.leadership()?.group).then(|| lost_leader_text(&shard.name))
 }
 
 /// Whether the virtual host exists in the cluster, and this node does not lead it.
 pub fn is_led_elsewhere(node: &Node, vhost: &Name) -> bool {
-    let group = node
-        .cluster
+    exists_in_cluster(node, vhost.as_bytes()) && node.shards.get(vhost.as_bytes()).is_none()
+}
+
+fn exists_in_cluster(node: &Node, vhost: &[u8]) -> bool {
+    node.cluster
         .as_ref()
-        .and_then(|one| one.group_of(vhost.as_bytes()));
-    group.is_some() && node.shards.get(vhost.as_bytes()).is_none()
+        .is_some_and(|cluster| cluster.group_of(vhost).is_some())
 }
 
 /// What a client is told when it is closed by a failover.
@@ -253,8 +262,9 @@ pub fn lost_leader_text(vhost: &Name) -> String {
     format!("vhost '{vhost}' has lost its leader; reconnect")
 }
 
-/// Whether `open` connections reach into the last fifth of the limit `most`, which is reserved for
+/// Whether `open` connections reach into the last fifth of `limit`, which is reserved for
 /// consumers. A limit of one reserves nothing.
-pub fn takes_last_places(open: u64, most: u64) -> bool {
-    open > (most - most.div_ceil(5)).max(1)
+pub fn takes_last_places(open: u64, limit: u64) -> bool {
+    let reserved = limit.div_ceil(5);
+    open > (limit - reserved).max(1)
 }

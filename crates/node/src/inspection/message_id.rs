@@ -18,6 +18,8 @@ use crate::inspection::peek::Cursor;
 
 const ARRIVAL_MASK: u64 = (1 << 32) - 1;
 const CHECK_MASK: u64 = ((1 << 24) - 1) << 32;
+const CHECK_MIN: u64 = 1 << 32;
+/// The high byte of the check in the ID of a transient entry.
 const TRANSIENT: u64 = 0xFF << 48;
 const PRIORITY_MASK: u64 = !(CHECK_MASK | ARRIVAL_MASK);
 
@@ -26,7 +28,8 @@ impl Cursor {
     pub fn id_of(&self, entry: &PeekedEntry) -> u64 {
         let check = entry_key(&self.shard, self.queue, entry) & CHECK_MASK;
         let check = if entry.is_durable() {
-            (check % TRANSIENT).max(ARRIVAL_MASK + 1)
+            // The high byte must not mark the entry as transient, and the check must not be 0.
+            (check % TRANSIENT).max(CHECK_MIN)
         } else {
             check | TRANSIENT
         };
@@ -52,12 +55,15 @@ impl Cursor {
             .then_some(sequence)
     }
 
-    /// Completes the arrival number to the newest one with these low bits.
+    /// Decodes the sequence in an ID. The ID has only the low bits of the arrival number, so the
+    /// newest number with these bits is assumed.
     fn sequence_in(&self, id: u64) -> Option<Sequence> {
-        let place = id ^ place_key(&self.shard, self.queue, id & TRANSIENT != TRANSIENT);
+        let is_durable = id & TRANSIENT != TRANSIENT;
+        let place = id ^ place_key(&self.shard, self.queue, is_durable);
         let next = self.shard.inspect(|shard| shard.next_arrival(self.queue))?;
         let last = next.checked_sub(1)?;
-        let arrival = last.checked_sub(last.wrapping_sub(place) & ARRIVAL_MASK)?;
+        let distance = last.wrapping_sub(place) & ARRIVAL_MASK;
+        let arrival = last.checked_sub(distance)?;
         Some(Sequence((place & PRIORITY_MASK) | arrival))
     }
 

@@ -1,4 +1,4 @@
-//! Tells the messages that a queue had at one moment from those that got their numbers later.
+//! Distinguishes the messages of a queue at one moment from later ones with the same sequence.
 //!
 //! A sequence is unique only while one shard driver runs. It is used again after a crash has lost
 //! transient messages, after a restore, and in a queue or virtual host that is created again.
@@ -13,7 +13,7 @@ use menzil_model::QueueId;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 
-/// A moment in the life of a queue.
+/// Identifies a queue, its shard driver and the end of its log at one point in time.
 #[derive(Clone, Copy)]
 pub struct Moment {
     queue: u64,
@@ -32,7 +32,7 @@ impl Moment {
         }
     }
 
-    /// The inverse of its text, which is four numbers with hyphens between them.
+    /// Rebuilds a moment from the four hyphen-separated numbers of its text form.
     pub fn from_numbers([queue, driver, last_fact, time_ms]: [u64; 4]) -> Self {
         Self {
             queue,
@@ -87,8 +87,8 @@ impl fmt::Display for Moment {
     }
 }
 
-/// Differs between entries that have had the same sequence. For a durable entry it is the same
-/// after a restart, and on every replica.
+/// Returns a key that differs between entries that have had the same sequence. For a durable entry
+/// it is the same after a restart, and on every replica.
 pub(crate) fn entry_key(shard: &ShardDriver, queue: QueueId, entry: &PeekedEntry) -> u64 {
     let source = match entry.stored() {
         Some(stored) if entry.is_durable() => digest(&[
@@ -102,13 +102,13 @@ pub(crate) fn entry_key(shard: &ShardDriver, queue: QueueId, entry: &PeekedEntry
     digest(&[queue_key(shard, queue), entry.sequence().0, source])
 }
 
-/// Differs between queues and, for transient entries, between shard drivers.
+/// Returns a key that differs between queues and, for transient entries, between shard drivers.
 pub(crate) fn place_key(shard: &ShardDriver, queue: QueueId, is_durable: bool) -> u64 {
     let driver = if is_durable { 0 } else { driver_key(shard) };
     digest(&[queue_key(shard, queue), driver])
 }
 
-/// 0 if the time is unknown.
+/// Returns the entry's arrival time, or 0 if the exact time is unknown.
 fn arrival_ms(entry: &PeekedEntry) -> u64 {
     entry
         .arrival_time()
@@ -116,13 +116,17 @@ fn arrival_ms(entry: &PeekedEntry) -> u64 {
         .map_or(0, |arrival| arrival.at)
 }
 
-/// A cluster never uses a group again. A single node uses a shard again, but not its fact indexes.
+/// Returns a key for the queue and its virtual host. A cluster never uses a group again. A single
+/// node uses a shard again, but not its fact indexes.
 fn queue_key(shard: &ShardDriver, queue: QueueId) -> u64 {
-    let leadership = shard.marks.leadership();
-    let vhost = leadership.map_or_else(|| u64::from(shard.id.0), |one| one.group.0);
+    let vhost = match shard.marks.leadership() {
+        Some(leadership) => leadership.group.0,
+        None => u64::from(shard.id.0),
+    };
     digest(&[vhost, queue.0])
 }
 
+/// Returns a key that changes with every restart and every change of leader.
 fn driver_key(shard: &ShardDriver) -> u64 {
     static PROCESS: LazyLock<u64> = LazyLock::new(|| (entropy() >> u64::BITS) as u64);
     digest(&[*PROCESS, shard.instance_id().serial])

@@ -62,11 +62,10 @@ impl Cursor {
 
     /// As [`Cursor::next_entries`], whatever their state is.
     pub(crate) fn next_entries_of_all_states(&self) -> Vec<PeekedEntry> {
-        self.after
-            .0
-            .checked_add(1)
-            .and_then(|first| run_of_all_states(&self.shard, self.queue, Sequence(first)))
-            .unwrap_or_default()
+        let Some(first) = self.after.0.checked_add(1) else {
+            return Vec::new();
+        };
+        run_of_all_states(&self.shard, self.queue, Sequence(first)).unwrap_or_default()
     }
 
     /// The entries, with an empty message in place of each that has not expired.
@@ -95,11 +94,11 @@ impl Cursor {
         let mut holders = Vec::new();
         let mut from = 0;
         while holders.len() < sequences.len()
-            && let Some((some, next)) = self
+            && let Some((found, next)) = self
                 .shard
                 .inspect(|shard| shard.holders(self.queue, sequences, from))
         {
-            holders.extend(some);
+            holders.extend(found);
             from = next;
         }
         holders
@@ -119,14 +118,18 @@ impl Cursor {
         let mut run = read(&self.node, &self.shard, entries, self.body_bytes);
         if self.state != EntryState::Unacknowledged {
             let now = self.shard.now_ms(&self.node);
-            for one in run.iter_mut().filter(|one| one.entry.has_expired(now)) {
-                one.message = None;
+            for peeked in run
+                .iter_mut()
+                .filter(|peeked| peeked.entry.has_expired(now))
+            {
+                peeked.message = None;
             }
         }
         run
     }
 }
 
+/// Keeps as many entries as fit into one run, and at least one.
 fn truncate_to_run(entries: &mut Vec<PeekedEntry>) {
     let mut bytes = 0;
     let fitting = entries
@@ -153,7 +156,8 @@ pub struct StreamMessage {
     pub filter: Option<BatchFilter>,
 }
 
-/// The offset at which reading a stream starts, and its messages from there. Runs are sized for `count` messages.
+/// Returns the offset at which reading a stream starts, and the messages from there. Runs are sized
+/// for `count` messages.
 pub fn stream_messages<'a>(
     node: &'a Node,
     shard: &'a ShardDriver,
@@ -166,20 +170,62 @@ pub fn stream_messages<'a>(
         move |start| shard.inspect(|shard| shard.browse_stream(stream.as_bytes(), start, count));
     let first = browse(start)?;
     let from = first.from;
-    let next = move |run: &StreamRun| browse(StartOffset::Offset(run.entries.last()?.0.sequence.0));
-    let entries = std::iter::successors(Some(first), next).flat_map(move |run| {
-        let (wanted, times): (Vec<_>, Vec<_>) = run.entries.into_iter().unzip();
-        let (read, _) = fetcher::read_now(node, shard, wanted);
-        read.into_iter()
-            .zip(times)
-            .map(move |(entry, time)| (run.from, entry, time))
+    let runs = std::iter::successors(Some(first), move |run: &StreamRun| {
+        let (last, _) = run.entries.last()?;
+        browse(StartOffset::Offset(last.sequence.0))
     });
-    let messages = entries.flat_map(move |(from, (end, entry), time_ms)| {
-        let mut lost = entry.is_none().then(|| (end.0 - 1, None));
-        let filter = entry.as_deref().and_then(BatchFilter::of);
-        let mut messages = entry.map(|entry| StreamMessages::new(&name, &entry, from, end.0));
+    let messages = runs
+        .flat_map(move |run| read_stream_run(node, shard, run))
+        .flat_map(move |entry| entry.into_messages(&name));
+    Some((from, messages))
+}
+
+/// An entry of a stream, which holds one message or a batch.
+struct StreamEntry {
+    /// The offset at which the read began.
+    from: u64,
+    /// The offset after the entry's last message.
+    end: u64,
+    time_ms: u64,
+    /// `None` if the entry cannot be read.
+    content: Option<Arc<Message>>,
+}
+
+fn read_stream_run(
+    node: &Node,
+    shard: &ShardDriver,
+    run: StreamRun,
+) -> impl Iterator<Item = StreamEntry> + use<> {
+    let (requests, times): (Vec<_>, Vec<_>) = run.entries.into_iter().unzip();
+    let (contents, _) = fetcher::read_now(node, shard, requests);
+    contents
+        .into_iter()
+        .zip(times)
+        .map(move |((end, content), time_ms)| StreamEntry {
+            from: run.from,
+            end: end.0,
+            time_ms,
+            content,
+        })
+}
+
+impl StreamEntry {
+    /// Unpacks the messages. An unreadable entry yields one item, which has its last offset.
+    fn into_messages(self, stream: &Name) -> impl Iterator<Item = StreamMessage> + use<> {
+        let Self {
+            from,
+            end,
+            time_ms,
+            content,
+        } = self;
+        let mut unreadable_offset = content.is_none().then(|| end - 1);
+        let filter = content.as_deref().and_then(BatchFilter::of);
+        let mut messages = content.map(|content| StreamMessages::new(stream, &content, from, end));
         std::iter::from_fn(move || {
-            let (offset, message) = lost.take().or_else(|| messages.as_mut()?.next())?;
+            let (offset, message) = match &mut messages {
+                Some(messages) => messages.next()?,
+                None => (unreadable_offset.take()?, None),
+            };
             Some(StreamMessage {
                 offset,
                 time_ms,
@@ -190,8 +236,7 @@ pub fn stream_messages<'a>(
                     .is_some_and(StreamMessages::is_within_compressed_batch),
             })
         })
-    });
-    Some((from, messages))
+    }
 }
 
 /// The durable messages of a queue in its order, including unacknowledged ones, with at least
@@ -223,10 +268,11 @@ pub fn durable_messages<'a>(
         Some(read(node, shard, run, body_bytes))
     });
     runs.flatten()
-        .filter_map(|one| Some((one.entry, one.message?)))
+        .filter_map(|peeked| Some((peeked.entry, peeked.message?)))
 }
 
-/// The states are copied under one lock, so an entry that changes its state is seen exactly once.
+/// Returns the next run of entries, whatever their state. The states are copied under one lock, so
+/// an entry that changes its state is seen exactly once.
 fn run_of_all_states(
     shard: &ShardDriver,
     queue: QueueId,
@@ -256,7 +302,8 @@ pub fn read(
     entries: Vec<PeekedEntry>,
     body_bytes: u64,
 ) -> Vec<Peeked> {
-    read_checked(node, shard, entries, body_bytes).0
+    let (peeked, _) = read_checked(node, shard, entries, body_bytes);
+    peeked
 }
 
 /// Reads whole messages; only damaged ones are missing from the result. `None` if this node no
@@ -270,6 +317,8 @@ pub fn read_all(
     (is_final && !shard.marks.is_over()).then_some(peeked)
 }
 
+/// As [`read`], and also returns whether the result is final. It is not if an offline replica may
+/// have a missing message.
 fn read_checked(
     node: &Node,
     shard: &ShardDriver,
@@ -291,10 +340,11 @@ fn read_checked(
         }
     }
     if !whole.is_empty() {
-        let read;
-        (read, is_final) = fetcher::read_now(node, shard, whole);
-        found.extend(read);
+        let (messages, is_read_final) = fetcher::read_now(node, shard, whole);
+        found.extend(messages);
+        is_final = is_read_final;
     }
+
     let peeked = entries.into_iter().map(|entry| Peeked {
         message: entry
             .content()
@@ -329,6 +379,7 @@ fn read_start(
         bytes += chunk.len() as u64;
         chunks.push(chunk);
     }
+
     let exchange = Name::cut(head.exchange());
     let key = Name::cut(head.routing_key());
     let start = Message::new(&exchange, &key, head.properties(), chunks, 0);
@@ -341,16 +392,17 @@ pub fn heads_with_sources(shard: &ShardDriver) -> Vec<(QueueHead, u64)> {
     let mut routes = Map::<_, u64>::default();
     for route in heads
         .iter()
-        .filter_map(|one| one.dead_letter_route.as_ref())
+        .filter_map(|head| head.dead_letter_route.as_ref())
     {
         *routes.entry(route).or_default() += 1;
     }
+
     let routes: Vec<_> = routes.into_iter().collect();
     let mut sources = Map::<QueueId, u64>::default();
     let mut scratch = Targets::new();
-    for some in routes.chunks(ROUTES_AT_ONCE) {
+    for chunk in routes.chunks(ROUTES_AT_ONCE) {
         shard.inspect(|shard| {
-            for ((exchange, key), count) in some {
+            for ((exchange, key), count) in chunk {
                 let mut targets = shard.dead_letter_targets(exchange, key.as_ref(), &mut scratch);
                 targets.sort_unstable();
                 targets.dedup();
@@ -360,6 +412,7 @@ pub fn heads_with_sources(shard: &ShardDriver) -> Vec<(QueueHead, u64)> {
             }
         });
     }
+
     let counted = heads.into_iter().map(|head| {
         let count = sources.get(&head.id).copied().unwrap_or_default();
         (head, count)

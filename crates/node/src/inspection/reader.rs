@@ -4,8 +4,8 @@
 //! keeps. It keeps nothing while it waits for a turn, so readers cannot block each other for ever.
 //!
 //! Invariant: all readers together keep at most two shares, and what two turns have loaded. What one
-//! user keeps never makes another user wait. Answers that have the only copy of their messages cannot
-//! be ended, so they have a separate limit of the same size.
+//! user keeps never makes another user wait. Responses that have the only copy of their messages
+//! cannot be ended, so they have a separate limit of the same size.
 
 mod ledger;
 
@@ -29,8 +29,11 @@ const SHARES_PER_WATERMARK: u64 = 8;
 const SHARE_BYTES_MIN: u64 = 16 << 20;
 const SHARE_BYTES_MAX: u64 = 128 << 20;
 
-/// How often a waiting reader looks for an answer that is overdue.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a waiting reader looks for a response that is overdue.
+const EVICTION_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The ledger grants at most this many turns at a time.
+const TURNS_MAX: usize = 2;
 
 /// Memory belongs to the process, so its nodes have one ledger.
 static LEDGER: Mutex<Ledger> = Mutex::new(Ledger::new());
@@ -39,7 +42,7 @@ static LEDGER: Mutex<Ledger> = Mutex::new(Ledger::new());
 /// so reading on any thread would multiply the budget by the number of arenas.
 static THREADS: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     Builder::new_current_thread()
-        .max_blocking_threads(2)
+        .max_blocking_threads(TURNS_MAX)
         .thread_name("reader")
         .build()
         .ok()
@@ -54,7 +57,7 @@ pub struct Reader {
     granted: Arc<Notify>,
 }
 
-/// Counts a chunk of an answer towards its reader until it is dropped.
+/// Counts a chunk of a response towards its reader until it is dropped.
 pub struct ChunkCharge {
     reader: Arc<Reader>,
     bytes: u64,
@@ -94,7 +97,9 @@ impl Reader {
             match verdict {
                 Verdict::Read => return Ok(()),
                 Verdict::Evict(evict) => evict(),
-                Verdict::Wait => _ = timeout(LOOK_INTERVAL, self.granted.notified()).await,
+                Verdict::Wait => {
+                    let _ = timeout(EVICTION_CHECK_INTERVAL, self.granted.notified()).await;
+                }
             }
         }
         Err(Stopping)
@@ -114,8 +119,8 @@ impl Reader {
         }
     }
 
-    /// Moves the reader to the limit for answers that have the only copy of their messages. Returns
-    /// false if that limit is reached.
+    /// Moves the reader to the limit for responses that have the only copy of their messages.
+    /// Returns false if that limit is reached.
     pub fn admit_only_copy(&self) -> bool {
         LEDGER.lock().admit_only_copy(self.number)
     }
@@ -128,7 +133,7 @@ impl Reader {
         }
     }
 
-    /// Records that the client has read a piece of the answer.
+    /// Records that the client has read a piece of the response.
     pub fn record_progress(&self) {
         LEDGER.lock().record_progress(self.number);
     }
@@ -154,11 +159,13 @@ pub fn spawn_blocking<T: Send + 'static>(
 ) -> JoinHandle<T> {
     let current = Handle::current();
     let reader = reader.filter(|reader| LEDGER.lock().has_turn(reader.number));
-    let threads = reader
-        .as_ref()
-        .and_then(|_| THREADS.as_ref())
-        .map_or(&current, Runtime::handle)
-        .clone();
+    let threads = if reader.is_some()
+        && let Some(runtime) = THREADS.as_ref()
+    {
+        runtime.handle().clone()
+    } else {
+        current.clone()
+    };
     threads.spawn_blocking(move || {
         // The turn lasts as long as the work, even if the request is cancelled.
         let _reader = reader;

@@ -29,7 +29,7 @@ pub type Predicate = dyn Fn(&Message, Option<&[u8]>, u64) -> bool + Send + Sync;
 pub struct Selection {
     pub name: Name,
     pub is_stream: bool,
-    /// In a stream, its `after` is the next offset.
+    /// The read position. In a stream, [`Cursor::after`] is the next offset.
     pub cursor: Cursor,
     /// The arrival number, or the offset, of the first message that is too new.
     pub end: u64,
@@ -83,10 +83,12 @@ impl Selection {
 
     /// Reads the run at the cursor. Returns `None` if the queue was deleted. It blocks.
     pub fn read_run(&self) -> Option<Run> {
-        let run = match &self.ids {
-            _ if self.is_stream => self.read_stream()?,
-            Some(ids) => self.read_next_id(ids),
-            None => self.read_queue(),
+        let run = if self.is_stream {
+            self.read_stream()?
+        } else if let Some(ids) = &self.ids {
+            self.read_next_id(ids)
+        } else {
+            self.read_queue()
         };
         // A stream is read by its name, which may now belong to another.
         self.exists().then_some(run)
@@ -136,6 +138,7 @@ impl Selection {
         }
     }
 
+    /// Whether the entry lies after the last of the `ready` ranges.
     fn ends_before(&self, entry: &PeekedEntry) -> bool {
         self.ready.as_ref().is_some_and(|ranges| {
             ranges
@@ -146,12 +149,12 @@ impl Selection {
 
     fn read_next_id(&self, ids: &[Sequence]) -> Run {
         let mut run = Run::default();
-        let at = ids.partition_point(|id| *id <= self.cursor.after);
-        if let Some(&id) = ids.get(at) {
+        let index = ids.partition_point(|id| *id <= self.cursor.after);
+        if let Some(&id) = ids.get(index) {
             let is_old = |entry: &PeekedEntry| entry.arrival() < self.end && self.was_ready(entry);
             let found = self.find(id);
-            self.examine(found.filter(|one| is_old(&one.entry)), &mut run);
-            run.next = (at + 1 < ids.len()).then_some(id);
+            self.examine(found.filter(|peeked| is_old(&peeked.entry)), &mut run);
+            run.next = (index + 1 < ids.len()).then_some(id);
         }
         run
     }
@@ -165,27 +168,32 @@ impl Selection {
         cursor
             .unread(cursor.entries(1))
             .pop()
-            .filter(|one| one.entry.sequence() == sequence)
+            .filter(|peeked| peeked.entry.sequence() == sequence)
     }
 
     fn was_ready(&self, entry: &PeekedEntry) -> bool {
         self.ready.as_ref().is_none_or(|ranges| {
-            let at = ranges.partition_point(|range| range.last < entry.sequence());
+            let index = ranges.partition_point(|range| range.last < entry.sequence());
             ranges
-                .get(at)
+                .get(index)
                 .is_some_and(|range| range.first <= entry.sequence())
         })
     }
 
+    /// Counts an entry, and adds it to the run if it is selected. `None` stands for an entry that
+    /// was not found.
     fn examine(&self, peeked: Option<Peeked>, run: &mut Run) {
         run.scanned += 1;
-        let is_known = |one: &Peeked| self.began.recognizes(&self.cursor.shard, &one.entry);
-        let is_present = peeked.is_some();
-        let Some(Peeked { entry, message }) = peeked.filter(is_known) else {
-            run.has_unrecognized |= is_present;
+        let Some(Peeked { entry, message }) = peeked else {
             run.skipped += 1;
             return;
         };
+        if !self.began.recognizes(&self.cursor.shard, &entry) {
+            run.has_unrecognized = true;
+            run.skipped += 1;
+            return;
+        }
+
         let Some(message) = message else {
             run.skipped += 1;
             if run.unreadable.is_none() && self.is_still_selected(&entry) {
@@ -193,6 +201,7 @@ impl Selection {
             }
             return;
         };
+
         let counted = entry.counted_properties(&message);
         if (self.is_wanted)(&message, counted.as_deref(), entry.body_bytes()) {
             // Only an entry that was returned can have annotations.
@@ -220,7 +229,9 @@ impl Selection {
         }
         cursor.after = Sequence(sequence.0.saturating_sub(1));
         let found = self.entries_at(&cursor);
-        found.first().is_some_and(|one| one.sequence() == sequence)
+        found
+            .first()
+            .is_some_and(|first| first.sequence() == sequence)
     }
 
     fn is_still_retained(&self, offset: u64) -> bool {
@@ -237,7 +248,7 @@ impl Selection {
         let Cursor { node, shard, .. } = &self.cursor;
         let mut expected = self.cursor.after.0;
         let start = StartOffset::Offset(expected);
-        let (_, all) = stream_messages(
+        let (_, messages) = stream_messages(
             node,
             shard,
             self.name.clone(),
@@ -246,13 +257,13 @@ impl Selection {
         )?;
         let mut run = Run::default();
         let mut bytes = 0;
-        for one in all.take_while(|one| one.offset < self.end) {
-            let position = Sequence(one.offset + 1);
-            match one.message {
-                Some(message) if self.began.recognizes_time(node, shard, one.time_ms) => {
-                    self.skip_if_removed(expected..one.offset, &mut run);
+        for item in messages.take_while(|item| item.offset < self.end) {
+            let position = Sequence(item.offset + 1);
+            match item.message {
+                Some(message) if self.began.recognizes_time(node, shard, item.time_ms) => {
+                    self.skip_if_removed(expected..item.offset, &mut run);
                     run.scanned += 1;
-                    let message = match &one.filter {
+                    let message = match &item.filter {
                         Some(filter) => Arc::new(filter.add_to(&message)),
                         None => message,
                     };
@@ -261,15 +272,15 @@ impl Selection {
                         run.select(position, message, true);
                     }
                 }
-                Some(_) | None if self.is_still_retained(one.offset) => {
-                    run.unreadable.get_or_insert(one.offset);
+                Some(_) | None if self.is_still_retained(item.offset) => {
+                    run.unreadable.get_or_insert(item.offset);
                     run.skip(position.0.saturating_sub(expected));
                 }
                 Some(_) | None => self.skip_if_removed(expected..position.0, &mut run),
             }
             expected = position.0;
             let is_full = run.scanned >= STREAM_RUN_MESSAGES_MAX || bytes >= STREAM_RUN_BYTES_MAX;
-            if is_full && !one.is_within_batch {
+            if is_full && !item.is_within_batch {
                 run.next = (position.0 < self.end).then_some(position);
                 return Some(run);
             }
@@ -296,7 +307,7 @@ impl Run {
     pub fn memory_bytes(&self) -> u64 {
         self.selected
             .iter()
-            .map(|one| one.message.total_bytes() + MESSAGE_OVERHEAD_BYTES)
+            .map(|selected| selected.message.total_bytes() + MESSAGE_OVERHEAD_BYTES)
             .sum()
     }
 

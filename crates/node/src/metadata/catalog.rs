@@ -68,9 +68,9 @@ pub struct Catalog {
 impl Catalog {
     /// The entry of a virtual host, or the defaults if it has none.
     pub fn vhost(&self, name: &[u8]) -> &VirtualHost {
-        static PLAIN: std::sync::LazyLock<VirtualHost> =
+        static DEFAULTS: std::sync::LazyLock<VirtualHost> =
             std::sync::LazyLock::new(VirtualHost::default);
-        self.vhosts.get([name]).unwrap_or(&PLAIN)
+        self.vhosts.get([name]).unwrap_or(&DEFAULTS)
     }
 
     /// The virtual hosts that have an entry.
@@ -80,14 +80,16 @@ impl Catalog {
 
     /// The cluster name that is reported to clients and tools.
     pub fn cluster_name(&self) -> &str {
-        let set = self.global_parameters.get([CLUSTER_NAME]);
-        set.and_then(Value::as_str).unwrap_or("menzil")
+        self.global_parameters
+            .get([CLUSTER_NAME])
+            .and_then(Value::as_str)
+            .unwrap_or("menzil")
     }
 
     /// The users that the pending changes delete.
     pub(crate) fn users_being_deleted(&self) -> BTreeSet<&Name> {
-        let removed = self.users.changes().filter(|(_, now)| now.is_none());
-        let retired = self.retired.changes().filter(|(_, now)| now.is_some());
+        let removed = self.users.changes().filter(|(_, entry)| entry.is_none());
+        let retired = self.retired.changes().filter(|(_, entry)| entry.is_some());
         removed
             .map(|([user], _)| user)
             .chain(retired.map(|([user], _)| user))
@@ -109,37 +111,43 @@ impl Catalog {
 
     /// The facts that turn this catalog into one with exactly `entries`.
     pub(crate) fn difference_to(&self, entries: Vec<Fact>) -> Vec<Fact> {
-        let keyed = |fact| {
-            let Fact::Catalogued {
+        let mut old = BTreeMap::new();
+        for fact in self.clone().into_facts() {
+            if let Fact::Catalogued {
                 section,
                 key,
                 value,
             } = fact
-            else {
-                return None;
-            };
-            Some(((section, key), value))
-        };
-        let mut old: BTreeMap<_, _> = self
-            .clone()
-            .into_facts()
-            .into_iter()
-            .filter_map(keyed)
-            .collect();
-        let mut changes: Vec<_> = entries
-            .into_iter()
-            .filter_map(keyed)
-            .filter(|(key, value)| old.remove(key).as_ref() != Some(value))
-            .collect();
-        changes.extend(old.into_keys().map(|key| (key, None)));
-        changes
-            .into_iter()
-            .map(|((section, key), value)| Fact::Catalogued {
+            {
+                old.insert((section, key), value);
+            }
+        }
+
+        let mut changes = Vec::new();
+        for fact in entries {
+            let Fact::Catalogued {
                 section,
                 key,
                 value,
-            })
-            .collect()
+            } = &fact
+            else {
+                continue;
+            };
+            let old_value = old.remove(&(section.clone(), key.clone()));
+            if old_value.as_ref() != Some(value) {
+                changes.push(fact);
+            }
+        }
+
+        // The entries that remain are not in the new catalog.
+        for (section, key) in old.into_keys() {
+            changes.push(Fact::Catalogued {
+                section,
+                key,
+                value: None,
+            });
+        }
+        changes
     }
 
     /// Applies a fact, and counts its entries as changed.

@@ -18,8 +18,10 @@ const BACKLOG_MAX: u64 = 1_000_000;
 
 /// The rules of a virtual host that come from the settings, which were checked when they were read.
 pub fn configured(settings: &Settings, vhost: &Name) -> Vec<IngestRule> {
-    let mut all = settings.all_ingest_rules().unwrap_or_default();
-    all.remove(&text_of(vhost.as_bytes())).unwrap_or_default()
+    let mut by_vhost = settings.all_ingest_rules().unwrap_or_default();
+    by_vhost
+        .remove(&text_of(vhost.as_bytes()))
+        .unwrap_or_default()
 }
 
 /// All rules of a virtual host. One that is the same in the settings and the catalog comes once.
@@ -35,8 +37,10 @@ pub(crate) fn stored<'a>(
     vhost: &'a Name,
     configured: &'a [IngestRule],
 ) -> impl Iterator<Item = &'a IngestRule> {
-    let all = catalog.ingest_rules.under(vhost.as_bytes());
-    all.map(|(_, rule)| rule)
+    catalog
+        .ingest_rules
+        .under(vhost.as_bytes())
+        .map(|(_, rule)| rule)
         .filter(|rule| !configured.contains(rule))
 }
 
@@ -47,11 +51,17 @@ pub fn case_conflict<'a>(
     names: impl IntoIterator<Item = &'a str>,
 ) -> Option<(usize, String)> {
     let existing = || shard.collections().map(CollectionName::as_str);
-    names.into_iter().enumerate().find_map(|(number, name)| {
-        let other = existing().find(|other| *other != name && other.eq_ignore_ascii_case(name))?;
-        let why = format!("collections {name} and {other} differ only in case: use another name");
-        existing().all(|own| own != name).then_some((number, why))
-    })
+    for (position, name) in names.into_iter().enumerate() {
+        let similar = existing().find(|other| *other != name && other.eq_ignore_ascii_case(name));
+        if let Some(other) = similar
+            && !existing().any(|collection| collection == name)
+        {
+            let error =
+                format!("collections {name} and {other} differ only in case: use another name");
+            return Some((position, error));
+        }
+    }
+    None
 }
 
 /// Checks ingest rules against the permissions of their creators.
@@ -63,7 +73,7 @@ pub struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    /// A rule must not store messages that its creator could not consume.
+    /// Checks that the owner could consume all messages that the rule stores.
     pub fn check(&self, owner: &Owner, vhost: &Name, rule: &IngestRule) -> Result<(), Denial> {
         let vhost = vhost.as_bytes();
         owner.check_defines(vhost)?;
@@ -84,6 +94,7 @@ impl Checker<'_> {
                 .write_key(topic.as_bytes(), &mut key);
             return owner.check_binds(vhost, self.settings.mqtt_exchange.as_bytes(), &key);
         }
+
         let exchange = exchange_of(rule).unwrap_or_default();
         let key = rule.binding_key();
         owner.check_binds(vhost, exchange.as_bytes(), key.as_bytes())?;
@@ -108,33 +119,35 @@ impl Checker<'_> {
     fn suspended_in(&self, catalog: &Catalog, vhost: &Name) -> Vec<(Name, Denial)> {
         let configured = configured(self.settings, vhost);
         let mut owners = BTreeMap::new();
-        let suspended = catalog
-            .creators(vhost, INGEST_RULE)
-            .filter_map(|(name, creator)| {
-                let owner = owners.entry(creator).or_insert_with(|| {
-                    let owner = Owner::stored(self.users, Some(creator));
-                    let is_unlimited =
-                        owner.is_administrator() && owner.may_do_everything(vhost.as_bytes());
-                    (!is_unlimited).then_some(owner)
-                });
-                let owner = owner.as_ref()?;
-                let rule = catalog
-                    .ingest_rules
-                    .get([vhost, name])
-                    .filter(|rule| !configured.contains(rule))?;
-                Some((name.clone(), self.check(owner, vhost, rule).err()?))
+        let mut suspended = Vec::new();
+        for (name, creator) in catalog.creators(vhost, INGEST_RULE) {
+            // An owner without any restriction needs no check, and is cached as `None`.
+            let owner = owners.entry(creator).or_insert_with(|| {
+                let owner = Owner::stored(self.users, Some(creator));
+                let is_unlimited =
+                    owner.is_administrator() && owner.may_do_everything(vhost.as_bytes());
+                (!is_unlimited).then_some(owner)
             });
-        suspended.collect()
+            if let Some(owner) = owner
+                && let Some(rule) = catalog.ingest_rules.get([vhost, name])
+                && !configured.contains(rule)
+                && let Err(denial) = self.check(owner, vhost, rule)
+            {
+                suspended.push((name.clone(), denial));
+            }
+        }
+        suspended
     }
 
     /// The rules as the shard needs them. A suspended one keeps its limits, and matches nothing.
     pub(crate) fn in_effect(&self, vhost: &Name) -> InEffect {
-        let (catalog, configured) = (self.users.catalog.read(), configured(self.settings, vhost));
+        let catalog = self.users.catalog.read();
+        let configured = configured(self.settings, vhost);
         let suspended = self.suspended_in(&catalog, vhost);
         let stored = stored(&catalog, vhost, &configured).map(|rule| {
             let name = rule.name().as_bytes();
             if suspended
-                .binary_search_by_key(&name, |(one, _)| one.as_bytes())
+                .binary_search_by_key(&name, |(other, _)| other.as_bytes())
                 .is_err()
             {
                 return Cow::Borrowed(rule);
@@ -145,16 +158,16 @@ impl Checker<'_> {
                 ..rule.clone()
             })
         });
-        let all: Vec<_> = configured.iter().map(Cow::Borrowed).chain(stored).collect();
+        let rules: Vec<_> = configured.iter().map(Cow::Borrowed).chain(stored).collect();
         let may_split = supports_readings(&catalog);
-        let splitting = all
+        let splitting = rules
             .iter()
             .filter(|rule| may_split && rule.split == Some(true));
         InEffect {
             splitting: splitting
                 .filter_map(|rule| rule.collection.parse().ok())
                 .collect(),
-            rules: by_collection(&all),
+            rules: by_collection(&rules),
         }
     }
 }
@@ -177,7 +190,7 @@ pub fn supports_readings(catalog: &Catalog) -> bool {
     catalog.members.iter().len() == 0 || catalog.cluster_entry().feature_level >= 2
 }
 
-/// The default exchange has two spellings.
+/// Returns the rule's exchange, with `amq.default` replaced by the empty name.
 fn exchange_of(rule: &IngestRule) -> Option<&str> {
     let exchange = rule.exchange.as_deref()?;
     Some(if exchange == "amq.default" {
@@ -195,7 +208,7 @@ pub fn by_collection(rules: &[impl Borrow<IngestRule>]) -> Vec<CollectionRules> 
         let Ok(collection) = rule.collection.parse() else {
             continue;
         };
-        let all = collections
+        let merged = collections
             .entry(&rule.collection)
             .or_insert_with(|| CollectionRules {
                 collection,
@@ -204,16 +217,16 @@ pub fn by_collection(rules: &[impl Borrow<IngestRule>]) -> Vec<CollectionRules> 
                 backlog_max: BACKLOG_MAX,
                 drops: false,
             });
-        all.topics.extend(rule.topic.clone().map(Bytes::from));
+        merged.topics.extend(rule.topic.clone().map(Bytes::from));
         if let Some(exchange) = exchange_of(rule) {
             let binding = (
                 Name::cut(exchange.as_bytes()),
                 Name::cut(rule.binding_key().as_bytes()),
             );
-            all.bindings.push(binding);
+            merged.bindings.push(binding);
         }
-        all.backlog_max = rule.backlog_max.unwrap_or(all.backlog_max);
-        all.drops |= rule.overflow == Some(IngestOverflow::Drop);
+        merged.backlog_max = rule.backlog_max.unwrap_or(merged.backlog_max);
+        merged.drops |= rule.overflow == Some(IngestOverflow::Drop);
     }
     collections.into_values().collect()
 }

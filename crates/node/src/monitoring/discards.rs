@@ -49,7 +49,8 @@ struct Tally {
 impl Discards {
     /// Counts discards without writing to the log, so the caller may hold a shard's lock.
     pub(crate) fn add(&self, virtual_host: &Name, discards: impl IntoIterator<Item = Discard>) {
-        let (mut tallies, mut counts) = (self.tallies.lock(), self.counts.lock());
+        let mut tallies = self.tallies.lock();
+        let mut counts = self.counts.lock();
         for discard in discards {
             let key = Key {
                 virtual_host: virtual_host.clone(),
@@ -81,7 +82,7 @@ impl Discards {
         let is_tracking = !tallies.is_empty();
         let mut due: Vec<_> = tallies
             .iter_mut()
-            .filter(|(_, one)| one.due_at_ms <= now_ms)
+            .filter(|(_, tally)| tally.due_at_ms <= now_ms)
             .collect();
         due.sort_unstable_by_key(|(_, tally)| tally.due_at_ms);
         let mut lines = Vec::new();
@@ -93,7 +94,8 @@ impl Discards {
         for (key, count) in lines {
             write(&key, count);
         }
-        self.warnings.write() || is_tracking
+        let had_warnings = self.warnings.write();
+        had_warnings || is_tracking
     }
 
     /// Writes the warnings as they become due. Never returns.
@@ -132,8 +134,9 @@ fn write(key: &Key, count: u64) {
         DiscardSource::Collection(name) => ("collection", name.as_bytes()),
         DiscardSource::Others => ("source", b"others"),
     };
+
     let name = Escaped(name.get(..NAME_BYTES_MAX).unwrap_or(name));
-    let (why, setting) = key.reason.describe();
+    let (reason, setting) = key.reason.describe();
     let mut fields: Vec<log::Field<'_>> = vec![
         ("virtual_host", &key.virtual_host),
         (field, &name),
@@ -142,5 +145,5 @@ fn write(key: &Key, count: u64) {
     if let Some(setting) = &setting {
         fields.push(("setting", setting));
     }
-    log::warn(&format!("messages discarded: {why}"), &fields);
+    log::warn(&format!("messages discarded: {reason}"), &fields);
 }

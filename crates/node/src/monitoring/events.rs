@@ -22,15 +22,15 @@ use tokio::sync::Notify;
 /// The queue of events and traces that wait to be published.
 pub struct Events {
     virtual_host: Option<Name>,
-    mailbox: Mutex<Mailbox>,
+    queue: Mutex<EventQueue>,
     pub(crate) posted: Notify,
     pub events_dropped: AtomicU64,
     pub traces_dropped: AtomicU64,
 }
 
 #[derive(Default)]
-struct Mailbox {
-    letters: VecDeque<PendingEvent>,
+struct EventQueue {
+    events: VecDeque<PendingEvent>,
     bytes: usize,
 }
 
@@ -65,7 +65,7 @@ impl Events {
     pub(crate) fn new(settings: &Settings) -> Self {
         Self {
             virtual_host: virtual_host(settings),
-            mailbox: Mutex::default(),
+            queue: Mutex::default(),
             posted: Notify::new(),
             events_dropped: AtomicU64::new(0),
             traces_dropped: AtomicU64::new(0),
@@ -79,10 +79,11 @@ impl Events {
     /// Queues an event. The fields become string headers.
     pub(crate) fn raise(&self, routing_key: &str, fields: &[Field<'_>]) {
         if self.are_wanted() {
-            let add = |notice: Notice, (name, value): &Field<'_>| {
-                notice.text(name, value.text().as_bytes())
-            };
-            self.post_event(fields.iter().fold(Notice::event(routing_key), add), None);
+            let mut notice = Notice::event(routing_key);
+            for (name, value) in fields {
+                notice = notice.text(name, value.text().as_bytes());
+            }
+            self.enqueue_event(notice, None);
         }
     }
 
@@ -92,9 +93,9 @@ impl Events {
         user: &Name,
         from: IpAddr,
         protocol: Protocol,
-        has_passed: bool,
+        has_succeeded: bool,
     ) {
-        let routing_key = match (has_passed, protocol) {
+        let routing_key = match (has_succeeded, protocol) {
             (true, Protocol::Http) => return,
             (true, _) => "user.authentication.success",
             (false, _) => "user.authentication.failure",
@@ -115,8 +116,8 @@ impl Events {
     ) {
         let notice = notice.text("vhost", vhost.as_bytes());
         match notice.kind {
-            NoticeKind::Event => self.post_event(notice, Some((marks.clone(), after))),
-            NoticeKind::Trace => self.post(PendingEvent {
+            NoticeKind::Event => self.enqueue_event(notice, Some((marks.clone(), after))),
+            NoticeKind::Trace => self.enqueue(PendingEvent {
                 notice,
                 virtual_host: vhost.clone(),
                 after: None,
@@ -124,10 +125,10 @@ impl Events {
         }
     }
 
-    fn post_event(&self, notice: Notice, after: Option<(CommitMarks, u64)>) {
+    fn enqueue_event(&self, notice: Notice, after: Option<(CommitMarks, u64)>) {
         if let Some(virtual_host) = self.virtual_host.clone() {
             let notice = notice.with("timestamp_in_ms", Value::I64(system_ms().cast_signed()));
-            self.post(PendingEvent {
+            self.enqueue(PendingEvent {
                 notice,
                 virtual_host,
                 after,
@@ -135,18 +136,18 @@ impl Events {
         }
     }
 
-    fn post(&self, letter: PendingEvent) {
+    fn enqueue(&self, event: PendingEvent) {
         // Traces leave room for events.
-        let bytes_max = match letter.notice.kind {
-            NoticeKind::Event => MAILBOX_BYTES_MAX,
-            NoticeKind::Trace => MAILBOX_BYTES_MAX / 2,
+        let bytes_max = match event.notice.kind {
+            NoticeKind::Event => QUEUE_BYTES_MAX,
+            NoticeKind::Trace => QUEUE_BYTES_MAX / 2,
         };
-        let mut mailbox = self.mailbox.lock();
-        if mailbox.bytes >= bytes_max {
-            return self.count_dropped(letter.notice.kind);
+        let mut queue = self.queue.lock();
+        if queue.bytes >= bytes_max {
+            return self.count_dropped(event.notice.kind);
         }
-        mailbox.bytes += letter.notice.bytes();
-        mailbox.letters.push_back(letter);
+        queue.bytes += event.notice.bytes();
+        queue.events.push_back(event);
         self.posted.notify_one();
     }
 
@@ -161,18 +162,20 @@ impl Events {
     /// Takes the leading events and traces that are ready and go to the same virtual host. `None`
     /// if the queue is empty.
     pub(crate) fn take_due(&self) -> Option<(Name, Vec<Notice>)> {
-        let mut mailbox = self.mailbox.lock();
-        let host = mailbox.letters.front()?.virtual_host.clone();
-        let first = mailbox.letters.iter().take(AT_ONCE);
-        let count = first
-            .take_while(|letter| letter.virtual_host == host && letter.is_due())
+        let mut queue = self.queue.lock();
+        let host = queue.events.front()?.virtual_host.clone();
+        let count = queue
+            .events
+            .iter()
+            .take(BATCH_EVENTS_MAX)
+            .take_while(|event| event.virtual_host == host && event.is_due())
             .count();
-        let due: Vec<PendingEvent> = mailbox.letters.drain(..count).collect();
-        mailbox.bytes -= due.iter().map(|one| one.notice.bytes()).sum::<usize>();
-        let due = due.into_iter().filter(PendingEvent::is_committed);
-        Some((host, due.map(|letter| letter.notice).collect()))
+        let due: Vec<PendingEvent> = queue.events.drain(..count).collect();
+        queue.bytes -= due.iter().map(|event| event.notice.bytes()).sum::<usize>();
+        let committed = due.into_iter().filter(PendingEvent::is_committed);
+        Some((host, committed.map(|event| event.notice).collect()))
     }
 }
 
-const MAILBOX_BYTES_MAX: usize = 64 << 20;
-const AT_ONCE: usize = 256;
+const QUEUE_BYTES_MAX: usize = 64 << 20;
+const BATCH_EVENTS_MAX: usize = 256;

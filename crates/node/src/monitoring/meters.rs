@@ -29,9 +29,9 @@ pub struct Totals {
 impl Totals {
     /// Outcomes of MQTT publishes, including wills.
     pub fn mqtt(&self) -> PublishCounters {
-        let mut fates = PublishCounters::of_wills(&self.counters);
-        fates += self.meters.mqtt;
-        fates
+        let mut outcomes = PublishCounters::of_wills(&self.counters);
+        outcomes += self.meters.mqtt;
+        outcomes
     }
 
     /// Outcomes of all other publishes.
@@ -93,6 +93,7 @@ impl PublishCounters {
         }
     }
 
+    /// The number of publishes that were confirmed or nacked.
     pub fn verdicts(self) -> u64 {
         self.confirmed + self.nacked
     }
@@ -158,6 +159,7 @@ pub struct LatencyHistograms {
 }
 
 impl Latencies {
+    /// Starts a measurement, or records it at once if its index is already committed.
     pub(crate) fn begin(&mut self, wait: PendingLatency, committed: u64) {
         if wait.index <= committed {
             self.end(&wait, Instant::now());
@@ -166,18 +168,21 @@ impl Latencies {
         }
     }
 
+    /// Records the measurements that waited for the commit of `index`.
     pub(crate) fn committed(&mut self, index: u64, now: Instant) {
         while let Some(wait) = self.waits.pop_front_if(|wait| wait.index <= index) {
-            if let Some(took) = now.checked_duration_since(wait.since) {
-                self.fastest_commit =
-                    Some(self.fastest_commit.map_or(took, |least| least.min(took)));
+            if let Some(latency) = now.checked_duration_since(wait.since) {
+                self.fastest_commit = Some(
+                    self.fastest_commit
+                        .map_or(latency, |fastest| fastest.min(latency)),
+                );
             }
             self.end(&wait, now);
         }
     }
 
     fn end(&mut self, wait: &PendingLatency, now: Instant) {
-        let took = u64::try_from(now.duration_since(wait.since).as_micros()).unwrap_or(u64::MAX);
+        let latency = u64::try_from(now.duration_since(wait.since).as_micros()).unwrap_or(u64::MAX);
         let histogram = match wait.answer {
             ReplyKind::AmqpConfirm => &mut self.histograms.amqp_confirm,
             ReplyKind::Amqp1Confirm => &mut self.histograms.amqp1_confirm,
@@ -187,7 +192,7 @@ impl Latencies {
             ReplyKind::Declare => &mut self.histograms.declare,
             ReplyKind::Bind => &mut self.histograms.bind,
         };
-        histogram.observe(&MICROSECONDS, took, wait.count);
+        histogram.observe(&MICROSECONDS, latency, wait.count);
     }
 }
 

@@ -46,7 +46,8 @@ pub fn start(
         )
         .into());
     }
-    traces.push(match running {
+
+    let updated = match running {
         Some(running) if running.user != trace.user && !is_administrator => {
             if trace.ends_at > running.ends_at {
                 let reason = "another user is running this trace, and you can already read its \
@@ -60,7 +61,8 @@ pub fn start(
             ..trace
         },
         None => trace,
-    });
+    };
+    traces.push(updated);
     traces.retain(|other| other.ends_at + RETENTION_MS > now);
     traces.sort_by_key(|other| std::cmp::Reverse(other.ends_at));
     traces.truncate(2 * TRACES_MAX);
@@ -108,13 +110,13 @@ pub fn review(node: &Node, shard: &ShardDriver) -> Result<(), ChangeError> {
             ended = end_invalid(node, shard, &mut entry.message_traces);
         })
     })?;
-    for (name, why) in ended {
+    for (name, reason) in ended {
         log::info(
             "a message trace was stopped",
             &[
                 ("virtual_host", &shard.name),
                 ("name", &name),
-                ("why", &why),
+                ("why", &reason),
             ],
         );
     }

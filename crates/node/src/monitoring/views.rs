@@ -21,23 +21,23 @@ impl TopologyReader for ShardDriver {
 }
 
 pub fn queues(shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
-    in_slices(shard, Shard::view_queues)
+    in_pages(shard, Shard::view_queues)
 }
 
 pub(crate) fn heads(shard: &ShardDriver) -> impl Iterator<Item = menzil_core::QueueHead> {
-    in_slices(shard, Shard::view_heads)
+    in_pages(shard, Shard::view_heads)
 }
 
 pub fn queue_flows(shard: &ShardDriver) -> impl Iterator<Item = QueueFlow> {
-    in_slices(shard, Shard::view_queue_flows)
+    in_pages(shard, Shard::view_queue_flows)
 }
 
 pub fn exchanges(shard: &ShardDriver) -> impl Iterator<Item = ExchangeView> {
-    in_slices(shard, |shard, from| shard.topology().view_exchanges(from))
+    in_pages(shard, |shard, from| shard.topology().view_exchanges(from))
 }
 
 pub fn costed_exchanges(shard: &ShardDriver) -> impl Iterator<Item = (ExchangeView, RoutingCost)> {
-    in_slices(shard, |shard, from| {
+    in_pages(shard, |shard, from| {
         let costed = shard
             .topology()
             .view_exchanges(from)?
@@ -50,9 +50,9 @@ pub fn costed_exchanges(shard: &ShardDriver) -> impl Iterator<Item = (ExchangeVi
     })
 }
 
-pub fn bindings(shard: &ShardDriver, which: &Bindings) -> impl Iterator<Item = BindingView> {
-    in_slices(shard, |shard, from| {
-        shard.topology().view_bindings(which, from)
+pub fn bindings(shard: &ShardDriver, selector: &Bindings) -> impl Iterator<Item = BindingView> {
+    in_pages(shard, |shard, from| {
+        shard.topology().view_bindings(selector, from)
     })
 }
 
@@ -60,28 +60,28 @@ pub fn bindings(shard: &ShardDriver, which: &Bindings) -> impl Iterator<Item = B
 /// moves a binding only towards the start of its list, so the pages are read from the end.
 pub fn bindings_at_least_once(
     shard: &ShardDriver,
-    which: &Bindings,
+    selector: &Bindings,
 ) -> impl Iterator<Item = BindingView> {
-    let end = shard.read(|topology| topology.binding_positions(which));
+    let end = shard.read(|topology| topology.binding_positions(selector));
     (0..end)
         .step_by(VIEW_PAGE_SLOTS)
         .rev()
-        .filter_map(move |from| shard.read(|topology| topology.view_bindings(which, from)))
+        .filter_map(move |from| shard.read(|topology| topology.view_bindings(selector, from)))
         .flatten()
 }
 
 pub fn channels(shard: &ShardDriver) -> impl Iterator<Item = ChannelView> {
-    in_slices(shard, Shard::view_channels)
+    in_pages(shard, Shard::view_channels)
 }
 
 pub fn consumers(shard: &ShardDriver) -> impl Iterator<Item = ConsumerView> {
-    in_slices(shard, Shard::view_consumers)
+    in_pages(shard, Shard::view_consumers)
 }
 
 pub fn consumers_with_progress(
     shard: &ShardDriver,
 ) -> impl Iterator<Item = (ConsumerView, ConsumerProgress)> {
-    in_slices(shard, |shard, from| {
+    in_pages(shard, |shard, from| {
         Some(with_progress(shard, shard.view_consumers(from)?))
     })
 }
@@ -90,22 +90,25 @@ pub fn consumers_of(
     shard: &ShardDriver,
     queue: &[u8],
 ) -> impl Iterator<Item = (ConsumerView, ConsumerProgress)> {
-    in_slices(shard, |shard, from| {
+    in_pages(shard, |shard, from| {
         Some(with_progress(shard, shard.view_consumers_of(queue, from)?))
     })
 }
 
-fn with_progress(shard: &Shard, all: Vec<ConsumerView>) -> Vec<(ConsumerView, ConsumerProgress)> {
+fn with_progress(
+    shard: &Shard,
+    consumers: Vec<ConsumerView>,
+) -> Vec<(ConsumerView, ConsumerProgress)> {
     let pair = |view| {
         shard
             .consumer_progress(&view)
             .map(|progress| (view, progress))
     };
-    all.into_iter().filter_map(pair).collect()
+    consumers.into_iter().filter_map(pair).collect()
 }
 
 pub fn sessions(shard: &ShardDriver) -> impl Iterator<Item = SessionSummary> {
-    in_slices(shard, Shard::view_sessions)
+    in_pages(shard, Shard::view_sessions)
 }
 
 /// The retained messages that match a filter, after a given topic. Unlike the other views, they
@@ -113,24 +116,25 @@ pub fn sessions(shard: &ShardDriver) -> impl Iterator<Item = SessionSummary> {
 pub fn retained(
     driver: &ShardDriver,
     filter: &[u8],
-    behind: &[u8],
+    after: &[u8],
 ) -> impl Iterator<Item = RetainedView> {
-    let mut next = Some(behind.to_vec());
+    let mut next = Some(after.to_vec());
     let slices = std::iter::from_fn(move || {
-        let behind = next.take()?;
-        let slice = driver.inspect(|shard| shard.view_retained(filter, Some(&behind)));
+        let after = next.take()?;
+        let slice = driver.inspect(|shard| shard.view_retained(filter, Some(&after)));
         next = slice.behind;
         Some(slice.found)
     });
     slices.flatten()
 }
 
-fn in_slices<T>(
+/// Reads one page after another until `slice` returns `None`, and locks the shard for each.
+fn in_pages<T>(
     driver: &ShardDriver,
     slice: impl Fn(&Shard, usize) -> Option<Vec<T>>,
 ) -> impl Iterator<Item = T> {
-    let places = (0..).step_by(VIEW_PAGE_SLOTS);
-    places
+    let page_starts = (0..).step_by(VIEW_PAGE_SLOTS);
+    page_starts
         .map_while(move |from| driver.inspect(|shard| slice(shard, from)))
         .flatten()
 }

@@ -15,11 +15,15 @@ pub(crate) struct Warnings(Mutex<Vec<(Name, Warning)>>);
 impl Warnings {
     pub(crate) fn add(&self, virtual_host: &Name, warnings: Vec<Warning>) {
         let mut pending = self.0.lock();
-        pending.extend(warnings.into_iter().map(|one| (virtual_host.clone(), one)));
+        pending.extend(
+            warnings
+                .into_iter()
+                .map(|warning| (virtual_host.clone(), warning)),
+        );
         pending.truncate(PENDING_MAX);
     }
 
-    /// Returns whether there were any.
+    /// Logs the pending warnings. Returns whether there were any.
     pub(crate) fn write(&self) -> bool {
         let pending = std::mem::take(&mut *self.0.lock());
         for (virtual_host, warning) in &pending {

@@ -199,13 +199,21 @@ impl Alarms {
     /// now only consumes keeps running. A journal alarm blocks publishers at once, because the
     /// journal would have to refuse their messages.
     pub fn blocked_reason(&self, flow: &Flow) -> Option<&'static str> {
-        let is_urgent = || self.is_raised(Alarm::DiskFull) || self.is_raised(Alarm::DiskStalled);
-        let reason = self.reason().filter(|_| {
-            flow.is_blocked.load(Ordering::Relaxed)
-                || is_urgent() && flow.publisher.load(Ordering::Relaxed)
-        });
+        let reason = match self.reason() {
+            Some(reason) if self.blocks(flow) => Some(reason),
+            _ => None,
+        };
         flow.is_blocked.store(reason.is_some(), Ordering::Relaxed);
         reason
+    }
+
+    /// Whether the raised alarms apply to this connection now.
+    fn blocks(&self, flow: &Flow) -> bool {
+        if flow.is_blocked.load(Ordering::Relaxed) {
+            return true;
+        }
+        let is_urgent = self.is_raised(Alarm::DiskFull) || self.is_raised(Alarm::DiskStalled);
+        is_urgent && flow.publisher.load(Ordering::Relaxed)
     }
 
     /// The state of a connection in RabbitMQ's words.
@@ -240,11 +248,11 @@ impl Flow {
     /// Deducts `bytes` from the connection's charge. Returns true if it was throttled, and so must
     /// be woken.
     pub(crate) fn reduce_charge(&self, bytes: u64) -> bool {
-        let less = |owed: u64| (owed > 0).then(|| owed.saturating_sub(bytes));
+        let deduct = |charged: u64| (charged > 0).then(|| charged.saturating_sub(bytes));
         let before = self
             .charged_bytes
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, less);
-        before.is_ok_and(|owed| owed > THROTTLE_BYTES_PER_TICK)
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, deduct);
+        before.is_ok_and(|charged| charged > THROTTLE_BYTES_PER_TICK)
     }
 }
 
@@ -281,12 +289,17 @@ impl Alarms {
     /// thread.
     pub fn monitor_disk(&self, is_on: bool) {
         let off = Watermark::Absolute(0);
-        let mut marks = self.watermarks.lock();
+        let mut watermarks = self.watermarks.lock();
         if is_on {
-            let before = marks.suspended_disk.take().filter(|_| marks.disk == off);
-            marks.disk = before.unwrap_or(marks.disk);
-        } else if marks.disk != off {
-            marks.suspended_disk = Some(std::mem::replace(&mut marks.disk, off));
+            let suspended = watermarks.suspended_disk.take();
+            if let Some(limit) = suspended
+                && watermarks.disk == off
+            {
+                watermarks.disk = limit;
+            }
+        } else if watermarks.disk != off {
+            watermarks.suspended_disk = Some(watermarks.disk);
+            watermarks.disk = off;
         }
     }
 }

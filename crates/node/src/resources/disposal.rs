@@ -11,7 +11,11 @@ const WAITING_MAX: usize = 1024;
 static WAITING: LazyLock<SyncSender<Box<dyn Send>>> = LazyLock::new(|| {
     let (sender, receiver) = sync_channel(WAITING_MAX);
     let builder = thread::Builder::new().name("disposal".to_owned());
-    drop(builder.spawn(move || receiver.into_iter().for_each(drop)));
+    let _ = builder.spawn(move || {
+        for garbage in receiver {
+            drop(garbage);
+        }
+    });
     sender
 });
 

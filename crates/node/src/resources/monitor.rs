@@ -20,7 +20,8 @@ use crate::resources::alarms::{Alarm, MAJORITY_DISK_LOW};
 /// Blocks publishers while a virtual host that this node leads lacks a majority with disk space.
 pub(crate) fn set_majority_disk_low(node: &Node, is_low: bool) {
     let raised = &node.alarms.raised;
-    if (raised.load(Ordering::Acquire) & MAJORITY_DISK_LOW != 0) == is_low {
+    let was_low = raised.load(Ordering::Acquire) & MAJORITY_DISK_LOW != 0;
+    if was_low == is_low {
         return;
     }
     raised.fetch_xor(MAJORITY_DISK_LOW, Ordering::AcqRel);
@@ -39,25 +40,38 @@ pub(crate) fn set_majority_disk_low(node: &Node, is_low: bool) {
     node.wake_connections();
 }
 
+/// The state that an alarm should have.
+struct AlarmUpdate<'a> {
+    alarm: Alarm,
+    is_raised: bool,
+    /// The fields that are logged when the alarm is raised.
+    fields: &'a [log::Field<'a>],
+}
+
 /// Raises or clears each alarm, and reports changes to the log, the event exchange and the
 /// connections.
-fn set(node: &Node, mut alarms: [(Alarm, bool, &[log::Field<'_>]); 2]) {
+fn update_alarms(node: &Node, mut updates: [AlarmUpdate<'_>; 2]) {
     // Raise before clearing, so that there is no gap when one alarm replaces the other.
-    alarms.sort_by_key(|(_, is_raised, _)| !is_raised);
-    for (alarm, is_raised, fields) in alarms {
+    updates.sort_by_key(|update| !update.is_raised);
+    for update in updates {
+        let AlarmUpdate {
+            alarm,
+            is_raised,
+            fields,
+        } = update;
         if node.alarms.is_raised(alarm) == is_raised {
             continue;
         }
-        let (begins, ends) = alarm.log_messages();
+        let (raised_message, cleared_message) = alarm.log_messages();
         let event = if is_raised {
             node.alarms.raised.fetch_or(alarm as u8, Ordering::AcqRel);
-            log::error(begins, fields);
+            log::error(raised_message, fields);
             "alarm.set"
         } else {
             node.alarms
                 .raised
                 .fetch_and(!(alarm as u8), Ordering::AcqRel);
-            log::info(ends, &[]);
+            log::info(cleared_message, &[]);
             "alarm.cleared"
         };
         node.events.raise(

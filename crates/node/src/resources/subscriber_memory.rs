@@ -37,13 +37,14 @@ impl SubscriberMemory {
         let before = share.queued_bytes.load(Relaxed);
         if before != queued_bytes {
             share.queued_bytes.store(queued_bytes, Relaxed);
+            // A decrease wraps around, so the addition subtracts it.
             self.queued_bytes
                 .fetch_add(queued_bytes.wrapping_sub(before), Relaxed);
         }
-        let of_others = self.queued_bytes.load(Relaxed).saturating_sub(queued_bytes);
+        let others_bytes = self.queued_bytes.load(Relaxed).saturating_sub(queued_bytes);
         match self.pool_bytes.load(Relaxed) {
             0 => u64::MAX,
-            pool => (pool.saturating_sub(of_others) / 2).max(pool / 1024),
+            pool => (pool.saturating_sub(others_bytes) / 2).max(pool / 1024),
         }
     }
 

@@ -25,8 +25,10 @@ pub(crate) use turns::{Appended, Turns};
 /// The log of all shards of a node.
 pub struct CommitLog {
     journal: Arc<Journal<OsDisk>>,
+    /// The lock that `threads` waits with.
+    threads_lock: Mutex<()>,
     /// Threads and tasks that wait. Both are woken after every commit.
-    threads: (Mutex<()>, Condvar),
+    threads: Condvar,
     tasks: Notify,
     pub(crate) turns: Turns,
 }
@@ -35,13 +37,15 @@ impl CommitLog {
     pub(crate) fn new(journal: &Arc<Journal<OsDisk>>) -> Self {
         Self {
             journal: Arc::clone(journal),
-            threads: Default::default(),
+            threads_lock: Mutex::new(()),
+            threads: Condvar::new(),
             tasks: Notify::new(),
             turns: Turns::new(),
         }
     }
 
-    /// For appending a batch of one shard's facts: to the journal, or in a cluster to its group.
+    /// Returns the log that appends a batch of one shard's facts to the journal, or in a cluster to
+    /// its group.
     #[inline]
     pub(crate) fn of<'a>(&'a self, shard: ShardId, marks: &'a CommitMarks) -> ShardLog<'a> {
         ShardLog::new(&self.journal, shard, marks)
@@ -60,7 +64,7 @@ impl CommitLog {
     }
 
     /// Starts the commit of delayed records now, if `index` is not committed yet.
-    fn hurry(&self, marks: &CommitMarks, index: u64) {
+    fn expedite(&self, marks: &CommitMarks, index: u64) {
         if let CommitMarks::Journal(marks) = marks
             && marks.committed() < index
         {
@@ -71,7 +75,7 @@ impl CommitLog {
 
     /// Completes when that index is committed.
     pub(crate) async fn committed(&self, marks: &CommitMarks, index: u64) -> Result<(), NotLeader> {
-        self.hurry(marks, index);
+        self.expedite(marks, index);
         loop {
             let commit = self.tasks.notified();
             if let Some(outcome) = marks.outcome(index) {
@@ -105,9 +109,9 @@ impl CommitLog {
     }
 
     /// As [`CommitLog::sync`] for several shards, which share their writes.
-    pub async fn sync_all(&self, all: &[CommitMarks]) -> Result<(), NotLeader> {
-        let indexes: Vec<u64> = all.iter().map(CommitMarks::sync_index).collect();
-        for (marks, index) in all.iter().zip(indexes) {
+    pub async fn sync_all(&self, shards: &[CommitMarks]) -> Result<(), NotLeader> {
+        let indexes: Vec<u64> = shards.iter().map(CommitMarks::sync_index).collect();
+        for (marks, index) in shards.iter().zip(indexes) {
             self.committed(marks, index).await?;
         }
         Ok(())
@@ -115,13 +119,12 @@ impl CommitLog {
 
     /// Blocks the thread until `outcome`, which is asked after every commit, has a result.
     pub(crate) fn wait_blocking<T>(&self, mut outcome: impl FnMut() -> Option<T>) -> T {
-        let (lock, commits) = &self.threads;
-        let mut guard = lock.lock();
+        let mut guard = self.threads_lock.lock();
         loop {
             if let Some(outcome) = outcome() {
                 return outcome;
             }
-            commits.wait(&mut guard);
+            self.threads.wait(&mut guard);
         }
     }
 
@@ -131,7 +134,7 @@ impl CommitLog {
         marks: &CommitMarks,
         index: u64,
     ) -> Result<(), NotLeader> {
-        self.hurry(marks, index);
+        self.expedite(marks, index);
         self.wait_blocking(|| marks.outcome(index))
     }
 
@@ -150,8 +153,8 @@ impl CommitLog {
     pub(crate) fn notify(&self) {
         // Take the lock, so that a thread that has read the commit index but does not wait yet is
         // not missed.
-        drop(self.threads.0.lock());
-        self.threads.1.notify_all();
+        drop(self.threads_lock.lock());
+        self.threads.notify_all();
         self.tasks.notify_waiters();
     }
 

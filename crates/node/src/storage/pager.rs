@@ -35,7 +35,7 @@ const PENDING_BYTES_MAX: u64 = 4 << 20;
 const WRITE_AT_BYTES: u64 = 512 << 10;
 
 /// A message of this size is stored and read once for all queues that hold it at the same time.
-const SHARED_BYTES_LEAST: u32 = 64 << 10;
+const SHARED_BYTES_MIN: u32 = 64 << 10;
 
 /// The number of recent large messages that are remembered for sharing.
 const SHARED_MAX: usize = 256;
@@ -69,15 +69,15 @@ struct State {
     /// Some files have free blocks to give back.
     has_holes: bool,
     /// The message that was stored last: a fan-out stores it again for each queue.
-    last: Option<Known>,
+    last: Option<StoredMessage>,
     /// Large messages that were stored recently.
-    shared: VecDeque<Known>,
+    shared: VecDeque<StoredMessage>,
     is_stopping: bool,
 }
 
 /// A message and where it is stored.
 #[derive(Debug)]
-struct Known {
+struct StoredMessage {
     message: Weak<Message>,
     origin: Origin,
 }
@@ -138,17 +138,19 @@ impl Pager {
             return None;
         }
         let mut state = self.state.lock();
-        if let Some(origin) = state.retain_known(owner, message) {
+        if let Some(origin) = state.retain_stored(owner, message) {
             return Some(origin);
         }
+
         let bytes = record::bytes_of(message)?;
         if state.used_bytes + u64::from(bytes) > self.bytes_max {
             return None;
         }
+
         let origin = state.append(owner, message, bytes)?;
         let cost = pending_cost(bytes);
         let before = self.pending_bytes.fetch_add(cost, Ordering::AcqRel);
-        if before == 0 || before < WRITE_AT_BYTES && before + cost >= WRITE_AT_BYTES {
+        if before == 0 || (before < WRITE_AT_BYTES && before + cost >= WRITE_AT_BYTES) {
             self.work.notify_one();
         }
         Some(origin)
@@ -191,41 +193,55 @@ impl State {
     }
 
     /// Adds a reference to the message if the shard has stored it already.
-    fn retain_known(&mut self, owner: u64, message: &Arc<Message>) -> Option<Origin> {
-        let is_large = message.body_bytes() >= u64::from(SHARED_BYTES_LEAST);
-        let shared = self.shared.iter().rev().take_while(|_| is_large);
-        let mut known = self.last.iter().chain(shared);
-        let known = known.find(|known| known.message.as_ptr() == Arc::as_ptr(message))?;
-        let address = Address::of(known.origin);
+    fn retain_stored(&mut self, owner: u64, message: &Arc<Message>) -> Option<Origin> {
+        let is_large = message.body_bytes() >= u64::from(SHARED_BYTES_MIN);
+        let is_same = |stored: &StoredMessage| stored.message.as_ptr() == Arc::as_ptr(message);
+        let stored = match &self.last {
+            Some(last) if is_same(last) => last,
+            _ if is_large => self.shared.iter().rfind(|stored| is_same(stored))?,
+            _ => return None,
+        };
+        let address = Address::of(stored.origin);
         let file = self.files.get_mut(&address.file)?;
-        (file.owner == owner && file.retain(address)).then_some(known.origin)
+        if file.owner != owner {
+            return None;
+        }
+        let is_retained = file.retain(address);
+        is_retained.then_some(stored.origin)
+    }
+
+    /// Returns the number of the file that a shard appends to, and starts a new file if necessary.
+    fn file_with_room(&mut self, owner: u64) -> u64 {
+        if let Some(number) = self.appending.get(&owner)
+            && self.files.get(number).is_some_and(PagingFile::has_room)
+        {
+            return *number;
+        }
+        self.next_file =
+            Address::file_after(self.next_file, |number| self.files.contains_key(&number));
+        self.files.insert(self.next_file, PagingFile::new(owner));
+        self.appending.insert(owner, self.next_file);
+        self.next_file
     }
 
     fn append(&mut self, owner: u64, message: &Arc<Message>, bytes: u32) -> Option<Origin> {
-        let current = self.appending.get(&owner).copied();
-        let has_room = |number: &u64| self.files.get(number).is_some_and(PagingFile::has_room);
-        let number = current.filter(has_room).unwrap_or_else(|| {
-            self.next_file = Address::file_after(self.next_file, |n| self.files.contains_key(&n));
-            self.files.insert(self.next_file, PagingFile::new(owner));
-            self.appending.insert(owner, self.next_file);
-            self.next_file
-        });
+        let number = self.file_with_room(owner);
         let file = self.files.get_mut(&number)?;
         let before = file.used_bytes();
         let origin = file.append(number, message, bytes).origin();
         self.used_bytes += file.used_bytes() - before;
-        self.last = Some(Known::new(message, origin));
-        if origin.part >= SHARED_BYTES_LEAST {
+        self.last = Some(StoredMessage::new(message, origin));
+        if origin.part >= SHARED_BYTES_MIN {
             if self.shared.len() >= SHARED_MAX {
                 self.shared.pop_front();
             }
-            self.shared.push_back(Known::new(message, origin));
+            self.shared.push_back(StoredMessage::new(message, origin));
         }
         Some(origin)
     }
 }
 
-impl Known {
+impl StoredMessage {
     fn new(message: &Arc<Message>, origin: Origin) -> Self {
         let message = Arc::downgrade(message);
         Self { message, origin }
@@ -264,11 +280,13 @@ impl Drop for ShardPager {
     fn drop(&mut self) {
         let mut state = self.pager.state.lock();
         state.appending.remove(&self.owner);
-        let own = state
+        let numbers: Vec<u64> = state
             .files
             .iter()
-            .filter(|(_, file)| file.owner == self.owner);
-        for number in own.map(|(number, _)| *number).collect::<Vec<_>>() {
+            .filter(|(_, file)| file.owner == self.owner)
+            .map(|(number, _)| *number)
+            .collect();
+        for number in numbers {
             self.pager.close(&mut state, number);
         }
         self.pager.work.notify_one();

@@ -23,11 +23,12 @@ pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seco
     if clock.is_manual() {
         return;
     }
-    let last_ms = noted(&recovery.catalog).unwrap_or_else(|| u64::from(last_batch_seconds) * 1000);
-    if !(clock.now_ms()..LATEST_MS).contains(&last_ms) || !recovery.depends_on_time() {
+    let last_ms =
+        stored_ms(&recovery.catalog).unwrap_or_else(|| u64::from(last_batch_seconds) * 1000);
+    if last_ms < clock.now_ms() || last_ms >= LATEST_MS || !recovery.depends_on_time() {
         return;
     }
-    clock.advance_to(last_ms + GRAIN_MS);
+    clock.advance_to(last_ms + RESOLUTION_MS);
     recovery.set_clock_lead(clock.lead_ms());
     log::warn(
         "the system clock is earlier than in the previous run: stored messages keep their \
@@ -38,7 +39,7 @@ pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seco
 
 /// Keeps the stored time up to date until the server stops.
 pub(crate) async fn renew_loop(node: Arc<Node>) {
-    while let Some(_round) = node.next_round(Duration::from_millis(GRAIN_MS)).await {
+    while let Some(_round) = node.next_round(Duration::from_millis(RESOLUTION_MS)).await {
         if is_due(&node) {
             let node = Arc::clone(&node);
             let _ = tokio::task::spawn_blocking(move || renew(&node)).await;
@@ -51,46 +52,47 @@ pub(crate) fn renew(node: &Node) {
     if !is_due(node) || !node.journal.make_room(RECORD_BYTES) {
         return;
     }
-    let nobody = Name::empty();
-    let turn = CatalogLock::take(node, &nobody);
-    let mut draft = turn.draft();
+
+    let lock = CatalogLock::take(node, &Name::empty());
+    let mut draft = lock.draft();
     let now_ms = node.clock.now_ms();
-    if differs(now_ms) {
+    if differs_from_system(now_ms) {
         draft.catalog.clock.set([], now_ms);
     } else {
         draft.catalog.clock.remove(NO_KEY);
     }
     // With an outdated stored time, messages expire later, and none is lost.
-    let _ = turn.commit(draft);
+    let _ = lock.commit(draft);
 }
 
+/// Whether the stored time must be written or removed.
 fn is_due(node: &Node) -> bool {
     // In a cluster every entry has its group's time.
     if node.cluster.is_some() || node.clock.is_manual() {
         return false;
     }
     let now_ms = node.clock.now_ms();
-    let is_behind = now_ms + GRAIN_MS < system_ms();
-    match noted(&node.catalog.read()) {
-        None => differs(now_ms),
-        Some(at_ms) => !is_behind || now_ms.abs_diff(at_ms) >= BEHIND_EVERY_MS,
+    let is_behind = now_ms + RESOLUTION_MS < system_ms();
+    match stored_ms(&node.catalog.read()) {
+        None => differs_from_system(now_ms),
+        Some(at_ms) => !is_behind || now_ms.abs_diff(at_ms) >= BEHIND_INTERVAL_MS,
     }
 }
 
-fn differs(now_ms: u64) -> bool {
-    now_ms.abs_diff(system_ms()) > GRAIN_MS
+fn differs_from_system(now_ms: u64) -> bool {
+    now_ms.abs_diff(system_ms()) > RESOLUTION_MS
 }
 
-fn noted(catalog: &Catalog) -> Option<u64> {
+fn stored_ms(catalog: &Catalog) -> Option<u64> {
     catalog.clock.get(NO_KEY).copied()
 }
 
 const NO_KEY: [&str; 0] = [];
 const RECORD_BYTES: u64 = 4096;
 /// The maximum age of a batch's time, or of the stored time.
-const GRAIN_MS: u64 = 1000;
+const RESOLUTION_MS: u64 = 1000;
 /// The update interval while the node's clock is behind, as after a suspend. The next start is then
 /// unlikely to need the stored time.
-const BEHIND_EVERY_MS: u64 = 60_000;
+const BEHIND_INTERVAL_MS: u64 = 60_000;
 /// The year 2100. Time-ordered sequence numbers overflow in 2109.
 const LATEST_MS: u64 = 4_102_444_800_000;

@@ -21,45 +21,49 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Answers the other nodes, and keeps their counts up to date until the server stops.
 pub(crate) async fn watch(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else { return };
-    let own = Arc::clone(&node);
+    let answering_node = Arc::clone(&node);
     let answer = move |_, users: Vec<Vec<u8>>| {
-        let taken = own.connection_counts.0.lock();
-        let usages = users.iter().map(|user| taken.here(&Name::cut(user)));
+        let counts = answering_node.connection_counts.lock();
+        let usages = users.iter().map(|user| counts.here(&Name::cut(user)));
         std::future::ready(usages.collect::<Vec<_>>())
     };
     cluster.peers.answer(SERVICE, answer);
     while let Some(_round) = node.next_round(REFRESH_EVERY).await {
         let usages = ask(&node, &connected_users_with_limits(&node)).await;
-        let taken = &mut *node.connection_counts.0.lock();
-        taken.elsewhere.extend(usages);
-        taken.elsewhere.retain(|user, _| taken.users.of(user) > 0);
+        let counts = &mut *node.connection_counts.lock();
+        counts.elsewhere.extend(usages);
+        counts.elsewhere.retain(|user, _| counts.users.of(user) > 0);
     }
 }
 
 /// Asks the other nodes now, and returns what the user has on them.
 pub(super) async fn refresh(node: &Node, user: &Name) -> Usage {
     let usages = ask(node, std::slice::from_ref(user)).await;
-    let mut taken = node.connection_counts.0.lock();
-    taken.elsewhere.extend(usages);
-    taken.elsewhere(user)
+    let mut counts = node.connection_counts.lock();
+    counts.elsewhere.extend(usages);
+    counts.elsewhere(user)
 }
 
 fn connected_users_with_limits(node: &Node) -> Vec<Name> {
     let catalog = node.catalog.read();
-    let taken = node.connection_counts.0.lock();
+    let counts = node.connection_counts.lock();
     let users = catalog.user_limits.iter().map(|([user], _)| user);
     users
-        .filter(|user| taken.users.of(user) > 0)
+        .filter(|user| counts.users.of(user) > 0)
         .cloned()
         .collect()
 }
 
-/// Only the leaders of virtual hosts have connections that count.
+/// Returns the usage of these users, summed over the other nodes. Only the leaders of virtual hosts
+/// have connections that count.
 async fn ask(node: &Node, users: &[Name]) -> HashMap<Name, Usage> {
-    let is_due = !users.is_empty() && node.has_feature_level(2);
-    let Some(cluster) = node.cluster.as_ref().filter(|_| is_due) else {
+    if users.is_empty() || !node.has_feature_level(2) {
+        return HashMap::new();
+    }
+    let Some(cluster) = &node.cluster else {
         return HashMap::new();
     };
+
     let view = cluster.view();
     let mut leaders: Vec<_> = view
         .claims

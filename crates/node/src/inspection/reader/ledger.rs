@@ -1,4 +1,4 @@
-//! Decides which reader gets the next turn, and which slow answer must end to make room.
+//! Decides which reader gets the next turn, and which slow response must end to make room.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use tokio::sync::Notify;
 /// How long a client may read nothing while a request waits for its memory.
 const STALL_MAX: Duration = Duration::from_secs(5);
 
-/// How long an answer may keep the same messages while another user waits for their memory.
+/// How long a response may keep the same messages while another user waits for their memory.
 const KEEP_MAX: Duration = Duration::from_secs(10);
 
-/// Whose readers have one share.
+/// A user. All readers of one user have one share of the budget together.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct User {
     pub(super) name: Name,
@@ -23,6 +23,7 @@ pub(super) struct User {
 
 type Evict = Box<dyn FnOnce() + Send>;
 
+/// The memory accounts of all readers, by reader number.
 pub(super) struct Ledger {
     accounts: BTreeMap<u64, Account>,
     /// The readers that wait, in the order in which they are considered.
@@ -39,6 +40,7 @@ pub(super) enum Verdict {
     Evict(Evict),
 }
 
+/// The memory that one reader keeps.
 struct Account {
     user: User,
     has_turn: bool,
@@ -56,7 +58,7 @@ struct Account {
 #[derive(Default)]
 struct Usage<'a> {
     bytes: BTreeMap<&'a User, u64>,
-    /// Answers that cannot be ended. They are not in `bytes`, and make only their own user wait.
+    /// Responses that cannot be ended. They are not in `bytes`, and make only their own user wait.
     only_copy_bytes: BTreeMap<&'a User, u64>,
     turns: Vec<&'a User>,
 }
@@ -105,7 +107,9 @@ impl Ledger {
     }
 
     pub(super) fn has_turn(&self, number: u64) -> bool {
-        self.accounts.get(&number).is_some_and(|one| one.has_turn)
+        self.accounts
+            .get(&number)
+            .is_some_and(|account| account.has_turn)
     }
 
     pub(super) fn keep(&mut self, number: u64, bytes: u64) {
@@ -160,21 +164,31 @@ impl Ledger {
     }
 
     pub(super) fn verdict(&mut self, number: u64, now: Instant) -> Verdict {
-        let Some(account) = self.accounts.get(&number).filter(|one| !one.has_turn) else {
+        let Some(account) = self
+            .accounts
+            .get(&number)
+            .filter(|account| !account.has_turn)
+        else {
             return Verdict::Read;
         };
-        self.overdue_for(&account.user, now)
-            .and_then(|overdue| self.accounts.get_mut(&overdue)?.evict.take())
-            .map_or(Verdict::Wait, Verdict::Evict)
+        let Some(overdue) = self.overdue_for(&account.user, now) else {
+            return Verdict::Wait;
+        };
+        let evict = self
+            .accounts
+            .get_mut(&overdue)
+            .and_then(|account| account.evict.take());
+        evict.map_or(Verdict::Wait, Verdict::Evict)
     }
 
-    /// The largest answer that is too slow and whose memory this user waits for.
+    /// The largest response that is too slow and whose memory this user waits for.
     fn overdue_for(&self, user: &User, now: Instant) -> Option<u64> {
         let usage = self.usage();
         let has_used_share = usage.bytes_of(user) >= self.share_bytes;
         if !has_used_share && usage.bytes_without_largest() < self.share_bytes {
             return None;
         }
+
         let is_overdue = |account: &Account| {
             let has_stalled = now >= account.read_at + STALL_MAX;
             if account.user == *user {
@@ -185,14 +199,16 @@ impl Ledger {
         };
         self.accounts
             .iter()
-            .filter(|(_, one)| one.total_bytes() > 0 && one.evict.is_some() && is_overdue(one))
-            .max_by_key(|(_, one)| one.total_bytes())
+            .filter(|(_, account)| {
+                account.total_bytes() > 0 && account.evict.is_some() && is_overdue(account)
+            })
+            .max_by_key(|(_, account)| account.total_bytes())
             .map(|(number, _)| *number)
     }
 
     fn grant_turns(&mut self) {
-        while let Some(at) = self.next_to_read() {
-            let number = self.waiting.remove(at);
+        while let Some(position) = self.next_to_read() {
+            let number = self.waiting.remove(position);
             let Some(account) = self.accounts.get_mut(&number) else {
                 continue;
             };
@@ -200,11 +216,15 @@ impl Ledger {
             account.granted.notify_one();
             // The user's other requests go to the back, so that users alternate.
             let user = account.user.clone();
-            self.waiting
-                .sort_by_key(|other| self.accounts.get(other).is_some_and(|one| one.user == user));
+            self.waiting.sort_by_key(|other| {
+                self.accounts
+                    .get(other)
+                    .is_some_and(|account| account.user == user)
+            });
         }
     }
 
+    /// Returns the position in `waiting` of the first reader that can have a turn now.
     fn next_to_read(&self) -> Option<usize> {
         let usage = self.usage();
         let has_room = match usage.turns.len() {
@@ -218,6 +238,7 @@ impl Ledger {
         if !has_room {
             return None;
         }
+
         let may_read = |account: &Account| {
             !usage.turns.contains(&&account.user)
                 && usage.bytes_of(&account.user) < self.share_bytes
@@ -262,6 +283,7 @@ impl Usage<'_> {
     }
 }
 
+/// Sums the bytes of all users but the one with the most, so that no single user makes others wait.
 fn sum_without_largest(bytes: &BTreeMap<&User, u64>) -> u64 {
     bytes.values().sum::<u64>() - bytes.values().max().unwrap_or(&0)
 }

@@ -19,7 +19,7 @@ pub const HTTP: &str = "http";
 pub const LOCAL_SOCKET: &str = "local-socket";
 const DEFINITIONS: &str = "definitions";
 
-/// Applications may repeat these through the API in a loop.
+/// The actions that applications may repeat through the API in a loop.
 const CLIENT_ACTIONS: [&str; 3] = [
     "messages.published",
     "messages.consumed",
@@ -59,7 +59,8 @@ impl Actor {
 
     /// The record of an action that happens now. `None` for the broker's own changes.
     pub fn record(&self, action: &str, vhost: Option<&[u8]>, object: &[u8]) -> Option<Record> {
-        let canonical = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
+        let canonical =
+            |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
         let mut record = Record {
             protocol: self.protocol?.to_owned(),
             time_ms: system_ms(),
@@ -164,13 +165,16 @@ impl Record {
     }
 
     pub fn category(&self) -> Category {
+        let is_messaging_client =
+            ![HTTP, LOCAL_SOCKET, DEFINITIONS].contains(&self.protocol.as_str());
+        if is_messaging_client || CLIENT_ACTIONS.contains(&self.action.as_str()) {
+            return Category::Client;
+        }
+        // Users who are not administrators cause this action too, by starting traces.
+        if self.action == "vhost.updated" {
+            return Category::Configuration;
+        }
         match self.action.split('.').next().unwrap_or_default() {
-            _ if ![HTTP, LOCAL_SOCKET, DEFINITIONS].contains(&self.protocol.as_str()) => {
-                Category::Client
-            }
-            _ if CLIENT_ACTIONS.contains(&self.action.as_str()) => Category::Client,
-            // Users who are not administrators cause it too, by starting traces.
-            _ if self.action == "vhost.updated" => Category::Configuration,
             "user" | "permission" | "topic" | "vhost" | "auth" | "audit" => Category::Access,
             "policy" | "parameter" | "link" | "ingest" | "definitions" => Category::Configuration,
             _ => Category::Operation,
@@ -192,7 +196,7 @@ fn shortened(text: String) -> String {
         return text;
     }
     text.char_indices()
-        .take_while(|(at, _)| *at < TEXT_BYTES_MAX)
+        .take_while(|(offset, _)| *offset < TEXT_BYTES_MAX)
         .map(|(_, character)| character)
         .chain(['…'])
         .collect()

@@ -70,7 +70,7 @@ impl Catalog {
     pub fn staying_nodes(&self) -> Vec<NodeId> {
         self.members_by_rank()
             .into_iter()
-            .filter(|one| !one.is_leaving)
+            .filter(|member| !member.is_leaving)
             .map(|member| member.peer.id)
             .collect()
     }
@@ -112,12 +112,13 @@ impl Catalog {
             .into_iter()
             .take(CATALOG_VOTERS)
             .collect();
-        let all = self.members.iter().map(|(_, member)| member.peer.id);
-        let learners = all.filter(|id| !voters.contains(id)).collect();
+        let nodes = self.members.iter().map(|(_, member)| member.peer.id);
+        let learners = nodes.filter(|id| !voters.contains(id)).collect();
         let catalog = Placement {
             founders: Vec::new(),
             members: Members { voters, learners },
         };
+
         let vhosts = self.groups.iter().map(|(_, group)| {
             let placement = Placement {
                 founders: group.founders.clone(),

@@ -29,11 +29,10 @@ pub struct Permission {
 
 impl Permission {
     pub fn everything() -> Self {
-        let [configure, write, read] = [".*"; 3].map(Expression::new);
         Self {
-            configure,
-            write,
-            read,
+            configure: Expression::new(".*"),
+            write: Expression::new(".*"),
+            read: Expression::new(".*"),
         }
     }
 
@@ -124,10 +123,11 @@ impl Limits {
         u64::try_from(*self.0.get(name)?).ok()
     }
 
-    pub(crate) fn check(&self, [one, other]: [&str; 2]) -> Result<(), String> {
-        match self.0.keys().find(|name| *name != one && *name != other) {
+    pub(crate) fn check(&self, valid_names: [&str; 2]) -> Result<(), String> {
+        let [first, second] = valid_names;
+        match self.0.keys().find(|name| *name != first && *name != second) {
             Some(name) => Err(format!(
-                "unknown limit {name:?}: valid limits are {one} and {other}"
+                "unknown limit {name:?}: valid limits are {first} and {second}"
             )),
             None => Ok(()),
         }
@@ -147,11 +147,11 @@ pub enum TagList {
 
 impl TagList {
     pub fn names(&self) -> Vec<String> {
-        let all: Vec<&str> = match self {
+        let tags: Vec<&str> = match self {
             Self::List(list) => list.iter().map(String::as_str).collect(),
             Self::Text(text) => text.split(',').collect(),
         };
-        all.into_iter()
+        tags.into_iter()
             .map(str::trim)
             .filter(|tag| !tag.is_empty())
             .map(str::to_owned)

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a value substituted for a variable matches only itself.
 
+use std::fmt::Write as _;
 use std::sync::{Arc, Once, OnceLock};
 
 use menzil_base::log;
@@ -45,7 +46,7 @@ impl Expression {
         let filled = self.filled([Some(b"x"); 3]);
         Pattern::new(filled.text.as_bytes())
             .map(drop)
-            .map_err(|why| format!("{field}: invalid_regexp: {why}"))
+            .map_err(|error| format!("{field}: invalid_regexp: {error}"))
     }
 
     /// Whether the expression matches anywhere in `name`. The empty expression means `^$`.
@@ -89,17 +90,10 @@ impl Expression {
     pub(crate) fn filled(&self, values: [Option<&[u8]>; 3]) -> Self {
         let mut text = self.text.clone();
         for (variable, value) in VARIABLES.into_iter().zip(values) {
-            let value = value.filter(|value| !has_wildcard(value));
-            let literal = value.map_or_else(
-                || r"\x00\A".to_owned(),
-                |value| {
-                    value
-                        .iter()
-                        .map(|byte| format!(r"\x{byte:02x}"))
-                        .collect::<Vec<_>>()
-                        .concat()
-                },
-            );
+            let literal = match value {
+                Some(value) if !has_wildcard(value) => hex_escaped(value),
+                _ => NEVER_MATCHES.to_owned(),
+            };
             text = replaced(&text, variable, &format!("(?:{literal})"));
         }
         Self {
@@ -108,6 +102,15 @@ impl Expression {
             logged: Arc::clone(&self.logged),
         }
     }
+}
+
+/// Escapes every byte, so that the result matches only `value`.
+fn hex_escaped(value: &[u8]) -> String {
+    let mut escaped = String::new();
+    for byte in value {
+        let _ = write!(escaped, r"\x{byte:02x}");
+    }
+    escaped
 }
 
 fn not_logged() -> Arc<Once> {
@@ -119,12 +122,14 @@ fn replaced(text: &str, variable: &str, group: &str) -> String {
     let mut parts = text.split(variable);
     let mut result = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let (before, after) = if ends_quoted(&result) {
-            (r"\E", r"\Q")
+        if ends_quoted(&result) {
+            result.push_str(r"\E");
+            result.push_str(group);
+            result.push_str(r"\Q");
         } else {
-            ("", "")
-        };
-        result.extend([before, group, after, part]);
+            result.push_str(group);
+        }
+        result.push_str(part);
     }
     result
 }
@@ -134,11 +139,19 @@ fn ends_quoted(text: &str) -> bool {
     let mut rest = text.as_bytes();
     let mut is_quoted = false;
     loop {
-        (is_quoted, rest) = match (is_quoted, rest) {
-            (_, []) => return is_quoted,
-            (false, [b'\\', b'Q', rest @ ..]) => (true, rest),
-            (true, [b'\\', b'E', rest @ ..]) | (false, [b'\\', _, rest @ ..]) => (false, rest),
-            (_, [_, rest @ ..]) => (is_quoted, rest),
+        rest = match rest {
+            [] => return is_quoted,
+            [b'\\', b'Q', after @ ..] if !is_quoted => {
+                is_quoted = true;
+                after
+            }
+            [b'\\', b'E', after @ ..] if is_quoted => {
+                is_quoted = false;
+                after
+            }
+            // Outside a quotation, a backslash escapes the next byte.
+            [b'\\', _, after @ ..] if !is_quoted => after,
+            [_, after @ ..] => after,
         };
     }
 }
@@ -150,4 +163,6 @@ impl PartialEq for Expression {
 }
 
 const VARIABLES: [&str; 3] = ["{username}", "{vhost}", "{client_id}"];
+/// No text has a byte before its start.
+const NEVER_MATCHES: &str = r"\x00\A";
 const BYTES_MAX: usize = 4096;

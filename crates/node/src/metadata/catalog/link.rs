@@ -14,7 +14,8 @@ pub const UPSTREAM_SET: &str = "federation-upstream-set";
 /// shovel first starts, or a bridge is first paused.
 pub const STATIC_SHOVEL: &str = "static-shovel";
 pub const BRIDGE: &str = "mqtt-bridge";
-/// A state of these components has only a creator. A capture's is named after its exchange.
+/// The state of an ingest rule or a capture has only a creator. The state of a capture is named
+/// after its exchange.
 pub const INGEST_RULE: &str = "ingest-rule";
 pub const CAPTURE: &str = "capture";
 
@@ -23,8 +24,9 @@ pub fn is_link(component: &str) -> bool {
     [SHOVEL, UPSTREAM, UPSTREAM_SET].contains(&component)
 }
 
-/// Whether a parameter is paused. One without a state was stored by a release that ran no links.
-/// It is paused unless it is a set, whose upstreams are.
+/// Whether a link's parameter is paused. A parameter without a state was stored by a release that
+/// ran no links. Such a shovel or upstream is paused. An upstream set is not, because its upstreams
+/// are.
 pub fn is_paused(component: &str, state: Option<&LinkState>) -> bool {
     let starts_paused = [SHOVEL, UPSTREAM].contains(&component);
     state.map_or(starts_paused, |state| state.is_paused)
@@ -33,12 +35,13 @@ pub fn is_paused(component: &str, state: Option<&LinkState>) -> bool {
 /// What the catalog keeps beside a link's definition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkState {
-    /// Random. It distinguishes this link's queues on a remote broker from those of other sites.
+    /// A random number that distinguishes this link's queues on a remote broker from those of other
+    /// sites.
     pub id: u32,
     /// The user on whose behalf it acts. Without one, it belongs to the administrators.
     pub creator: Option<String>,
     pub is_paused: bool,
-    /// False while it has always been paused: its queues may then belong to another broker.
+    /// Whether the link has ever run. If it has not, its queues may belong to another broker.
     pub has_run: bool,
 }
 
@@ -54,8 +57,9 @@ impl Catalog {
         vhost: &'a Name,
         component: &'a str,
     ) -> impl Iterator<Item = (&'a Name, &'a str)> {
-        let all = self.links.under(vhost.as_bytes());
-        all.filter(move |([_, own, _], _)| own.as_bytes() == component.as_bytes())
+        self.links
+            .under(vhost.as_bytes())
+            .filter(move |([_, kind, _], _)| kind.as_bytes() == component.as_bytes())
             .filter_map(|([.., name], state)| Some((name, state.creator.as_deref()?)))
     }
 

@@ -7,7 +7,8 @@ use rpds::RedBlackTreeMapSync;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Clones share their entries, so a change costs little however many there are.
+/// A map of catalog entries. Clones share their entries, so a change costs little however many
+/// there are.
 #[derive(Clone)]
 pub struct Section<const N: usize, T> {
     entries: RedBlackTreeMapSync<[Name; N], T>,
@@ -38,10 +39,11 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
 
     /// The entries whose keys start with the name `first`.
     pub fn under<'a>(&'a self, first: &'a [u8]) -> impl Iterator<Item = (&'a [Name; N], &'a T)> {
-        let least: [Name; N] =
-            std::array::from_fn(|place| Name::cut(if place == 0 { first } else { &[] }));
-        let from = self.entries.range(least..);
-        from.take_while(move |(key, _)| key.first().map(Name::as_bytes) == Some(first))
+        let start: [Name; N] =
+            std::array::from_fn(|index| Name::cut(if index == 0 { first } else { &[] }));
+        self.entries
+            .range(start..)
+            .take_while(move |(key, _)| key.first().map(Name::as_bytes) == Some(first))
     }
 
     /// Whether neither has changed since one was cloned from the other.
@@ -55,14 +57,20 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
         if self.is_same(earlier) {
             return keys;
         }
+
         let mut old = earlier.under(first).peekable();
         for (key, value) in self.under(first) {
-            let is_kept = |(_, other): &(_, &T)| std::ptr::eq(*other, value);
-            while let Some((gone, _)) = old.next_if(|one| !is_kept(one) && one.0 < key) {
-                keys.push(gone);
+            // The two maps share an unchanged entry, so its address is the same.
+            let is_unchanged = |old_value: &T| std::ptr::eq(old_value, value);
+            while let Some((removed, _)) =
+                old.next_if(|(old_key, old_value)| !is_unchanged(old_value) && *old_key < key)
+            {
+                keys.push(removed);
             }
-            if old.next_if(is_kept).is_none() {
-                old.next_if(|(other, _)| *other == key);
+            let unchanged = old.next_if(|(_, old_value)| is_unchanged(old_value));
+            if unchanged.is_none() {
+                // Skip the entry that this one has replaced, if there is one.
+                old.next_if(|(old_key, _)| *old_key == key);
                 keys.push(key);
             }
         }
@@ -95,15 +103,18 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
     }
 
     /// Removes the entries whose keys match. Returns false if none did.
-    pub fn remove_where(&mut self, goes: impl Fn(&[Name; N]) -> bool) -> bool {
+    pub fn remove_where(&mut self, matches: impl Fn(&[Name; N]) -> bool) -> bool {
         let keys: Vec<_> = self
             .entries
             .keys()
-            .filter(|key| goes(key))
+            .filter(|key| matches(key))
             .cloned()
             .collect();
-        keys.into_iter()
-            .fold(false, |any, key| self.remove(key) | any)
+        let has_matches = !keys.is_empty();
+        for key in keys {
+            self.remove(key);
+        }
+        has_matches
     }
 
     /// Removes the entries whose keys start with the name `first`.
@@ -154,11 +165,13 @@ impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Sec
         let value = value
             .map(serde_json::from_slice)
             .transpose()
-            .map_err(|why| format!("cannot decode catalog entry {key:?}: {why}"))?;
+            .map_err(|error| format!("cannot decode catalog entry {key:?}: {error}"))?;
         self.has_replaced |= self.entries.contains_key(key);
         match value {
             Some(value) => self.entries.insert_mut(key.clone(), value),
-            None => drop(self.entries.remove_mut(key)),
+            None => {
+                self.entries.remove_mut(key);
+            }
         }
         Ok(())
     }
@@ -177,14 +190,16 @@ impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Sec
     }
 
     fn take_changes(&mut self, section: &Name) -> Vec<Fact> {
-        let facts = self.changes().map(|(key, value)| Fact::Catalogued {
-            section: section.clone(),
-            key: key.to_vec(),
-            // Entries hold only strings, numbers and string-keyed maps, so serialization cannot
-            // fail.
-            value: value.map(|value| serde_json::to_vec(value).unwrap_or_default().into()),
-        });
-        let facts = facts.collect();
+        let facts = self
+            .changes()
+            .map(|(key, value)| Fact::Catalogued {
+                section: section.clone(),
+                key: key.to_vec(),
+                // Entries hold only strings, numbers and string-keyed maps, so serialization cannot
+                // fail.
+                value: value.map(|value| serde_json::to_vec(value).unwrap_or_default().into()),
+            })
+            .collect();
         self.forget_changes();
         facts
     }

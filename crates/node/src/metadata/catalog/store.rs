@@ -14,9 +14,11 @@ use super::Catalog;
 /// The catalog of a node. Nothing is written until something is changed.
 #[derive(Default)]
 pub struct Store {
+    /// The committed catalog, which readers see.
     pub(crate) in_force: Mutex<Arc<Catalog>>,
     /// The catalog as of the last appended record, which may not be on disk yet.
     pub(crate) appended: Mutex<Arc<Catalog>>,
+    /// The lock that is held during a change.
     pub(crate) turn: Mutex<()>,
     /// The size of the last checkpoint and the records since, in bytes.
     pub(crate) bytes: AtomicU64,
@@ -31,7 +33,7 @@ impl Store {
 
     /// Installs the recovered catalog at startup.
     pub(crate) fn recovered(&self, catalog: Catalog) {
-        self.payload(&catalog);
+        self.encode_and_measure(&catalog);
         let catalog = Arc::new(catalog);
         *self.appended.lock() = Arc::clone(&catalog);
         *self.in_force.lock() = catalog;
@@ -51,7 +53,7 @@ impl Store {
 
     /// Recomputes the size of the catalog's checkpoint.
     pub(crate) fn measure(&self) {
-        self.payload(&self.read());
+        self.encode_and_measure(&self.read());
     }
 
     /// Estimates the size of the catalog's checkpoint, including the objects of a running import.
@@ -65,10 +67,11 @@ impl Store {
         let catalog = Arc::clone(&appended);
         let freeze = journal.freeze(ShardId::CATALOG);
         drop(appended);
-        (freeze.index() > 0).then(|| (freeze, self.payload(&catalog)))
+        (freeze.index() > 0).then(|| (freeze, self.encode_and_measure(&catalog)))
     }
 
-    fn payload(&self, catalog: &Catalog) -> Vec<u8> {
+    /// Encodes a catalog as a checkpoint, and records its size in `bytes`.
+    fn encode_and_measure(&self, catalog: &Catalog) -> Vec<u8> {
         let mut payload = Vec::new();
         for fact in catalog.clone().into_facts() {
             write_checkpoint_fact(&fact, &mut payload);

@@ -8,18 +8,22 @@ use menzil_model::{Name, text_of};
 use crate::driver::Node;
 use crate::metadata::catalog::{Catalog, link};
 
+/// Receives the event name and the fields of a change.
+type Report<'a> = dyn FnMut(&'static str, &[Field<'_>]) + 'a;
+
 /// Logs each change in `changed`, and raises its event.
-pub(super) fn log_changes(node: &Node, by: &Name, before: &Catalog, changed: &Catalog) {
+pub(super) fn log_changes(node: &Node, author: &Name, before: &Catalog, changed: &Catalog) {
     let mut count = 0;
-    let mut tell = |event: &'static str, fields: &[Field<'_>]| {
-        let fields = [fields, &[("user_who_performed_action", by as _)]].concat();
+    let mut report = |event: &'static str, fields: &[Field<'_>]| {
+        let mut fields = fields.to_vec();
+        fields.push(("user_who_performed_action", author));
         node.events.raise(event, &fields);
         count += 1;
         if count <= LOGGED_MAX {
             log::info(event, &fields);
         }
     };
-    for_each_change(before, changed, &mut tell);
+    for_each_change(before, changed, &mut report);
     if count > LOGGED_MAX {
         log::info(
             "too many changes to log individually",
@@ -28,43 +32,52 @@ pub(super) fn log_changes(node: &Node, by: &Name, before: &Catalog, changed: &Ca
     }
 }
 
-/// Calls `tell` with the event name and the fields of each change in `changed`.
-pub(super) fn for_each_change(
-    before: &Catalog,
-    changed: &Catalog,
-    tell: &mut dyn FnMut(&'static str, &[Field<'_>]),
-) {
+/// Calls `report` with the event name and the fields of each change in `changed`.
+pub(super) fn for_each_change(before: &Catalog, changed: &Catalog, report: &mut Report<'_>) {
+    report_users(before, changed, report);
+    report_vhosts(before, changed, report);
+    report_permissions(changed, report);
+    report_parameters(before, changed, report);
+}
+
+fn report_users(before: &Catalog, changed: &Catalog, report: &mut Report<'_>) {
     for ([name], user) in changed.users.changes() {
         let Some(user) = user else {
-            tell("user.deleted", &[("name", name)]);
+            report("user.deleted", &[("name", name)]);
             continue;
         };
         let old = before.users.get([name]);
         match old {
-            None => tell("user.created", &[("name", name)]),
+            None => report("user.created", &[("name", name)]),
             Some(old) if old.serial != user.serial => {
-                tell("user.password.changed", &[("name", name)]);
+                report("user.password.changed", &[("name", name)]);
             }
             Some(_) => {}
         }
         if old.is_none_or(|old| old.tags != user.tags) {
-            tell(
+            report(
                 "user.tags.set",
                 &[("name", name), ("tags", &user.tags.join(","))],
             );
         }
     }
+
     for ([name], _) in changed.retired.changes() {
         if before.users.get([name]).is_none() {
-            tell("user.deleted", &[("name", name)]);
+            report("user.deleted", &[("name", name)]);
         }
     }
+
     for ([name], limits) in changed.user_limits.changes() {
-        tell(
-            limits.map_or("user.limits.cleared", |_| "user.limits.set"),
-            &[("name", name)],
-        );
+        let event = match limits {
+            Some(_) => "user.limits.set",
+            None => "user.limits.cleared",
+        };
+        report(event, &[("name", name)]);
     }
+}
+
+fn report_vhosts(before: &Catalog, changed: &Catalog, report: &mut Report<'_>) {
     for ([name], vhost) in changed.vhosts.changes() {
         let old = before.vhost(name.as_bytes());
         let event = match vhost {
@@ -74,61 +87,85 @@ pub(super) fn for_each_change(
             Some(vhost) if vhost.limits.0.is_empty() => "vhost.limits.cleared",
             Some(_) => "vhost.limits.set",
         };
-        tell(event, &[("name", name)]);
+        report(event, &[("name", name)]);
     }
+}
+
+fn report_permissions(changed: &Catalog, report: &mut Report<'_>) {
     for ([user, vhost], permission) in changed.permissions.changes() {
         match permission.and_then(Option::as_ref) {
-            None => tell("permission.deleted", &[("user", user), ("vhost", vhost)]),
-            Some(given) => tell(
+            None => report("permission.deleted", &[("user", user), ("vhost", vhost)]),
+            Some(permission) => report(
                 "permission.created",
                 &[
                     ("user", user),
                     ("vhost", vhost),
-                    ("configure", &given.configure.text()),
-                    ("write", &given.write.text()),
-                    ("read", &given.read.text()),
+                    ("configure", &permission.configure.text()),
+                    ("write", &permission.write.text()),
+                    ("read", &permission.read.text()),
                 ],
             ),
         }
     }
-    for ([user, vhost, exchange], given) in changed.topic_permissions.changes() {
-        let event = given.map_or("topic.permission.deleted", |_| "topic.permission.created");
-        tell(
+
+    for ([user, vhost, exchange], permission) in changed.topic_permissions.changes() {
+        let event = match permission {
+            Some(_) => "topic.permission.created",
+            None => "topic.permission.deleted",
+        };
+        report(
             event,
             &[("user", user), ("vhost", vhost), ("exchange", exchange)],
         );
     }
+}
+
+/// Reports the changes of parameters, links and ingest rules.
+fn report_parameters(before: &Catalog, changed: &Catalog, report: &mut Report<'_>) {
     for ([vhost, component, name], value) in changed.parameters.changes() {
-        let event = value.map_or("parameter.cleared", |_| "parameter.set");
-        tell(
+        let event = match value {
+            Some(_) => "parameter.set",
+            None => "parameter.cleared",
+        };
+        report(
             event,
             &[("vhost", vhost), ("component", component), ("name", name)],
         );
     }
+
     for (key @ [vhost, component, name], state) in changed.links.changes() {
         let kind = text_of(component.as_bytes());
         let existed = before.parameters.get(key.each_ref()).is_some();
         if link::is_link(&kind) && !(existed && state.is_some()) {
             continue;
         }
-        let states = [before.links.get(key.each_ref()), state];
-        let event = match states.map(|state| link::is_paused(&kind, state)) {
-            [false, true] => "link.paused",
-            [true, false] => "link.resumed",
+        let was_paused = link::is_paused(&kind, before.links.get(key.each_ref()));
+        let is_paused = link::is_paused(&kind, state);
+        let event = match (was_paused, is_paused) {
+            (false, true) => "link.paused",
+            (true, false) => "link.resumed",
             _ => continue,
         };
-        tell(
+        report(
             event,
             &[("vhost", vhost), ("component", component), ("name", name)],
         );
     }
+
     for ([vhost, name], rule) in changed.ingest_rules.changes() {
-        let event = rule.map_or("ingest.rule.cleared", |_| "ingest.rule.set");
-        tell(event, &[("vhost", vhost), ("name", name)]);
+        let event = match rule {
+            Some(_) => "ingest.rule.set",
+            None => "ingest.rule.cleared",
+        };
+        report(event, &[("vhost", vhost), ("name", name)]);
     }
+
     for ([name], value) in changed.global_parameters.changes() {
-        let event = value.map_or("parameter.cleared", |_| "parameter.set");
-        tell(event, &[("component", &"global"), ("name", name)]);
+        let event = match value {
+            Some(_) => "parameter.set",
+            None => "parameter.cleared",
+        };
+        report(event, &[("component", &"global"), ("name", name)]);
     }
 }
 

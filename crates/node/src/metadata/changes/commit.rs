@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::grant::Grant;
+use crate::auth::sessions::review;
 use crate::cluster::state::Cluster;
 use menzil_model::{Fact, ShardId};
 use parking_lot::MutexGuard;
@@ -19,7 +20,7 @@ use crate::metadata::catalog::audit::{Actor, Record};
 /// The exclusive lock for changing the catalog, and for adding and deleting virtual hosts.
 pub struct CatalogLock<'a> {
     node: &'a Node,
-    by: Actor,
+    actor: Actor,
     /// In a cluster, the cluster-wide lock, or the reason why this node did not get it.
     grant: Option<RefCell<Result<Grant, ChangeError>>>,
     _held: MutexGuard<'a, ()>,
@@ -27,23 +28,15 @@ pub struct CatalogLock<'a> {
 
 impl<'a> CatalogLock<'a> {
     /// Waits until no other change is in progress. Blocks the thread.
-    pub fn take(node: &'a Node, by: impl Into<Actor>) -> Self {
+    pub fn take(node: &'a Node, actor: impl Into<Actor>) -> Self {
         let held = node.catalog.turn.lock();
-        let grant = node.cluster.as_ref().map(|cluster| {
-            let node = node.this.upgrade();
-            let take = async move {
-                Some(Grant::take(node.as_ref()?, node.as_ref()?.cluster.as_ref()?).await)
-            };
-            RefCell::new(
-                cluster
-                    .block_on(take)
-                    .flatten()
-                    .unwrap_or(Err(ChangeError::Stopping)),
-            )
-        });
+        let grant = node
+            .cluster
+            .as_ref()
+            .map(|cluster| RefCell::new(take_grant(node, cluster)));
         Self {
             node,
-            by: by.into(),
+            actor: actor.into(),
             grant,
             _held: held,
         }
@@ -51,25 +44,28 @@ impl<'a> CatalogLock<'a> {
 
     /// Fails if the cluster cannot be changed through this node now. Its catalog may then be stale.
     pub fn check_granted(&self) -> Result<(), ChangeError> {
-        let grant = self.grant.as_ref();
-        grant.map_or(Ok(()), |grant| {
-            grant.borrow().as_ref().map(drop).map_err(Clone::clone)
-        })
+        if let Some(grant) = &self.grant
+            && let Err(error) = &*grant.borrow()
+        {
+            return Err(error.clone());
+        }
+        Ok(())
     }
 
     /// Commits the record in a cluster, whose nodes then apply it.
     fn replicate(&self, cluster: &Cluster, record: Vec<u8>) -> Result<(), ChangeError> {
-        let place = self.grant.as_ref().ok_or(ChangeError::Stopping)?;
-        let mut grant = place.replace(Err(ChangeError::Stopping))?;
+        let slot = self.grant.as_ref().ok_or(ChangeError::Stopping)?;
+        // The future takes the grant, and returns it only if the commit succeeds.
+        let mut grant = slot.replace(Err(ChangeError::Stopping))?;
         let node = self.node.this.upgrade();
         let commit = async move {
-            let node = node?;
-            let committed = grant.commit(&node, node.cluster.as_ref()?, &record).await;
-            Some(committed.map(|()| grant))
+            let node = node.ok_or(ChangeError::Stopping)?;
+            let cluster = node.cluster.as_ref().ok_or(ChangeError::Stopping)?;
+            grant.commit(&node, cluster, &record).await?;
+            Ok(grant)
         };
-        *place.borrow_mut() = cluster
+        *slot.borrow_mut() = cluster
             .block_on(commit)
-            .flatten()
             .unwrap_or(Err(ChangeError::Stopping));
         self.check_granted()
     }
@@ -97,8 +93,11 @@ impl<'a> CatalogLock<'a> {
                 .into());
         }
         let has_room = journal.make_room(bytes)
-            || bytes <= SMALL_BYTES && journal.has_reserve(4 * SMALL_BYTES);
-        has_room.then_some(()).ok_or(ChangeError::NoRoom)
+            || (bytes <= SMALL_BYTES && journal.has_reserve(RESERVE_BYTES_MIN));
+        if !has_room {
+            return Err(ChangeError::NoRoom);
+        }
+        Ok(())
     }
 
     /// Adds an audit record to a change. On a full disk, a change that is empty stays empty.
@@ -113,61 +112,94 @@ impl<'a> CatalogLock<'a> {
     /// Commits a change. Returns once it is on disk and in effect.
     pub fn commit(&self, mut draft: CatalogDraft<'_>) -> Result<(), ChangeError> {
         let node = self.node;
-        let store = &self.node.catalog;
+
         self.check_granted()?;
         if let Some(cluster) = &node.cluster {
             draft.place_groups(&cluster.view());
             draft.number_deleted_users(node.clock.now_ms());
         }
-        let (before, mut catalog) = (store.read(), draft.catalog.clone());
+
+        let before = node.catalog.read();
+        // The draft keeps its list of changes, which the later steps need.
+        let mut catalog = draft.catalog.clone();
         let mut facts = catalog.take_changes();
         if facts.is_empty() {
             return Ok(());
         }
-        let change = (&*before, &draft.catalog);
-        let trail = (&mut catalog, &mut facts);
-        let exempt = super::trail::record_changes(node, &self.by, change, trail);
+
+        let exempt_bytes = super::trail::record_changes(
+            node,
+            &self.actor,
+            &before,
+            &draft.catalog,
+            &mut catalog,
+            &mut facts,
+        );
         let mut record = Vec::new();
         Fact::Group(facts).encode(&mut record);
-        let added = draft.vhosts.len().saturating_sub(node.vhost_names().len());
-        self.check_room((record.len().saturating_sub(exempt) + added * NEW_VHOST_BYTES) as u64)?;
-        if let Some(cluster) = &node.cluster {
-            self.replicate(cluster, record)?;
-            super::audit::log_changes(node, &self.by.user, &before, &draft.catalog);
-            return Ok(());
+        let new_vhosts = draft.vhosts.len().saturating_sub(node.vhost_names().len());
+        let needed_bytes = record.len().saturating_sub(exempt_bytes) + new_vhosts * NEW_VHOST_BYTES;
+        self.check_room(needed_bytes as u64)?;
+
+        match &node.cluster {
+            Some(cluster) => self.replicate(cluster, record)?,
+            None => self.commit_locally(&record, catalog, &draft.catalog)?,
         }
+        super::audit::log_changes(node, &self.actor.user, &before, &draft.catalog);
+        Ok(())
+    }
+
+    /// Commits the record on a single node, installs `catalog`, and applies `changed`.
+    fn commit_locally(
+        &self,
+        record: &[u8],
+        catalog: Catalog,
+        changed: &Catalog,
+    ) -> Result<(), ChangeError> {
+        let node = self.node;
+        let store = &node.catalog;
         if !node
             .journal
             .make_room_for_record(ShardId::CATALOG, record.len() as u64)
         {
             return Err(ChangeError::NoRoom);
         }
+
         // End the sessions first, so that a crash cannot leave them to a new user of the same name.
-        end_sessions_of_deleted(node, &draft.catalog);
+        end_sessions_of_deleted(node, changed);
         let catalog = Arc::new(catalog);
         let mut appended = store.appended.lock();
-        node.log.append_to_catalog(&record);
+        node.log.append_to_catalog(record);
         *appended = Arc::clone(&catalog);
         drop(appended);
         store
             .bytes
             .fetch_add(record.len() as u64, Ordering::Relaxed);
         node.log.sync_journal(ShardId::CATALOG);
-        crate::auth::sessions::review::before_change(node, &draft.catalog);
+        review::before_change(node, changed);
         *store.in_force.lock() = catalog;
-        let changed = draft.catalog;
-        take_effect(node, &changed);
-        super::audit::log_changes(node, &self.by.user, &before, &changed);
+        take_effect(node, changed);
         Ok(())
     }
+}
+
+/// Waits for the cluster-wide lock. Blocks the thread.
+fn take_grant(node: &Node, cluster: &Cluster) -> Result<Grant, ChangeError> {
+    let node = node.this.upgrade();
+    let take = async move {
+        let node = node.ok_or(ChangeError::Stopping)?;
+        let cluster = node.cluster.as_ref().ok_or(ChangeError::Stopping)?;
+        Grant::take(&node, cluster).await
+    };
+    cluster.block_on(take).unwrap_or(Err(ChangeError::Stopping))
 }
 
 /// Applies a committed change to this node's shards and connections.
 pub(crate) fn take_effect(node: &Node, changed: &Catalog) {
     end_sessions_of_deleted(node, changed);
-    publish(node, changed);
+    notify_affected(node, changed);
     crate::auth::owners::after_change(node, changed);
-    crate::auth::sessions::review::after_change(node, changed);
+    review::after_change(node, changed);
     node.catalog_changed.notify_one();
 }
 
@@ -179,11 +211,9 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
     }
     for shard in node.shards.all() {
         let has_any = if node.cluster.is_some() {
-            crate::auth::sessions::review::end_sessions_of_deleted(node, &shard, changed)
+            review::end_sessions_of_deleted(node, &shard, changed)
         } else {
-            shard.revoke_sessions(node, |stored| {
-                crate::auth::sessions::review::is_owned_by(node, stored, &users)
-            })
+            shard.revoke_sessions(node, |stored| review::is_owned_by(node, stored, &users))
         };
         if has_any {
             // If this fails, the next leader ends them.
@@ -193,17 +223,18 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
 }
 
 /// Notifies the shards and connections that the change affects.
-fn publish(node: &Node, changed: &Catalog) {
+fn notify_affected(node: &Node, changed: &Catalog) {
     if changed.cluster.changes().next().is_some() && changed.cluster_entry().feature_level >= 2 {
-        node.shards
-            .all()
-            .for_each(|shard| shard.enable_quorum_priorities());
+        for shard in node.shards.all() {
+            shard.enable_quorum_priorities();
+        }
         if changed.cluster_entry().feature_level >= 3 {
-            node.shards
-                .all()
-                .for_each(|shard| shard.enable_durable_holds(node));
+            for shard in node.shards.all() {
+                shard.enable_durable_holds(node);
+            }
         }
     }
+
     for ([name], vhost) in changed.vhosts.changes() {
         match (node.shards.get(name.as_bytes()), vhost) {
             (Some(shard), Some(vhost)) => shard.apply_catalog_entry(vhost),
@@ -211,18 +242,25 @@ fn publish(node: &Node, changed: &Catalog) {
             _ => {}
         }
     }
+
     let users = changed.users_with_changed_rights();
     if users.is_empty() {
         return;
     }
-    for link in node.connections.lock().values() {
-        if link.identity().is_some_and(|who| users.contains(&who.name)) {
-            link.request_permission_check();
+
+    for connection in node.connections.lock().values() {
+        if connection
+            .identity()
+            .is_some_and(|identity| users.contains(&identity.name))
+        {
+            connection.request_permission_check();
         }
     }
 }
 
+/// A change of at most this size may use the reserve, while that has [`RESERVE_BYTES_MIN`].
 const SMALL_BYTES: u64 = 4096;
+const RESERVE_BYTES_MIN: u64 = 4 * SMALL_BYTES;
 
 const RECORD_BYTES_MAX: u64 = 400 << 20;
 

@@ -21,15 +21,15 @@ impl CatalogDraft<'_> {
     ) -> Result<(), ChangeError> {
         let all_know_streams = self.catalog.members.iter().len() == 0
             || self.catalog.cluster_entry().feature_level >= 2;
-        let preferences = match name {
+        let (prefers_quorum, prefers_stream) = match name {
             // Exports say this for a virtual host that follows the node's default.
             "" | "undefined" if self.settings.default_queue_type != "classic" => return Ok(()),
             "" | "undefined" | "classic" | "rabbit_classic_queue" => (false, false),
             "quorum" | "rabbit_quorum_queue" => (true, false),
             "stream" | "rabbit_stream_queue" if all_know_streams => (false, true),
             "stream" | "rabbit_stream_queue" => {
-                let why = "default_queue_type: upgrade every node of the cluster to use stream";
-                return Err(why.to_owned().into());
+                let error = "default_queue_type: upgrade every node of the cluster to use stream";
+                return Err(error.to_owned().into());
             }
             _ => {
                 return Err(format!(
@@ -40,7 +40,8 @@ impl CatalogDraft<'_> {
             }
         };
         self.change_vhost(vhost, |entry| {
-            (entry.prefers_quorum, entry.prefers_stream) = preferences;
+            entry.prefers_quorum = prefers_quorum;
+            entry.prefers_stream = prefers_stream;
         })
     }
 
@@ -49,21 +50,19 @@ impl CatalogDraft<'_> {
         let settings = self.settings;
         let matches =
             |pattern: &str| Pattern::stored(pattern.as_bytes()).is_match(vhost.as_bytes());
-        let mut limits = settings.default_limits.values();
-        let limits = limits.find(|one| matches(&one.vhost_pattern));
+        let defaults = settings
+            .default_limits
+            .values()
+            .find(|limits| matches(&limits.vhost_pattern));
         self.set_default_queue_type(vhost, &settings.default_queue_type)?;
         self.change_vhost(vhost, |entry| {
-            for (name, limit) in [
-                (
-                    Limits::CONNECTIONS,
-                    limits.and_then(|one| one.max_connections),
-                ),
-                (Limits::QUEUES, limits.and_then(|one| one.max_queues)),
-            ] {
-                entry
-                    .limits
-                    .0
-                    .extend(limit.map(|limit| (name.to_owned(), limit)));
+            let Some(defaults) = defaults else { return };
+            let Limits(limits) = &mut entry.limits;
+            if let Some(limit) = defaults.max_connections {
+                limits.insert(Limits::CONNECTIONS.to_owned(), limit);
+            }
+            if let Some(limit) = defaults.max_queues {
+                limits.insert(Limits::QUEUES.to_owned(), limit);
             }
         })?;
         for (name, user) in &settings.default_users {
@@ -112,7 +111,7 @@ pub fn check_defaults(settings: &Settings) -> Result<(), String> {
         compile(&key, &user.vhost_pattern)?;
         permission_of(user)
             .check()
-            .map_err(|why| format!("{key}.{why}"))?;
+            .map_err(|error| format!("{key}.{error}"))?;
     }
     first_policies(settings).map(drop)
 }
@@ -121,24 +120,25 @@ pub fn check_defaults(settings: &Settings) -> Result<(), String> {
 pub(crate) fn first_policies(
     settings: &Settings,
 ) -> Result<Vec<(Pattern, PolicyDefinition)>, String> {
-    let all = settings.default_policies.iter();
-    all.filter(|(_, policy)| !policy.definition.is_empty())
+    settings
+        .default_policies
+        .iter()
+        .filter(|(_, policy)| !policy.definition.is_empty())
         .map(|(name, policy)| {
             let key = format!("default_policies.{name}");
-            let definition = policy_of(name, policy).map_err(|why| format!("{key}: {why}"))?;
+            let definition = policy_of(name, policy).map_err(|error| format!("{key}: {error}"))?;
             Ok((compile(&key, &policy.vhost_pattern)?, definition))
         })
         .collect()
 }
 
 fn policy_of(name: &str, policy: &DefaultPolicy) -> Result<PolicyDefinition, String> {
-    let keys = policy
-        .definition
-        .iter()
-        .fold(TableBuilder::new(), |table, (key, number)| {
-            table.field(key, Value::I64(*number))
-        });
-    let keys = keys.build();
+    let mut table = TableBuilder::new();
+    for (key, number) in &policy.definition {
+        table = table.field(key, Value::I64(*number));
+    }
+
+    let keys = table.build();
     let request = PolicyRequest {
         name: name.as_bytes(),
         is_operator: true,
@@ -151,12 +151,12 @@ fn policy_of(name: &str, policy: &DefaultPolicy) -> Result<PolicyDefinition, Str
         definition: Some(Value::Table(keys.fields())),
     };
     request.check().map_err(|mistakes| {
-        let texts: Vec<_> = mistakes.into_iter().map(|one| one.plain).collect();
+        let texts: Vec<_> = mistakes.into_iter().map(|mistake| mistake.plain).collect();
         texts.join("; ")
     })
 }
 
 fn compile(key: &str, pattern: &str) -> Result<Pattern, String> {
     Pattern::new(pattern.as_bytes())
-        .map_err(|why| format!("{key}: {pattern:?} is not a valid regular expression: {why}"))
+        .map_err(|error| format!("{key}: {pattern:?} is not a valid regular expression: {error}"))
 }

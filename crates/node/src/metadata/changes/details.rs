@@ -60,8 +60,8 @@ fn changed_values(record: &Record, before: &Catalog, changed: &Catalog) -> Optio
         }
         "topic.permission.created" => {
             let key = [object, vhost?, detail("exchange")?];
-            let given = changed.topic_permissions.get(key)?;
-            json!({ "write": given.write.text(), "read": given.read.text() })
+            let permission = changed.topic_permissions.get(key)?;
+            json!({ "write": permission.write.text(), "read": permission.read.text() })
         }
         "ingest.rule.set" => json!(changed.ingest_rules.get([vhost?, object])?),
         "parameter.set" if link::is_link(detail("component")?) => {
@@ -94,6 +94,7 @@ fn link_values(definition: &Value) -> Value {
             values.insert(name.to_owned(), value.clone());
         }
     }
+
     for (field, name) in URI_FIELDS {
         let uris = match definition.get(field) {
             Some(Value::Array(uris)) => uris.as_slice(),

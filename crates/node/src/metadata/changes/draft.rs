@@ -35,7 +35,7 @@ pub enum ChangeError {
 impl fmt::Display for ChangeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Invalid(what) | Self::Unavailable(what) => f.write_str(what),
+            Self::Invalid(reason) | Self::Unavailable(reason) => f.write_str(reason),
             Self::NoUser(name) => write!(f, "there is no user {name:?}"),
             Self::UserExists(name) => write!(f, "the user {name:?} already exists"),
             Self::NoVirtualHost(name) => {
@@ -53,24 +53,24 @@ impl fmt::Display for ChangeError {
 }
 
 impl From<String> for ChangeError {
-    fn from(what: String) -> Self {
-        Self::Invalid(what)
+    fn from(reason: String) -> Self {
+        Self::Invalid(reason)
     }
 }
 
-/// Changes the catalog on behalf of the user `by`. Blocks the thread until the change is on disk
+/// Changes the catalog on behalf of the user `actor`. Blocks the thread until the change is on disk
 /// and in effect.
 pub fn change<T>(
     node: &Node,
-    by: impl Into<Actor>,
+    actor: impl Into<Actor>,
     work: impl FnOnce(&mut CatalogDraft<'_>) -> Result<T, ChangeError>,
 ) -> Result<T, ChangeError> {
-    let turn = CatalogLock::take(node, by);
-    turn.check_granted()?;
-    let mut draft = turn.draft();
-    let done = work(&mut draft)?;
-    turn.commit(draft)?;
-    Ok(done)
+    let lock = CatalogLock::take(node, actor);
+    lock.check_granted()?;
+    let mut draft = lock.draft();
+    let result = work(&mut draft)?;
+    lock.commit(draft)?;
+    Ok(result)
 }
 
 /// A modified copy of the catalog, with the settings that changes are validated against.

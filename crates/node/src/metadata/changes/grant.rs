@@ -23,39 +23,42 @@ use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::storage::commit_log::CommitMarks;
 
-const TURN: &str = "catalog-turn";
-const APPLIED: &str = "catalog-applied";
+const LOCK_SERVICE: &str = "catalog-turn";
+const APPLIED_SERVICE: &str = "catalog-applied";
 const RECORD_BYTES_MAX: usize = 512 << 20;
 
 /// How long a change waits for an election, for the lock, for a commit, and for other nodes.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
-const TURN_TIMEOUT: Duration = Duration::from_mins(1);
+const LOCK_TIMEOUT: Duration = Duration::from_mins(1);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
 
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The lock, held either by the leader itself or through a connection to the leader.
 pub(super) enum Grant {
     Local {
         leadership: Arc<Leadership>,
-        _turn: OwnedMutexGuard<()>,
+        _guard: OwnedMutexGuard<()>,
     },
     Remote(NodeId, Box<PeerStream>),
 }
 
 /// Serves other nodes' requests for the catalog lock.
 pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
-    let own = Arc::clone(node);
-    cluster.peers.serve(TURN, move |from, stream| {
-        let node = Arc::clone(&own);
+    let serving_node = Arc::clone(node);
+    cluster.peers.serve(LOCK_SERVICE, move |from, stream| {
+        let node = Arc::clone(&serving_node);
         async move {
             if let Some(cluster) = &node.cluster {
                 cluster
-                    .while_alive(from, lend_turn(&node, cluster, stream))
+                    .while_alive(from, hold_lock_for_peer(&node, cluster, stream))
                     .await;
             }
         }
     });
     let applied = cluster.catalog_applied.subscribe();
-    cluster.peers.answer(APPLIED, move |_, index: u64| {
+    cluster.peers.answer(APPLIED_SERVICE, move |_, index: u64| {
         let mut applied = applied.clone();
         async move {
             let reached = applied.wait_for(|applied| *applied >= index);
@@ -64,8 +67,10 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     });
 }
 
-async fn lend_turn(node: &Node, cluster: &Cluster, mut stream: PeerStream) -> Option<()> {
-    let (mut grant, mut index) = Grant::take_here(node, cluster).await?;
+/// Takes the lock for another node, and commits that node's records until the connection or the
+/// leadership ends.
+async fn hold_lock_for_peer(node: &Node, cluster: &Cluster, mut stream: PeerStream) -> Option<()> {
+    let (mut grant, mut index) = Grant::take_as_leader(node, cluster).await?;
     loop {
         write_frame(&mut stream, &index.to_be_bytes()).await.ok()?;
         let record = read_frame(&mut stream, RECORD_BYTES_MAX).await.ok()?;
@@ -82,37 +87,40 @@ impl Grant {
                 .wait_for(ELECTION_TIMEOUT, || cluster.catalog_leader())
                 .await
                 .map_err(unavailable)?;
-            let taken = timeout(TURN_TIMEOUT, Self::take_at(node, cluster, leader))
+            let taken = timeout(LOCK_TIMEOUT, Self::take_from(node, cluster, leader))
                 .await
                 .map_err(|_| unavailable("another change is still in progress"))?;
             if let Some((grant, index)) = taken {
-                return wait_until_applied(cluster, index).await.map(|()| grant);
+                wait_until_applied(cluster, index).await?;
+                return Ok(grant);
             }
             if tokio::time::Instant::now() > deadline {
                 return Err(unavailable("the catalog's leader does not answer"));
             }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn take_at(node: &Node, cluster: &Cluster, leader: NodeId) -> Option<(Self, u64)> {
+    /// Takes the lock from the leader. Also returns the index up to which the catalog must be
+    /// applied.
+    async fn take_from(node: &Node, cluster: &Cluster, leader: NodeId) -> Option<(Self, u64)> {
         if leader == cluster.me() {
-            return Self::take_here(node, cluster).await;
+            return Self::take_as_leader(node, cluster).await;
         }
-        let mut stream = cluster.peers.open(leader, TURN).await.ok()?;
+        let mut stream = cluster.peers.open(leader, LOCK_SERVICE).await.ok()?;
         let index = cluster.while_alive(leader, read_index(&mut stream)).await?;
         Some((Self::Remote(leader, Box::new(stream)), index))
     }
 
-    async fn take_here(node: &Node, cluster: &Cluster) -> Option<(Self, u64)> {
-        let turn = Arc::clone(&cluster.catalog_turn).lock_owned().await;
+    async fn take_as_leader(node: &Node, cluster: &Cluster) -> Option<(Self, u64)> {
+        let guard = Arc::clone(&cluster.catalog_turn).lock_owned().await;
         let leadership = cluster.leadership(GroupId::CATALOG)?;
         let index = leadership.sync();
         let marks = CommitMarks::Leader(Arc::clone(&leadership));
         node.log.committed(&marks, index).await.ok()?;
         let grant = Self::Local {
             leadership,
-            _turn: turn,
+            _guard: guard,
         };
         Some((grant, index))
     }
@@ -140,19 +148,22 @@ impl Grant {
         {
             let peers = Arc::clone(&cluster.peers);
             let other = *other;
-            others.spawn(async move { peers.call::<_, bool>(other, APPLIED, &index).await });
+            others
+                .spawn(async move { peers.call::<_, bool>(other, APPLIED_SERVICE, &index).await });
         }
         let _ = timeout(OTHERS_TIMEOUT, others.join_all()).await;
         wait_until_applied(cluster, index).await
     }
 
-    /// The index of the record, once it is committed.
+    /// Proposes a record, and returns its index once it is committed. Returns `None` if the leader
+    /// is lost.
     async fn propose(&mut self, node: &Node, cluster: &Cluster, record: &[u8]) -> Option<u64> {
         match self {
             Self::Local { leadership, .. } => {
                 let index = leadership.propose().append_encoded(record);
                 let marks = CommitMarks::Leader(Arc::clone(leadership));
-                node.log.committed(&marks, index).await.ok().map(|()| index)
+                node.log.committed(&marks, index).await.ok()?;
+                Some(index)
             }
             Self::Remote(leader, stream) => {
                 let exchange = async {
@@ -166,7 +177,7 @@ impl Grant {
 }
 
 async fn read_index(stream: &mut PeerStream) -> Option<u64> {
-    let frame = read_frame(stream, 8).await.ok()?;
+    let frame = read_frame(stream, size_of::<u64>()).await.ok()?;
     Some(u64::from_be_bytes(*frame.first_chunk()?))
 }
 
@@ -181,6 +192,6 @@ async fn wait_until_applied(cluster: &Cluster, index: u64) -> Result<(), ChangeE
     .map_err(|_| unavailable(crate::cluster::state::Unavailable::CatchingUp))
 }
 
-fn unavailable(why: impl std::fmt::Display) -> ChangeError {
-    ChangeError::Unavailable(why.to_string())
+fn unavailable(reason: impl std::fmt::Display) -> ChangeError {
+    ChangeError::Unavailable(reason.to_string())
 }

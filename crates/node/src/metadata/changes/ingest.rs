@@ -55,10 +55,11 @@ impl CatalogDraft<'_> {
         };
         let vhost = self.vhost(vhost)?;
         let configured = ingest_rules::configured(self.settings, &vhost);
-        let all = configured
-            .iter()
-            .chain(ingest_rules::stored(&self.catalog, &vhost, &configured));
-        Ok(rule.check_beside(all.filter(|other| other.name() != name))?)
+        let rules =
+            configured
+                .iter()
+                .chain(ingest_rules::stored(&self.catalog, &vhost, &configured));
+        Ok(rule.check_beside(rules.filter(|other| other.name() != name))?)
     }
 
     /// Deletes a rule. Its collection and documents are kept.
@@ -66,7 +67,10 @@ impl CatalogDraft<'_> {
         self.check_not_configured(&self.vhost(vhost)?, name)?;
         self.set_creator([vhost, INGEST_RULE, name], None);
         let was_there = self.catalog.ingest_rules.remove([vhost, name]);
-        was_there.then_some(()).ok_or(ChangeError::Absent)
+        if !was_there {
+            return Err(ChangeError::Absent);
+        }
+        Ok(())
     }
 
     fn check_not_configured(&self, vhost: &Name, name: &str) -> Result<(), String> {

@@ -7,8 +7,9 @@ use super::{CatalogDraft, ChangeError};
 use crate::metadata::catalog::link::{self, LinkState};
 
 impl CatalogDraft<'_> {
-    /// Sets a definition. Without `is_paused`, a new one runs and another stays as it is. Returns
-    /// whether it is new.
+    /// Sets a link's definition, and returns whether it is new. The key is the virtual host, the
+    /// component and the name. If `is_paused` is `None`, a new link runs and an existing one keeps
+    /// its state.
     pub fn set_link(
         &mut self,
         key: [&str; 3],
@@ -23,7 +24,7 @@ impl CatalogDraft<'_> {
         let is_paused = is_paused.unwrap_or(was_paused);
         self.set_parameter(key, value)?;
         let state = LinkState {
-            id: old.as_ref().map_or_else(new_id, |old| Ok(old.id))?,
+            id: existing_or_new_id(old.as_ref())?,
             creator,
             is_paused,
             has_run: !is_paused || old.is_some_and(|old| old.has_run),
@@ -33,11 +34,11 @@ impl CatalogDraft<'_> {
         Ok(is_new)
     }
 
-    /// Pauses or resumes the links of a definition. `by` becomes its creator if it has never run.
+    /// Pauses or resumes the links of a definition. `user` becomes its creator if it has never run.
     pub fn pause_link(
         &mut self,
         key: [&str; 3],
-        by: Option<String>,
+        user: Option<String>,
         is_paused: bool,
     ) -> Result<(), ChangeError> {
         let value = self
@@ -46,12 +47,12 @@ impl CatalogDraft<'_> {
             .get(key)
             .cloned()
             .ok_or(ChangeError::Absent)?;
-        let state = self.catalog.links.get(key);
-        let creator = state
-            .filter(|state| state.has_run || state.creator.is_some())
-            .map_or(by, |state| state.creator.clone());
-        self.set_link(key, &value, creator, Some(is_paused))
-            .map(drop)
+        let creator = match self.catalog.links.get(key) {
+            Some(state) if state.has_run || state.creator.is_some() => state.creator.clone(),
+            _ => user,
+        };
+        self.set_link(key, &value, creator, Some(is_paused))?;
+        Ok(())
     }
 
     /// Gives a link of the settings a state, and pauses or resumes it unless `is_paused` is `None`.
@@ -62,7 +63,7 @@ impl CatalogDraft<'_> {
     ) -> Result<(), ChangeError> {
         let old = self.catalog.links.get(key);
         let state = LinkState {
-            id: old.map_or_else(new_id, |old| Ok(old.id))?,
+            id: existing_or_new_id(old)?,
             creator: None,
             is_paused: is_paused.unwrap_or_else(|| old.is_some_and(|old| old.is_paused)),
             has_run: true,
@@ -89,7 +90,7 @@ impl CatalogDraft<'_> {
             .set(key.map(|part| Name::cut(part.as_ref())), state);
     }
 
-    /// Returns whether the parameter existed.
+    /// Removes a parameter with the state of its link. Returns whether the parameter existed.
     pub fn remove_parameter(&mut self, key: [&str; 3]) -> bool {
         let existed = self.catalog.parameters.remove(key);
         let [_, component, _] = key;
@@ -100,7 +101,10 @@ impl CatalogDraft<'_> {
     }
 }
 
-fn new_id() -> Result<u32, ChangeError> {
+fn existing_or_new_id(old: Option<&LinkState>) -> Result<u32, ChangeError> {
+    if let Some(old) = old {
+        return Ok(old.id);
+    }
     getrandom::u32().map_err(|error| ChangeError::Unavailable(error.to_string()))
 }
 

@@ -36,12 +36,12 @@ fn depth_of(value: &Value) -> usize {
 
 /// Estimates the memory of a value. Small objects take a hundred times the size of their text.
 fn memory_of(value: &Value) -> usize {
-    let own = match value {
+    let content_bytes = match value {
         Value::Object(fields) => ENTRY_BYTES + fields.keys().map(String::len).sum::<usize>(),
         Value::String(text) => text.len(),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Array(_) => 0,
     };
-    VALUE_BYTES + own + children(value).map(memory_of).sum::<usize>()
+    VALUE_BYTES + content_bytes + children(value).map(memory_of).sum::<usize>()
 }
 
 fn children(value: &Value) -> impl Iterator<Item = &Value> {

@@ -19,31 +19,34 @@ struct Load<'a> {
 }
 
 impl CatalogDraft<'_> {
+    /// Replaces the voters that are leaving, adds missing voters, and creates a group for each new
+    /// virtual host.
     pub(crate) fn place_groups(&mut self, view: &View) {
         let nodes = self.catalog.staying_nodes();
         let mut load = Load::new(view, &nodes);
-        let mut groups: BTreeMap<_, Group> = BTreeMap::new();
+        let mut misplaced: BTreeMap<_, Group> = BTreeMap::new();
         for ([name], group) in self.catalog.groups.iter() {
             load.count(group);
             let is_complete = group.voters.len() >= nodes.len().min(VHOST_VOTERS);
             if !is_complete || !group.voters.iter().all(|id| nodes.contains(id)) {
-                groups.insert(name.clone(), group.clone());
+                misplaced.insert(name.clone(), group.clone());
             }
         }
-        for (name, mut group) in groups {
+
+        for (name, mut group) in misplaced {
             group.voters.retain(|id| nodes.contains(id));
-            load.fill(&mut group.voters);
+            load.add_voters(&mut group.voters);
             self.catalog.groups.set([name], group);
         }
+
         for name in &self.vhosts {
             if self.catalog.groups.get([name]).is_none() {
                 let mut entry = self.catalog.cluster_entry();
                 let id = entry.next_group;
-                let voters = load.found();
-                let founders = voters.clone();
+                let voters = load.choose_founders();
                 let group = Group {
                     id,
-                    founders,
+                    founders: voters.clone(),
                     voters,
                 };
                 self.catalog.groups.set([name.clone()], group);
@@ -56,11 +59,11 @@ impl CatalogDraft<'_> {
 
 impl<'a> Load<'a> {
     fn new(view: &'a View, nodes: &[NodeId]) -> Self {
-        let none: BTreeMap<NodeId, usize> = nodes.iter().map(|id| (*id, 0)).collect();
+        let zero_counts: BTreeMap<NodeId, usize> = nodes.iter().map(|id| (*id, 0)).collect();
         Self {
             view,
-            leaders: none.clone(),
-            replicas: none,
+            leaders: zero_counts.clone(),
+            replicas: zero_counts,
         }
     }
 
@@ -78,26 +81,27 @@ impl<'a> Load<'a> {
     }
 
     /// The voters of a new group, beginning with the live node that leads the fewest.
-    fn found(&mut self) -> Vec<NodeId> {
-        let mut voters = Vec::from_iter(take_least(&mut self.leaders, self.view, &[]));
+    fn choose_founders(&mut self) -> Vec<NodeId> {
+        let mut voters = Vec::from_iter(assign_least_loaded(&mut self.leaders, self.view, &[]));
         for voter in &voters {
             self.replicas.entry(*voter).and_modify(|count| *count += 1);
         }
-        self.fill(&mut voters);
+        self.add_voters(&mut voters);
         voters
     }
 
-    fn fill(&mut self, voters: &mut Vec<NodeId>) {
+    fn add_voters(&mut self, voters: &mut Vec<NodeId>) {
         while voters.len() < VHOST_VOTERS
-            && let Some(node) = take_least(&mut self.replicas, self.view, voters)
+            && let Some(node) = assign_least_loaded(&mut self.replicas, self.view, voters)
         {
             voters.push(node);
         }
     }
 }
 
-/// Counts one more for the node that has the fewest, preferring live ones without an alarm.
-fn take_least(
+/// Chooses the node with the lowest count, and increments that count. Live nodes without an alarm
+/// are preferred.
+fn assign_least_loaded(
     counts: &mut BTreeMap<NodeId, usize>,
     view: &View,
     except: &[NodeId],

@@ -14,35 +14,41 @@ const RECORDS_MAX: u64 = 1000;
 const RECORDS_ON_FULL_DISK_MAX: usize = 4;
 /// The approximate journal space for a record and the eviction that it causes.
 const RECORD_BYTES: usize = 512;
+/// Space is reserved for this many records more than are stored.
+const SPARE_RECORDS: usize = 8;
 
 /// Adds the records of `changed` to `catalog`, and their facts to `facts`. On a full disk, returns
 /// the size of those facts, which must not make the change too large for the reserve.
 pub(super) fn record_changes(
     node: &Node,
-    by: &Actor,
-    (before, changed): (&Catalog, &Catalog),
-    (catalog, facts): (&mut Catalog, &mut Vec<Fact>),
+    actor: &Actor,
+    before: &Catalog,
+    changed: &Catalog,
+    catalog: &mut Catalog,
+    facts: &mut Vec<Fact>,
 ) -> usize {
-    if by.protocol.is_none() || !node.is_auditing() {
+    if actor.protocol.is_none() || !node.is_auditing() {
         return 0;
     }
     let records_max = node.settings.audit_records_max;
-    // One change leaves half of a share to the earlier ones.
+
+    // One change may use only half of the limit, so that it does not evict all earlier records.
     let limit = RECORDS_MAX.min(records_max.div_ceil(2));
-    let (mut records, count) = list_records(by, before, changed, limit);
-    let bytes = (records.len() + 8) * RECORD_BYTES;
+    let (mut records, count) = list_records(actor, before, changed, limit);
+    let bytes = (records.len() + SPARE_RECORDS) * RECORD_BYTES;
     let is_full = count > 0 && !node.journal.make_room(bytes as u64);
     if is_full {
         records.truncate(RECORDS_ON_FULL_DISK_MAX);
     }
+
     let omitted = count - records.len() as u64;
-    if let Some(mut summary) = by
-        .record("audit.omitted", None, b"")
-        .filter(|_| omitted > 0)
+    if omitted > 0
+        && let Some(mut summary) = actor.record("audit.omitted", None, b"")
     {
         summary.add_detail("changes", omitted);
         records.push(summary);
     }
+
     let evictions_max = if is_full { records.len() } else { usize::MAX };
     for record in records {
         catalog.audit.append(record);
@@ -59,15 +65,21 @@ pub(super) fn record_changes(
 }
 
 /// The records of the first `limit` changes, and the number of all changes.
-fn list_records(by: &Actor, before: &Catalog, changed: &Catalog, limit: u64) -> (Vec<Record>, u64) {
+fn list_records(
+    actor: &Actor,
+    before: &Catalog,
+    changed: &Catalog,
+    limit: u64,
+) -> (Vec<Record>, u64) {
     let mut records = Vec::new();
     let mut count = 0;
     let mut add = |action: &'static str, fields: &[Field<'_>]| {
         count += 1;
         if count <= limit {
-            records.extend(record_of(by, action, fields));
+            records.extend(record_of(actor, action, fields));
         }
     };
+
     // In a cluster, a virtual host from the settings may have a group and no entry.
     for ([name], group) in changed.groups.changes() {
         if group.is_none() && before.vhosts.get([name]).is_none() {
@@ -81,7 +93,7 @@ fn list_records(by: &Actor, before: &Catalog, changed: &Catalog, limit: u64) -> 
     (records, count)
 }
 
-fn record_of(by: &Actor, action: &str, fields: &[Field<'_>]) -> Option<Record> {
+fn record_of(actor: &Actor, action: &str, fields: &[Field<'_>]) -> Option<Record> {
     let text = |wanted: &str| {
         let field = fields.iter().find(|(name, _)| *name == wanted);
         field.map(|(_, value)| value.text())
@@ -89,7 +101,7 @@ fn record_of(by: &Actor, action: &str, fields: &[Field<'_>]) -> Option<Record> {
     let object = text("name").or_else(|| text("user"))?;
     let vhost = text("vhost").or_else(|| action.starts_with("vhost.").then(|| object.clone()));
     let vhost = vhost.as_deref().map(str::as_bytes);
-    let mut record = by.record(action, vhost, object.as_bytes())?;
+    let mut record = actor.record(action, vhost, object.as_bytes())?;
     for (name, value) in fields {
         if !["name", "user", "vhost"].contains(name) {
             record.add_detail(name, value.text());

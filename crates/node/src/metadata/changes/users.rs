@@ -28,6 +28,7 @@ impl CatalogDraft<'_> {
         if before.is_some_and(|before| before.password() == password && before.tags() == tags) {
             return Ok(false);
         }
+
         let is_new = before.is_none();
         self.check_changeable(name)?;
         if is_new {
@@ -35,13 +36,12 @@ impl CatalogDraft<'_> {
             // Clear entries left by a user of the same name who was removed from the settings.
             self.forget_user(name);
         }
-        let same = self
-            .catalog
-            .users
-            .get([name])
-            .filter(|before| before.password == password);
-        let [fresh @ .., _, _, _, _, _, _, _, _] = entropy().to_le_bytes();
-        let serial = same.map_or(fresh, |same| same.serial);
+
+        let fresh_serial = random_serial();
+        let serial = match self.catalog.users.get([name]) {
+            Some(before) if before.password == password => before.serial,
+            _ => fresh_serial,
+        };
         self.catalog.users.set(
             [user],
             User {
@@ -56,15 +56,15 @@ impl CatalogDraft<'_> {
     /// Checks a new password against `password_bytes_min` and `password_pattern`. The texts are
     /// RabbitMQ's.
     pub fn check_password(&self, password: &str) -> Result<(), String> {
-        let least = self.settings.password_bytes_min;
+        let bytes_min = self.settings.password_bytes_min;
         let pattern = &self.settings.password_pattern;
-        if password.len() < least {
-            return Err(format!("minimum required password length is {least}"));
+        if password.len() < bytes_min {
+            return Err(format!("minimum required password length is {bytes_min}"));
         }
         if !pattern.is_empty() && !Pattern::stored(pattern.as_bytes()).is_match(password.as_bytes())
         {
-            let what = "provided password does not match the validator regular expression";
-            return Err(what.to_owned());
+            let reason = "provided password does not match the validator regular expression";
+            return Err(reason.to_owned());
         }
         Ok(())
     }
@@ -80,8 +80,8 @@ impl CatalogDraft<'_> {
         Ok(())
     }
 
-    /// Gives this change's deletions a number above all earlier ones. The time keeps it so after a
-    /// forced recovery from an older catalog.
+    /// Gives this change's deletions a number above all earlier ones. The number is at least the
+    /// current time, so that it also grows after a forced recovery from an older catalog.
     pub(super) fn number_deleted_users(&mut self, now_ms: u64) {
         let users: Vec<Name> = self
             .catalog
@@ -92,10 +92,11 @@ impl CatalogDraft<'_> {
         if users.is_empty() {
             return;
         }
+
         let deleted = &mut self.catalog.deleted_users;
         let mut earlier: Vec<_> = deleted
             .iter()
-            .map(|([user], at)| (*at, user.clone()))
+            .map(|([user], number)| (*number, user.clone()))
             .collect();
         earlier.sort_unstable();
         let number = earlier.last().map_or(0, |(last, _)| last + 1).max(now_ms);
@@ -147,17 +148,18 @@ impl CatalogDraft<'_> {
 
     pub fn clear_permission(&mut self, user: &str, vhost: &str) -> Result<(), ChangeError> {
         let key = [self.user(user)?, self.vhost(vhost)?];
-        let has_one = |draft: &Self| {
+        let has_permission = |draft: &Self| {
             draft
                 .directory()
                 .permission(user.as_bytes(), vhost.as_bytes())
                 .is_some()
         };
-        if !has_one(self) {
+        if !has_permission(self) {
             return Err(ChangeError::Absent);
         }
         self.catalog.permissions.remove([user, vhost]);
-        if has_one(self) {
+        // An implicit permission remains, unless an empty entry revokes it.
+        if has_permission(self) {
             self.catalog.permissions.set(key, None);
         }
         Ok(())
@@ -204,9 +206,14 @@ impl CatalogDraft<'_> {
     }
 
     fn user(&self, name: &str) -> Result<Name, ChangeError> {
-        let account = self.directory().account(name.as_bytes());
-        account
-            .map(|_| Name::cut(name.as_bytes()))
-            .ok_or_else(|| ChangeError::NoUser(name.to_owned()))
+        match self.directory().account(name.as_bytes()) {
+            Some(_) => Ok(Name::cut(name.as_bytes())),
+            None => Err(ChangeError::NoUser(name.to_owned())),
+        }
     }
+}
+
+fn random_serial() -> [u8; 8] {
+    let bytes = entropy().to_le_bytes();
+    bytes.first_chunk().copied().unwrap_or_default()
 }

@@ -55,19 +55,19 @@ impl CatalogDraft<'_> {
         Ok(true)
     }
 
-    pub fn describe_vhost(&mut self, name: &str, said: &Description) -> Result<(), ChangeError> {
-        if let Some(kind) = &said.default_queue_type {
+    pub fn describe_vhost(&mut self, name: &str, update: &Description) -> Result<(), ChangeError> {
+        if let Some(kind) = &update.default_queue_type {
             self.set_default_queue_type(name, kind)?;
         }
         self.change_vhost(name, |vhost| {
-            if let Some(description) = &said.description {
+            if let Some(description) = &update.description {
                 vhost.description.clone_from(description);
             }
-            if let Some(tags) = &said.tags {
+            if let Some(tags) = &update.tags {
                 vhost.tags = tags.names();
             }
-            vhost.tracing = said.tracing.unwrap_or(vhost.tracing);
-            vhost.protected_from_deletion = said
+            vhost.tracing = update.tracing.unwrap_or(vhost.tracing);
+            vhost.protected_from_deletion = update
                 .protected_from_deletion
                 .unwrap_or(vhost.protected_from_deletion);
         })
@@ -96,9 +96,10 @@ impl CatalogDraft<'_> {
         value: &Value,
     ) -> Result<(), ChangeError> {
         if component == VHOST_LIMITS {
-            let limits = Limits::deserialize(value).map_err(|why| format!("value: {why}"))?;
+            let limits = Limits::deserialize(value).map_err(|error| format!("value: {error}"))?;
             return self.change_vhost(vhost, |vhost| vhost.limits = limits);
         }
+
         let key = [
             self.vhost(vhost)?,
             name_of("component", component)?,
@@ -123,12 +124,12 @@ impl CatalogDraft<'_> {
         let Some(limit) = limit.and_then(|(_, limit)| limit.parse::<usize>().ok()) else {
             return Ok(());
         };
-        let own = self
+        let existing = self
             .catalog
             .parameters
             .iter()
-            .filter(|([_, own, _], _)| own.as_bytes() == component.as_bytes());
-        if own.count() >= limit {
+            .filter(|([_, kind, _], _)| kind.as_bytes() == component.as_bytes());
+        if existing.count() >= limit {
             return Err(format!("component {component} is limited to {limit}"));
         }
         Ok(())
@@ -160,22 +161,29 @@ impl CatalogDraft<'_> {
 ///
 /// The contents are deleted first, so a crash may leave it empty, but never leaves its messages
 /// without the permissions that protected them.
-pub fn delete_vhost(node: &Node, by: &Actor, name: &str) -> Result<(), ChangeError> {
-    let turn = CatalogLock::take(node, by);
-    let mut draft = turn.draft();
-    turn.check_granted()?;
+pub fn delete_vhost(node: &Node, actor: &Actor, name: &str) -> Result<(), ChangeError> {
+    let lock = CatalogLock::take(node, actor);
+    let mut draft = lock.draft();
+    lock.check_granted()?;
     let key = draft.vhost(name).map_err(|_| ChangeError::Absent)?;
     if draft.catalog.vhost(name.as_bytes()).protected_from_deletion {
         return Err(ChangeError::Protected(name.to_owned()));
     }
+
     // In a cluster the settings only seed the catalog.
-    if node.cluster.is_none() && node.settings.virtual_hosts.iter().any(|one| one == name) {
+    if node.cluster.is_none()
+        && node
+            .settings
+            .virtual_hosts
+            .iter()
+            .any(|listed| listed == name)
+    {
         return Err(format!(
             "the setting virtual_hosts lists {name:?}: remove it there and restart first"
         )
         .into());
     }
-    turn.check_room(0)?;
+    lock.check_room(0)?;
     if node.cluster.is_some() {
         // Each node retires its replica when the group leaves the catalog.
         draft.vhosts.remove(&key);
@@ -185,8 +193,9 @@ pub fn delete_vhost(node: &Node, by: &Actor, name: &str) -> Result<(), ChangeErr
             draft.catalog.deleted_collections.set([key.clone()], ());
         }
         draft.forget_vhost(&key);
-        return turn.commit(draft);
+        return lock.commit(draft);
     }
+
     let shard = node.shards.get(key.as_bytes()).ok_or(ChangeError::Absent)?;
     // A schema outlives its last collection, while a SQLite file does not.
     if !shard.inspect(Shard::backlogs).is_empty() || !node.settings.ingest_url.is_empty() {
@@ -195,10 +204,10 @@ pub fn delete_vhost(node: &Node, by: &Actor, name: &str) -> Result<(), ChangeErr
             .catalog
             .deleted_collections
             .set([shard.name.clone()], ());
-        turn.commit(draft)?;
-        draft = turn.draft();
+        lock.commit(draft)?;
+        draft = lock.draft();
     }
     node.shards.delete(node, &shard);
     draft.forget_vhost(&shard.name);
-    turn.commit(draft)
+    lock.commit(draft)
 }

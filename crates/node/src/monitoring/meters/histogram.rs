@@ -39,12 +39,12 @@ pub struct Histogram {
 impl Histogram {
     #[inline]
     pub(crate) fn observe(&mut self, scale: &Scale, value: u64, times: u64) {
-        let place = scale
+        let bucket = scale
             .bounds
             .iter()
             .take_while(|bound| **bound < value)
             .count();
-        if let Some(count) = self.counts.get_mut(place) {
+        if let Some(count) = self.counts.get_mut(bucket) {
             *count += times;
         }
         self.sum = self.sum.wrapping_add(value.wrapping_mul(times));
@@ -53,8 +53,8 @@ impl Histogram {
 
 impl std::ops::AddAssign for Histogram {
     fn add_assign(&mut self, other: Self) {
-        for (count, more) in self.counts.iter_mut().zip(other.counts) {
-            *count += more;
+        for (count, other_count) in self.counts.iter_mut().zip(other.counts) {
+            *count += other_count;
         }
         self.sum = self.sum.wrapping_add(other.sum);
     }

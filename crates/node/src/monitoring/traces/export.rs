@@ -13,21 +13,33 @@ use super::text;
 const STEPS_MAX: usize = 16_384;
 /// How long a confirm's span waits for the commit before it is dropped.
 const COMMIT_WAIT_MS: u64 = 30_000;
+const WARNING_INTERVAL_MS: u64 = 60_000;
 
 #[derive(Default)]
 pub(super) struct Exporter {
-    steps: Vec<(Name, Arc<Envelope>, Step)>,
+    steps: Vec<PendingStep>,
     dropped: u64,
     logged_ms: u64,
+}
+
+/// A step that is not exported yet.
+struct PendingStep {
+    vhost: Name,
+    envelope: Arc<Envelope>,
+    step: Step,
 }
 
 impl Exporter {
     pub(super) fn add(&mut self, vhost: &Name, exported: Exported) {
         let room = STEPS_MAX.saturating_sub(self.steps.len());
         self.dropped += exported.dropped + exported.steps.len().saturating_sub(room) as u64;
-        let steps = exported.steps.into_iter().take(room);
-        self.steps
-            .extend(steps.map(|(envelope, step)| (vhost.clone(), envelope, step)));
+        for (envelope, step) in exported.steps.into_iter().take(room) {
+            self.steps.push(PendingStep {
+                vhost: vhost.clone(),
+                envelope,
+                step,
+            });
+        }
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -38,18 +50,21 @@ impl Exporter {
     pub(super) fn send(&mut self) {
         let now = clock::system_ms();
         let mut ready = Vec::new();
-        for (vhost, envelope, step) in std::mem::take(&mut self.steps) {
-            match text::time(&step) {
-                Some(end) => ready.extend(span(&vhost, &envelope, &step, end)),
-                None if now > step.at + COMMIT_WAIT_MS => self.dropped += 1,
-                None => self.steps.push((vhost, envelope, step)),
+        for pending in std::mem::take(&mut self.steps) {
+            match text::time(&pending.step) {
+                Some(end) => {
+                    ready.extend(span(&pending.vhost, &pending.envelope, &pending.step, end));
+                }
+                None if now > pending.step.at + COMMIT_WAIT_MS => self.dropped += 1,
+                None => self.steps.push(pending),
             }
         }
+
         let count = ready.len() as u64;
         if count > 0 && !spans::export(ready) {
             self.dropped += count;
         }
-        if self.dropped > 0 && now >= self.logged_ms + 60_000 {
+        if self.dropped > 0 && now >= self.logged_ms + WARNING_INTERVAL_MS {
             log::warn(
                 "spans of traced messages were dropped: trace fewer messages, or check trace_otlp_url",
                 &[("count", &self.dropped)],
@@ -60,6 +75,7 @@ impl Exporter {
     }
 }
 
+/// Builds the span of a step. Returns `None` if the message has no parent span.
 fn span(vhost: &Name, envelope: &Envelope, step: &Step, end: u64) -> Option<Span> {
     let (trace_id, parent_id) = envelope.parent?;
     let properties = Properties::of_stored(&envelope.properties);

@@ -16,7 +16,8 @@ pub fn time(step: &Step) -> Option<u64> {
 }
 
 pub fn kind_name(kind: StepKind) -> &'static str {
-    words(kind).0
+    let (name, _) = words(kind);
+    name
 }
 
 /// The kind's name, and the words before its place.
@@ -64,30 +65,35 @@ pub fn place_names(kind: PlaceKind) -> (&'static str, &'static str) {
 
 /// Describes a step in one sentence. Control characters in names are escaped.
 pub fn describe(envelope: &Envelope, step: &Step) -> String {
-    let mut text = words(step.kind).1.to_owned();
+    let (_, opening) = words(step.kind);
+    let mut text = opening.to_owned();
     if let Some(place) = &step.place {
-        let _ = write!(text, " {} '{}'", place_names(place.kind).1, place.name);
+        let (_, noun) = place_names(place.kind);
+        let _ = write!(text, " {noun} '{}'", place.name);
     } else if step.kind == StepKind::Published {
         text += &destination(envelope);
     } else if let Some(start) = [" by", " from", " in"]
         .iter()
         .find_map(|end| text.strip_suffix(end))
     {
+        // No place follows, so the preposition is removed.
         text.truncate(start.len());
     }
+
     let is_delivery = matches!(step.kind, StepKind::Delivered | StepKind::Redelivered);
     if let Some(client) = &step.client {
         text += if is_delivery { " to " } else { " by " };
         if let Detail::Consumer(tag) = &step.detail {
             let _ = write!(text, "consumer '{tag}' of ");
         }
-        text += &who(client);
+        text += &describe_client(client);
     }
+
     match &step.detail {
         Detail::None | Detail::Consumer(_) => text,
         Detail::Reason(reason) => format!("{text}: {reason}"),
         Detail::DueAt(at) => format!("{text} until {}", timestamp(*at)),
-        Detail::Bindings(bindings) => format!("{text} {}", list(bindings)),
+        Detail::Bindings(bindings) => format!("{text} {}", describe_bindings(bindings)),
         Detail::Commit(time) if time.get().is_some() => format!("{text} after the commit"),
         Detail::Commit(_) => "The confirm waits for the commit".to_owned(),
     }
@@ -111,26 +117,25 @@ fn exchange(name: &Name) -> String {
     format!("exchange '{name}'")
 }
 
-fn who(client: &Client) -> String {
+fn describe_client(client: &Client) -> String {
     let user = &client.user;
     let Some(peer) = client.peer.get() else {
         return format!("user '{user}' (HTTP API or link)");
     };
-    let name = peer
-        .client_name
-        .as_ref()
-        .map(|name| format!(", '{}'", Escaped(name.as_bytes())));
+    let name = match &peer.client_name {
+        Some(name) => format!(", '{}'", Escaped(name.as_bytes())),
+        None => String::new(),
+    };
     let protocol = peer.protocol;
-    let name = name.unwrap_or_default();
     format!("user '{user}' ({protocol}, {}{name})", peer.connection)
 }
 
-fn list(bindings: &Bindings) -> String {
-    let mut all: Vec<_> = bindings.listed.iter().map(binding).collect();
+fn describe_bindings(bindings: &Bindings) -> String {
+    let mut parts: Vec<_> = bindings.listed.iter().map(binding).collect();
     if bindings.omitted > 0 {
-        all.push(format!("{} bindings that are not listed", bindings.omitted));
+        parts.push(format!("{} bindings that are not listed", bindings.omitted));
     }
-    all.join("; ")
+    parts.join("; ")
 }
 
 fn binding(binding: &Binding) -> String {

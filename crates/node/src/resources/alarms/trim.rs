@@ -8,12 +8,14 @@ use menzil_base::host::resources;
 
 /// Decides when to trim the heap.
 pub(crate) struct Trimmer {
-    /// No trim before this time.
+    /// The earliest time for the next trim.
     due: Instant,
-    /// The same for a trim that may prevent an alarm.
+    /// The earliest time for a trim that may prevent an alarm.
     urgently_due: Instant,
-    /// When the current period of CPU measurement began, and the CPU ticks until then.
-    period: (Instant, u64),
+    /// When the current period of CPU measurement began.
+    period_start: Instant,
+    /// The CPU ticks that the process had used at `period_start`.
+    period_start_ticks: u64,
 }
 
 impl Trimmer {
@@ -22,7 +24,8 @@ impl Trimmer {
         Self {
             due: now,
             urgently_due: now,
-            period: (now, 0),
+            period_start: now,
+            period_start_ticks: 0,
         }
     }
 
@@ -32,7 +35,7 @@ impl Trimmer {
         let resident = || resources::resident_bytes().unwrap_or_default();
         let used = resident();
         let began = Instant::now();
-        let is_wanted = used > near_bytes || used > IDLE_BYTES_MIN && self.was_idle(began);
+        let is_wanted = used > near_bytes || (used > IDLE_BYTES_MIN && self.was_idle(began));
         let due = if alarm_bytes.is_some_and(|limit| used > limit) {
             self.urgently_due
         } else {
@@ -42,6 +45,7 @@ impl Trimmer {
             return used;
         }
         menzil_heap::trim();
+
         // Trimming blocks other threads' allocations, so it may take at most 2 % of the time.
         self.due = began + TRIM_EVERY.max(began.elapsed() * 50);
         // An alarm blocks all publishers, so preventing one may take 20 %.
@@ -51,13 +55,14 @@ impl Trimmer {
 
     /// True once at the end of each period in which the process used little CPU time.
     fn was_idle(&mut self, now: Instant) -> bool {
-        let (began, ticks_before) = self.period;
-        if now < began + IDLE_PERIOD {
+        if now < self.period_start + IDLE_PERIOD {
             return false;
         }
         let ticks = resources::cpu_ticks().unwrap_or_default();
-        self.period = (now, ticks);
-        ticks.saturating_sub(ticks_before) <= IDLE_TICKS_MAX
+        let used_ticks = ticks.saturating_sub(self.period_start_ticks);
+        self.period_start = now;
+        self.period_start_ticks = ticks;
+        used_ticks <= IDLE_TICKS_MAX
     }
 }
 

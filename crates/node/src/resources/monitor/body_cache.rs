@@ -14,17 +14,20 @@ pub(crate) fn adjust(node: &Node) {
     if pool_bytes == 0 {
         return;
     }
+
     let full_bytes = node.settings.body_cache_bytes.0;
-    let mut users = node.shards.all().count() as u64;
-    if users.saturating_mul(full_bytes) > pool_bytes {
+    let mut cache_count = node.shards.all().count() as u64;
+    if cache_count.saturating_mul(full_bytes) > pool_bytes {
         let shards = node.shards.all();
-        let using = shards.filter(|shard| shard.inspect(Shard::content_bytes) > 0);
+        let caching = shards.filter(|shard| shard.inspect(Shard::content_bytes) > 0);
         // Round to a power of two, so that the limit changes rarely.
-        users = (using.count() as u64).next_power_of_two();
+        cache_count = (caching.count() as u64).next_power_of_two();
     }
-    let cut_bytes = full_bytes.saturating_sub(pool_bytes / users.max(1));
+
+    let cut_bytes = full_bytes.saturating_sub(pool_bytes / cache_count.max(1));
     for shard in node.shards.all() {
-        if shard.cache_cut_bytes.swap(cut_bytes, Ordering::Relaxed) != cut_bytes {
+        let previous = shard.cache_cut_bytes.swap(cut_bytes, Ordering::Relaxed);
+        if previous != cut_bytes {
             let mut batch = shard.batch(node);
             batch.set_content_bytes_max(full_bytes - cut_bytes);
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use menzil_base::log;
 use menzil_journal::Space;
 
-use super::set;
+use super::{AlarmUpdate, update_alarms};
 use crate::driver::Node;
 use crate::resources::alarms::Alarm;
 
@@ -25,11 +25,19 @@ pub(crate) async fn watch(node: Arc<Node>) {
         let full = node.journal.space() == Space::Full;
         let stalled = stall.is_stalled(&node) && !full;
         let fields: &[log::Field<'_>] = &[("data_dir", &node.settings.data_dir.display())];
-        set(
+        update_alarms(
             &node,
             [
-                (Alarm::DiskFull, full, fields),
-                (Alarm::DiskStalled, stalled, fields),
+                AlarmUpdate {
+                    alarm: Alarm::DiskFull,
+                    is_raised: full,
+                    fields,
+                },
+                AlarmUpdate {
+                    alarm: Alarm::DiskStalled,
+                    is_raised: stalled,
+                    fields,
+                },
             ],
         );
     }

@@ -23,7 +23,8 @@ pub(super) struct Uncommitted {
 }
 
 impl Uncommitted {
-    /// Called while the alarm is raised. It ends when `used_bytes` falls to `limit_bytes`.
+    /// Closes stalled connections, the largest first, until `used_bytes` would fall to
+    /// `limit_bytes`. Call it while the alarm is raised.
     pub(super) fn check(&mut self, node: &Node, used_bytes: u64, limit_bytes: u64) {
         if self.surveyed_at.is_some_and(|at| at.elapsed() < GRACE) {
             return;
@@ -32,13 +33,14 @@ impl Uncommitted {
         let mut stalled = self.survey(node);
         let stalled_bytes: u64 = stalled.iter().map(|(_, bytes)| bytes).sum();
         let mut excess_bytes = used_bytes.saturating_sub(limit_bytes);
-        // Otherwise the queues are the cause, and consumers can end the alarm.
-        if stalled_bytes < excess_bytes.max(limit_bytes / SHARE_MIN) {
+
+        // With little stalled input, the queues are the cause, and consumers can end the alarm.
+        if stalled_bytes < excess_bytes.max(limit_bytes / WATERMARK_DIVISOR) {
             return;
         }
         stalled.sort_by_key(|(_, bytes)| Reverse(*bytes));
-        for (link, bytes) in stalled {
-            close(node, &link, bytes);
+        for (connection, bytes) in stalled {
+            close(node, &connection, bytes);
             excess_bytes = excess_bytes.saturating_sub(bytes);
             if excess_bytes == 0 {
                 return;
@@ -48,35 +50,44 @@ impl Uncommitted {
 
     /// The connections that made no progress since the last survey, with the bytes they hold.
     fn survey(&mut self, node: &Node) -> Vec<(Arc<ConnectionHandle>, u64)> {
-        let links: Vec<_> = node.connections.lock().values().cloned().collect();
+        let connections: Vec<_> = node.connections.lock().values().cloned().collect();
         let before = std::mem::take(&mut self.held);
-        let holders = links.into_iter().filter_map(|link| {
-            let bytes = Some(held_bytes(&link)).filter(|bytes| *bytes > 0)?;
-            self.held.insert(link.id, bytes);
-            let progress_bytes = before.get(&link.id)?.abs_diff(bytes);
-            (progress_bytes < PROGRESS_BYTES_MIN).then_some((link, bytes))
-        });
-        holders.collect()
+        let mut stalled = Vec::new();
+        for connection in connections {
+            let bytes = held_bytes(&connection);
+            if bytes == 0 {
+                continue;
+            }
+            self.held.insert(connection.id, bytes);
+            if let Some(bytes_before) = before.get(&connection.id)
+                && bytes_before.abs_diff(bytes) < PROGRESS_BYTES_MIN
+            {
+                stalled.push((connection, bytes));
+            }
+        }
+        stalled
     }
 }
 
-fn held_bytes(link: &ConnectionHandle) -> u64 {
-    let shard = link
-        .shard()
-        .filter(|_| link.flow.publisher.load(Ordering::Relaxed));
-    let transactions = shard.map(|shard| shard.inspect(|shard| shard.transaction_bytes(link.id)));
-    link.assembling_bytes.load(Ordering::Relaxed) + transactions.unwrap_or_default()
+fn held_bytes(connection: &ConnectionHandle) -> u64 {
+    let mut transaction_bytes = 0;
+    if let Some(shard) = connection.shard()
+        && connection.flow.publisher.load(Ordering::Relaxed)
+    {
+        transaction_bytes = shard.inspect(|shard| shard.transaction_bytes(connection.id));
+    }
+    connection.assembling_bytes.load(Ordering::Relaxed) + transaction_bytes
 }
 
-fn close(node: &Node, link: &ConnectionHandle, bytes: u64) {
-    link.close(CLOSE_TEXT);
+fn close(node: &Node, connection: &ConnectionHandle, bytes: u64) {
+    connection.close(CLOSE_TEXT);
     if node.alarms.log_limiter.take(node.clock.uptime_ms()) {
         log::warn(
             "closing a connection whose open transactions or incomplete messages keep memory \
              over memory_high_watermark; none of them was acknowledged",
             &[
-                ("connection", &link.id),
-                ("peer", &link.peer),
+                ("connection", &connection.id),
+                ("peer", &connection.peer),
                 ("bytes", &bytes),
             ],
         );
@@ -90,4 +101,4 @@ const CLOSE_TEXT: &str = "open transactions or incomplete messages keep memory o
 const GRACE: Duration = Duration::from_secs(5);
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
 /// Stalled input is left alone below this fraction of the watermark.
-const SHARE_MIN: u64 = 10;
+const WATERMARK_DIVISOR: u64 = 10;

@@ -10,36 +10,41 @@ use menzil_base::config::Watermark;
 use menzil_base::host::resources;
 use menzil_base::log;
 
-use super::set;
 use super::uncommitted::Uncommitted;
+use super::{AlarmUpdate, update_alarms};
 use crate::driver::Node;
 use crate::resources::alarms::{Alarm, Reading, THROTTLE_BYTES_PER_TICK, Watermarks};
 
 /// Takes a reading, and raises or clears the alarms.
-fn check(marks: &mut Watermarks, node: &Node) {
-    if marks.total_due <= Instant::now() {
-        marks.total_due = Instant::now() + TOTAL_EVERY;
-        let given = Some(node.settings.memory_bytes.0).filter(|bytes| *bytes > 0);
-        marks.memory_total = given.or_else(resources::memory_bytes).unwrap_or_default();
+fn check(watermarks: &mut Watermarks, node: &Node) {
+    if watermarks.total_due <= Instant::now() {
+        watermarks.total_due = Instant::now() + TOTAL_EVERY;
+        watermarks.memory_total = match node.settings.memory_bytes.0 {
+            0 => resources::memory_bytes().unwrap_or_default(),
+            configured => configured,
+        };
     }
+
     let alarms = &node.alarms;
-    let memory_limit = marks.memory.bytes(marks.memory_total);
-    let disk_free_limit = marks.disk.bytes(marks.memory_total);
-    let memory_tight = memory_limit / 5 * 4;
+    let memory_limit = watermarks.memory.bytes(watermarks.memory_total);
+    let disk_free_limit = watermarks.disk.bytes(watermarks.memory_total);
+    // Throttling begins at 80 % of the memory watermark.
+    let memory_near = memory_limit / 5 * 4;
+
     // Disk space is allocated a segment at a time.
-    let disk_tight = disk_free_limit
+    let disk_near = disk_free_limit
         .saturating_add(node.settings.segment_bytes.0)
         .saturating_mul(2);
     let alarm_bytes = (!alarms.is_raised(Alarm::Memory)).then_some(memory_limit);
-    let memory_used = marks
+    let memory_used = watermarks
         .trimmer
-        .resident_bytes(memory_tight - margin(memory_tight, true), alarm_bytes);
+        .resident_bytes(memory_near - margin(memory_near, true), alarm_bytes);
     let free = node.journal.free_bytes();
     let disk_free = free.unwrap_or_default();
     *alarms.reading.lock() = Reading {
         memory_used,
         memory_limit,
-        memory_total: marks.memory_total,
+        memory_total: watermarks.memory_total,
         disk_free,
         disk_free_limit,
     };
@@ -48,18 +53,37 @@ fn check(marks: &mut Watermarks, node: &Node) {
     let is_under = |limit: u64, is_raised| {
         free.is_some_and(|free| free < limit.saturating_add(margin(limit, is_raised)))
     };
-    let of_memory = is_over(memory_limit, alarms.is_raised(Alarm::Memory));
-    let of_disk = is_under(disk_free_limit, alarms.is_raised(Alarm::DiskLow));
-    let used: log::Field<'_> = ("memory_used", &memory_used);
-    let free: log::Field<'_> = ("disk_free", &disk_free);
-    let was_tight = alarms.is_near_limit();
-    let is_tight =
-        is_over(memory_tight, was_tight) || disk_free_limit > 0 && is_under(disk_tight, was_tight);
-    alarms.is_near_limit.store(is_tight, Ordering::Relaxed);
-    match (was_tight, is_tight) {
+
+    let is_memory_high = is_over(memory_limit, alarms.is_raised(Alarm::Memory));
+    let is_disk_low = is_under(disk_free_limit, alarms.is_raised(Alarm::DiskLow));
+    let memory_field: log::Field<'_> = ("memory_used", &memory_used);
+    let disk_field: log::Field<'_> = ("disk_free", &disk_free);
+    let was_near = alarms.is_near_limit();
+    let is_near =
+        is_over(memory_near, was_near) || (disk_free_limit > 0 && is_under(disk_near, was_near));
+    alarms.is_near_limit.store(is_near, Ordering::Relaxed);
+    log_throttling(was_near, is_near, &[memory_field, disk_field]);
+
+    let memory = AlarmUpdate {
+        alarm: Alarm::Memory,
+        is_raised: is_memory_high,
+        fields: &[memory_field, ("limit", &memory_limit)],
+    };
+
+    let disk = AlarmUpdate {
+        alarm: Alarm::DiskLow,
+        is_raised: is_disk_low,
+        fields: &[disk_field, ("limit", &disk_free_limit)],
+    };
+    update_alarms(node, [memory, disk]);
+}
+
+/// Logs the beginning or the end of throttling.
+fn log_throttling(was_near: bool, is_near: bool, fields: &[log::Field<'_>]) {
+    match (was_near, is_near) {
         (false, true) => log::warn(
             "approaching a memory or disk limit: throttling publishers to growing queues",
-            &[used, free],
+            fields,
         ),
         (true, false) => log::info(
             "no longer near a memory or disk limit: throttling ended",
@@ -67,17 +91,6 @@ fn check(marks: &mut Watermarks, node: &Node) {
         ),
         _ => {}
     }
-    set(
-        node,
-        [
-            (Alarm::Memory, of_memory, &[used, ("limit", &memory_limit)]),
-            (
-                Alarm::DiskLow,
-                of_disk,
-                &[free, ("limit", &disk_free_limit)],
-            ),
-        ],
-    );
 }
 
 /// The hysteresis of an alarm: once raised, it clears only 2 % away from its limit.
@@ -92,17 +105,17 @@ pub(crate) fn check_now(node: &Node) {
 
 /// Changes the watermarks until the server stops. They are in effect on return. Blocks the thread.
 pub fn change(node: &Node, memory: Option<Watermark>, disk: Option<Watermark>) {
-    let mut marks = node.alarms.watermarks.lock();
-    marks.memory = memory.unwrap_or(marks.memory);
-    marks.disk = disk.unwrap_or(marks.disk);
+    let mut watermarks = node.alarms.watermarks.lock();
+    watermarks.memory = memory.unwrap_or(watermarks.memory);
+    watermarks.disk = disk.unwrap_or(watermarks.disk);
     log::info(
         "watermarks changed",
         &[
-            ("memory_high_watermark", &marks.memory.to_string()),
-            ("disk_free_limit", &marks.disk.to_string()),
+            ("memory_high_watermark", &watermarks.memory.to_string()),
+            ("disk_free_limit", &watermarks.disk.to_string()),
         ],
     );
-    drop(marks);
+    drop(watermarks);
     adjust(node);
 }
 
@@ -111,19 +124,21 @@ pub fn memory_watermark(node: &Node) -> Watermark {
     node.alarms.watermarks.lock().memory
 }
 
+/// Lets throttled connections publish for another tick, or ends their throttling if no limit is
+/// near.
 fn reduce_charges(node: &Node) {
-    let is_tight = node.alarms.is_near_limit();
-    if !is_tight && !node.alarms.has_throttled.swap(false, Ordering::AcqRel) {
+    let is_near = node.alarms.is_near_limit();
+    if !is_near && !node.alarms.has_throttled.swap(false, Ordering::AcqRel) {
         return;
     }
-    let bytes = if is_tight {
+    let bytes = if is_near {
         THROTTLE_BYTES_PER_TICK
     } else {
         u64::MAX
     };
-    for link in node.connections.lock().values() {
-        if link.flow.reduce_charge(bytes) {
-            link.wake.notify_one();
+    for connection in node.connections.lock().values() {
+        if connection.flow.reduce_charge(bytes) {
+            connection.wake.notify_one();
         }
     }
 }
@@ -135,18 +150,22 @@ const TOTAL_EVERY: Duration = Duration::from_secs(10);
 pub(crate) async fn watch(node: Arc<Node>) {
     let mut uncommitted = Uncommitted::default();
     while let Some(_round) = node.next_round(CHECK_INTERVAL).await {
-        let own = Arc::clone(&node);
+        let task_node = Arc::clone(&node);
         let round = tokio::task::spawn_blocking(move || {
-            adjust(&own);
-            if !own.alarms.is_raised(Alarm::Memory) {
+            adjust(&task_node);
+            if !task_node.alarms.is_raised(Alarm::Memory) {
                 return Uncommitted::default();
             }
             let Reading {
                 memory_used,
                 memory_limit,
                 ..
-            } = own.alarms.reading();
-            uncommitted.check(&own, memory_used, memory_limit - margin(memory_limit, true));
+            } = task_node.alarms.reading();
+            uncommitted.check(
+                &task_node,
+                memory_used,
+                memory_limit - margin(memory_limit, true),
+            );
             uncommitted
         });
         // A round that panics has logged it, and the next one may succeed.

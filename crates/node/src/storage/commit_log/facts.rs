@@ -24,7 +24,9 @@ impl CommitLog {
         marks: &'a CommitMarks,
         last: Option<FactIndex>,
     ) -> Result<FactReader<'a>, NotLeader> {
-        if let Some(last) = last.filter(|_| marks.leadership().is_some()) {
+        if let Some(last) = last
+            && marks.leadership().is_some()
+        {
             self.committed_blocking(marks, last.0)?;
         }
         Ok(FactReader {
@@ -43,14 +45,14 @@ impl FactReader<'_> {
             .payload(self.shard, self.marks.locate(fact))
     }
 
-    /// Calls `each` once for every fact, with its position in `facts`, which must be ascending.
+    /// Calls `visit` once for every fact, with its position in `facts`, which must be ascending.
     pub fn read_each(
         self,
         facts: impl IntoIterator<Item = FactIndex>,
-        each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
+        visit: &mut impl FnMut(usize, Result<&[u8], ReadError>),
     ) {
         let records = facts.into_iter().map(|fact| self.marks.locate(fact));
-        self.log.journal.visit_payloads(self.shard, records, each);
+        self.log.journal.visit_payloads(self.shard, records, visit);
     }
 
     /// As [`FactReader::prefetch_after`], for a stream.

@@ -48,7 +48,7 @@ impl CommitMarks {
         }
     }
 
-    /// `None` on a single node.
+    /// The period of leadership that the indexes belong to, or `None` on a single node.
     #[inline]
     pub fn leadership(&self) -> Option<&Arc<Leadership>> {
         match self {
@@ -59,7 +59,8 @@ impl CommitMarks {
 
     /// Whether nothing more will be committed.
     pub fn is_over(&self) -> bool {
-        self.leadership().is_some_and(|one| one.is_over())
+        self.leadership()
+            .is_some_and(|leadership| leadership.is_over())
     }
 
     /// Whether a wait for that index has ended, and how.
@@ -73,13 +74,16 @@ impl CommitMarks {
 
     /// An index whose commit covers everything so far, and proves that this node still leads.
     pub(crate) fn sync_index(&self) -> u64 {
-        self.leadership()
-            .map_or_else(|| self.appended(), |one| one.sync())
+        match self {
+            Self::Journal(marks) => marks.appended(),
+            Self::Leader(leadership) => leadership.sync(),
+        }
     }
 
     #[inline]
     pub(crate) fn barrier(&self) -> Barrier {
-        self.leadership().map_or(Barrier::NONE, |one| one.barrier())
+        self.leadership()
+            .map_or(Barrier::NONE, |leadership| leadership.barrier())
     }
 
     /// The index of a fact's record in this node's journal. In a cluster the fact must be committed.

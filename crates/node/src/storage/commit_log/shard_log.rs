@@ -50,7 +50,7 @@ impl<'a> ShardLog<'a> {
         }
     }
 
-    /// `None` on a single node.
+    /// Returns the group's next entry, or `None` on a single node.
     #[inline]
     pub(crate) fn proposal(&mut self) -> Option<&mut Proposal<'a>> {
         let leadership = self.marks.leadership()?;
@@ -171,6 +171,7 @@ impl Log for ShardLog<'_> {
             bytes +=
                 leadership.buffered_bytes() + self.proposal.as_ref().map_or(0, Proposal::bytes);
         }
+
         let uncounted = self
             .batch
             .borrow()
@@ -205,9 +206,10 @@ impl Log for ShardLog<'_> {
             return false;
         }
         let bytes = bytes + OBJECT_BYTES;
-        self.journal.admit_checkpoint_bytes(bytes) || {
-            self.hand_over();
-            self.journal.grow_checkpoint_reserve(bytes)
+        if self.journal.admit_checkpoint_bytes(bytes) {
+            return true;
         }
+        self.hand_over();
+        self.journal.grow_checkpoint_reserve(bytes)
     }
 }

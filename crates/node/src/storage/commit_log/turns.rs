@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use menzil_model::ConnectionId;
 use parking_lot::Mutex;
 
-/// What the limits of all clients depend on. The values are estimates, and need no lock.
+/// The state from which the limits of all clients are derived. The values are estimates, and need
+/// no lock.
 pub(crate) struct Turns {
     created: Instant,
     /// The last client other than a bulk publisher that waited for a commit.
@@ -34,11 +35,17 @@ pub struct Turn {
 
 #[derive(Default)]
 struct Backlog {
-    /// The last index and the size of each run of facts, oldest first.
-    runs: VecDeque<(u64, u64)>,
+    /// The uncommitted runs, oldest first.
+    runs: VecDeque<Run>,
     bytes: u64,
     /// Until when the client counts as a bulk publisher.
     bulk_until_ms: u64,
+}
+
+/// Consecutive facts of one client.
+struct Run {
+    last_index: u64,
+    bytes: u64,
 }
 
 /// What one batch of a client's commands has appended.
@@ -93,13 +100,13 @@ impl Turns {
         let is_shared = now_ms < self.quiet_until_ms.load(Relaxed)
             && self.quiet_client.load(Relaxed) != batch.connection.0;
         let is_over = is_shared || backlog.bytes / ALONE_FACTOR >= shared_bytes;
+
         // The next large message is read while the last one is written.
-        if let Some((oldest, _)) = backlog
-            .runs
-            .front()
-            .filter(|_| is_over && backlog.runs.len() > 1)
+        if is_over
+            && backlog.runs.len() > 1
+            && let Some(oldest) = backlog.runs.front()
         {
-            turn.awaited.store(*oldest, Relaxed);
+            turn.awaited.store(oldest.last_index, Relaxed);
         }
     }
 
@@ -107,6 +114,7 @@ impl Turns {
     /// distant majority does not limit the rate of a bulk publisher.
     fn shared_bytes_max(&self) -> u64 {
         let micros = self.fastest_commit_micros.load(Relaxed);
+        // Before the first commit the product overflows, and the minimum applies.
         let bytes = micros.checked_mul(BYTES_PER_MICROSECOND);
         bytes.unwrap_or(0).max(SHARED_BYTES_MIN)
     }
@@ -126,11 +134,10 @@ impl Turn {
         if index == 0 {
             return;
         }
-        if tokio::time::timeout(WAIT_MAX, committed(index))
+        let has_timed_out = tokio::time::timeout(WAIT_MAX, committed(index))
             .await
-            .is_err()
-            && let Some(backlog) = &mut *self.backlog.lock()
-        {
+            .is_err();
+        if has_timed_out && let Some(backlog) = &mut *self.backlog.lock() {
             backlog.runs.clear();
             backlog.bytes = 0;
         }
@@ -140,16 +147,27 @@ impl Turn {
 
 impl Backlog {
     fn add(&mut self, batch: Appended) {
-        while let Some((_, bytes)) = self.runs.pop_front_if(|run| run.0 <= batch.committed) {
-            self.bytes -= bytes;
+        while let Some(run) = self
+            .runs
+            .pop_front_if(|run| run.last_index <= batch.committed)
+        {
+            self.bytes -= run.bytes;
         }
         self.bytes += batch.bytes;
+        let new_run = Run {
+            last_index: batch.index,
+            bytes: batch.bytes,
+        };
+
         match self.runs.back_mut() {
-            Some(run) if run.1 < RUN_BYTES_MIN => *run = (batch.index, run.1 + batch.bytes),
-            Some(_) => self.runs.push_back((batch.index, batch.bytes)),
+            Some(run) if run.bytes < RUN_BYTES_MIN => {
+                run.last_index = batch.index;
+                run.bytes += batch.bytes;
+            }
+            Some(_) => self.runs.push_back(new_run),
             None => {
                 self.runs.shrink_to(RUNS_KEPT);
-                self.runs.push_back((batch.index, batch.bytes));
+                self.runs.push_back(new_run);
             }
         }
     }

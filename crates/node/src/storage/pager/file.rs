@@ -35,7 +35,7 @@ pub(super) struct Address {
 impl Address {
     pub(super) fn of(origin: Origin) -> Self {
         Self {
-            file: origin.index >> OFFSET_BITS & FILE_MASK,
+            file: (origin.index >> OFFSET_BITS) & FILE_MASK,
             offset: origin.index & ((1 << OFFSET_BITS) - 1),
             bytes: origin.part,
         }
@@ -43,7 +43,7 @@ impl Address {
 
     pub(super) fn origin(self) -> Origin {
         Origin {
-            index: PAGED | self.file << OFFSET_BITS | self.offset,
+            index: PAGED | (self.file << OFFSET_BITS) | self.offset,
             part: self.bytes,
         }
     }
@@ -115,17 +115,18 @@ impl PagingFile {
 
     /// Reserves space for a message, with one reference.
     pub(super) fn append(&mut self, file: u64, message: &Arc<Message>, bytes: u32) -> Address {
-        let offset = self.end;
         let address = Address {
             file,
-            offset,
+            offset: self.end,
             bytes,
         };
         self.end = address.end();
         let blocks = address.blocks();
         self.references.resize(blocks.end, 0);
         for count in self.references.get_mut(blocks).unwrap_or_default() {
-            self.used_blocks += u64::from(*count == 0);
+            if *count == 0 {
+                self.used_blocks += 1;
+            }
             *count += 1;
         }
         self.pending.push_back((address, Arc::clone(message)));
@@ -141,12 +142,14 @@ impl PagingFile {
 
     /// Adds a reference to a record. False if it is gone.
     pub(super) fn retain(&mut self, address: Address) -> bool {
-        let is_kept = self.is_kept(address);
+        if !self.is_kept(address) {
+            return false;
+        }
         let counts = self.references.get_mut(address.blocks());
-        for count in counts.filter(|_| is_kept).unwrap_or_default() {
+        for count in counts.unwrap_or_default() {
             *count += 1;
         }
-        is_kept
+        true
     }
 
     /// Removes a reference to a record. Returns the bytes that this frees.
@@ -161,6 +164,7 @@ impl PagingFile {
             let start = block * BLOCK_BYTES;
             let end = (block + 1) * BLOCK_BYTES;
             self.used_blocks -= 1;
+            // A freed block is never used again, so later records start after it.
             self.end = self.end.max(end);
             match self.holes.last_mut() {
                 Some(hole) if hole.end == start => hole.end = end,
@@ -176,10 +180,10 @@ impl PagingFile {
 
     /// The message of a record that is not written yet.
     pub(super) fn unwritten(&self, address: Address) -> Option<&Arc<Message>> {
-        let at = self
+        let position = self
             .pending
             .binary_search_by_key(&address, |(address, _)| *address);
-        self.pending.get(at.ok()?).map(|(_, message)| message)
+        self.pending.get(position.ok()?).map(|(_, message)| message)
     }
 
     /// The next records to write, about `bytes_max` in size, and the number of pending records that
@@ -203,8 +207,10 @@ impl PagingFile {
 
     /// Removes the first `count` pending records. Returns the memory that this frees.
     pub(super) fn written(&mut self, count: usize) -> u64 {
-        let done = self.pending.drain(..count);
-        let bytes = done.map(|(address, _)| pending_cost(address.bytes)).sum();
+        let written = self.pending.drain(..count);
+        let bytes = written
+            .map(|(address, _)| pending_cost(address.bytes))
+            .sum();
         self.pending_bytes -= bytes;
         if self.pending.is_empty() {
             self.pending = VecDeque::new();

@@ -10,7 +10,7 @@ use menzil_model::Message;
 use menzil_model::fact::Origin;
 
 use super::file::{Address, Handle};
-use super::{Pager, SHARED_BYTES_LEAST, State, record};
+use super::{Pager, SHARED_BYTES_MIN, State, record};
 
 /// A message, or why it cannot be read.
 pub(super) type Read = Result<Arc<Message>, String>;
@@ -20,12 +20,12 @@ pub(crate) type ReadRecord<'a> = dyn Fn() -> io::Result<Bytes> + 'a;
 
 /// The size of a record that is large enough for all its readers to share it.
 pub(crate) fn shared_bytes(origin: Origin) -> Option<u64> {
-    (origin.part >= SHARED_BYTES_LEAST).then_some(origin.part.into())
+    (origin.part >= SHARED_BYTES_MIN).then_some(origin.part.into())
 }
 
 /// A record to read, and its index in the results.
 struct Unread {
-    at: usize,
+    position: usize,
     address: Address,
     handle: Handle,
 }
@@ -43,32 +43,35 @@ impl Pager {
         let mut unread = Vec::new();
         let mut messages = Vec::with_capacity(origins.len());
         let state = self.state.lock();
-        for (at, origin) in origins.iter().enumerate() {
+        for (position, origin) in origins.iter().enumerate() {
             let address = Address::of(*origin);
             let message = state.in_memory(*origin);
-            if let (None, Some(file)) = (&message, state.files.get(&address.file)) {
+            if message.is_none()
+                && let Some(file) = state.files.get(&address.file)
+            {
                 let handle = Arc::clone(&file.handle);
                 unread.push(Unread {
-                    at,
+                    position,
                     address,
                     handle,
                 });
             }
+            // The empty error is a placeholder for the result of the read.
             messages.push(message.ok_or_else(String::new));
         }
         drop(state);
-        unread.sort_unstable_by_key(|one| one.address);
-        for group in unread.chunk_by(|one, next| is_adjacent(one.address, next.address)) {
+        unread.sort_unstable_by_key(|item| item.address);
+        for group in unread.chunk_by(|item, next| is_adjacent(item.address, next.address)) {
             let mut records = match group {
-                [one] if is_large(one.address) => {
-                    share(one.address.origin().index, &|| self.read_group(group))
+                [item] if is_large(item.address) => {
+                    share(item.address.origin().index, &|| self.read_group(group))
                 }
                 _ => self.read_group(group),
             };
-            for one in group {
-                if let Some(result) = messages.get_mut(one.at) {
+            for item in group {
+                if let Some(result) = messages.get_mut(item.position) {
                     *result = match &mut records {
-                        Ok(records) => decode(one.address, records, spare.pop()),
+                        Ok(records) => decode(item.address, records, spare.pop()),
                         Err(error) => Err(format!("a paging file cannot be read: {error}")),
                     };
                 }
@@ -78,12 +81,10 @@ impl Pager {
     }
 
     fn read_group(&self, group: &[Unread]) -> io::Result<Bytes> {
-        let first = group.first();
-        let (file, offset) = first
-            .and_then(|first| Some((first.handle.get()?, first.address.offset)))
-            .ok_or(io::ErrorKind::NotFound)?;
-        let mut bytes = vec![0; group.iter().map(|one| one.address.bytes as usize).sum()];
-        file.read_exact_at(&mut bytes, offset)?;
+        let first = group.first().ok_or(io::ErrorKind::NotFound)?;
+        let file = first.handle.get().ok_or(io::ErrorKind::NotFound)?;
+        let mut bytes = vec![0; group.iter().map(|item| item.address.bytes as usize).sum()];
+        file.read_exact_at(&mut bytes, first.address.offset)?;
         self.read_bytes
             .fetch_add(bytes.len() as u64, Ordering::Relaxed);
         Ok(bytes.into())
@@ -103,20 +104,25 @@ impl State {
         if let Some(message) = self.files.get(&address.file)?.unwritten(address) {
             return Some(Arc::clone(message));
         }
+        if !is_large(address) {
+            return None;
+        }
         self.shared
             .iter()
             .rev()
-            .take_while(|_| is_large(address))
-            .filter(|known| known.origin == origin)
-            .find_map(|known| known.message.upgrade())
+            .filter(|stored| stored.origin == origin)
+            .find_map(|stored| stored.message.upgrade())
     }
 }
 
 fn is_large(address: Address) -> bool {
-    address.bytes >= SHARED_BYTES_LEAST
+    address.bytes >= SHARED_BYTES_MIN
 }
 
 /// Whether two records are read together. A large one is read alone.
-fn is_adjacent(one: Address, next: Address) -> bool {
-    one.file == next.file && one.end() == next.offset && !is_large(one) && !is_large(next)
+fn is_adjacent(previous: Address, next: Address) -> bool {
+    previous.file == next.file
+        && previous.end() == next.offset
+        && !is_large(previous)
+        && !is_large(next)
 }

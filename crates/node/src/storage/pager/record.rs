@@ -51,23 +51,26 @@ pub(super) fn put_piece(out: &mut Vec<u8>, parts: &[&[u8]]) {
 pub(super) fn decode(record: &Bytes, spare: Option<Arc<Message>>) -> Option<Arc<Message>> {
     let mut pieces = Reader::new(record);
     let mut head = Reader::new(piece(&mut pieces)?);
-    let short = [head.u8().ok()?, head.u8().ok()?].map(usize::from);
-    let long = [head.u32().ok()?, head.u32().ok()?].map(|length| length as usize);
-    let [exchange, routing_key] = short.map(|length| head.bytes(length).ok());
-    let [properties, notes] = long.map(|length| head.bytes(length).ok());
-    let exchange = exchange?;
-    let routing_key = routing_key?;
-    let properties = properties?;
-    let notes = notes?;
+    let exchange_length = usize::from(head.u8().ok()?);
+    let routing_key_length = usize::from(head.u8().ok()?);
+    let properties_length = head.u32().ok()? as usize;
+    let notes_length = head.u32().ok()? as usize;
+
+    let exchange = head.bytes(exchange_length).ok()?;
+    let routing_key = head.bytes(routing_key_length).ok()?;
+    let properties = head.bytes(properties_length).ok()?;
+    let notes = head.bytes(notes_length).ok()?;
     let body = head.rest();
     if pieces.is_empty() && notes.is_empty() {
         let message = Message::copied_into(spare, exchange, routing_key, properties, body);
         return Some(message);
     }
+
     let mut chunks = Vec::new();
     while !pieces.is_empty() {
         chunks.push(record.slice_ref(piece(&mut pieces)?));
     }
+
     let message = if chunks.is_empty() {
         Message::copied(exchange, routing_key, properties, body)
     } else {
@@ -84,7 +87,7 @@ fn piece<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     (reader.u32().ok()? == checksum(bytes)).then_some(bytes)
 }
 
-/// Inverted, so that the zeros of a hole are not an empty piece.
+/// Returns the inverted CRC-32C, so that the zeros of a hole are not a valid empty piece.
 fn checksum(bytes: &[u8]) -> u32 {
     !crc_fast::crc32_iscsi(bytes)
 }

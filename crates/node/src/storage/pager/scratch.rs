@@ -2,7 +2,7 @@
 //! disappears however the process ends.
 //!
 //! ```text
-//! place := check:u64be page     in the smallest of 256 B, 512 B, … that holds it
+//! slot := checksum:u64be page     in the smallest of 256 B, 512 B, … that holds it
 //! ```
 //!
 //! Nothing is synced. Pages are written to the page cache and prefetched, so a locked shard seldom
@@ -40,45 +40,45 @@ struct Space {
     free: Vec<Vec<u64>>,
 }
 
-const PLACE_LEAST_BYTES: u64 = 256;
-const CHECK_BYTES: usize = 8;
+const SLOT_BYTES_MIN: u64 = 256;
+const CHECKSUM_BYTES: usize = 8;
 
 impl Space {
-    fn take(&mut self, bytes: u64) -> u64 {
-        let size = place_bytes(bytes);
-        if let Some(place) = self.free.get_mut(class(size)).and_then(Vec::pop) {
-            return place;
+    fn allocate(&mut self, bytes: u64) -> u64 {
+        let size = slot_bytes(bytes);
+        if let Some(offset) = self.free.get_mut(class(size)).and_then(Vec::pop) {
+            return offset;
         }
-        let place = self.end;
+        let offset = self.end;
         self.end += size;
-        place
+        offset
     }
 
-    fn give(&mut self, place: u64, bytes: u64) {
-        let class = class(place_bytes(bytes));
+    fn release(&mut self, offset: u64, bytes: u64) {
+        let class = class(slot_bytes(bytes));
         if self.free.len() <= class {
             self.free.resize_with(class + 1, Vec::new);
         }
         if let Some(free) = self.free.get_mut(class) {
-            free.push(place);
+            free.push(offset);
         }
     }
 }
 
 /// The size of the slot for a page of `bytes` bytes.
-fn place_bytes(bytes: u64) -> u64 {
-    (bytes + CHECK_BYTES as u64)
+fn slot_bytes(bytes: u64) -> u64 {
+    (bytes + CHECKSUM_BYTES as u64)
         .next_power_of_two()
-        .max(PLACE_LEAST_BYTES)
+        .max(SLOT_BYTES_MIN)
 }
 
-fn class(place_bytes: u64) -> usize {
-    (place_bytes / PLACE_LEAST_BYTES).trailing_zeros() as usize
+fn class(slot_bytes: u64) -> usize {
+    (slot_bytes / SLOT_BYTES_MIN).trailing_zeros() as usize
 }
 
-fn check_of(place: u64, page: &[u8]) -> [u8; CHECK_BYTES] {
+fn checksum_of(offset: u64, page: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let mut hasher = DefaultHasher::new();
-    hasher.write_u64(place);
+    hasher.write_u64(offset);
     hasher.write(page);
     hasher.finish().to_be_bytes()
 }
@@ -120,7 +120,7 @@ impl ScratchFile {
     }
 
     fn file(&self) -> Option<&File> {
-        let made = self.file.get_or_init(|| match nameless_file(&self.folder) {
+        let file = self.file.get_or_init(|| match nameless_file(&self.folder) {
             Ok(file) => Some(file),
             Err(error) => {
                 log::warn(
@@ -130,17 +130,17 @@ impl ScratchFile {
                 None
             }
         });
-        made.as_ref()
+        file.as_ref()
     }
 
-    fn read(&self, place: u64, bytes: u64) -> Result<Packed, String> {
+    fn read(&self, offset: u64, bytes: u64) -> Result<Packed, String> {
         let file = self.file().ok_or("there is no scratch file")?;
         let length = usize::try_from(bytes).map_err(|error| error.to_string())?;
-        let mut stored = vec![0; CHECK_BYTES + length];
-        file.read_exact_at(&mut stored, place)
+        let mut stored = vec![0; CHECKSUM_BYTES + length];
+        file.read_exact_at(&mut stored, offset)
             .map_err(|error| error.to_string())?;
-        let (check, page) = stored.split_at_checked(CHECK_BYTES).unwrap_or_default();
-        if check != check_of(place, page) {
+        let (checksum, page) = stored.split_at_checked(CHECKSUM_BYTES).unwrap_or_default();
+        if checksum != checksum_of(offset, page) {
             return Err("checksum mismatch".to_owned());
         }
         let (packed, _) = Packed::read(page).map_err(|error| error.to_string())?;
@@ -151,40 +151,40 @@ impl ScratchFile {
 impl Scratch for ScratchFile {
     fn store(&self, page: &[u8]) -> Option<u64> {
         let file = self.file()?;
-        let place = self.space.lock().take(page.len() as u64);
-        let mut stored = Vec::with_capacity(CHECK_BYTES + page.len());
-        stored.extend_from_slice(&check_of(place, page));
+        let offset = self.space.lock().allocate(page.len() as u64);
+        let mut stored = Vec::with_capacity(CHECKSUM_BYTES + page.len());
+        stored.extend_from_slice(&checksum_of(offset, page));
         stored.extend_from_slice(page);
-        if file.write_all_at(&stored, place).is_err() {
+        if file.write_all_at(&stored, offset).is_err() {
             // A full disk, most likely: the page stays in memory.
-            self.free(place, page.len() as u64);
+            self.free(offset, page.len() as u64);
             return None;
         }
-        Some(place)
+        Some(offset)
     }
 
-    fn load(&self, place: u64, bytes: u64) -> Packed {
-        match self.read(place, bytes) {
+    fn load(&self, offset: u64, bytes: u64) -> Packed {
+        match self.read(offset, bytes) {
             Ok(page) => page,
-            Err(why) => stop_node(&format!("an index page cannot be read back: {why}")),
+            Err(error) => stop_node(&format!("an index page cannot be read back: {error}")),
         }
     }
 
     #[cfg(not(target_os = "linux"))]
-    fn announce(&self, _place: u64, _bytes: u64) {}
+    fn announce(&self, _offset: u64, _bytes: u64) {}
 
     #[cfg(target_os = "linux")]
-    fn announce(&self, place: u64, bytes: u64) {
-        let length = std::num::NonZeroU64::new(place_bytes(bytes));
+    fn announce(&self, offset: u64, bytes: u64) {
+        let length = std::num::NonZeroU64::new(slot_bytes(bytes));
         if let (Some(file), Some(length)) = (self.file(), length) {
             // This is only a hint: any error shows when the page is read.
             let advice = rustix::fs::Advice::WillNeed;
-            let _hint = rustix::fs::fadvise(file, place, Some(length), advice);
+            let _hint = rustix::fs::fadvise(file, offset, Some(length), advice);
         }
     }
 
-    fn free(&self, place: u64, bytes: u64) {
-        self.space.lock().give(place, bytes);
+    fn free(&self, offset: u64, bytes: u64) {
+        self.space.lock().release(offset, bytes);
     }
 
     fn pager(&self) -> Option<Box<dyn menzil_core::Pager>> {
@@ -223,19 +223,19 @@ mod tests {
         for round in 0..3 {
             for first in 1..40 {
                 let page = page(first, 10 * first);
-                let place = scratch.store(page.as_bytes()).unwrap();
-                kept.push((place, page));
+                let offset = scratch.store(page.as_bytes()).unwrap();
+                kept.push((offset, page));
             }
-            for (place, page) in kept.drain(..) {
+            for (offset, page) in kept.drain(..) {
                 let bytes = page.as_bytes().len() as u64;
-                scratch.announce(place, bytes);
-                assert_eq!(scratch.load(place, bytes), page, "round {round}");
-                scratch.free(place, bytes);
+                scratch.announce(offset, bytes);
+                assert_eq!(scratch.load(offset, bytes), page, "round {round}");
+                scratch.free(offset, bytes);
             }
         }
         let end = scratch.space.lock().end;
         let once: u64 = (1..40)
-            .map(|first| place_bytes(page(first, 10 * first).as_bytes().len() as u64))
+            .map(|first| slot_bytes(page(first, 10 * first).as_bytes().len() as u64))
             .sum();
         assert_eq!(end, once);
         assert_eq!(
@@ -251,10 +251,10 @@ mod tests {
         let scratch = ScratchFile::new(folder.path().to_owned());
         let page = page(1, 100);
         let bytes = page.as_bytes().len() as u64;
-        let place = scratch.store(page.as_bytes()).unwrap();
+        let offset = scratch.store(page.as_bytes()).unwrap();
         let file = scratch.file().unwrap();
-        file.write_all_at(b"x", place + 20).unwrap();
-        assert!(scratch.read(place, bytes).is_err());
+        file.write_all_at(b"x", offset + 20).unwrap();
+        assert!(scratch.read(offset, bytes).is_err());
     }
 
     #[test]

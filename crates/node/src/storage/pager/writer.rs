@@ -21,10 +21,10 @@ use crate::storage::pager::scratch::nameless_file;
 const WRITE_BYTES: usize = 512 << 10;
 
 /// How long a few messages wait for more. Those consumed meanwhile are often not written at all.
-const GATHER: Duration = Duration::from_millis(50);
+const GATHER_DELAY: Duration = Duration::from_millis(50);
 
 /// Time between attempts while the disk has no room.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Pager {
     /// Works until [`Pager::stop`]. Nothing is written while `is_disk_short`, which leaves the
@@ -58,7 +58,7 @@ impl Pager {
             return false;
         }
         if self.is_stalled() {
-            self.work.wait_for(&mut state, RETRY);
+            self.work.wait_for(&mut state, RETRY_DELAY);
             return !state.is_stopping;
         }
         while pending() == 0 && !state.has_space_to_free() && !state.is_stopping {
@@ -66,7 +66,7 @@ impl Pager {
             self.work.wait(&mut state);
         }
         if pending() < WRITE_AT_BYTES && !state.is_stopping {
-            self.work.wait_for(&mut state, GATHER);
+            self.work.wait_for(&mut state, GATHER_DELAY);
         }
         !state.is_stopping
     }
@@ -76,14 +76,16 @@ impl Pager {
         let mut state = self.state.lock();
         let closed = std::mem::take(&mut state.closed);
         let mut holes = Vec::new();
-        if std::mem::take(&mut state.has_holes) {
+        if state.has_holes {
+            state.has_holes = false;
             let files = state.files.values_mut();
             holes.extend(files.map(|file| (Arc::clone(&file.handle), file.take_holes())));
         }
         drop(state);
         drop(closed);
         for (handle, holes) in holes {
-            for (file, hole) in std::iter::repeat(handle.get()).map_while(|f| f).zip(holes) {
+            let Some(file) = handle.get() else { continue };
+            for hole in holes {
                 punch_hole(file, hole);
             }
         }
@@ -104,7 +106,7 @@ impl Pager {
         let (records, count) = file.next_write(WRITE_BYTES as u64);
         let handle = Arc::clone(&file.handle);
         drop(state);
-        for run in records.chunk_by(|(one, _), (next, _)| one.end() == next.offset) {
+        for run in records.chunk_by(|(previous, _), (next, _)| previous.end() == next.offset) {
             self.write_run(self.open(&handle)?, run, buffer)?;
         }
         if let Some(file) = self.state.lock().files.get_mut(&number) {
@@ -164,7 +166,8 @@ impl Pager {
     }
 }
 
-/// Where this is not supported, the space comes back with the whole file.
+/// Frees a range of a file. Where this is not supported, the space is freed when the file is
+/// closed.
 #[cfg(target_os = "linux")]
 fn punch_hole(file: &File, hole: Range<u64>) {
     use rustix::fs::{FallocateFlags, fallocate};

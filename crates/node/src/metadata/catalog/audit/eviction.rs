@@ -27,12 +27,17 @@ pub(crate) fn choose<'a>(
             evicted.extend(share.evict());
         }
     }
+
     let total: usize = shares.iter().map(|share| share.count).sum();
     let excess = total.saturating_sub(records_max.saturating_mul(FULL_SHARES_MAX));
-    let small = records_max / SMALL_SHARE_DIVISOR;
+    let small_share_max = records_max / SMALL_SHARE_DIVISOR;
     let mut counts = counts_by_holder(&shares);
     for _ in 0..excess {
-        evicted.extend(evict_from_largest(&mut shares, &mut counts, small));
+        evicted.extend(evict_from_largest(
+            &mut shares,
+            &mut counts,
+            small_share_max,
+        ));
     }
     evicted
 }
@@ -56,7 +61,7 @@ impl Share<'_> {
         let most_frequent = self
             .positions_by_action
             .values_mut()
-            .max_by_key(|all| (all.len(), Reverse(all.front().copied())))?;
+            .max_by_key(|positions| (positions.len(), Reverse(positions.front().copied())))?;
         let oldest = most_frequent.pop_front()?;
         self.count -= 1;
         Some(oldest)
@@ -98,13 +103,15 @@ fn counts_by_holder<'a>(shares: &[Share<'a>]) -> BTreeMap<Holder<'a>, usize> {
 fn evict_from_largest<'a>(
     shares: &mut [Share<'a>],
     counts: &mut BTreeMap<Holder<'a>, usize>,
-    small: usize,
+    small_share_max: usize,
 ) -> Option<usize> {
     let (&largest, &count) = counts.iter().max_by_key(|(_, count)| **count)?;
     let share = shares
         .iter_mut()
-        .filter(|share| share.count > 0 && (count <= small || share.holders.contains(&largest)))
-        .max_by_key(|share| (share.count.max(small), Reverse(share.newest)))?;
+        .filter(|share| {
+            share.count > 0 && (count <= small_share_max || share.holders.contains(&largest))
+        })
+        .max_by_key(|share| (share.count.max(small_share_max), Reverse(share.newest)))?;
     for holder in share.holders {
         counts.entry(holder).and_modify(|count| *count -= 1);
     }

@@ -63,10 +63,13 @@ impl Trail {
     }
 
     pub(crate) fn append(&mut self, record: Record) {
-        let all = self.counts.iter();
-        let id = 1 + all.map(|(_, one)| one.ids_used()).sum::<u64>();
+        let ids_used: u64 = self
+            .counts
+            .iter()
+            .map(|(_, counts)| counts.ids_used())
+            .sum();
         let category = record.category();
-        let id = Name::cut(format!("{id:016}").as_bytes());
+        let id = Name::cut(format!("{:016}", ids_used + 1).as_bytes());
         self.records.set([Name::from(category.name()), id], record);
         self.update(category, |counts| counts.records += 1);
     }
@@ -109,7 +112,7 @@ impl Trail {
     pub(crate) fn trim(&mut self, records_max: u64, evictions_max: usize) {
         for category in Category::ALL {
             let name = Name::from(category.name());
-            let has_changed = self.counts.changes().any(|([own], _)| *own == name);
+            let has_changed = self.counts.changes().any(|([changed], _)| *changed == name);
             if has_changed && self.counts(category).records > records_max {
                 self.evict(category, records_max, evictions_max);
             }
@@ -118,9 +121,11 @@ impl Trail {
 
     fn evict(&mut self, category: Category, records_max: u64, evictions_max: usize) {
         let before = self.records.clone();
-        let all: Vec<_> = before.under(category.name().as_bytes()).collect();
-        let chosen = eviction::choose(all.iter().map(|(_, record)| *record), records_max);
-        let evicted = chosen.into_iter().filter_map(|position| all.get(position));
+        let entries: Vec<_> = before.under(category.name().as_bytes()).collect();
+        let chosen = eviction::choose(entries.iter().map(|(_, record)| *record), records_max);
+        let evicted = chosen
+            .into_iter()
+            .filter_map(|position| entries.get(position));
         for (key, record) in evicted.take(evictions_max) {
             self.records.remove(key.each_ref());
             self.update(category, |counts| {
@@ -144,11 +149,16 @@ fn latest_stages(mut records: Vec<Record>) -> Vec<Record> {
         let stage = latest.entry(revision.request).or_insert(Stage::Begun);
         *stage = revision.stage.max(*stage);
     }
-    records.retain(|record| match record.request() {
-        Some(request) => {
-            latest.get(&request) == Some(&record.stage()) && latest.remove(&request).is_some()
+    records.retain(|record| {
+        let Some(request) = record.request() else {
+            return true;
+        };
+        let is_latest = latest.get(&request) == Some(&record.stage());
+        if is_latest {
+            // A second record of the same stage is a duplicate.
+            latest.remove(&request);
         }
-        None => true,
+        is_latest
     });
     records.sort_by_key(|record| record.time_ms);
     records
