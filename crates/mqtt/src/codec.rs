@@ -34,7 +34,7 @@ pub use encode::{Oversize, subscribe, unsubscribe};
 pub use header::{FixedHeader, PacketType, REMAINING_BYTES_MAX, fixed_header};
 pub use packet::{Ack, Auth, ConnAck, Disconnect, Packet, PacketId, SubAck, Version};
 pub use property::{Place, Properties, PropertiesIter, Property, PropertyId, PropertyList};
-pub(crate) use publish::RETAIN;
+pub(crate) use publish::{DUP, RETAIN};
 pub use publish::{Publish, PublishStart, Qos, decode_publish_start};
 pub use reason::ReasonCode;
 pub use subscribe::{

@@ -32,7 +32,7 @@ const COPIES_MAX: usize = 10_000_000;
 /// The content of a file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Database<'a> {
-    /// From 3 to 6. Only format 6 has the users and listeners of sessions.
+    /// The format version, from 3 to 6. Only format 6 has the users and listeners of sessions.
     pub format: u32,
     /// Whether mosquitto wrote the file as it stopped.
     pub is_final: bool,
@@ -40,7 +40,7 @@ pub struct Database<'a> {
     pub messages: Vec<Message<'a>>,
     /// The position in `messages` of each topic's retained message.
     pub retained: BTreeMap<&'a [u8], usize>,
-    /// By client identifier.
+    /// The persistent sessions, by client identifier.
     pub sessions: BTreeMap<&'a [u8], Session<'a>>,
     /// The number of messages and subscriptions that belong to no stored session or topic.
     pub unattached: usize,
@@ -77,7 +77,7 @@ pub struct Message<'a> {
 /// A persistent session.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Session<'a> {
-    /// Its client.
+    /// The client that owns the session.
     pub client: Client<'a>,
     /// The session expiry interval in seconds; `u32::MAX` means never.
     pub expiry: u32,
@@ -120,15 +120,15 @@ pub struct Entry {
 /// Why a file cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// It is another kind of file.
+    /// The file is not a persistence file of mosquitto.
     NotADatabase,
-    /// It has this format, which is too old or too new.
+    /// The file has this format version, which is too old or too new.
     Format(u32),
-    /// It ends within the header or chunk that starts at this offset.
+    /// The file ends within the header or chunk that starts at this offset.
     Truncated(usize),
     /// The chunk at this offset is invalid, for the given reason.
     Damaged(usize, &'static str),
-    /// Its unfinished QoS 2 publishes would add too many queue entries.
+    /// The unfinished QoS 2 publishes would add too many queue entries.
     TooManyCopies,
 }
 
@@ -143,42 +143,49 @@ impl<'a> Database<'a> {
     pub fn parse(file: &'a [u8]) -> Result<Self, Error> {
         let mut reader = Reader::new(file);
         let mut builder = Builder::default();
-        builder.all.format = read_header(&mut reader)?;
+        builder.database.format = read_header(&mut reader)?;
         while !reader.is_empty() || !builder.has_settings {
             let offset = file.len() - reader.rest().len();
-            let (kind, content) = chunk::split(&mut reader, builder.all.format)
+            let (kind, content) = chunk::split(&mut reader, builder.database.format)
                 .map_err(|_| Error::Truncated(offset))?;
-            Chunk::parse(kind, content, builder.all.format)
+            Chunk::parse(kind, content, builder.database.format)
                 .and_then(|chunk| builder.add(chunk))
-                .map_err(|why| Error::Damaged(offset, why.0))?;
+                .map_err(|chunk::Invalid(reason)| Error::Damaged(offset, reason))?;
         }
         builder.finish()
     }
 
-    /// Mosquitto forwards a QoS 2 message at PUBREL, and Menzil at PUBLISH. This forwards one that
-    /// awaits PUBREL, and returns the number of entries that it added.
-    fn forward(&mut self, at: usize, retain: bool) -> usize {
-        let Some(message) = self.messages.get(at).filter(|one| !one.topic.is_empty()) else {
+    /// Forwards a QoS 2 message that awaits PUBREL, and returns the number of entries added.
+    ///
+    /// This is needed because mosquitto forwards such a message at PUBREL, and Menzil at PUBLISH.
+    fn forward(&mut self, position: usize, retain: bool) -> usize {
+        let Some(message) = self
+            .messages
+            .get(position)
+            .filter(|message| !message.topic.is_empty())
+        else {
             return 0;
         };
         if retain && message.payload.is_empty() {
             self.retained.remove(message.topic);
         } else if retain {
-            self.retained.insert(message.topic, at);
+            self.retained.insert(message.topic, position);
         }
         let mut count = 0;
         for session in self.sessions.values_mut() {
-            let is_own = session.client.id == message.publisher.id;
+            let is_publisher = session.client.id == message.publisher.id;
             let best = session
                 .subscriptions
                 .iter()
-                .filter(|one| !(is_own && one.options.no_local()))
-                .filter(|one| matches(one.filter, message.topic))
-                .max_by_key(|one| one.options.qos());
-            if let Some(Subscription { options, .. }) = best.filter(|one| one.options.qos() > 0) {
+                .filter(|subscription| !(is_publisher && subscription.options.no_local()))
+                .filter(|subscription| matches(subscription.filter, message.topic))
+                .max_by_key(|subscription| subscription.options.qos());
+            if let Some(Subscription { options, .. }) = best
+                && options.qos() > 0
+            {
                 count += 1;
                 session.queue.push(Entry {
-                    message: at,
+                    message: position,
                     qos: options.qos(),
                     retain: retain && options.retain_as_published(),
                     packet_id: 0,
@@ -190,13 +197,11 @@ impl<'a> Database<'a> {
     }
 }
 
+/// Reads the file's header, and returns the format version.
 fn read_header(reader: &mut Reader<'_>) -> Result<u32, Error> {
-    if !reader
-        .rest()
-        .iter()
-        .zip(MAGIC)
-        .all(|(one, other)| one == other)
-    {
+    // A file that ends within the magic bytes is reported as truncated.
+    let file = reader.rest();
+    if !file.starts_with(MAGIC) && !MAGIC.starts_with(file) {
         return Err(Error::NotADatabase);
     }
     // The checksum after the magic bytes is always 0.
@@ -210,41 +215,60 @@ fn read_header(reader: &mut Reader<'_>) -> Result<u32, Error> {
 /// Resolves the references between chunks.
 #[derive(Default)]
 struct Builder<'a> {
-    all: Database<'a>,
+    database: Database<'a>,
     has_settings: bool,
-    /// The position of each message, and whether anything refers to it.
-    positions: BTreeMap<MessageId, (usize, bool)>,
-    /// The QoS 2 messages that await PUBREL, each with its retain flag.
-    incoming: Vec<(usize, bool)>,
+    positions: BTreeMap<MessageId, MessagePosition>,
+    incoming: Vec<IncomingPublish>,
+}
+
+struct MessagePosition {
+    /// The position in [`Database::messages`].
+    position: usize,
+    /// Whether any chunk refers to the message.
+    is_used: bool,
+}
+
+/// A QoS 2 message that awaits PUBREL.
+struct IncomingPublish {
+    /// The position in [`Database::messages`].
+    message: usize,
+    retain: bool,
 }
 
 impl<'a> Builder<'a> {
     fn add(&mut self, chunk: Chunk<'a>) -> Result<(), chunk::Invalid> {
+        // The settings must be the first chunk, and must occur only once.
         let is_settings = matches!(chunk, Chunk::Settings { .. });
         chunk::require(is_settings != self.has_settings, "is out of order")?;
         match chunk {
             Chunk::Settings { is_final } => {
                 self.has_settings = true;
-                self.all.is_final = is_final;
+                self.database.is_final = is_final;
             }
             Chunk::Message(id, message) => {
-                let before = self.positions.insert(id, (self.all.messages.len(), false));
-                self.all.messages.push(message);
-                chunk::require(before.is_none(), "repeats the number of a message")?;
+                let position = MessagePosition {
+                    position: self.database.messages.len(),
+                    is_used: false,
+                };
+                let previous = self.positions.insert(id, position);
+                self.database.messages.push(message);
+                chunk::require(previous.is_none(), "repeats the number of a message")?;
             }
             Chunk::Session(session) => {
-                let before = self.all.sessions.insert(session.client.id, session);
-                chunk::require(before.is_none(), "repeats a client identifier")?;
+                let previous = self.database.sessions.insert(session.client.id, session);
+                chunk::require(previous.is_none(), "repeats a client identifier")?;
             }
-            Chunk::Subscription(client_id, one) => match self.all.sessions.get_mut(client_id) {
-                Some(session) => session.subscriptions.push(one),
-                None => self.all.unattached += 1,
-            },
+            Chunk::Subscription(client_id, subscription) => {
+                match self.database.sessions.get_mut(client_id) {
+                    Some(session) => session.subscriptions.push(subscription),
+                    None => self.database.unattached += 1,
+                }
+            }
             Chunk::Retained(id) => {
-                if let Some(at) = self.refer_to(id)?
-                    && let Some(message) = self.all.messages.get(at)
+                if let Some(position) = self.refer_to(id)?
+                    && let Some(message) = self.database.messages.get(position)
                 {
-                    self.all.retained.insert(message.topic, at);
+                    self.database.retained.insert(message.topic, position);
                 }
             }
             Chunk::Entry {
@@ -257,13 +281,16 @@ impl<'a> Builder<'a> {
                     return Ok(());
                 };
                 let session = self
-                    .all
+                    .database
                     .sessions
                     .get_mut(client_id)
                     .ok_or(chunk::Invalid("refers to a missing client"))?;
                 if is_incoming {
                     session.received.push(entry.packet_id);
-                    self.incoming.push((message, entry.retain));
+                    self.incoming.push(IncomingPublish {
+                        message,
+                        retain: entry.retain,
+                    });
                 } else {
                     session.queue.push(Entry { message, ..entry });
                 }
@@ -272,43 +299,50 @@ impl<'a> Builder<'a> {
         Ok(())
     }
 
-    /// Older versions wrote references to `$SYS` messages without the messages.
+    /// Marks a message as used, and returns its position.
+    ///
+    /// Returns `None` for a missing message before format 6, because older versions of mosquitto
+    /// wrote references to `$SYS` messages without the messages.
     fn refer_to(&mut self, id: MessageId) -> Result<Option<usize>, chunk::Invalid> {
-        let Some((at, is_used)) = self.positions.get_mut(&id) else {
-            self.all.unattached += 1;
-            return chunk::require(self.all.format < 6, "refers to a missing message")
-                .map(|()| None);
+        let Some(message) = self.positions.get_mut(&id) else {
+            self.database.unattached += 1;
+            chunk::require(self.database.format < 6, "refers to a missing message")?;
+            return Ok(None);
         };
-        *is_used = true;
-        Ok(Some(*at))
+        message.is_used = true;
+        Ok(Some(message.position))
     }
 
     fn finish(self) -> Result<Database<'a>, Error> {
-        let mut all = self.all;
-        all.unattached += self
+        let mut database = self.database;
+        database.unattached += self
             .positions
             .values()
-            .filter(|(_, is_used)| !is_used)
+            .filter(|message| !message.is_used)
             .count();
-        for session in all.sessions.values_mut() {
-            let last = session
-                .queue
-                .iter()
-                .rposition(|one| one.stage != Stage::Queued);
-            for earlier in session.queue.iter_mut().take(last.unwrap_or(0)) {
-                if earlier.stage == Stage::Queued {
-                    earlier.stage = Stage::Sent;
-                }
-            }
+        for session in database.sessions.values_mut() {
+            mark_earlier_entries_sent(&mut session.queue);
         }
         let mut copies = 0;
-        for (at, retain) in self.incoming {
-            copies += all.forward(at, retain);
+        for publish in self.incoming {
+            copies += database.forward(publish.message, publish.retain);
             if copies > COPIES_MAX {
                 return Err(Error::TooManyCopies);
             }
         }
-        Ok(all)
+        Ok(database)
+    }
+}
+
+/// Marks each queued entry that precedes a sent one as sent, so that the sent entries come first.
+fn mark_earlier_entries_sent(queue: &mut [Entry]) {
+    let Some(last_sent) = queue.iter().rposition(|entry| entry.stage != Stage::Queued) else {
+        return;
+    };
+    for entry in queue.iter_mut().take(last_sent) {
+        if entry.stage == Stage::Queued {
+            entry.stage = Stage::Sent;
+        }
     }
 }
 
@@ -333,9 +367,9 @@ impl fmt::Display for Error {
                 f,
                 "the file is truncated in the part that starts at byte {offset}: {COPY}"
             ),
-            Self::Damaged(offset, why) => write!(
+            Self::Damaged(offset, reason) => write!(
                 f,
-                "the file is damaged: the part at byte {offset} {why}; {COPY}"
+                "the file is damaged: the part at byte {offset} {reason}; {COPY}"
             ),
             Self::TooManyCopies => write!(
                 f,

@@ -1,5 +1,5 @@
-//! Follows a tunnelled connection on its entry node, so that it can continue on another leader
-//! (ADR 0037).
+//! The relay, which tracks a tunnelled connection on its entry node, so that the connection can
+//! continue on another leader (ADR 0037).
 //!
 //! Input is passed on at once, except while the connection waits for a leader. It is then only
 //! buffered, so no leader has seen it, and acknowledgements that arrive during an election still
@@ -23,7 +23,7 @@ use crate::codec::{
     Decoded, Packet, PacketType, Peer, PropertyId, Rules, TextPolicy, Version, decode,
     decode_connect, fixed_header,
 };
-use crate::session::{MqttConfig, Parameters, SuspendedState};
+use crate::session::{MqttConfig, Parameters, SuspendedState, keep_alive_timeout_ms};
 
 /// The [`Relay`] of MQTT.
 #[derive(Debug)]
@@ -36,12 +36,13 @@ pub struct MqttRelay {
     repeats_refused: bool,
     is_authenticating: bool,
     /// Why the connection cannot be resumed. Input is then only passed on.
-    obstacle: Option<&'static str>,
+    unresumable_reason: Option<&'static str>,
     /// The client's incomplete packet, and during a wait its later input.
     unread: Vec<u8>,
-    /// How much of `unread` the leader has.
+    /// The number of bytes of `unread` that the leader has been sent.
     forwarded_bytes: usize,
-    /// During a wait: how much of `unread` was searched for PINGREQ.
+    /// The number of bytes of `unread` that were searched for PINGREQ. This is `Some` only while
+    /// the connection waits for a leader.
     searched_bytes: Option<usize>,
     /// The leader's incomplete packet.
     partial_output: Vec<u8>,
@@ -75,7 +76,7 @@ impl MqttRelay {
             receive_max: u16::MAX,
             repeats_refused: false,
             is_authenticating: false,
-            obstacle: None,
+            unresumable_reason: None,
             unread: Vec::new(),
             forwarded_bytes: 0,
             searched_bytes: None,
@@ -95,10 +96,15 @@ impl MqttRelay {
         (parameters, state): (&Parameters, &SuspendedState),
         mut in_flight: ClientInFlight,
     ) -> Self {
-        let is_withheld = |packet_id| state.withheld.iter().any(|(id, _)| *id == packet_id);
+        let is_withheld = |packet_id| {
+            state
+                .withheld
+                .iter()
+                .any(|withheld| withheld.packet_id == packet_id)
+        };
         in_flight
             .deliveries
-            .retain(|one| !is_withheld(one.packet_id));
+            .retain(|delivery| !is_withheld(delivery.packet_id));
         Self {
             phase: Phase::Open,
             version: parameters.version,
@@ -111,32 +117,42 @@ impl MqttRelay {
         }
     }
 
-    /// Passes on `unread` and then `bytes`, and takes note of the whole packets.
+    /// Sends `unread` and then `bytes` to the leader, and tracks the complete packets among them.
     fn forward(&mut self, bytes: &[u8], out: &mut RelayOutput) {
         let mut unread = std::mem::take(&mut self.unread);
         let unsent = unread.get(self.forwarded_bytes..).unwrap_or_default();
         out.to_leader.extend_from_slice(unsent);
         out.to_leader.extend_from_slice(bytes);
-        if self.obstacle.is_none() {
+        if self.unresumable_reason.is_none() {
             for_each_packet(&mut unread, bytes, |packet| self.on_client_packet(&packet));
-            let max = self
-                .config
-                .packet_bytes_max
-                .max(self.config.connect_bytes_max) as usize;
-            if !fixed_header(&unread)
-                .is_ok_and(|one| one.is_none_or(|one| one.packet_bytes() <= max))
-            {
+            if !self.is_valid_packet_start(&unread) {
                 self.give_up(INVALID_PACKET);
             }
         }
-        if self.obstacle.is_none() {
+        if self.unresumable_reason.is_none() {
             self.unread = unread;
         }
         self.forwarded_bytes = self.unread.len();
     }
 
+    /// Whether the length of an incomplete packet is well-formed and within the limit so far.
+    fn is_valid_packet_start(&self, bytes: &[u8]) -> bool {
+        let bytes_max = self
+            .config
+            .packet_bytes_max
+            .max(self.config.connect_bytes_max);
+        match fixed_header(bytes) {
+            Ok(Some(header)) => header.packet_bytes() <= bytes_max as usize,
+            Ok(None) => true,
+            Err(_) => false,
+        }
+    }
+
     fn on_client_packet(&mut self, packet: &RawPacket<'_>) {
-        let Some(kind) = PacketType::of(packet.first).filter(|_| self.obstacle.is_none()) else {
+        if self.unresumable_reason.is_some() {
+            return self.give_up(INVALID_PACKET);
+        }
+        let Some(kind) = PacketType::of(packet.first) else {
             return self.give_up(INVALID_PACKET);
         };
         match kind {
@@ -179,7 +195,7 @@ impl MqttRelay {
         self.repeats_refused = connect.repeats_refused();
     }
 
-    /// Returns whether the client gets the packet.
+    /// Tracks a packet from the leader. Returns whether to pass it on to the client.
     fn on_leader_packet(&mut self, packet: &RawPacket<'_>) -> bool {
         let input = &mut self.input;
         let packet_id = packet.packet_id();
@@ -191,11 +207,12 @@ impl MqttRelay {
             PacketType::Disconnect => self.phase = Phase::Disconnected,
             PacketType::PingResp => {
                 self.pings_at_leader = self.pings_at_leader.saturating_sub(1);
-                let is_answered = self.pings_answered > 0;
-                self.pings_answered -= u64::from(is_answered);
-                return !is_answered;
+                if self.pings_answered > 0 {
+                    self.pings_answered -= 1;
+                    return false;
+                }
             }
-            _ if self.obstacle.is_some() => {}
+            _ if self.unresumable_reason.is_some() => {}
             PacketType::Publish => {
                 if let Some(head) = packet.publish_head() {
                     self.deliveries.on_publish(&head);
@@ -207,7 +224,7 @@ impl MqttRelay {
             PacketType::PubComp => input.on_request_answered(PacketType::PubRel, packet_id),
             PacketType::SubAck => input.on_request_answered(PacketType::Subscribe, packet_id),
             PacketType::UnsubAck => input.on_request_answered(PacketType::Unsubscribe, packet_id),
-            PacketType::Auth => self.is_authenticating = packet.body.first() != Some(&0),
+            PacketType::Auth => self.is_authenticating = packet.body.first() != Some(&SUCCESS),
             PacketType::Connect
             | PacketType::Subscribe
             | PacketType::Unsubscribe
@@ -217,15 +234,16 @@ impl MqttRelay {
     }
 
     fn on_conn_ack(&mut self, packet: &RawPacket<'_>) {
-        let is_accepted = packet.body.get(1) == Some(&0);
+        let is_accepted = packet.body.get(1) == Some(&SUCCESS);
         self.phase = if is_accepted {
             Phase::Open
         } else {
             Phase::Refused
         };
         self.is_authenticating = false;
+        let is_new_session = packet.body.first() == Some(&0);
         // MQTT 3.1 has no Session Present flag.
-        if packet.body.first() == Some(&0) && self.version != Version::V3_1 {
+        if is_new_session && self.version != Version::V3_1 {
             self.deliveries.has_earlier_releases = true;
         }
         if let Ok(Decoded::Packet(Packet::ConnAck(ack), _)) =
@@ -238,17 +256,18 @@ impl MqttRelay {
 
     /// During a wait, answers every PINGREQ that has no answer yet. The leader still gets them.
     fn answer_pings(&mut self, out: &mut RelayOutput) {
-        let Some(searched) = self
-            .searched_bytes
-            .as_mut()
-            .filter(|_| self.phase == Phase::Open)
-        else {
+        if self.phase != Phase::Open {
+            return;
+        }
+        let Some(searched) = &mut self.searched_bytes else {
             return;
         };
         let mut count = self.pings_at_leader.saturating_sub(self.pings_answered);
         while let Some(packet) = self.unread.get(*searched..).and_then(RawPacket::first_of) {
             *searched += packet.bytes.len();
-            count += u64::from(PacketType::of(packet.first) == Some(PacketType::PingReq));
+            if PacketType::of(packet.first) == Some(PacketType::PingReq) {
+                count += 1;
+            }
         }
         self.pings_answered += count;
         for _ in 0..count {
@@ -256,10 +275,11 @@ impl MqttRelay {
         }
     }
 
-    /// Drops what is kept. The caller has passed on `unread`, or will.
+    /// Marks the connection as not resumable, and drops the state that was kept for resuming it.
+    /// The caller remains responsible for forwarding `unread`.
     #[cold]
-    fn give_up(&mut self, why: &'static str) {
-        self.obstacle.get_or_insert(why);
+    fn give_up(&mut self, reason: &'static str) {
+        self.unresumable_reason.get_or_insert(reason);
         self.input = KeptInput::default();
         self.deliveries = Deliveries::default();
     }
@@ -293,11 +313,10 @@ impl Relay for MqttRelay {
     }
 
     fn on_progress(&mut self, progress: &Progress) {
-        let Some(progress) = progress
-            .channels
-            .first()
-            .filter(|_| self.obstacle.is_none())
-        else {
+        if self.unresumable_reason.is_some() {
+            return;
+        }
+        let Some(progress) = progress.channels.first() else {
             return;
         };
         if !self.input.on_progress(progress, self.version, &self.config) {
@@ -311,7 +330,7 @@ impl Relay for MqttRelay {
         if !is_waiting {
             self.searched_bytes = None;
             self.forward(&[], out);
-        } else if self.obstacle.is_none() {
+        } else if self.unresumable_reason.is_none() {
             self.searched_bytes.get_or_insert(0);
             self.answer_pings(out);
         }
@@ -324,25 +343,29 @@ impl Relay for MqttRelay {
         out: &mut RelayOutput,
     ) -> Result<Vec<u8>, String> {
         self.on_progress(progress);
-        if let Some(why) = self.obstacle {
-            return Err(why.to_owned());
+        if let Some(reason) = self.unresumable_reason {
+            return Err(reason.to_owned());
         } else if self.phase != Phase::Open {
             return Err("the leader was lost while the connection was not open".to_owned());
         } else if self.is_authenticating {
             return Err("the leader was lost during a re-authentication".to_owned());
         }
+
+        // Answer the pings that the old leader has left unanswered, and forget that leader.
         self.set_waiting(now_ms, true, out);
-        self.pings_answered -= std::mem::take(&mut self.pings_at_leader);
+        self.pings_answered -= self.pings_at_leader;
+        self.pings_at_leader = 0;
         self.partial_output = Vec::new();
         self.forwarded_bytes = 0;
         out.to_leader.clear();
+
         let mut state = SuspendedState::default();
         state.in_flight.receive_max = self.receive_max;
         state.in_flight.repeats_refused = self.repeats_refused;
         self.deliveries
             .resume(&mut state.in_flight, &mut out.to_leader);
         self.input
-            .resume((self.version, &self.config), &mut state, out)?;
+            .resume(self.version, &self.config, &mut state, out)?;
         self.set_waiting(now_ms, false, out);
         Ok(state.encode())
     }
@@ -352,7 +375,7 @@ impl Relay for MqttRelay {
     }
 
     fn silence_ms_max(&self) -> Option<u64> {
-        (self.keep_alive_s > 0).then(|| u64::from(self.keep_alive_s) * 1500)
+        (self.keep_alive_s > 0).then(|| keep_alive_timeout_ms(self.keep_alive_s))
     }
 
     fn wants_input(&self) -> bool {
@@ -370,13 +393,10 @@ impl Relay for MqttRelay {
     }
 
     fn on_timer(&mut self, now_ms: u64, _out: &mut RelayOutput) {
-        if self
-            .shrink_at_ms
-            .take_if(|at_ms| *at_ms <= now_ms)
-            .is_none()
-        {
+        if self.shrink_at_ms.is_none_or(|at_ms| now_ms < at_ms) {
             return;
         }
+        self.shrink_at_ms = None;
         for buffer in [&mut self.unread, &mut self.partial_output] {
             if buffer.is_empty() {
                 *buffer = Vec::new();
@@ -420,7 +440,7 @@ fn for_each_packet(partial: &mut Vec<u8>, bytes: &[u8], mut each: impl FnMut(Raw
     }
 }
 
-/// Rules that accept whatever the leader does.
+/// Returns decoding rules that accept every packet that the leader accepts.
 fn rules(peer: Peer) -> Rules {
     Rules {
         peer,
@@ -430,12 +450,16 @@ fn rules(peer: Peer) -> Rules {
     }
 }
 
+/// The code of a successful CONNACK or AUTH.
+const SUCCESS: u8 = 0;
 const INVALID_PACKET: &str = "the client has sent an invalid packet";
 /// The client is not read while this much of its input is kept.
 const KEPT_BYTES_MAX: usize = 4 << 20;
-/// Room for a leader whose `mqtt_in_flight_max` is higher than the entry node's.
+/// How far the deliveries in flight may exceed this node's `mqtt_in_flight_max`, because the
+/// leader's setting may be higher.
 const HELD_EXCESS_MAX: usize = 4096;
-/// More than a client has packet identifiers, and than the leader answers before it stops reading.
+/// The limit on executed publishes without an answer. It exceeds the number of packet identifiers,
+/// and the number of publishes that the leader answers before it stops reading.
 const UNANSWERED_MAX: usize = 1 << 20;
 /// How often buffers that are not in use are freed.
 const SHRINK_MS: u64 = 1000;

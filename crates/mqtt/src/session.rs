@@ -37,3 +37,11 @@ pub use rate::Rate;
 pub use resume::{Parameters, SuspendedState};
 pub use scram::{SCRAM_SHA_256, ScramCredentials, ScramError, ScramExchange, ScramFirst};
 pub use traffic::Traffic;
+
+/// The keep alive timeout is one and a half times the keep alive (MQTT-3.1.2-22).
+const TIMEOUT_MS_PER_KEEP_ALIVE_SECOND: u64 = 1500;
+
+/// Returns how long a client with this keep alive may be silent.
+pub(crate) fn keep_alive_timeout_ms(keep_alive_s: u16) -> u64 {
+    u64::from(keep_alive_s) * TIMEOUT_MS_PER_KEEP_ALIVE_SECOND
+}

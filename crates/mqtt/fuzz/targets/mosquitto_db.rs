@@ -7,9 +7,12 @@ use menzil_mqtt::mosquitto_db::Database;
 fuzz_target!(|input: &[u8]| {
     match Database::parse(input) {
         Ok(database) => {
-            let entries = database.sessions.values().flat_map(|one| &one.queue);
+            let entries = database
+                .sessions
+                .values()
+                .flat_map(|session| &session.queue);
             let mut positions = entries
-                .map(|one| &one.message)
+                .map(|entry| &entry.message)
                 .chain(database.retained.values());
             assert!(positions.all(|at| *at < database.messages.len()));
         }

@@ -49,7 +49,7 @@ impl Connect<'_> {
             || self
                 .properties
                 .iter()
-                .any(|one| one == Property::REPEATS_REFUSED)
+                .any(|property| property == Property::REPEATS_REFUSED)
     }
 }
 
@@ -71,8 +71,11 @@ pub struct Will<'a> {
 /// The bit of the protocol level that marks a bridge.
 pub(super) const BRIDGE: u8 = 0b1000_0000;
 
+const RESERVED: u8 = 0b0000_0001;
 pub(super) const CLEAN_START: u8 = 0b0000_0010;
 pub(super) const WILL: u8 = 0b0000_0100;
+pub(super) const WILL_QOS_SHIFT: u8 = 3;
+const WILL_QOS: u8 = 0b11 << WILL_QOS_SHIFT;
 pub(super) const WILL_RETAIN: u8 = 0b0010_0000;
 pub(super) const PASSWORD: u8 = 0b0100_0000;
 pub(super) const USER_NAME: u8 = 0b1000_0000;
@@ -118,11 +121,10 @@ fn read_version(reader: &mut Reader<'_>) -> Result<(Version, bool), Rule> {
     let level = read_u8(reader)?;
     let version = Version::ALL
         .into_iter()
-        .find(|version| version.level() == level & !BRIDGE && version.protocol_name() == name);
-    Ok((
-        version.ok_or(Rule::ProtocolLevel(level))?,
-        level & BRIDGE != 0,
-    ))
+        .find(|version| version.level() == level & !BRIDGE && version.protocol_name() == name)
+        .ok_or(Rule::ProtocolLevel(level))?;
+    let is_bridge = level & BRIDGE != 0;
+    Ok((version, is_bridge))
 }
 
 fn read_connect<'a>(
@@ -144,12 +146,16 @@ fn read_connect<'a>(
     let properties = read_properties(reader, Place::Connect, version, rules)?;
     let client_id = read_text(reader, rules)?;
     let will = read_will(flags, reader, version, rules)?;
-    let user_name = has_credential(flags & USER_NAME, reader, version)
-        .then(|| read_text(reader, rules))
-        .transpose()?;
-    let password = has_credential(flags & PASSWORD, reader, version)
-        .then(|| read_field(reader))
-        .transpose()?;
+    let user_name = if has_credential(flags & USER_NAME, reader, version) {
+        Some(read_text(reader, rules)?)
+    } else {
+        None
+    };
+    let password = if has_credential(flags & PASSWORD, reader, version) {
+        Some(read_field(reader)?)
+    } else {
+        None
+    };
     if !reader.is_empty() {
         return Err(Rule::TrailingBytes);
     }
@@ -177,10 +183,10 @@ fn has_credential(flag: u8, reader: &Reader<'_>, version: Version) -> bool {
 fn check_flags(flags: u8, version: Version) -> Result<(), Rule> {
     let has_will = flags & WILL != 0;
     if version != Version::V3_1 {
-        if flags & 1 != 0 {
+        if flags & RESERVED != 0 {
             return Err(Rule::ConnectFlag);
         }
-        if !has_will && flags & (WILL_RETAIN | 0b11 << WILL_QOS_SHIFT) != 0 {
+        if !has_will && flags & (WILL_RETAIN | WILL_QOS) != 0 {
             return Err(Rule::WillFlags);
         }
     }
@@ -193,10 +199,8 @@ fn check_flags(flags: u8, version: Version) -> Result<(), Rule> {
     Ok(())
 }
 
-pub(super) const WILL_QOS_SHIFT: u8 = 3;
-
 fn will_qos(flags: u8) -> Option<Qos> {
-    Qos::new(flags >> WILL_QOS_SHIFT & 0b11)
+    Qos::new((flags & WILL_QOS) >> WILL_QOS_SHIFT)
 }
 
 fn read_will<'a>(

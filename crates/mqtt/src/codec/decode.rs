@@ -72,6 +72,8 @@ pub enum Decoded<T> {
 
 /// Bytes of the shortest fixed header.
 const HEADER_BYTES_MIN: usize = 2;
+/// The highest return code of CONNACK before 5.0 (MQTT 3.1.1 §3.2.2.3).
+const RETURN_CODE_MAX: u8 = 5;
 
 /// Decodes the first packet of the input. CONNECT is rejected (MQTT-3.1.0-2): use
 /// [`super::decode_connect`] for the first packet of a connection.
@@ -125,7 +127,7 @@ fn decode_other<'a>(
 
 /// Returns the input length at which to retry decoding an incomplete fixed header.
 pub(super) fn header_bytes_needed(input: &[u8]) -> usize {
-    input.len().max(HEADER_BYTES_MIN - 1) + 1
+    (input.len() + 1).max(HEADER_BYTES_MIN)
 }
 
 /// Checks the encoding of the remaining length, and the packet size limit.
@@ -168,7 +170,9 @@ fn check_type_and_flags(header: &FixedHeader, version: Version, rules: &Rules) -
         Err(Rule::PingLength)
     } else if packet == PacketType::Connect && is_valid_direction {
         Err(Rule::SecondConnect)
-    } else if !(is_valid_direction || is_subscription_ack && has_bad_flags) {
+    } else if is_subscription_ack && has_bad_flags {
+        Err(Rule::ReservedFlags)
+    } else if !is_valid_direction {
         Err(Rule::WrongDirection)
     } else if has_bad_flags {
         Err(Rule::ReservedFlags)
@@ -263,8 +267,8 @@ fn read_conn_ack<'a>(
         return Err(Rule::ConnAckFlags);
     }
     if version.is_5() {
-        reason(code, PacketType::ConnAck, rules)?;
-    } else if code > 5 {
+        parse_reason(code, PacketType::ConnAck, rules)?;
+    } else if code > RETURN_CODE_MAX {
         return Err(Rule::ReturnCode(code));
     }
     Ok(ConnAck {
@@ -289,7 +293,7 @@ fn read_ack<'a>(
         if !reader.is_empty() {
             ack.properties = read_properties(reader, Place::Ack, version, rules)?;
         }
-        ack.reason = reason(code, packet, rules)?;
+        ack.reason = parse_reason(code, packet, rules)?;
     }
     Ok(ack)
 }
@@ -315,7 +319,7 @@ fn read_sub_ack<'a>(
     }
     for &code in codes {
         if version.is_5() {
-            reason(code, packet, rules)?;
+            parse_reason(code, packet, rules)?;
         } else if !matches!(code, 0..=2 | 0x80) {
             return Err(Rule::ReturnCode(code));
         }
@@ -342,7 +346,7 @@ fn read_disconnect<'a>(
         if !reader.is_empty() {
             disconnect.properties = read_properties(reader, Place::Disconnect, version, rules)?;
         }
-        disconnect.reason = reason(code, PacketType::Disconnect, rules)?;
+        disconnect.reason = parse_reason(code, PacketType::Disconnect, rules)?;
     }
     Ok(disconnect)
 }
@@ -355,14 +359,14 @@ fn read_auth<'a>(reader: &mut Reader<'a>, rules: &Rules) -> Result<Auth<'a>, Rul
     }
     let code = read_u8(reader)?;
     let properties = read_properties(reader, Place::Auth, Version::V5, rules)?;
-    let reason = reason(code, PacketType::Auth, rules)?;
+    let reason = parse_reason(code, PacketType::Auth, rules)?;
     if !properties.has(super::property::PropertyId::AuthenticationMethod) {
         return Err(Rule::AuthWithoutMethod);
     }
     Ok(Auth { reason, properties })
 }
 
-fn reason(code: u8, packet: PacketType, rules: &Rules) -> Result<ReasonCode, Rule> {
+fn parse_reason(code: u8, packet: PacketType, rules: &Rules) -> Result<ReasonCode, Rule> {
     ReasonCode::new(code)
         .filter(|reason| reason.is_for(packet, rules.peer == Peer::Client))
         .ok_or(Rule::ReasonUnknown(code))

@@ -313,8 +313,14 @@ impl Subscribe<'_> {
     /// # Errors
     /// The packet exceeds the maximum remaining length.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) -> Result<usize, Oversize> {
-        let all = self.subscriptions.iter();
-        subscribe(self.packet_id, &self.properties, all, version, out)
+        let subscriptions = self.subscriptions.iter();
+        subscribe(
+            self.packet_id,
+            &self.properties,
+            subscriptions,
+            version,
+            out,
+        )
     }
 }
 
@@ -344,8 +350,8 @@ impl Unsubscribe<'_> {
     /// # Errors
     /// The packet exceeds the maximum remaining length.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) -> Result<usize, Oversize> {
-        let all = self.filters.iter();
-        unsubscribe(self.packet_id, &self.properties, all, version, out)
+        let filters = self.filters.iter();
+        unsubscribe(self.packet_id, &self.properties, filters, version, out)
     }
 }
 
@@ -415,13 +421,12 @@ fn put_packet(
 ) -> Result<usize, Oversize> {
     let start = out.len();
     out.put(&[first, 0]);
-    let body = out.len();
+    let body_start = out.len();
     write(out);
-    let body_bytes = out.len() - body;
-    let mut length = Vec::new();
+    let body_bytes = out.len() - body_start;
     match u8::try_from(body_bytes) {
         Ok(short) if short < 0x80 => {
-            if let Some(target) = out.get_mut(body - 1) {
+            if let Some(target) = out.get_mut(body_start - 1) {
                 *target = short;
             }
         }
@@ -432,8 +437,9 @@ fn put_packet(
             });
         }
         _ => {
+            let mut length = Vec::new();
             length.put_varint(body_bytes as u64);
-            out.splice(body - 1..body, length);
+            out.splice(body_start - 1..body_start, length);
         }
     }
     Ok(out.len() - start)

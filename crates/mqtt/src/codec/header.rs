@@ -159,13 +159,12 @@ pub fn fixed_header(input: &[u8]) -> Result<Option<FixedHeader>, Rule> {
 
 #[inline]
 fn long_header(first: u8, rest: &[u8]) -> Result<Option<FixedHeader>, Rule> {
-    let (integer, is_minimal) = match integer(rest) {
-        Ok(integer) => (integer, true),
-        Err(IntegerError::NotMinimal(value, length)) => ((value, length), false),
+    let (remaining_bytes, length_bytes, is_minimal) = match integer(rest) {
+        Ok((value, length)) => (value, length, true),
+        Err(IntegerError::NotMinimal(value, length)) => (value, length, false),
         Err(IntegerError::Truncated) => return Ok(None),
         Err(IntegerError::TooLong) => return Err(Rule::LengthTooLong),
     };
-    let (remaining_bytes, length_bytes) = integer;
     Ok(Some(FixedHeader {
         first,
         remaining_bytes,
@@ -196,12 +195,12 @@ pub(super) fn integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
 
 fn long_integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
     let mut value = 0;
-    for (at, &byte) in bytes.iter().take(4).enumerate() {
-        value |= u32::from(byte & 0x7F) << (7 * at);
+    for (index, &byte) in bytes.iter().take(4).enumerate() {
+        value |= u32::from(byte & 0x7F) << (7 * index);
         if byte & 0x80 == 0 {
             return match byte {
-                0 if at > 0 => Err(IntegerError::NotMinimal(value, at + 1)),
-                _ => Ok((value, at + 1)),
+                0 if index > 0 => Err(IntegerError::NotMinimal(value, index + 1)),
+                _ => Ok((value, index + 1)),
             };
         }
     }
@@ -214,7 +213,7 @@ fn long_integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
 /// Reads a variable byte integer in a packet's body.
 #[inline]
 pub(super) fn read_integer(reader: &mut Reader<'_>) -> Result<u32, Rule> {
-    let (value, length) = integer(reader.rest()).map_err(|why| match why {
+    let (value, length) = integer(reader.rest()).map_err(|error| match error {
         IntegerError::Truncated => Rule::Truncated,
         IntegerError::TooLong => Rule::IntegerTooLong,
         IntegerError::NotMinimal(..) => Rule::IntegerNotMinimal,
@@ -229,15 +228,20 @@ mod tests {
 
     #[test]
     fn variable_byte_integer_is_minimal_and_at_most_four_bytes() {
-        let of = |bytes: &[u8]| integer(bytes);
-        assert_eq!(of(&[0x7F]), Ok((127, 1)));
-        assert_eq!(of(&[0x80, 0x01]), Ok((128, 2)));
-        assert_eq!(of(&[0xFF, 0xFF, 0xFF, 0x7F]), Ok((REMAINING_BYTES_MAX, 4)));
-        assert_eq!(of(&[0x80, 0x00]), Err(IntegerError::NotMinimal(0, 2)));
-        assert_eq!(of(&[0x80, 0x80]), Err(IntegerError::Truncated));
-        assert_eq!(of(&[0x80, 0x80, 0x80, 0x80]), Err(IntegerError::TooLong));
+        assert_eq!(integer(&[0x7F]), Ok((127, 1)));
+        assert_eq!(integer(&[0x80, 0x01]), Ok((128, 2)));
         assert_eq!(
-            of(&[0x80, 0x80, 0x80, 0x80, 0x01]),
+            integer(&[0xFF, 0xFF, 0xFF, 0x7F]),
+            Ok((REMAINING_BYTES_MAX, 4))
+        );
+        assert_eq!(integer(&[0x80, 0x00]), Err(IntegerError::NotMinimal(0, 2)));
+        assert_eq!(integer(&[0x80, 0x80]), Err(IntegerError::Truncated));
+        assert_eq!(
+            integer(&[0x80, 0x80, 0x80, 0x80]),
+            Err(IntegerError::TooLong)
+        );
+        assert_eq!(
+            integer(&[0x80, 0x80, 0x80, 0x80, 0x01]),
             Err(IntegerError::TooLong)
         );
     }

@@ -143,8 +143,10 @@ impl ConnAck<'_> {
             (ReasonCode::NotAuthorized, 5),
             (ReasonCode::Banned, 5),
         ];
-        let code = CODES.iter().find(|(of, _)| *of == reason);
-        code.map_or(SERVER_UNAVAILABLE, |(_, code)| *code)
+        CODES
+            .iter()
+            .find(|(known, _)| *known == reason)
+            .map_or(SERVER_UNAVAILABLE, |(_, code)| *code)
     }
 }
 

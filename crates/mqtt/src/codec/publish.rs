@@ -76,7 +76,7 @@ pub struct PublishStart<'a> {
     pub payload_bytes: usize,
 }
 
-const DUP: u8 = 0b1000;
+pub(crate) const DUP: u8 = 0b1000;
 pub(crate) const RETAIN: u8 = 0b0001;
 
 /// First byte of a PUBLISH.
@@ -151,10 +151,10 @@ pub fn decode_publish_start<'a>(
     rules: &Rules,
 ) -> Result<Decoded<PublishStart<'a>>, Violation> {
     let first = input.first().copied();
-    start(input, version, rules).map_err(|rule| violation(rule, first, Some(version)))
+    read_start(input, version, rules).map_err(|rule| violation(rule, first, Some(version)))
 }
 
-fn start<'a>(
+fn read_start<'a>(
     input: &'a [u8],
     version: Version,
     rules: &Rules,
@@ -169,7 +169,7 @@ fn start<'a>(
     check_length(&header, version, rules)?;
     let packet = input.get(..header.packet_bytes()).unwrap_or(input);
     let body = packet.get(header.header_bytes..).unwrap_or_default();
-    let head_bytes = match head_bytes(body, &header, flags.qos, version) {
+    let head_bytes = match variable_header_bytes(body, &header, flags.qos, version) {
         Ok(bytes) => header.header_bytes + bytes,
         // A field extends past the end of the complete packet; `read_publish` rejects that.
         Err(_) if packet.len() == header.packet_bytes() => packet.len(),
@@ -189,7 +189,7 @@ fn start<'a>(
 }
 
 /// Returns the size of the variable header, or `Err` with the bytes needed to determine it.
-fn head_bytes(
+fn variable_header_bytes(
     body: &[u8],
     header: &FixedHeader,
     qos: Qos,

@@ -183,7 +183,7 @@ mod tests {
                 reason.map(ReasonCode::number),
                 ALL.iter()
                     .copied()
-                    .find(|of| of.number() == code)
+                    .find(|known| known.number() == code)
                     .map(ReasonCode::number)
             );
         }

@@ -11,6 +11,12 @@ use super::text::TextPolicy;
 use super::topic::TopicFilter;
 use super::violation::Rule;
 
+// The layout of the subscription options byte (§3.8.3.1).
+const QOS_MASK: u8 = 0b0011;
+const NO_LOCAL: u8 = 0b0100;
+const RETAIN_AS_PUBLISHED: u8 = 0b1000;
+const RETAIN_HANDLING_SHIFT: u8 = 4;
+
 /// SUBSCRIBE (§3.8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subscribe<'a> {
@@ -102,8 +108,8 @@ impl SubscriptionOptions {
         } else {
             0b1111_1100
         };
-        let qos = Qos::new(byte & 0b11).ok_or(Rule::SubscriptionOptions)?;
-        let retain_handling = match byte >> 4 & 0b11 {
+        let qos = Qos::new(byte & QOS_MASK).ok_or(Rule::SubscriptionOptions)?;
+        let retain_handling = match (byte >> RETAIN_HANDLING_SHIFT) & 0b11 {
             0 => RetainHandling::Send,
             1 => RetainHandling::SendIfNew,
             2 => RetainHandling::Keep,
@@ -114,18 +120,22 @@ impl SubscriptionOptions {
         }
         Ok(Self {
             qos,
-            no_local: byte & 0b100 != 0,
-            retain_as_published: byte & 0b1000 != 0,
+            no_local: byte & NO_LOCAL != 0,
+            retain_as_published: byte & RETAIN_AS_PUBLISHED != 0,
             retain_handling,
         })
     }
 
     /// Encodes the subscription options byte of 5.0.
     pub fn to_byte(self) -> u8 {
-        self.qos.number()
-            | u8::from(self.no_local) << 2
-            | u8::from(self.retain_as_published) << 3
-            | (self.retain_handling as u8) << 4
+        let mut byte = self.qos.number() | (self.retain_handling as u8) << RETAIN_HANDLING_SHIFT;
+        if self.no_local {
+            byte |= NO_LOCAL;
+        }
+        if self.retain_as_published {
+            byte |= RETAIN_AS_PUBLISHED;
+        }
+        byte
     }
 }
 

@@ -75,13 +75,19 @@ impl PublishTemplate {
             Payload::Apart(count) => (&[][..], count),
         };
         self.external_payload_bytes = external_bytes;
+        // `write` replaces this identifier for each receiver.
+        let placeholder_id = if has_packet_id {
+            PacketId::new(1)
+        } else {
+            None
+        };
         let id_at = put_publish_head(
             &mut self.bytes,
             first_byte(false, Qos::AtMostOnce, false),
             PublishParts {
                 version,
                 topic: topic.as_bytes(),
-                packet_id: has_packet_id.then(|| PacketId::new(1)).flatten(),
+                packet_id: placeholder_id,
                 properties,
                 payload_bytes: inline_payload.len() + external_bytes,
             },
@@ -116,13 +122,12 @@ impl PublishTemplate {
         if let Some(first) = out.get_mut(start) {
             *first = first_byte(delivery.dup, delivery.qos, delivery.retain);
         }
-        if let (Some(id_at), Some(packet_id)) = (self.id_at, delivery.packet_id) {
-            let target = out
-                .get_mut(start + id_at..)
-                .and_then(|rest| rest.first_chunk_mut());
-            if let Some(target) = target {
-                *target = packet_id.number().to_be_bytes();
-            }
+        if let Some(id_at) = self.id_at
+            && let Some(packet_id) = delivery.packet_id
+            && let Some(rest) = out.get_mut(start + id_at..)
+            && let Some(target) = rest.first_chunk_mut()
+        {
+            *target = packet_id.number().to_be_bytes();
         }
     }
 }

@@ -37,8 +37,8 @@ fn short_word(bytes: &[u8]) -> u64 {
     if let (Some(first), Some(last)) = (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
         return u64::from(u32::from_le_bytes(*first)) << 32 | u64::from(u32::from_le_bytes(*last));
     }
-    let at = |target: usize| u64::from(bytes.get(target).copied().unwrap_or(b'a'));
-    FILLER << 24 | at(0) << 16 | at(1) << 8 | at(2)
+    let byte_at = |index: usize| u64::from(bytes.get(index).copied().unwrap_or(b'a'));
+    FILLER << 24 | byte_at(0) << 16 | byte_at(1) << 8 | byte_at(2)
 }
 
 /// Returns a word with a high bit set if any byte is below 0x20 (the subtraction borrows), above

@@ -146,7 +146,7 @@ fn check_wildcards(filter: &[u8]) -> Result<(), Rule> {
 
 #[inline]
 fn is_wildcard(byte: u8) -> bool {
-    byte & 0xF7 == b'#'
+    matches!(byte, b'#' | b'+')
 }
 
 /// Whether the topic exceeds `levels_max`. Topics too short to do so are not scanned.
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(name(b"//", 3), None);
         assert_eq!(name(b"//", 2), Some(Rule::TopicLevels));
         assert_eq!(
-            filter(b"$share/g/a/b/c/d").map(|of| of.levels()),
+            filter(b"$share/g/a/b/c/d").map(|parsed| parsed.levels()),
             Ok(&b"a/b/c/d"[..])
         );
         assert_eq!(filter(b"a/b/c/d/#"), Err(Rule::FilterLevels));
@@ -225,9 +225,12 @@ mod tests {
         assert_eq!(shared.levels(), b"a/+");
         assert_eq!(shared.as_bytes(), b"$share/g/a/+");
         assert!(shared.has_wildcard());
-        assert_eq!(filter(b"$share/g//").map(|of| of.levels()), Ok(&b"/"[..]));
+        assert_eq!(
+            filter(b"$share/g//").map(|parsed| parsed.levels()),
+            Ok(&b"/"[..])
+        );
         for bare in [&b"$share"[..], b"$shared/g/a", b"a/$share/g/a"] {
-            assert_eq!(filter(bare).map(|of| of.group()), Ok(None));
+            assert_eq!(filter(bare).map(|parsed| parsed.group()), Ok(None));
         }
         for bad in [&b"$share/g"[..], b"$share/g/", b"$share/"] {
             assert_eq!(filter(bad), Err(Rule::SharedWithoutFilter), "{bad:?}");

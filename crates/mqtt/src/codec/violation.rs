@@ -102,13 +102,21 @@ pub enum Rule {
     ReturnCode(u8),
 }
 
+/// How the violation of a rule is reported. A clause is empty if that version has none.
+struct Details {
+    text: &'static str,
+    reason: ReasonCode,
+    clause_5: &'static str,
+    clause_3_1_1: &'static str,
+}
+
 impl Rule {
-    /// Returns the error message, the reason code, and the clauses in 5.0 and 3.1.1 (empty if there
-    /// is none). Where 5.0 allows several codes, the choice follows mosquitto.
+    /// Returns how the rule is reported. Where 5.0 allows several reason codes, the choice follows
+    /// mosquitto.
     #[rustfmt::skip]
-    fn details(self) -> (&'static str, ReasonCode, &'static str, &'static str) {
+    fn details(self) -> Details {
         use ReasonCode::{MalformedPacket as MALFORMED, ProtocolError as PROTOCOL};
-        match self {
+        let (text, reason, clause_5, clause_3_1_1) = match self {
             Self::NotConnect =>
                 ("the first packet must be CONNECT", PROTOCOL, "MQTT-3.1.0-1", "MQTT-3.1.0-1"),
             Self::SecondConnect =>
@@ -199,7 +207,8 @@ impl Rule {
                 ("the reserved CONNACK flags must be 0", MALFORMED, "§3.2.2.1", "§3.2.2.1"),
             Self::ReturnCode(_) =>
                 ("unknown return code", MALFORMED, "", "§3.2.2.3"),
-        }
+        };
+        Details { text, reason, clause_5, clause_3_1_1 }
     }
 }
 
@@ -223,17 +232,23 @@ impl Violation {
             | (Rule::PropertyMisplaced(_), Some(PacketType::Subscribe | PacketType::Unsubscribe)) => {
                 ReasonCode::MalformedPacket
             }
-            (rule, _) => rule.details().1,
+            (rule, _) => rule.details().reason,
         }
     }
 
     /// Returns the violated clause in the connection's protocol version.
     pub fn clause(&self) -> &'static str {
-        let (_, _, in_5, before) = self.rule.details();
-        match self.version {
-            Some(Version::V3_1 | Version::V3_1_1) if !before.is_empty() => before,
-            _ if in_5.is_empty() => before,
-            _ => in_5,
+        let details = self.rule.details();
+        let is_before_5 = matches!(self.version, Some(Version::V3_1 | Version::V3_1_1));
+        let (preferred, fallback) = if is_before_5 {
+            (details.clause_3_1_1, details.clause_5)
+        } else {
+            (details.clause_5, details.clause_3_1_1)
+        };
+        if preferred.is_empty() {
+            fallback
+        } else {
+            preferred
         }
     }
 
@@ -253,11 +268,10 @@ impl Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (text, ..) = self.rule.details();
         if let Some(packet) = self.packet {
             write!(out, "{}: ", packet.name())?;
         }
-        out.write_str(text)?;
+        out.write_str(self.rule.details().text)?;
         if let Rule::PropertyMisplaced(id) | Rule::PropertyTwice(id) | Rule::PropertyValue(id) =
             self.rule
         {

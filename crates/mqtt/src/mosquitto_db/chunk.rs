@@ -21,12 +21,12 @@ pub(super) enum Chunk<'a> {
     Entry {
         client_id: &'a [u8],
         id: MessageId,
-        /// Without the position of its message.
+        /// The entry, whose `message` is not set yet.
         entry: Entry,
         is_incoming: bool,
     },
     Retained(MessageId),
-    /// With the client identifier.
+    /// A client identifier, and a subscription of that client.
     Subscription(&'a [u8], Subscription<'a>),
     Session(Session<'a>),
 }
@@ -39,7 +39,15 @@ const WRONG_LENGTH: &str = "has the wrong length for its content";
 /// The first format with C structures.
 const STRUCTURED: u32 = 5;
 
-/// Takes the type and the content of the next chunk.
+// The chunk types.
+const SETTINGS: u32 = 1;
+const MESSAGE: u32 = 2;
+const ENTRY: u32 = 3;
+const RETAINED: u32 = 4;
+const SUBSCRIPTION: u32 = 5;
+const SESSION: u32 = 6;
+
+/// Reads the type and the content of the next chunk.
 pub(super) fn split<'a>(
     reader: &mut Reader<'a>,
     format: u32,
@@ -49,45 +57,35 @@ pub(super) fn split<'a>(
     } else {
         reader.u32()?
     };
-    if (format, kind) != (4, 2) {
+    if format != 4 || kind != MESSAGE {
         return Ok((kind, reader.long_string()?));
     }
-    // In this format, the stated length of a message counts the publisher's identifier twice.
-    reader.u32()?;
+    // In format 4, the stated length of a message counts the publisher's identifier twice, so the
+    // message is parsed to find its end.
+    let _stated_length = reader.u32()?;
     let mut probe = Reader::new(reader.rest());
-    if old_message(&mut probe, format).is_err_and(|why| why.0 == WRONG_LENGTH) {
+    if let Err(Invalid(WRONG_LENGTH)) = old_message(&mut probe, format) {
         return Err(Truncated);
     }
-    Ok((
-        kind,
-        reader.bytes(reader.rest().len() - probe.rest().len())?,
-    ))
+    let length = reader.rest().len() - probe.rest().len();
+    Ok((kind, reader.bytes(length)?))
 }
 
 impl<'a> Chunk<'a> {
     pub(super) fn parse(kind: u32, content: &'a [u8], format: u32) -> Result<Self, Invalid> {
         let reader = &mut Reader::new(content);
-        let chunk = match (kind, format >= STRUCTURED) {
-            (1, is_structured) => settings(reader, is_structured)?,
-            (2, false) => old_message(reader, format)?,
-            (2, true) => message(reader)?,
-            (3, false) => old_entry(reader)?,
-            (3, true) => entry(reader)?,
-            (4, _) => Self::Retained(reader.u64()?),
-            (5, false) => {
-                let client_id = string(reader)?;
-                let filter = string(reader)?;
-                subscription(client_id, filter, [reader.u8()?, 0], 0)?
-            }
-            (5, true) => {
-                let id = reader.u32()?;
-                let lengths = [reader.u16()?, reader.u16()?];
-                let options = [reader.u8()?, reader.u8()?];
-                let [client_id, filter] = after_padding(reader, lengths)?;
-                subscription(client_id, filter, options, id)?
-            }
-            (6, false) => old_session(reader)?,
-            (6, true) => session(reader, format)?,
+        let is_structured = format >= STRUCTURED;
+        let chunk = match kind {
+            SETTINGS => settings(reader, is_structured)?,
+            MESSAGE if is_structured => message(reader)?,
+            MESSAGE => old_message(reader, format)?,
+            ENTRY if is_structured => entry(reader)?,
+            ENTRY => old_entry(reader)?,
+            RETAINED => Self::Retained(reader.u64()?),
+            SUBSCRIPTION if is_structured => subscription(reader)?,
+            SUBSCRIPTION => old_subscription(reader)?,
+            SESSION if is_structured => session(reader, format)?,
+            SESSION => old_session(reader)?,
             _ => return Err(Invalid("has an unknown type")),
         };
         require(reader.is_empty(), WRONG_LENGTH)?;
@@ -120,7 +118,8 @@ fn old_message<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, In
         ..Client::default()
     };
     if format == 4 {
-        (publisher.user, publisher.port) = (string(reader)?, reader.u16()?);
+        publisher.user = string(reader)?;
+        publisher.port = reader.u16()?;
     }
     let _packet_ids = reader.u32()?;
     let topic = string(reader)?;
@@ -165,64 +164,107 @@ fn message<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
     Ok(Chunk::Message(id, message))
 }
 
+/// The fields that a queue entry has in every format.
+struct EntryFields {
+    packet_id: u16,
+    qos: u8,
+    state: u8,
+    direction: u8,
+    retain: bool,
+    is_duplicate: bool,
+}
+
+/// The retain flag and the duplicate flag have four bits each.
+const FLAG_MASK: u8 = 0x0F;
+
 fn old_entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
     let client_id = string(reader)?;
     let id = reader.u64()?;
     let packet_id = reader.u16()?;
     let [qos, retain, direction, state] = reader.u32()?.to_be_bytes();
-    let flags = (retain & 15) << 4 | reader.u8()? & 15;
-    entry_of(client_id, id, packet_id, [qos, state, flags, direction])
+    let duplicate = reader.u8()?;
+    let fields = EntryFields {
+        packet_id,
+        qos,
+        state,
+        direction,
+        retain: retain & FLAG_MASK != 0,
+        is_duplicate: duplicate & FLAG_MASK != 0,
+    };
+    entry_chunk(client_id, id, &fields)
 }
 
 fn entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
     let id = reader.u64()?;
     let packet_id = reader.u16()?;
     let id_bytes = reader.u16()?;
-    let fields = reader.u32()?.to_be_bytes();
+    let [qos, state, flags, direction] = reader.u32()?.to_be_bytes();
     let client_id = reader.bytes(id_bytes.into())?;
     // These are subscription identifiers, which Menzil takes from the subscriptions.
     properties(reader)?;
-    entry_of(client_id, id, packet_id, fields)
+    let fields = EntryFields {
+        packet_id,
+        qos,
+        state,
+        direction,
+        retain: flags >> 4 != 0,
+        is_duplicate: flags & FLAG_MASK != 0,
+    };
+    entry_chunk(client_id, id, &fields)
 }
 
-/// `flags` has the retain flag in its upper half and the duplicate flag in its lower half.
-fn entry_of(
-    client_id: &[u8],
+fn entry_chunk<'a>(
+    client_id: &'a [u8],
     id: MessageId,
-    packet_id: u16,
-    [level, state, flags, direction]: [u8; 4],
-) -> Result<Chunk<'_>, Invalid> {
+    fields: &EntryFields,
+) -> Result<Chunk<'a>, Invalid> {
+    const INCOMING: u8 = 0;
+    const OUTGOING: u8 = 1;
     const RESEND_PUBREL: u8 = 6;
     const WAIT_FOR_PUBCOMP: u8 = 9;
     const QUEUED: u8 = 11;
-    require(state <= QUEUED && direction <= 1, "has an unknown state")?;
-    let is_duplicate = flags & 15 != 0;
-    let stage = match state {
+
+    require(
+        fields.state <= QUEUED && fields.direction <= OUTGOING,
+        "has an unknown state",
+    )?;
+    let stage = match fields.state {
         RESEND_PUBREL | WAIT_FOR_PUBCOMP => Stage::Released,
-        QUEUED if !is_duplicate => Stage::Queued,
+        QUEUED if !fields.is_duplicate => Stage::Queued,
         _ => Stage::Sent,
     };
     let entry = Entry {
         message: 0,
-        qos: qos(level)?,
-        retain: flags >> 4 != 0,
-        packet_id,
+        qos: qos(fields.qos)?,
+        retain: fields.retain,
+        packet_id: fields.packet_id,
         stage,
     };
     Ok(Chunk::Entry {
         client_id,
         id,
         entry,
-        is_incoming: direction == 0,
+        is_incoming: fields.direction == INCOMING,
     })
 }
 
-fn subscription<'a>(
-    client_id: &'a [u8],
-    filter: &'a [u8],
-    [level, options]: [u8; 2],
-    id: u32,
-) -> Result<Chunk<'a>, Invalid> {
+fn old_subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
+    let client_id = string(reader)?;
+    let subscription = Subscription {
+        filter: string(reader)?,
+        options: Options(0).with_qos(qos(reader.u8()?)?),
+        id: 0,
+    };
+    Ok(Chunk::Subscription(client_id, subscription))
+}
+
+fn subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
+    let id = reader.u32()?;
+    let lengths = [reader.u16()?, reader.u16()?];
+    let level = reader.u8()?;
+    let options = reader.u8()?;
+    let [client_id, filter] = after_padding(reader, lengths)?;
+    // Keep only No Local and Retain As Published, which are the options of a bridge.
     let options = Options(options & Options::BRIDGE.0).with_qos(qos(level)?);
     let subscription = Subscription {
         filter,
@@ -265,7 +307,7 @@ fn session<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, Invali
     }))
 }
 
-/// Takes the strings that end a chunk.
+/// Skips the padding of a structure, and reads the strings that end the chunk.
 fn after_padding<'a, const N: usize>(
     reader: &mut Reader<'a>,
     lengths: [u16; N],
@@ -282,7 +324,7 @@ fn string<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
     reader.bytes(length.into())
 }
 
-/// Takes the properties that may end a chunk.
+/// Reads the properties that may end a chunk.
 fn properties<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
     if reader.is_empty() {
         return Ok(&[]);
@@ -291,18 +333,25 @@ fn properties<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
     reader.bytes(length)
 }
 
-/// In the wrong byte order, any time before the year 2106 is a larger number. 0 means none.
+/// Reads a time in either byte order. Returns `None` for 0.
 fn time(reader: &mut Reader<'_>) -> Result<Option<u64>, Truncated> {
     let stored = reader.u64()?;
-    Ok(Some(stored.min(stored.swap_bytes())).filter(|seconds| *seconds > 0))
+    // In the wrong byte order, any time before the year 2106 is a larger number.
+    let seconds = stored.min(stored.swap_bytes());
+    Ok((seconds > 0).then_some(seconds))
 }
 
 fn qos(level: u8) -> Result<u8, Invalid> {
-    require(level <= 2, "has a QoS above 2").map(|()| level)
+    require(level <= 2, "has a QoS above 2")?;
+    Ok(level)
 }
 
-pub(super) fn require(holds: bool, otherwise: &'static str) -> Result<(), Invalid> {
-    holds.then_some(()).ok_or(Invalid(otherwise))
+pub(super) fn require(condition: bool, reason: &'static str) -> Result<(), Invalid> {
+    if condition {
+        Ok(())
+    } else {
+        Err(Invalid(reason))
+    }
 }
 
 impl From<Truncated> for Invalid {

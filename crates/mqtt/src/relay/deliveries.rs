@@ -9,7 +9,7 @@ use crate::codec::PacketType;
 
 #[derive(Debug, Default)]
 pub(super) struct Deliveries {
-    /// Oldest first.
+    /// The packet identifier of each delivery and the packet that it awaits, oldest first.
     held: VecDeque<(u16, Awaited)>,
     /// As in [`ClientInFlight::has_earlier_releases`].
     pub(super) has_earlier_releases: bool,
@@ -18,18 +18,27 @@ pub(super) struct Deliveries {
 /// The next packet of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Awaited {
-    Acknowledgement,
-    Receipt,
-    Release,
-    Completion,
+    /// The client's PUBACK.
+    Ack,
+    /// The client's PUBREC.
+    Rec,
+    /// The leader's PUBREL.
+    Rel,
+    /// The client's PUBCOMP.
+    Comp,
 }
 
 impl Deliveries {
     pub(super) fn of(in_flight: &ClientInFlight) -> Self {
-        let held = in_flight.deliveries.iter().map(|one| match one.qos {
-            1 => (one.packet_id, Awaited::Acknowledgement),
-            _ if one.is_released => (one.packet_id, Awaited::Completion),
-            _ => (one.packet_id, Awaited::Receipt),
+        let held = in_flight.deliveries.iter().map(|delivery| {
+            let awaited = if delivery.qos == 1 {
+                Awaited::Ack
+            } else if delivery.is_released {
+                Awaited::Comp
+            } else {
+                Awaited::Rec
+            };
+            (delivery.packet_id, awaited)
         });
         Self {
             held: held.collect(),
@@ -44,46 +53,52 @@ impl Deliveries {
     pub(super) fn on_publish(&mut self, head: &PublishHead<'_>) {
         let awaited = match head.qos {
             0 => return,
-            1 => Awaited::Acknowledgement,
-            _ => Awaited::Receipt,
+            1 => Awaited::Ack,
+            _ => Awaited::Rec,
         };
         // What earlier connections left in flight is sent before the first new message.
-        self.has_earlier_releases |= !head.is_duplicate;
+        if !head.is_duplicate {
+            self.has_earlier_releases = true;
+        }
         self.held.push_back((head.packet_id, awaited));
     }
 
     pub(super) fn on_pubrec(&mut self, packet_id: u16, is_refusal: bool) {
         if is_refusal {
-            self.remove(packet_id, &[Awaited::Receipt]);
-        } else if let Some(awaited @ Awaited::Receipt) = self.find(packet_id) {
-            *awaited = Awaited::Release;
+            self.remove(packet_id, &[Awaited::Rec]);
+        } else if let Some(awaited @ Awaited::Rec) = self.find(packet_id) {
+            *awaited = Awaited::Rel;
         }
     }
 
     pub(super) fn on_pubrel(&mut self, packet_id: u16) {
         match self.find(packet_id) {
-            Some(awaited) => *awaited = Awaited::Completion,
-            None => self.held.push_back((packet_id, Awaited::Completion)),
+            Some(awaited) => *awaited = Awaited::Comp,
+            None => self.held.push_back((packet_id, Awaited::Comp)),
         }
     }
 
     pub(super) fn on_puback(&mut self, packet_id: u16) {
-        self.remove(packet_id, &[Awaited::Acknowledgement]);
+        self.remove(packet_id, &[Awaited::Ack]);
     }
 
     pub(super) fn on_pubcomp(&mut self, packet_id: u16) {
-        self.remove(packet_id, &[Awaited::Release, Awaited::Completion]);
+        self.remove(packet_id, &[Awaited::Rel, Awaited::Comp]);
     }
 
     fn find(&mut self, packet_id: u16) -> Option<&mut Awaited> {
-        let found = self.held.iter_mut().find(|(id, _)| *id == packet_id);
-        found.map(|(_, awaited)| awaited)
+        let (_, awaited) = self.held.iter_mut().find(|(id, _)| *id == packet_id)?;
+        Some(awaited)
     }
 
+    /// Removes a delivery if it awaits one of the `valid` packets.
     fn remove(&mut self, packet_id: u16, valid: &[Awaited]) {
-        let is_it = |(id, awaited): &(u16, Awaited)| *id == packet_id && valid.contains(awaited);
-        if let Some(at) = self.held.iter().position(is_it) {
-            self.held.remove(at);
+        let position = self
+            .held
+            .iter()
+            .position(|(id, awaited)| *id == packet_id && valid.contains(awaited));
+        if let Some(position) = position {
+            self.held.remove(position);
         }
     }
 
@@ -93,10 +108,10 @@ impl Deliveries {
         for (packet_id, awaited) in self.held.iter().copied() {
             in_flight.deliveries.push(HeldDelivery {
                 packet_id,
-                qos: 1 + u8::from(awaited != Awaited::Acknowledgement),
-                is_released: awaited == Awaited::Completion,
+                qos: if awaited == Awaited::Ack { 1 } else { 2 },
+                is_released: awaited == Awaited::Comp,
             });
-            if awaited == Awaited::Release {
+            if awaited == Awaited::Rel {
                 let [high, low] = packet_id.to_be_bytes();
                 to_leader.extend([PacketType::PubRec.first_byte(), 2, high, low]);
             }

@@ -17,8 +17,9 @@ use crate::session::{Denied, MqttConfig, SuspendedState};
 pub(super) struct KeptInput {
     /// The number of publishes that were executed.
     executed: u64,
-    /// The later publishes, and their bytes.
+    /// The publishes that are not known to be executed, oldest first.
     publishes: VecDeque<KeptPublish>,
+    /// The packets of `publishes`, one after another.
     publish_bytes: VecDeque<u8>,
     /// Executed publishes whose answers the client awaits.
     unanswered: VecDeque<Answer>,
@@ -28,8 +29,9 @@ pub(super) struct KeptInput {
     received: BTreeSet<u16>,
     requests: VecDeque<KeptRequest>,
     request_bytes: usize,
-    /// The numbers of SUBSCRIBE and UNSUBSCRIBE packets that were answered, and executed.
+    /// The number of SUBSCRIBE and UNSUBSCRIBE packets that were answered.
     requests_answered: u64,
+    /// The number of SUBSCRIBE and UNSUBSCRIBE packets that were executed.
     requests_executed: u64,
 }
 
@@ -38,14 +40,16 @@ struct KeptPublish {
     bytes: usize,
     packet_id: u16,
     qos: u8,
+    /// The topic alias that the publish sets, with its topic name.
     new_alias: Option<Box<(u16, Box<[u8]>)>>,
 }
 
+/// A PUBACK or PUBREC that the client awaits.
 #[derive(Debug)]
 struct Answer {
     packet_id: u16,
     qos: u8,
-    /// `None` if the leader no longer knew it.
+    /// The reason code, or `None` if the leader no longer knew it.
     reason: Option<ReasonCode>,
 }
 
@@ -54,7 +58,7 @@ struct Answer {
 struct KeptRequest {
     kind: PacketType,
     packet_id: u16,
-    /// The number of publishes before it.
+    /// The number of publishes that preceded the request.
     position: u64,
     bytes: Box<[u8]>,
 }
@@ -70,7 +74,7 @@ impl KeptInput {
         }
     }
 
-    /// The memory of what is kept until the leader has executed it.
+    /// Returns the memory used by the kept publishes and requests.
     pub(super) fn bytes(&self) -> usize {
         self.publish_bytes.len()
             + self.publishes.len() * size_of::<KeptPublish>()
@@ -85,13 +89,17 @@ impl KeptInput {
 
     #[inline]
     pub(super) fn keep_publish(&mut self, bytes: &[u8], head: &PublishHead<'_>, version: Version) {
-        let new_alias = version.is_5().then(|| head.new_alias());
+        let new_alias = if version.is_5() {
+            head.new_alias()
+        } else {
+            None
+        };
         self.publish_bytes.extend(bytes);
         self.publishes.push_back(KeptPublish {
             bytes: bytes.len(),
             packet_id: head.packet_id,
             qos: head.qos,
-            new_alias: new_alias.flatten().map(Box::new),
+            new_alias: new_alias.map(Box::new),
         });
     }
 
@@ -107,9 +115,11 @@ impl KeptInput {
 
     /// Handles the answer to a request of that kind.
     pub(super) fn on_request_answered(&mut self, kind: PacketType, packet_id: u16) {
-        let is_it = |one: &KeptRequest| one.kind == kind && one.packet_id == packet_id;
-        let at = self.requests.iter().position(is_it);
-        let Some(request) = at.and_then(|at| self.requests.remove(at)) else {
+        let index = self
+            .requests
+            .iter()
+            .position(|request| request.kind == kind && request.packet_id == packet_id);
+        let Some(request) = index.and_then(|index| self.requests.remove(index)) else {
             return;
         };
         self.request_bytes -= request.bytes.len();
@@ -122,20 +132,19 @@ impl KeptInput {
 
     /// Handles PUBACK or PUBREC. Answers are in order, so no earlier publish will get one.
     pub(super) fn on_publish_answered(&mut self, packet_id: u16, qos: u8, is_refusal: bool) {
-        let wanted = (packet_id, qos);
-        if let Some(at) = self
+        if let Some(index) = self
             .unanswered
             .iter()
-            .position(|one| (one.packet_id, one.qos) == wanted)
+            .position(|answer| answer.packet_id == packet_id && answer.qos == qos)
         {
-            self.unanswered.drain(..=at);
-        } else if let Some(at) = self
+            self.unanswered.drain(..=index);
+        } else if let Some(index) = self
             .publishes
             .iter()
-            .position(|one| (one.packet_id, one.qos) == wanted)
+            .position(|publish| publish.packet_id == packet_id && publish.qos == qos)
         {
             self.unanswered.clear();
-            for _ in 0..=at {
+            for _ in 0..=index {
                 self.release_publish();
             }
         }
@@ -150,10 +159,14 @@ impl KeptInput {
         let publish = self.publishes.pop_front()?;
         self.publish_bytes.drain(..publish.bytes);
         self.executed += 1;
-        self.aliases.extend(publish.new_alias.map(|alias| *alias));
+        if let Some(mapping) = publish.new_alias {
+            let (alias, topic) = *mapping;
+            self.aliases.insert(alias, topic);
+        }
         Some((publish.packet_id, publish.qos))
     }
 
+    /// Frees the publishes that the leader has executed, and records the answers that are due.
     /// Returns false if the progress covers a publish that the client has not sent.
     pub(super) fn on_progress(
         &mut self,
@@ -170,10 +183,10 @@ impl KeptInput {
                 continue;
             }
             let reason = reason_of(progress, self.executed);
-            let closes = reason == Some(ReasonCode::QuotaExceeded)
+            let closes_connection = reason == Some(ReasonCode::QuotaExceeded)
                 && config.refused_before_5 == Denied::Close;
             // Before 5.0, a refused publish gets no answer.
-            if version.is_5() || closes || !reason.is_some_and(ReasonCode::is_error) {
+            if version.is_5() || closes_connection || !reason.is_some_and(ReasonCode::is_error) {
                 self.unanswered.push_back(Answer {
                     packet_id,
                     qos,
@@ -187,7 +200,8 @@ impl KeptInput {
     /// Answers the executed publishes, sends everything else again, and fills in the state.
     pub(super) fn resume(
         &mut self,
-        (version, config): (Version, &MqttConfig),
+        version: Version,
+        config: &MqttConfig,
         state: &mut SuspendedState,
         out: &mut RelayOutput,
     ) -> Result<(), &'static str> {
@@ -197,17 +211,8 @@ impl KeptInput {
                 self.received.insert(answer.packet_id);
             }
         }
-        let mut bytes: &[u8] = self.publish_bytes.make_contiguous();
-        let mut requests = self.requests.iter().peekable();
-        for (position, publish) in (self.executed..).zip(&self.publishes) {
-            while let Some(request) = requests.next_if(|one| one.position <= position) {
-                out.to_leader.extend_from_slice(&request.bytes);
-            }
-            let (packet, rest) = bytes.split_at_checked(publish.bytes).unwrap_or_default();
-            out.to_leader.extend_from_slice(packet);
-            bytes = rest;
-        }
-        requests.for_each(|request| out.to_leader.extend_from_slice(&request.bytes));
+        self.resend(&mut out.to_leader);
+
         state.aliases = self.aliases.clone().into_iter().collect();
         state.open_publishes = self.received.len() as u64;
         let in_flight = &mut state.in_flight;
@@ -217,6 +222,23 @@ impl KeptInput {
         in_flight.requests = self.requests_answered;
         in_flight.repeated_requests = self.requests_executed.saturating_sub(in_flight.requests);
         Ok(())
+    }
+
+    /// Appends the kept publishes and requests, in the order in which the client sent them.
+    fn resend(&mut self, to_leader: &mut Vec<u8>) {
+        let mut bytes: &[u8] = self.publish_bytes.make_contiguous();
+        let mut requests = self.requests.iter().peekable();
+        for (position, publish) in (self.executed..).zip(&self.publishes) {
+            while let Some(request) = requests.next_if(|request| request.position <= position) {
+                to_leader.extend_from_slice(&request.bytes);
+            }
+            let (packet, rest) = bytes.split_at_checked(publish.bytes).unwrap_or_default();
+            to_leader.extend_from_slice(packet);
+            bytes = rest;
+        }
+        for request in requests {
+            to_leader.extend_from_slice(&request.bytes);
+        }
     }
 
     /// Frees the buffers if nothing is kept. Returns whether it did.
@@ -241,9 +263,8 @@ impl Answer {
         out: &mut Vec<u8>,
     ) -> Result<ReasonCode, &'static str> {
         let unknown = "the result of a publish is no longer known";
-        let (packet_id, mut reason) = PacketId::new(self.packet_id)
-            .zip(self.reason)
-            .ok_or(unknown)?;
+        let packet_id = PacketId::new(self.packet_id).ok_or(unknown)?;
+        let mut reason = self.reason.ok_or(unknown)?;
         if reason.is_error() && !version.is_5() {
             return Err("a publish was refused: a queue, a collection or the disk is full");
         }
@@ -266,9 +287,12 @@ impl Answer {
 
 /// Returns the reason code of the publish with that number, if it is known.
 fn reason_of(progress: &ChannelProgress, number: u64) -> Option<ReasonCode> {
-    let at = progress.outcomes.partition_point(|one| one.last < number);
-    match progress.outcomes.get(at).filter(|one| one.first <= number) {
-        Some(outcome) => ReasonCode::new(outcome.code),
-        None => (number > progress.forgotten).then_some(ReasonCode::Success),
+    let index = progress
+        .outcomes
+        .partition_point(|outcome| outcome.last < number);
+    match progress.outcomes.get(index) {
+        Some(outcome) if outcome.first <= number => ReasonCode::new(outcome.code),
+        _ if number > progress.forgotten => Some(ReasonCode::Success),
+        _ => None,
     }
 }

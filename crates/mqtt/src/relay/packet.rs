@@ -2,12 +2,16 @@
 
 use menzil_model::wire::Reader;
 
-use crate::codec::{Place, Properties, PropertyId, TextPolicy, fixed_header};
+use crate::codec::{DUP, Place, Properties, PropertyId, TextPolicy, fixed_header};
+
+/// The lowest reason code that indicates a failure (§2.4).
+const FAILURE_CODE_MIN: u8 = 0x80;
 
 /// A whole packet.
 #[derive(Clone, Copy)]
 pub(super) struct RawPacket<'a> {
     pub(super) bytes: &'a [u8],
+    /// The first byte, with the packet type and the flags.
     pub(super) first: u8,
     /// What follows the fixed header.
     pub(super) body: &'a [u8],
@@ -17,7 +21,7 @@ pub(super) struct RawPacket<'a> {
 pub(super) struct PublishHead<'a> {
     pub(super) qos: u8,
     pub(super) is_duplicate: bool,
-    /// 0 for QoS 0.
+    /// The packet identifier; 0 for QoS 0.
     pub(super) packet_id: u16,
     topic: &'a [u8],
     rest: &'a [u8],
@@ -45,20 +49,22 @@ impl<'a> RawPacket<'a> {
 
     /// Whether a PUBREC has a reason code of failure.
     pub(super) fn is_refusal(&self) -> bool {
-        self.body.get(2).is_some_and(|code| *code >= 0x80)
+        self.body
+            .get(2)
+            .is_some_and(|code| *code >= FAILURE_CODE_MIN)
     }
 
-    /// `None` if the PUBLISH is malformed.
+    /// Reads the start of a PUBLISH. Returns `None` if it is malformed.
     #[inline]
     pub(super) fn publish_head(&self) -> Option<PublishHead<'a>> {
         let mut reader = Reader::new(self.body);
-        let qos = self.first >> 1 & 3;
+        let qos = (self.first >> 1) & 0b11;
         let length = reader.u16().ok()?;
         let topic = reader.bytes(length.into()).ok()?;
         let packet_id = if qos == 0 { 0 } else { reader.u16().ok()? };
         Some(PublishHead {
             qos,
-            is_duplicate: self.first & 8 != 0,
+            is_duplicate: self.first & DUP != 0,
             packet_id,
             topic,
             rest: reader.rest(),

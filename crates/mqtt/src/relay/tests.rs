@@ -126,7 +126,8 @@ proptest! {
             0..40,
         ),
     ) {
-        let (mut relay, mut out) = (open(MqttConfig::default()), RelayOutput::default());
+        let mut relay = open(MqttConfig::default());
+        let mut out = RelayOutput::default();
         for (bytes, is_waiting) in &parts {
             relay.set_waiting(0, *is_waiting, &mut out);
             relay.on_client_input(0, bytes, &mut out);

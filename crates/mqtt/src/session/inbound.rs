@@ -162,6 +162,7 @@ impl Inbound {
             self.last_received_ms = now_ms;
         }
         self.traffic.bytes += bytes.len() as u64;
+
         let mut rest = bytes;
         let mut buffered = std::mem::take(&mut self.buffered);
         while !buffered.is_empty() {
@@ -183,6 +184,7 @@ impl Inbound {
             let used = self.consume(rest, entropy, out);
             rest = rest.get(used..).unwrap_or_default();
         }
+
         if self.phase == Phase::Ended {
             return;
         }
@@ -216,7 +218,7 @@ impl Inbound {
             if self.precheck != precheck::Precheck::Disabled && self.must_wait(rest, out) {
                 break;
             }
-            let length = match self.phase {
+            let result = match self.phase {
                 Phase::Authenticating | Phase::Reauthenticating => break,
                 Phase::Ended => return input.len(),
                 Phase::Connect => self.first_packet(rest, entropy, out),
@@ -228,10 +230,13 @@ impl Inbound {
                 }
                 Phase::Challenged | Phase::Running => self.packet(rest, out),
             };
-            let length = length.unwrap_or_else(|fault| {
-                self.close_with_error(fault, out);
-                rest.len()
-            });
+            let length = match result {
+                Ok(length) => length,
+                Err(fault) => {
+                    self.close_with_error(fault, out);
+                    rest.len()
+                }
+            };
             if length == 0 {
                 break;
             }
@@ -256,7 +261,11 @@ impl Inbound {
     #[must_use]
     pub fn disconnected(&mut self) -> Option<SessionRequest> {
         self.clear_state();
-        std::mem::take(&mut self.is_registered).then_some(SessionRequest::Leave {
+        if !self.is_registered {
+            return None;
+        }
+        self.is_registered = false;
+        Some(SessionRequest::Leave {
             with_will: true,
             expiry: None,
         })
@@ -337,7 +346,7 @@ impl Inbound {
 
     /// Returns the effective keep alive of an accepted client; 0 means disabled.
     pub fn keep_alive_seconds(&self) -> u64 {
-        self.keep_alive_timeout_ms / 1500
+        self.keep_alive_timeout_ms / super::TIMEOUT_MS_PER_KEEP_ALIVE_SECOND
     }
 
     /// Returns the connection's identifier.
@@ -368,14 +377,15 @@ impl Inbound {
     /// # Panics
     /// If a buffer or flag is inconsistent with the connection's state.
     pub fn check_invariants(&self) {
-        let is_over = self.phase == Phase::Ended;
-        assert!(!is_over || self.buffered.is_empty() && self.assembly.is_none());
-        assert!(
-            !is_over || !self.is_registered,
-            "the core was not notified of the close"
-        );
-        let max = self.rules.packet_bytes_max as usize;
-        assert!(self.buffered.len() <= max.max(PAUSED_INPUT_BYTES_MAX));
+        if self.phase == Phase::Ended {
+            assert!(self.buffered.is_empty() && self.assembly.is_none());
+            assert!(
+                !self.is_registered,
+                "the core was not notified of the close"
+            );
+        }
+        let packet_bytes_max = self.rules.packet_bytes_max as usize;
+        assert!(self.buffered.len() <= packet_bytes_max.max(PAUSED_INPUT_BYTES_MAX));
         let is_authenticating = matches!(self.phase, Phase::Authenticating | Phase::Challenged);
         assert_eq!(
             is_authenticating,

@@ -34,7 +34,7 @@ use super::action::{Accepted, Outgoing};
 use super::config::Denied;
 use super::fault::Fault;
 use super::traffic::Traffic;
-use crate::codec::{ReasonCode, Version};
+use crate::codec::{PacketType, ReasonCode, Version};
 
 pub use self::compact::CompactOutbound;
 pub use self::reasons::Reasons;
@@ -52,16 +52,18 @@ pub struct Outbound {
     optional_codes: bool,
     phase: Phase,
     committed: u64,
+    /// Pending responses, each with the journal index that it waits for.
     responses: VecDeque<(u64, Response)>,
     /// The highest journal index that a response has waited for.
     responses_after: u64,
+    /// Pending deliveries, each with the journal index that it waits for.
     deliveries: VecDeque<(u64, PendingDelivery)>,
     /// The cached header of the last delivery.
     template: Option<Box<Template>>,
     aliases: Option<Box<Aliases>>,
     /// The client's topic permissions; `None` if it may read everything.
     rights: Option<Arc<TopicRights>>,
-    /// What few connections have.
+    /// State that few connections need.
     extras: Option<Box<Extras>>,
     requests: Vec<SessionRequest>,
     credit: u64,
@@ -193,28 +195,33 @@ impl Outbound {
                 packet_id,
                 were_there,
             } => {
-                let code = |was_there: bool| {
-                    if was_there {
-                        ReasonCode::Success
-                    } else {
-                        ReasonCode::NoSubscriptionExisted
-                    }
-                };
-                let mut codes: Vec<_> = were_there
-                    .into_iter()
-                    .map(|was| code(was).number())
-                    .collect();
-                let extras = self.extras.as_deref_mut();
-                let denied = extras.map(|extras| std::mem::take(&mut extras.unsubscribe_denied));
-                for at in denied.unwrap_or_default() {
-                    if let Some(code) = codes.get_mut(at) {
-                        *code = ReasonCode::NotAuthorized.number();
-                    }
-                }
+                let codes = self.unsub_ack_codes(were_there);
                 self.response(after, Response::Unsubscribed { packet_id, codes });
             }
             SessionOutput::Ended(reason) => self.ended(reason),
         }
+    }
+
+    /// Returns the reason codes of UNSUBACK, given whether each subscription existed.
+    fn unsub_ack_codes(&mut self, existed: Vec<bool>) -> Vec<u8> {
+        let mut codes: Vec<_> = existed
+            .into_iter()
+            .map(|existed| {
+                if existed {
+                    ReasonCode::Success.number()
+                } else {
+                    ReasonCode::NoSubscriptionExisted.number()
+                }
+            })
+            .collect();
+        if let Some(extras) = &mut self.extras {
+            for position in std::mem::take(&mut extras.unsubscribe_denied) {
+                if let Some(code) = codes.get_mut(position) {
+                    *code = ReasonCode::NotAuthorized.number();
+                }
+            }
+        }
+        codes
     }
 
     /// Encodes a delivery immediately if it may be sent now; otherwise buffers it.
@@ -297,7 +304,7 @@ impl Outbound {
             Outgoing::UnsubscribeDenied(positions) => {
                 self.extras.get_or_insert_default().unsubscribe_denied = positions;
             }
-            Outgoing::PingResp => self.packet(&[0xD0, 0]),
+            Outgoing::PingResp => self.packet(&[PacketType::PingResp.first_byte(), 0]),
             Outgoing::Packet(packet) => self.packet(&packet),
             Outgoing::Last(packet) => self.close(packet),
         }
@@ -326,8 +333,8 @@ impl Outbound {
     /// Returns the lowest journal index that pending output is waiting for.
     pub fn waits_for(&self) -> Option<u64> {
         let response = self.responses.front().map(|(after, _)| *after);
-        let copy = self.deliveries.front().map(|(after, _)| *after);
-        [response, copy]
+        let delivery = self.deliveries.front().map(|(after, _)| *after);
+        [response, delivery]
             .into_iter()
             .flatten()
             .filter(|after| *after > self.committed)
@@ -430,12 +437,15 @@ impl Outbound {
         let is_ready = |after: Option<u64>| after.is_some_and(|after| after <= self.committed);
         if self.is_open() && self.failure.is_none() {
             let response = self.responses.front().map(|(after, _)| *after);
-            let copy = self.deliveries.front().map(|(after, _)| *after);
+            let delivery = self.deliveries.front().map(|(after, _)| *after);
             assert!(
                 !is_ready(response),
                 "a response is ready but still buffered"
             );
-            assert!(!is_ready(copy), "a delivery is ready but still buffered");
+            assert!(
+                !is_ready(delivery),
+                "a delivery is ready but still buffered"
+            );
         }
         let is_empty = self.responses.is_empty() && self.deliveries.is_empty();
         let is_closed = matches!(self.phase, Phase::Closed);
@@ -456,9 +466,9 @@ impl Outbound {
 
     fn release_responses(&mut self) {
         while let Some((after, response)) = self.responses.front() {
-            let is_first = matches!(self.phase, Phase::Accepted(_))
+            let is_conn_ack = matches!(self.phase, Phase::Accepted(_))
                 && matches!(response, Response::Opened { .. });
-            if *after > self.committed || !(self.is_open() || is_first) {
+            if *after > self.committed || !(self.is_open() || is_conn_ack) {
                 return;
             }
             if let Some((_, response)) = self.responses.pop_front() {
@@ -500,21 +510,22 @@ impl Outbound {
             self.withhold(copy);
             return;
         }
-        let mut hidden_bytes = 0;
+        let mut mount_point_bytes = 0;
         if let Some(extras) = &self.extras {
             let visible = copy.notes().topic.strip_prefix(extras.mount_point.as_ref());
             if visible.is_none_or(<[u8]>::is_empty) {
                 self.withhold(copy);
                 return;
             }
-            hidden_bytes = extras.mount_point.len();
+            mount_point_bytes = extras.mount_point.len();
         }
+
         let payload = Payload::of(copy);
         let payload_bytes = payload.bytes();
         let template = self.template.get_or_insert_default();
         template.prepare(
             copy,
-            hidden_bytes,
+            mount_point_bytes,
             self.version,
             self.aliases.as_deref_mut(),
         );
@@ -525,6 +536,7 @@ impl Outbound {
             self.withhold(copy);
             return;
         }
+
         self.traffic.count_publish(payload_bytes);
         let start = self.outbox.end();
         self.outbox.write(|out| {
@@ -558,19 +570,23 @@ impl Outbound {
             self.refuse_before_5();
             return;
         }
-        self.answered += u64::from(response.ends_publish());
+        if response.ends_publish() {
+            self.answered += 1;
+        }
         self.traffic.packets += 1;
+
         let mut is_sent = true;
-        let version = self.version;
-        let max = self.packet_bytes_max;
-        let sends_reason_strings = self.sends_reason_strings;
-        let phase = &self.phase;
         self.outbox.write(|out| {
-            is_sent = match (response, phase) {
+            is_sent = match (response, &self.phase) {
                 (Response::Opened { session_present }, Phase::Accepted(accepted)) => {
                     response::conn_ack(*session_present, accepted, out)
                 }
-                _ => response.encode(version, max, sends_reason_strings, out),
+                _ => response.encode(
+                    self.version,
+                    self.packet_bytes_max,
+                    self.sends_reason_strings,
+                    out,
+                ),
             };
         });
         if !is_sent {

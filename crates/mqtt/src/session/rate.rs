@@ -45,10 +45,10 @@ impl Rate {
     }
 
     fn cost_ns(&self, count: u64) -> u64 {
-        let cost = count
-            .saturating_mul(SECOND_NS)
-            .checked_div(self.per_second.into());
-        cost.unwrap_or(0)
+        if self.per_second == 0 {
+            return 0;
+        }
+        count.saturating_mul(SECOND_NS) / u64::from(self.per_second)
     }
 }
 

@@ -1,7 +1,8 @@
 //! The state from which a connection's two halves are rebuilt on another leader (ADR 0037).
 //!
-//! It has no password, token or authentication exchange. The topic aliases that the server has set
-//! are not kept either: the next leader sets them again, which replaces the client's mappings.
+//! The state contains no password, token or authentication exchange. The topic aliases that the
+//! server has set are not kept either: the next leader sets them again, which replaces the client's
+//! mappings.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use menzil_model::wire::{Reader, Writer as _};
 use super::config::MqttConfig;
 use crate::codec::Version;
 
-/// What CONNECT and CONNACK have established.
+/// The parameters that CONNECT and CONNACK have established.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parameters {
     /// The protocol version.
@@ -25,6 +26,7 @@ pub struct Parameters {
     pub keep_alive_s: u16,
     pub(super) implied_options: Options,
     pub(super) has_expiry: bool,
+    /// Whether negative acknowledgements include a reason string.
     pub(super) explains: bool,
     pub(super) authentication_method: Option<Bytes>,
     pub(super) peer_packet_bytes_max: u32,
@@ -42,7 +44,8 @@ pub(super) struct ListenerParameters {
     exchange: Option<Name>,
 }
 
-/// What changes during a connection. A move takes it from the two halves, and a crash from the relay.
+/// The state that changes during a connection. It comes from the two halves in a planned move, and
+/// from the relay after a crash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SuspendedState {
     /// After a crash, the state for the session in the shard.
@@ -51,23 +54,31 @@ pub struct SuspendedState {
     pub(crate) aliases: Vec<(u16, Box<[u8]>)>,
     /// The publishes that count against the server's Receive Maximum.
     pub(crate) open_publishes: u64,
-    /// How far the client is ahead of its limits on publishes and on bytes, in nanoseconds.
-    pub(crate) rate_debts_ns: [u64; 2],
-    /// The packet identifier and QoS of each delivery that was withheld, and is not settled yet.
-    pub(crate) withheld: Vec<(u16, u8)>,
+    pub(crate) rate_debts: RateDebts,
+    pub(crate) withheld: Vec<WithheldDelivery>,
+}
+
+/// How far a client is ahead of its rate limits on publishes and on bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RateDebts {
+    pub(super) publishes_ns: u64,
+    pub(super) bytes_ns: u64,
+}
+
+/// A delivery that was not sent to the client, and is not settled yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct WithheldDelivery {
+    pub(crate) packet_id: u16,
+    pub(crate) qos: u8,
 }
 
 impl Parameters {
-    /// Returns the encoding.
+    /// Encodes the parameters for another node.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![FORMAT, self.version.level(), self.implied_options.0];
         let listener = &self.listener;
         let method = self.authentication_method.as_deref();
-        out.put_u8(
-            u8::from(self.has_expiry)
-                | u8::from(self.explains) << 1
-                | u8::from(method.is_some()) << 2,
-        );
+        out.put_u8(self.flags());
         out.put_long_string(&self.client_id);
         out.put_u16(self.keep_alive_s);
         out.put_long_string(method.unwrap_or_default());
@@ -81,54 +92,72 @@ impl Parameters {
         out
     }
 
+    fn flags(&self) -> u8 {
+        let mut flags = 0;
+        if self.has_expiry {
+            flags |= HAS_EXPIRY;
+        }
+        if self.explains {
+            flags |= SENDS_REASON_STRINGS;
+        }
+        if self.authentication_method.is_some() {
+            flags |= HAS_AUTHENTICATION_METHOD;
+        }
+        flags
+    }
+
     /// The inverse of [`Parameters::encode`]; `None` for an unknown format.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let [FORMAT, level, options, flags, rest @ ..] = bytes else {
             return None;
         };
         let reader = &mut Reader::new(rest);
-        let string =
-            |reader: &mut Reader<'_>| reader.long_string().ok().map(Bytes::copy_from_slice);
+        let client_id = read_bytes(reader)?;
+        let keep_alive_s = reader.u16().ok()?;
+        let method = read_bytes(reader)?;
+        let has_method = flags & HAS_AUTHENTICATION_METHOD != 0;
         Some(Self {
-            version: Version::ALL.into_iter().find(|one| one.level() == *level)?,
+            version: Version::ALL
+                .into_iter()
+                .find(|version| version.level() == *level)?,
             implied_options: Options(*options),
-            has_expiry: flags & 1 != 0,
-            explains: flags & 2 != 0,
-            client_id: string(reader)?,
-            keep_alive_s: reader.u16().ok()?,
-            authentication_method: Some(string(reader)?).filter(|_| flags & 4 != 0),
+            has_expiry: flags & HAS_EXPIRY != 0,
+            explains: flags & SENDS_REASON_STRINGS != 0,
+            client_id,
+            keep_alive_s,
+            authentication_method: has_method.then_some(method),
             peer_packet_bytes_max: reader.u32().ok()?,
             topic_alias_out_max: reader.u16().ok()?,
             listener: ListenerParameters {
                 receive_max: reader.u16().ok()?,
                 topic_alias_max: reader.u16().ok()?,
                 packet_bytes_max: reader.u32().ok()?,
-                mount_point: string(reader)?,
+                mount_point: read_bytes(reader)?,
                 exchange: Some(read_name(reader)?).filter(|name| !name.is_empty()),
             },
         })
     }
 
-    /// Returns the settings with which the connection continues on a listener: its own, with the
+    /// Returns the settings with which the connection continues: those of the listener, with the
     /// limits that CONNACK has announced.
     ///
     /// # Errors
     /// The listener would treat the client's topics differently, or refuse its protocol version.
     pub fn config_on(&self, listener: &Arc<MqttConfig>) -> Result<Arc<MqttConfig>, String> {
-        let before = &self.listener;
-        let now = ListenerParameters::of(listener);
-        if before.mount_point != now.mount_point || before.exchange != now.exchange {
+        let previous = &self.listener;
+        let current = ListenerParameters::of(listener);
+        if previous.mount_point != current.mount_point || previous.exchange != current.exchange {
             return Err("the new leader's listener has another mount point or exchange".to_owned());
         }
         if !listener.versions.contains(&self.version) {
             return Err("the new leader's listener does not accept this MQTT version".to_owned());
         }
         let mut config = Arc::clone(listener);
-        if *before != now && self.version.is_5() {
+        if *previous != current && self.version.is_5() {
             let config = Arc::make_mut(&mut config);
-            config.receive_max = before.receive_max;
-            config.topic_alias_max = before.topic_alias_max;
-            config.packet_bytes_max = before.packet_bytes_max;
+            config.receive_max = previous.receive_max;
+            config.topic_alias_max = previous.topic_alias_max;
+            config.packet_bytes_max = previous.packet_bytes_max;
         }
         Ok(config)
     }
@@ -147,22 +176,24 @@ impl ListenerParameters {
 }
 
 impl SuspendedState {
-    /// Returns the encoding.
+    /// Encodes the state for another node.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![FORMAT];
         self.in_flight.encode(&mut out);
-        let put_alias = |(alias, topic): &(u16, Box<[u8]>), out: &mut Vec<u8>| {
-            out.put_u16(*alias);
-            out.put_long_string(topic);
-        };
-        put_list(&self.aliases, put_alias, &mut out);
+        put_list(
+            &self.aliases,
+            |(alias, topic), out| {
+                out.put_u16(*alias);
+                out.put_long_string(topic);
+            },
+            &mut out,
+        );
         out.put_varint(self.open_publishes);
-        put_numbers(self.rate_debts_ns, &mut out);
-        let put_withheld = |(packet_id, qos): &(u16, u8), out: &mut Vec<u8>| {
-            out.put_u16(*packet_id);
-            out.put_u8(*qos);
-        };
-        put_list(&self.withheld, put_withheld, &mut out);
+        put_numbers(
+            [self.rate_debts.publishes_ns, self.rate_debts.bytes_ns],
+            &mut out,
+        );
+        put_list(&self.withheld, WithheldDelivery::encode, &mut out);
         out
     }
 
@@ -175,13 +206,44 @@ impl SuspendedState {
                 Some((reader.u16().ok()?, reader.long_string().ok()?.into()))
             })?,
             open_publishes: reader.varint().ok()?,
-            rate_debts_ns: read_numbers(reader)?,
-            withheld: read_list(reader, |reader| {
-                Some((reader.u16().ok()?, reader.u8().ok()?))
-            })?,
+            rate_debts: RateDebts::decode(reader)?,
+            withheld: read_list(reader, WithheldDelivery::decode)?,
         })
     }
 }
+
+impl RateDebts {
+    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let [publishes_ns, bytes_ns] = read_numbers(reader)?;
+        Some(Self {
+            publishes_ns,
+            bytes_ns,
+        })
+    }
+}
+
+impl WithheldDelivery {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u16(self.packet_id);
+        out.put_u8(self.qos);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            packet_id: reader.u16().ok()?,
+            qos: reader.u8().ok()?,
+        })
+    }
+}
+
+fn read_bytes(reader: &mut Reader<'_>) -> Option<Bytes> {
+    reader.long_string().ok().map(Bytes::copy_from_slice)
+}
+
+// The flags in the encoding of `Parameters`.
+const HAS_EXPIRY: u8 = 0b001;
+const SENDS_REASON_STRINGS: u8 = 0b010;
+const HAS_AUTHENTICATION_METHOD: u8 = 0b100;
 
 /// The first byte of both encodings. Bytes after the known fields are ignored.
 const FORMAT: u8 = 1;

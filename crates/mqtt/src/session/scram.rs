@@ -58,14 +58,14 @@ impl ScramCredentials {
     /// Derives decoy credentials for an unknown user from the server's `secret`. They are the same
     /// on every attempt, and no proof matches them.
     pub fn for_unknown_user(secret: &[u8], user: &[u8], iterations: u32) -> Self {
-        let [salt, stored_key, server_key] =
-            [&b"salt"[..], b"stored", b"server"].map(|what| hmac(secret, &[what, b" of ", user]));
-        let (salt, _) = salt.split_at(16);
+        let derive = |label: &[u8]| hmac(secret, &[label, b" of ", user]);
+        let mut salt = derive(b"salt").to_vec();
+        salt.truncate(DECOY_SALT_BYTES);
         Self {
-            salt: salt.to_vec(),
+            salt,
             iterations,
-            stored_key,
-            server_key,
+            stored_key: derive(b"stored"),
+            server_key: derive(b"server"),
         }
     }
 
@@ -102,11 +102,9 @@ impl ScramFirst {
     /// # Errors
     /// [`ScramError::Malformed`].
     pub fn read(message: &[u8]) -> Result<Self, ScramError> {
-        let rest = [&b"n,"[..], b"y,"]
-            .iter()
-            .find_map(|start| message.strip_prefix(*start));
-        let bare = rest
-            .and_then(|rest| rest.strip_prefix(b","))
+        let bare = message
+            .strip_prefix(b"n,,")
+            .or_else(|| message.strip_prefix(b"y,,"))
             .ok_or(ScramError::Malformed)?;
         let mut fields = bare.split(|byte| *byte == b',');
         let user = field(fields.next(), b"n=")?;
@@ -169,9 +167,12 @@ impl ScramExchange {
     /// # Errors
     /// The message is malformed or belongs to another exchange, or the proof is wrong.
     pub fn finish(self, message: &[u8]) -> Result<Vec<u8>, ScramError> {
-        let proof_at = message.windows(3).rposition(|three| three == b",p=");
-        let (without_proof, proof) = proof_at
-            .and_then(|at| message.split_at_checked(at))
+        let proof_at = message
+            .windows(3)
+            .rposition(|window| window == b",p=")
+            .ok_or(ScramError::Malformed)?;
+        let (without_proof, proof_field) = message
+            .split_at_checked(proof_at)
             .ok_or(ScramError::Malformed)?;
         let mut fields = without_proof.split(|byte| *byte == b',');
         let binding = field(fields.next(), b"c=")?;
@@ -179,20 +180,22 @@ impl ScramExchange {
         if binding != self.binding || nonce != self.nonce {
             return Err(ScramError::Malformed);
         }
+
         let mut decoded = [0; 32];
-        let proof = field(Some(proof), b",p=")?;
-        let proof: &[u8; 32] = Base64::decode(proof, &mut decoded)
+        let encoded = field(Some(proof_field), b",p=")?;
+        let proof: &[u8; 32] = Base64::decode(encoded, &mut decoded)
             .ok()
             .and_then(<[u8]>::first_chunk)
             .ok_or(ScramError::Malformed)?;
+
         let auth_message = [&self.auth_message[..], b",", without_proof];
-        let signature = hmac(&self.credentials.stored_key, &auth_message);
-        let key = hash(&xor(proof, &signature));
+        let client_signature = hmac(&self.credentials.stored_key, &auth_message);
+        let key = hash(&xor(proof, &client_signature));
         if !constant_time_eq(&key, &self.credentials.stored_key) {
             return Err(ScramError::WrongProof);
         }
-        let signature = hmac(&self.credentials.server_key, &auth_message);
-        Ok(format!("v={}", Base64::encode_string(&signature)).into_bytes())
+        let server_signature = hmac(&self.credentials.server_key, &auth_message);
+        Ok(format!("v={}", Base64::encode_string(&server_signature)).into_bytes())
     }
 }
 
@@ -247,11 +250,12 @@ fn xor(a: &[u8; 32], b: &[u8; 32]) -> [u8; 32] {
 
 /// Compares two keys in constant time.
 fn constant_time_eq(a: &[u8; 32], b: &[u8; 32]) -> bool {
-    let differs = xor(a, b).iter().fold(0, |all, byte| all | byte);
+    let differs = xor(a, b).iter().fold(0, |bits, byte| bits | byte);
     std::hint::black_box(differs) == 0
 }
 
 const NONCE_BYTES_MAX: usize = 256;
+const DECOY_SALT_BYTES: usize = 16;
 
 #[cfg(test)]
 mod tests {

@@ -238,7 +238,7 @@ proptest! {
             prop_assert!(at != DURABLE || first == stored, "{:?} {:?}", first, stored);
         }
         let sessions = scene.leader.shard.sessions();
-        prop_assert!(sessions.iter().all(|one| one.ready + one.in_flight == 0));
+        prop_assert!(sessions.iter().all(|session| session.ready + session.in_flight == 0));
     }
 }
 
@@ -325,9 +325,12 @@ fn a_transient_message_that_is_sent_again_is_a_duplicate_only_with_qos_1() {
         (0..3).for_each(|at| scene.resume(at));
         scene.exchange(false);
         let messages = &scene.client(CLEAN).messages;
-        let flags: Vec<_> = messages.iter().map(|one| one.is_duplicate).collect();
+        let flags: Vec<_> = messages
+            .iter()
+            .map(|message| message.is_duplicate)
+            .collect();
         assert_eq!(flags, expected);
-        assert!(messages.iter().all(|one| one.payload == "body"));
+        assert!(messages.iter().all(|message| message.payload == "body"));
     }
 }
 

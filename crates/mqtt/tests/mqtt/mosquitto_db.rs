@@ -19,10 +19,13 @@ fn every_format_gives_the_same_state() {
         assert_eq!((database.format, database.is_final), (format, true));
         assert!(database.retained.keys().eq(&[b"r/0", b"r/1"]));
         let busy = &database.sessions[&b"busy"[..]];
-        let queue = busy
-            .queue
-            .iter()
-            .map(|one| (database.messages[one.message].payload, one.qos, one.stage));
+        let queue = busy.queue.iter().map(|entry| {
+            (
+                database.messages[entry.message].payload,
+                entry.qos,
+                entry.stage,
+            )
+        });
         let expected: [(&[u8], _, _); 6] = [
             (b"unacknowledged", 1, Stage::Sent),
             (b"released", 2, Stage::Released),
@@ -90,8 +93,8 @@ proptest! {
         }
         if let Ok(database) = Database::parse(&file) {
             for session in database.sessions.values() {
-                prop_assert!(session.queue.is_sorted_by_key(|one| one.stage == Stage::Queued));
-                prop_assert!(session.queue.iter().all(|one| one.qos <= 2 && one.message < database.messages.len()));
+                prop_assert!(session.queue.is_sorted_by_key(|entry| entry.stage == Stage::Queued));
+                prop_assert!(session.queue.iter().all(|entry| entry.qos <= 2 && entry.message < database.messages.len()));
             }
         }
     }

@@ -118,7 +118,11 @@ fn publish(clients: &mut Clients, peer: u64, packet_id: u16, choice: u8, flags: 
         qos,
         retain: flags & 2 != 0,
         topic: name(pick(&TOPICS, choice)),
-        packet_id: PacketId::new(packet_id).filter(|_| qos > Qos::AtMostOnce),
+        packet_id: if qos == Qos::AtMostOnce {
+            None
+        } else {
+            PacketId::new(packet_id)
+        },
         properties: properties.as_properties(),
         payload: &[b'p'; 105][..usize::from(flags / 32) * 15],
     };

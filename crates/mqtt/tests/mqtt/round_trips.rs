@@ -389,9 +389,11 @@ proptest! {
             client_id: client_id.as_bytes(),
             will: has_will.then_some(will),
             user_name: user_name.as_ref().map(String::as_bytes),
-            password: password
-                .as_deref()
-                .filter(|_| version == Version::V5 || user_name.is_some()),
+            password: if version == Version::V5 || user_name.is_some() {
+                password.as_deref()
+            } else {
+                None
+            },
         };
         let mut bytes = Vec::new();
         prop_assert_eq!(connect.encode(&mut bytes), Ok(bytes.len()));

@@ -82,13 +82,14 @@ fn connect(
     version: &mut Option<Version>,
     log: &mut Vec<String>,
 ) -> Result<Option<usize>, String> {
-    let (connect, taken) = match decode_connect(buffered, rules).map_err(|why| why.to_string())? {
-        Decoded::Packet(connect, taken) => (connect, taken),
-        Decoded::Incomplete(needed) => {
-            assert!(needed > buffered.len());
-            return Ok(None);
-        }
-    };
+    let (connect, taken) =
+        match decode_connect(buffered, rules).map_err(|violation| violation.to_string())? {
+            Decoded::Packet(connect, taken) => (connect, taken),
+            Decoded::Incomplete(needed) => {
+                assert!(needed > buffered.len());
+                return Ok(None);
+            }
+        };
     let mut again = Vec::new();
     connect.encode(&mut again).unwrap();
     assert_eq!(

@@ -22,45 +22,52 @@ pub(in crate::codec) fn check(
     let mut seen = 0;
     let mut error = None;
     while !rest.is_empty() {
-        let id = id(&mut rest)?;
-        let value = value(id, &mut rest, policy)?;
-        let misplaced = if !id.is_allowed(place) {
+        let id = read_id(&mut rest)?;
+        let value_error = check_value(id, &mut rest, policy)?;
+        let property_error = if !id.is_allowed(place) {
             Some(Rule::PropertyMisplaced(id))
         } else if seen & id.bit() != 0 && !id.may_repeat(place) {
             Some(Rule::PropertyTwice(id))
         } else {
-            value
+            value_error
         };
-        error = error.or(misplaced);
+        error = error.or(property_error);
         seen |= id.bit();
     }
     let needs_method = seen & PropertyId::AuthenticationData.bit() != 0;
     if needs_method && seen & PropertyId::AuthenticationMethod.bit() == 0 {
         error = error.or(Some(Rule::AuthWithoutMethod));
     }
-    error.map_or(Ok(Properties { bytes, seen }), Err)
+    match error {
+        Some(rule) => Err(rule),
+        None => Ok(Properties { bytes, seen }),
+    }
 }
 
-fn id(rest: &mut Reader<'_>) -> Result<PropertyId, Rule> {
+fn read_id(rest: &mut Reader<'_>) -> Result<PropertyId, Rule> {
     let number = read_integer(rest)?;
     PropertyId::new(number).ok_or(Rule::PropertyUnknown(number))
 }
 
 /// Reads a value. Returns `Ok(Some(rule))` if it is well-formed but invalid.
-fn value(id: PropertyId, rest: &mut Reader<'_>, policy: TextPolicy) -> Result<Option<Rule>, Rule> {
+fn check_value(
+    id: PropertyId,
+    rest: &mut Reader<'_>,
+    policy: TextPolicy,
+) -> Result<Option<Rule>, Rule> {
     let is_valid = match id.kind() {
         Kind::Flag => rest.u8().map_err(|_| Rule::Truncated)? <= 1,
         Kind::Short => is_in_range(id, u32::from(rest.u16().map_err(|_| Rule::Truncated)?)),
         Kind::Long => is_in_range(id, rest.u32().map_err(|_| Rule::Truncated)?),
         Kind::Variable => is_in_range(id, read_integer(rest)?),
-        Kind::Text => is_valid_text(id, text(rest, policy)?),
+        Kind::Text => is_valid_text(id, read_text(rest, policy)?),
         Kind::Binary => {
             field(rest).ok_or(Rule::Truncated)?;
             true
         }
         Kind::Pair => {
-            text(rest, policy)?;
-            text(rest, policy)?;
+            read_text(rest, policy)?;
+            read_text(rest, policy)?;
             true
         }
     };
@@ -77,7 +84,7 @@ fn is_valid_text(id: PropertyId, text: &[u8]) -> bool {
         || (!text.is_empty() && !text.iter().any(|byte| b"+#".contains(byte)))
 }
 
-fn text<'a>(rest: &mut Reader<'a>, policy: TextPolicy) -> Result<&'a [u8], Rule> {
+fn read_text<'a>(rest: &mut Reader<'a>, policy: TextPolicy) -> Result<&'a [u8], Rule> {
     let text = field(rest).ok_or(Rule::Truncated)?;
     check_text(text, policy)?;
     Ok(text)

@@ -49,11 +49,11 @@ impl TopicAliases {
     /// Maps the alias to the topic.
     pub(super) fn set(&mut self, alias: u16, topic: &[u8], max: u16) -> Result<(), Fault> {
         check(alias, max)?;
-        let at = usize::from(alias);
-        if self.topics.len() <= at {
-            self.topics.resize_with(at + 1, Box::default);
+        let index = usize::from(alias);
+        if self.topics.len() <= index {
+            self.topics.resize_with(index + 1, Box::default);
         }
-        if let Some(target) = self.topics.get_mut(at)
+        if let Some(target) = self.topics.get_mut(index)
             && **target != *topic
         {
             *target = topic.into();
@@ -64,13 +64,10 @@ impl TopicAliases {
     /// Resolves an alias. An unknown alias is a protocol error (§3.3.2.3.4).
     fn topic(&self, alias: u16, max: u16) -> Result<&[u8], Fault> {
         check(alias, max)?;
-        let topic = self
-            .topics
-            .get(usize::from(alias))
-            .filter(|topic| !topic.is_empty());
-        topic
-            .map(AsRef::as_ref)
-            .ok_or_else(|| Fault::protocol("PUBLISH: unknown topic alias [§3.3.2.3.4]"))
+        match self.topics.get(usize::from(alias)) {
+            Some(topic) if !topic.is_empty() => Ok(topic),
+            _ => Err(Fault::protocol("PUBLISH: unknown topic alias [§3.3.2.3.4]")),
+        }
     }
 }
 

@@ -48,7 +48,7 @@ impl Assembly {
 
     /// Appends payload bytes from the start of the input. Returns the bytes consumed.
     pub(super) fn append(&mut self, input: &[u8]) -> usize {
-        let (mut payload, _) = input.split_at_checked(self.missing).unwrap_or((input, &[]));
+        let mut payload = input.get(..self.missing).unwrap_or(input);
         let taken = payload.len();
         self.received += taken;
         while !payload.is_empty() {

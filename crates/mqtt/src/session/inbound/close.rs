@@ -59,8 +59,8 @@ impl Inbound {
         }
     }
 
-    /// The last packet of [`Inbound::close_for_now`]. DISCONNECT has no reason code Server
-    /// unavailable (§3.14.2.1).
+    /// Encodes the final packet of [`Inbound::close_for_now`]. DISCONNECT has no reason code
+    /// "Server unavailable" (§3.14.2.1), so it uses "Server shutting down".
     pub fn unavailable(&self, has_conn_ack: bool, text: &str) -> Option<Vec<u8>> {
         if has_conn_ack {
             self.disconnect(ReasonCode::ShuttingDown, Some(text))
@@ -69,9 +69,12 @@ impl Inbound {
         }
     }
 
-    /// A DISCONNECT that sends the client to another server (§4.11); `None` before 5.0.
+    /// Encodes a DISCONNECT that sends the client to another server (§4.11); `None` before 5.0.
     #[doc(hidden)]
     pub fn redirection(&self, server: &str, text: &str) -> Option<Vec<u8>> {
+        if !self.version.is_5() {
+            return None;
+        }
         let mut properties = self.final_properties(ReasonCode::ShuttingDown, Some(text));
         properties.push(Property::Text(
             PropertyId::ServerReference,
@@ -81,7 +84,7 @@ impl Inbound {
             reason: ReasonCode::UseAnotherServer,
             properties: properties.as_properties(),
         });
-        (self.version == Version::V5).then(|| self.encode_final(&disconnect))?
+        self.encode_final(&disconnect)
     }
 
     /// Like [`Inbound::close`], but overrides the configured server reference (§4.11).
@@ -118,7 +121,8 @@ impl Inbound {
 
     /// Refuses a CONNECT.
     pub(super) fn refuse(&mut self, reason: ReasonCode, text: &str, out: &mut dyn Sink) {
-        let final_packet = self.conn_ack(reason, Some(text).filter(|text| !text.is_empty()));
+        let reason_string = if text.is_empty() { None } else { Some(text) };
+        let final_packet = self.conn_ack(reason, reason_string);
         self.close_socket(CloseReason::Refused(reason), final_packet, out);
     }
 
@@ -134,7 +138,8 @@ impl Inbound {
         expiry: Option<u32>,
         out: &mut dyn Sink,
     ) {
-        if std::mem::take(&mut self.is_registered) {
+        if self.is_registered {
+            self.is_registered = false;
             // MQTT-3.1.2-10: only a normal disconnection discards the will.
             let with_will = reason != ReasonCode::Success;
             out.request(SessionRequest::Leave { with_will, expiry });
@@ -149,7 +154,8 @@ impl Inbound {
         final_packet: Option<Vec<u8>>,
         out: &mut dyn Sink,
     ) {
-        if std::mem::take(&mut self.is_registered) {
+        if self.is_registered {
+            self.is_registered = false;
             out.request(SessionRequest::Leave {
                 with_will: true,
                 expiry: None,
@@ -205,7 +211,9 @@ impl Inbound {
         if !self.version.is_5() {
             return properties;
         }
-        if let Some(text) = text.filter(|_| self.config.reason_strings) {
+        if self.config.reason_strings
+            && let Some(text) = text
+        {
             properties.push(Property::Text(PropertyId::ReasonString, text.as_bytes()));
         }
         if let Some(server) = &self.config.server_reference
@@ -221,8 +229,10 @@ impl Inbound {
 
     fn encode_final(&self, packet: &Packet<'_>) -> Option<Vec<u8>> {
         let mut out = Vec::new();
-        let encoded = packet.encode_within(self.version, self.peer_packet_bytes_max, &mut out);
-        encoded.is_ok().then_some(out)
+        packet
+            .encode_within(self.version, self.peer_packet_bytes_max, &mut out)
+            .ok()?;
+        Some(out)
     }
 }
 

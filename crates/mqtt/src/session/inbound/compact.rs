@@ -12,6 +12,7 @@ use super::resource_alarm::AlarmState;
 use super::{Inbound, Phase, rules_for};
 use crate::codec::Version;
 use crate::session::config::MqttConfig;
+use crate::session::keep_alive_timeout_ms;
 use crate::session::traffic::Traffic;
 
 /// An [`Inbound`], or the few values from which an idle one is rebuilt.
@@ -97,8 +98,10 @@ impl CompactInbound {
     pub fn deadline(&self) -> Option<u64> {
         match &self.0 {
             Form::Full(inbound) => inbound.deadline(),
-            Form::Idle(idle) => (idle.keep_alive_seconds > 0)
-                .then(|| idle.last_received_ms + idle.keep_alive_timeout_ms()),
+            Form::Idle(idle) if idle.keep_alive_seconds == 0 => None,
+            Form::Idle(idle) => {
+                Some(idle.last_received_ms + keep_alive_timeout_ms(idle.keep_alive_seconds))
+            }
         }
     }
 
@@ -134,7 +137,7 @@ impl CompactInbound {
 }
 
 impl Idle {
-    /// Returns `None`, having changed nothing, unless the connection is idle.
+    /// Takes the state of an idle connection. Returns `None`, and changes nothing, if it is busy.
     fn take_from(inbound: &mut Inbound) -> Option<Self> {
         let is_idle = inbound.phase == Phase::Running
             && inbound.buffered.is_empty()
@@ -148,9 +151,13 @@ impl Idle {
             && inbound.connect_deadline_ms.is_none()
             && inbound.aliases.len() == 0
             && inbound.traffic == Traffic::default();
+        if !is_idle {
+            return None;
+        }
+
         let keep_alive_seconds = u16::try_from(inbound.keep_alive_seconds()).ok()?;
         let unanswered = inbound.published.saturating_sub(inbound.answered);
-        is_idle.then(|| Self {
+        Some(Self {
             config: Arc::clone(&inbound.config),
             connection: inbound.connection,
             client_id: std::mem::take(&mut inbound.client_id),
@@ -189,7 +196,7 @@ impl Idle {
             scratch: Vec::new(),
             published: self.published,
             answered: self.published - u64::from(self.unanswered),
-            keep_alive_timeout_ms: self.keep_alive_timeout_ms(),
+            keep_alive_timeout_ms: keep_alive_timeout_ms(self.keep_alive_seconds),
             now_ms: self.last_received_ms,
             last_received_ms: self.last_received_ms,
             is_read_paused: false,
@@ -204,9 +211,5 @@ impl Idle {
             is_registered: true,
             traffic: Traffic::default(),
         }
-    }
-
-    fn keep_alive_timeout_ms(&self) -> u64 {
-        u64::from(self.keep_alive_seconds) * 1500
     }
 }

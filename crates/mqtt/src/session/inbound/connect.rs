@@ -17,6 +17,7 @@ use crate::codec::{
 };
 use crate::session::action::{Accepted, Action, Admission, Login, Outgoing, Secret, Sink};
 use crate::session::fault::Fault;
+use crate::session::keep_alive_timeout_ms;
 
 /// The parameters of CONNECT, stored until authentication completes.
 #[derive(Debug)]
@@ -25,6 +26,7 @@ pub(super) struct PendingConnect {
     /// CONNACK's properties so far.
     properties: PropertyList,
     pub(super) topic_alias_max: u16,
+    /// Whether negative acknowledgements include a reason string.
     pub(super) explains: bool,
     pub(super) keep_alive_s: u16,
     /// The user name, repeated in each authentication step.
@@ -72,8 +74,11 @@ impl Inbound {
         if connect.is_bridge {
             self.implied_options = Options::BRIDGE;
         }
-        let largest = connect.properties.number(PropertyId::MaximumPacketSize);
-        self.peer_packet_bytes_max = largest.unwrap_or(u32::MAX);
+        self.peer_packet_bytes_max = connect
+            .properties
+            .number(PropertyId::MaximumPacketSize)
+            .unwrap_or(u32::MAX);
+
         if !self.config.versions.contains(&connect.version) {
             self.refuse(ReasonCode::UnsupportedVersion, "", out);
             return;
@@ -90,6 +95,7 @@ impl Inbound {
             self.refuse(fault.reason, &fault.text, out);
             return;
         }
+
         self.pending_connect = Some(Box::new(self.pending_connect_of(connect)));
         let method = connect.properties.bytes(PropertyId::AuthenticationMethod);
         self.rules.has_auth = method.is_some();
@@ -100,8 +106,10 @@ impl Inbound {
 
     /// Asks the driver to check the login or its next authentication step.
     pub(super) fn request_authentication(&mut self, data: &[u8], out: &mut dyn Sink) {
-        let authentication = self.authentication.as_deref_mut();
-        let step = authentication.map(|authentication| authentication.step(data));
+        let step = self
+            .authentication
+            .as_deref_mut()
+            .map(|authentication| authentication.step(data));
         let pending_connect = self.pending_connect.as_deref();
         let is_renewal = pending_connect.is_none();
         self.phase = match pending_connect {
@@ -154,42 +162,14 @@ impl Inbound {
 
     fn pending_connect_of(&self, connect: &Connect<'_>) -> PendingConnect {
         let config = &self.config;
-        let requested = &connect.properties;
-        let number = |id| requested.number(id);
-        let short = |id| match requested.find(id) {
-            Some(Property::Short(_, value)) => Some(value),
-            _ => None,
-        };
-        let expiry_requested = match connect.version {
-            Version::V5 => number(PropertyId::SessionExpiryInterval).unwrap_or(0),
-            Version::V3_1 | Version::V3_1_1 if connect.clean_start => 0,
-            Version::V3_1 | Version::V3_1_1 => u32::MAX,
-        };
-        let expiry = expiry_requested.min(config.session_expiry_max_s);
+        let expiry = requested_expiry(connect).min(config.session_expiry_max_s);
         let keep_alive_s = self.keep_alive_of(connect);
-        let explains = number(PropertyId::RequestProblemInformation) != Some(0);
-        let mut properties = PropertyList::default();
-        if connect.version.is_5() {
-            if expiry != expiry_requested {
-                properties.push(Property::Long(PropertyId::SessionExpiryInterval, expiry));
-            }
-            if connect.client_id.is_empty() {
-                let id = PropertyId::AssignedClientIdentifier;
-                properties.push(Property::Text(id, &self.client_id));
-            }
-            if keep_alive_s != connect.keep_alive_s {
-                properties.push(Property::Short(PropertyId::ServerKeepAlive, keep_alive_s));
-            }
-            if number(PropertyId::RequestResponseInformation) == Some(1)
-                && let Some(text) = &config.response_information
-            {
-                let id = PropertyId::ResponseInformation;
-                properties.push(Property::Text(id, text.as_bytes()));
-            }
-            self.push_limits(&mut properties);
-        }
-        let receive_max = short(PropertyId::ReceiveMaximum).unwrap_or(u16::MAX);
-        let copy = |bytes: Option<&[u8]>| bytes.map(Bytes::copy_from_slice);
+        let wants_reason_strings = connect
+            .properties
+            .number(PropertyId::RequestProblemInformation)
+            != Some(0);
+        let receive_max = short_property(connect, PropertyId::ReceiveMaximum).unwrap_or(u16::MAX);
+        let topic_alias_max = short_property(connect, PropertyId::TopicAliasMaximum).unwrap_or(0);
         PendingConnect {
             open: SessionOpen {
                 repeats_refused: connect.repeats_refused(),
@@ -205,15 +185,50 @@ impl Inbound {
                 exchange: config.exchange.clone(),
                 rights: None,
             },
-            properties,
-            topic_alias_max: short(PropertyId::TopicAliasMaximum)
-                .unwrap_or(0)
-                .min(config.topic_alias_out_max),
-            explains: explains && config.reason_strings,
+            properties: self.conn_ack_properties(connect, expiry, keep_alive_s),
+            topic_alias_max: topic_alias_max.min(config.topic_alias_out_max),
+            explains: wants_reason_strings && config.reason_strings,
             keep_alive_s,
-            user: copy(connect.user_name),
+            user: connect.user_name.map(Bytes::copy_from_slice),
             password: connect.password.map(Secret::new),
         }
+    }
+
+    /// Returns the properties of CONNACK, given the effective session expiry and keep alive.
+    fn conn_ack_properties(
+        &self,
+        connect: &Connect<'_>,
+        expiry: u32,
+        keep_alive_s: u16,
+    ) -> PropertyList {
+        let mut properties = PropertyList::default();
+        if !connect.version.is_5() {
+            return properties;
+        }
+        if expiry != requested_expiry(connect) {
+            properties.push(Property::Long(PropertyId::SessionExpiryInterval, expiry));
+        }
+        if connect.client_id.is_empty() {
+            properties.push(Property::Text(
+                PropertyId::AssignedClientIdentifier,
+                &self.client_id,
+            ));
+        }
+        if keep_alive_s != connect.keep_alive_s {
+            properties.push(Property::Short(PropertyId::ServerKeepAlive, keep_alive_s));
+        }
+        let wants_response_information = connect
+            .properties
+            .number(PropertyId::RequestResponseInformation)
+            == Some(1);
+        if wants_response_information && let Some(text) = &self.config.response_information {
+            properties.push(Property::Text(
+                PropertyId::ResponseInformation,
+                text.as_bytes(),
+            ));
+        }
+        self.push_limits(&mut properties);
+        properties
     }
 
     /// Adds CONNACK properties for the server limits that differ from the defaults (§3.2.2.3).
@@ -226,16 +241,20 @@ impl Inbound {
             ));
         }
         if config.qos_max != Qos::ExactlyOnce {
-            let has_1 = config.qos_max == Qos::AtLeastOnce;
-            properties.push(Property::Flag(PropertyId::MaximumQos, has_1));
+            let allows_qos_1 = config.qos_max == Qos::AtLeastOnce;
+            properties.push(Property::Flag(PropertyId::MaximumQos, allows_qos_1));
         }
         if config.packet_bytes_max <= REMAINING_BYTES_MAX {
-            let max = config.packet_bytes_max;
-            properties.push(Property::Long(PropertyId::MaximumPacketSize, max));
+            properties.push(Property::Long(
+                PropertyId::MaximumPacketSize,
+                config.packet_bytes_max,
+            ));
         }
         if config.topic_alias_max > 0 {
-            let max = config.topic_alias_max;
-            properties.push(Property::Short(PropertyId::TopicAliasMaximum, max));
+            properties.push(Property::Short(
+                PropertyId::TopicAliasMaximum,
+                config.topic_alias_max,
+            ));
         }
         let features = [
             (PropertyId::RetainAvailable, config.retain_available),
@@ -252,8 +271,10 @@ impl Inbound {
                 config.shared_available,
             ),
         ];
-        for (id, _) in features.iter().filter(|(_, is_available)| !is_available) {
-            properties.push(Property::Flag(*id, false));
+        for (id, is_available) in features {
+            if !is_available {
+                properties.push(Property::Flag(id, false));
+            }
         }
     }
 
@@ -368,29 +389,32 @@ impl Inbound {
             && let Some(notes) = menzil_core::TopicNotes::read(will.message.notes())
             && !may_publish(self.config.dollar_topics, notes.topic, out)
         {
-            if !mount::is_state(&self.config, notes.topic) {
+            if !mount::is_bridge_state_topic(&self.config, notes.topic) {
                 let text = "CONNECT: the client may not publish to the will's topic";
                 self.refuse(ReasonCode::NotAuthorized, text, out);
                 return;
             }
             // Bridges set this will by default, and mosquitto accepts them without an ACL rule for
             // it.
-            let topic = Bytes::copy_from_slice(notes.topic);
-            let qos = will.qos;
-            out.action(Action::Denied { topic, qos });
+            out.action(Action::Denied {
+                topic: Bytes::copy_from_slice(notes.topic),
+                qos: will.qos,
+            });
             open.will = None;
         }
         if let Some(authentication) = &mut self.authentication {
             authentication.complete(&mut properties, data);
         }
+
         self.phase = Phase::Running;
         self.connect_deadline_ms = None;
-        self.keep_alive_timeout_ms = u64::from(keep_alive_s) * 1500;
+        self.keep_alive_timeout_ms = keep_alive_timeout_ms(keep_alive_s);
         self.last_received_ms = self.now_ms;
         self.rules.packet_bytes_max = self.config.packet_bytes_max;
         self.has_expiry = open.expiry > 0;
         self.user = user.clone();
         self.is_registered = true;
+
         open.user = user;
         open.rights = out.rights();
         if open.rights.is_some() {
@@ -407,5 +431,25 @@ impl Inbound {
             mount_point: self.config.mount_point.clone(),
         }))));
         out.request(SessionRequest::Open(Box::new(open)));
+    }
+}
+
+/// Returns the session expiry interval that the client requests, in seconds.
+fn requested_expiry(connect: &Connect<'_>) -> u32 {
+    match connect.version {
+        Version::V5 => connect
+            .properties
+            .number(PropertyId::SessionExpiryInterval)
+            .unwrap_or(0),
+        Version::V3_1 | Version::V3_1_1 if connect.clean_start => 0,
+        Version::V3_1 | Version::V3_1_1 => u32::MAX,
+    }
+}
+
+/// Returns the value of a two-byte integer property of CONNECT.
+fn short_property(connect: &Connect<'_>, id: PropertyId) -> Option<u16> {
+    match connect.properties.find(id) {
+        Some(Property::Short(_, value)) => Some(value),
+        _ => None,
     }
 }

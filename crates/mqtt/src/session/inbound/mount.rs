@@ -28,13 +28,14 @@ pub(super) fn filter(config: &MqttConfig, filter: &TopicFilter<'_>) -> Option<By
     if config.mount_point.is_empty() {
         return Some(Bytes::copy_from_slice(whole));
     }
-    let mounted = [whole.strip_suffix(levels)?, &config.mount_point, levels].concat();
+    let share_prefix = whole.strip_suffix(levels)?;
+    let mounted = [share_prefix, &config.mount_point, levels].concat();
     TopicFilter::parse(&mounted, TextPolicy::Any, config.topic_levels_max).ok()?;
     Some(mounted.into())
 }
 
 /// Whether the client sent this mounted topic as the state topic of a bridge.
-pub(super) fn is_state(config: &MqttConfig, topic: &[u8]) -> bool {
+pub(super) fn is_bridge_state_topic(config: &MqttConfig, topic: &[u8]) -> bool {
     topic
         .strip_prefix(config.mount_point.as_ref())
         .is_some_and(is_bridge_state)

@@ -125,7 +125,8 @@ impl Inbound {
         }
     }
 
-    /// A denied filter is replaced by the empty one, which no subscription has.
+    /// Handles UNSUBSCRIBE. A denied filter is replaced by the empty filter, which no subscription
+    /// has.
     fn unsubscribe(&self, unsubscribe: &Unsubscribe<'_>, out: &mut dyn Sink) {
         let mut filters: Vec<_> = unsubscribe
             .filters
@@ -134,12 +135,14 @@ impl Inbound {
             .map(Option::unwrap_or_default)
             .collect();
         let rights = out.rights();
-        if let Some(rules) = rights.as_deref().and_then(|all| all.ordered.as_deref()) {
+        if let Some(rights) = &rights
+            && let Some(rules) = &rights.ordered
+        {
             let mut denied = Vec::new();
-            for (at, filter) in filters.iter_mut().enumerate() {
+            for (position, filter) in filters.iter_mut().enumerate() {
                 if !rules.may_unsubscribe(filter) {
                     filter.clear();
-                    denied.push(at);
+                    denied.push(position);
                 }
             }
             out.action(Action::Send(Outgoing::UnsubscribeDenied(denied)));

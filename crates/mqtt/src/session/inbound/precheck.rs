@@ -49,22 +49,28 @@ impl Inbound {
         }
         match decode(input, self.version, &self.rules) {
             Ok(Decoded::Packet(Packet::Publish(publish), _)) => {
-                let topic = self.aliases.topic_of(&publish, self.config.topic_alias_max);
-                topic.ok().is_none_or(|topic| {
-                    if self.config.mount_point.is_empty() {
-                        return out.can_answer(Right::Write, topic);
-                    }
-                    let mounted = mount::topic(&self.config, topic).ok();
-                    mounted.is_none_or(|topic| out.can_answer(Right::Write, &topic))
-                })
+                let Ok(topic) = self.aliases.topic_of(&publish, self.config.topic_alias_max) else {
+                    return true;
+                };
+                if self.config.mount_point.is_empty() {
+                    return out.can_answer(Right::Write, topic);
+                }
+                match mount::topic(&self.config, topic) {
+                    Ok(mounted) => out.can_answer(Right::Write, &mounted),
+                    Err(_) => true,
+                }
             }
             Ok(Decoded::Packet(Packet::Subscribe(subscribe), _)) => {
                 // Check every filter without short-circuiting, so that one lookup covers them all.
-                let all = subscribe.subscriptions.iter();
-                all.filter_map(|one| mount::filter(&self.config, &one.filter))
-                    .filter(|filter| !out.can_answer(Right::Read, filter))
-                    .count()
-                    == 0
+                let mut is_ready = true;
+                for subscription in subscribe.subscriptions.iter() {
+                    if let Some(filter) = mount::filter(&self.config, &subscription.filter)
+                        && !out.can_answer(Right::Read, &filter)
+                    {
+                        is_ready = false;
+                    }
+                }
+                is_ready
             }
             _ => true,
         }

@@ -1,4 +1,4 @@
-//! PUBLISH (§3.3).
+//! Handles PUBLISH (§3.3): checks limits and permissions, and passes the message to the core.
 
 use bytes::Bytes;
 
@@ -14,6 +14,8 @@ use crate::session::action::{Action, Outgoing, OwnedPublish, Sink};
 use crate::session::config::Denied;
 use crate::session::fault::Fault;
 
+const PROPERTIES_BYTES_MAX: usize = 1 << 20;
+
 impl Inbound {
     /// Handles a complete PUBLISH.
     #[inline]
@@ -25,6 +27,7 @@ impl Inbound {
         self.check_publish(publish, publish.payload.len())?;
         self.traffic.count_publish(publish.payload.len());
         self.count_publish(publish.qos, out)?;
+
         self.scratch.clear();
         publish.properties.write_forwarded(&mut self.scratch);
         let topic = self
@@ -53,15 +56,14 @@ impl Inbound {
             expiry: expiry_of(publish),
             payload,
         };
+
         if !may_publish(self.config.dollar_topics, topic, out) {
             let packet_id = message.packet_id;
             let qos = message.qos;
             let topic = Bytes::copy_from_slice(topic);
             self.deny(packet_id, qos, topic, out);
         } else if self.config.checks_payload_format && !is_well_formed(&message) {
-            let packet_id = message.packet_id;
-            let qos = message.qos;
-            return refuse_format(packet_id, qos, out);
+            return refuse_format(message.packet_id, message.qos, out);
         } else {
             out.publish(&message);
         }
@@ -125,6 +127,7 @@ impl Inbound {
         if start.payload_bytes <= self.config.chunk_bytes {
             return Ok(0);
         }
+
         let publish = &start.publish;
         self.check_publish(publish, start.payload_bytes)?;
         self.traffic.count_publish(start.payload_bytes);
@@ -142,9 +145,8 @@ impl Inbound {
             expiry: expiry_of(publish),
             payload: Vec::new(),
         };
-        let chunk_bytes = self.config.chunk_bytes;
         let head = input.get(..head_bytes).unwrap_or_default();
-        let assembly = Assembly::new(message, head, start.payload_bytes, chunk_bytes);
+        let assembly = Assembly::new(message, head, start.payload_bytes, self.config.chunk_bytes);
         self.assembly = Some(Box::new(assembly));
         Ok(head_bytes)
     }
@@ -186,11 +188,11 @@ impl Inbound {
     /// `denied_before_5`.
     #[cold]
     fn deny(&mut self, packet_id: u16, qos: u8, topic: Bytes, out: &mut dyn Sink) {
-        let is_state = qos < 2 && mount::is_state(&self.config, &topic);
+        let is_bridge_state = qos < 2 && mount::is_bridge_state_topic(&self.config, &topic);
         out.action(Action::Denied { topic, qos });
         let reason = if self.version.is_5() {
             ReasonCode::NotAuthorized
-        } else if is_state || self.config.acknowledges_denied {
+        } else if is_bridge_state || self.config.acknowledges_denied {
             // A bridge sends its state after every CONNACK, so closing would cause a reconnect
             // loop.
             ReasonCode::Success
@@ -217,16 +219,18 @@ fn expiry_of(publish: &Publish<'_>) -> Option<u32> {
 
 #[inline]
 pub(super) fn may_publish(dollar_topics: bool, topic: &[u8], out: &mut dyn Sink) -> bool {
-    (dollar_topics || topic.first() != Some(&b'$') || is_bridge_state(topic))
-        && out.may_publish(topic)
+    let is_reserved = !dollar_topics && topic.first() == Some(&b'$') && !is_bridge_state(topic);
+    !is_reserved && out.may_publish(topic)
 }
 
 /// Whether the payload is what the payload format indicator says (§3.3.2.3.2).
 fn is_well_formed(publish: &TopicPublish<'_>) -> bool {
-    let target = Place::PublishFromServer;
-    let properties = Properties::parse(publish.properties, target, TextPolicy::Any);
-    let is_marked_utf8 = properties
-        .is_ok_and(|properties| properties.number(PropertyId::PayloadFormatIndicator) == Some(1));
+    let is_marked_utf8 = Properties::parse(
+        publish.properties,
+        Place::PublishFromServer,
+        TextPolicy::Any,
+    )
+    .is_ok_and(|properties| properties.number(PropertyId::PayloadFormatIndicator) == Some(1));
     if !is_marked_utf8 {
         return true;
     }
@@ -255,7 +259,7 @@ fn refuse_format(packet_id: u16, qos: u8, out: &mut dyn Sink) -> Result<(), Faul
 
 /// Limits the size of the properties, which are stored contiguously with the topic.
 pub(super) fn check_properties(properties: &Properties<'_>) -> Result<(), Fault> {
-    if properties.as_bytes().len() > 1 << 20 {
+    if properties.as_bytes().len() > PROPERTIES_BYTES_MAX {
         let text = "message properties exceed 1 MiB: move the data into the payload";
         return Err(Fault::new(ReasonCode::PacketTooLarge, text));
     }

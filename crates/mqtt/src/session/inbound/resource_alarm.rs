@@ -83,13 +83,13 @@ impl Inbound {
         input: &[u8],
         out: &mut dyn Sink,
     ) -> Result<usize, Fault> {
-        let left = match (self.alarm, fixed_header(input)) {
+        let bytes_to_skip = match (self.alarm, fixed_header(input)) {
             (AlarmState::Blocked, _) => return Ok(0),
             (AlarmState::Raised, _) if self.is_blockable_publish(input) => {
                 self.alarm = AlarmState::Blocked;
                 return Ok(0);
             }
-            (AlarmState::ScanningForDisconnect(left @ 1..), _) => left,
+            (AlarmState::ScanningForDisconnect(bytes_to_skip @ 1..), _) => bytes_to_skip,
             (AlarmState::ScanningForDisconnect(_), Ok(Some(header)))
                 if PacketType::of(header.first) != Some(PacketType::Disconnect) =>
             {
@@ -97,18 +97,20 @@ impl Inbound {
             }
             _ => return self.packet(input, out),
         };
-        let skipped = left.min(input.len());
-        self.alarm = AlarmState::ScanningForDisconnect(left - skipped);
+        let skipped = bytes_to_skip.min(input.len());
+        self.alarm = AlarmState::ScanningForDisconnect(bytes_to_skip - skipped);
         Ok(skipped)
     }
 
     /// Whether the first packet is a publish that an alarm blocks. Clearing a retained message
     /// frees space and is allowed, so a small retained publish is judged only once it is complete.
     fn is_blockable_publish(&self, input: &[u8]) -> bool {
-        let is_publish = |first: &u8| PacketType::of(*first) == Some(PacketType::Publish);
-        let Some(first) = input.first().copied().filter(is_publish) else {
+        let Some(&first) = input.first() else {
             return false;
         };
+        if PacketType::of(first) != Some(PacketType::Publish) {
+            return false;
+        }
         match decode(input, self.version, &self.rules) {
             Ok(Decoded::Packet(Packet::Publish(publish), _)) => {
                 !(publish.retain && publish.payload.is_empty())

@@ -7,40 +7,41 @@ use menzil_model::{ConnectionId, Name};
 use super::auth::Authentication;
 use super::{Inbound, Phase};
 use crate::session::config::MqttConfig;
+use crate::session::keep_alive_timeout_ms;
 use crate::session::outbound::Outbound;
 use crate::session::resume::{ListenerParameters, Parameters, SuspendedState};
 
 impl Inbound {
-    /// Returns what the handshake has established, or will once the login is granted. `None` before
-    /// CONNECT and after the end.
+    /// Returns the parameters that the handshake has established, or will establish once the login
+    /// is granted. Returns `None` before CONNECT and after the connection has ended.
     #[doc(hidden)]
     pub fn parameters(&self, outbound: &Outbound) -> Option<Parameters> {
-        let (keep_alive_s, has_expiry, (topic_alias_out_max, explains)) =
-            match self.pending_connect.as_deref() {
-                Some(pending) => (
-                    pending.keep_alive_s,
-                    pending.open.expiry > 0,
-                    (pending.topic_alias_max, pending.explains),
-                ),
-                None if self.is_registered => (
-                    u16::try_from(self.keep_alive_seconds()).ok()?,
-                    self.has_expiry,
-                    outbound.alias_max_and_reason_strings(),
-                ),
-                None => return None,
-            };
-        Some(Parameters {
+        if self.pending_connect.is_none() && !self.is_registered {
+            return None;
+        }
+        let mut parameters = Parameters {
             version: self.version,
             client_id: self.client_id.clone(),
-            keep_alive_s,
+            keep_alive_s: u16::try_from(self.keep_alive_seconds()).ok()?,
             implied_options: self.implied_options,
-            has_expiry,
-            explains,
-            authentication_method: self.authentication.as_ref().map(|one| one.method.clone()),
+            has_expiry: self.has_expiry,
+            explains: outbound.sends_reason_strings(),
+            authentication_method: self
+                .authentication
+                .as_ref()
+                .map(|authentication| authentication.method.clone()),
             peer_packet_bytes_max: self.peer_packet_bytes_max,
-            topic_alias_out_max,
+            topic_alias_out_max: outbound.topic_alias_max(),
             listener: ListenerParameters::of(&self.config),
-        })
+        };
+        // The two halves receive these values only when the login is granted.
+        if let Some(pending) = &self.pending_connect {
+            parameters.keep_alive_s = pending.keep_alive_s;
+            parameters.has_expiry = pending.open.expiry > 0;
+            parameters.explains = pending.explains;
+            parameters.topic_alias_out_max = pending.topic_alias_max;
+        }
+        Some(parameters)
     }
 
     /// Whether the client is connected, and is neither re-authenticating nor gone.
@@ -51,7 +52,7 @@ impl Inbound {
             && self
                 .authentication
                 .as_ref()
-                .is_none_or(|one| !one.is_challenged)
+                .is_none_or(|authentication| !authentication.is_challenged)
     }
 
     /// Stops processing input without telling the core or the client. Returns the state for
@@ -71,11 +72,15 @@ impl Inbound {
             withheld: outbound.suspend()?,
             aliases: self.aliases.mappings(),
             open_publishes: self.published.saturating_sub(outbound.answered()),
-            rate_debts_ns: throttle.map_or([0; 2], |throttle| throttle.debts_ns(now_ms)),
+            rate_debts: throttle
+                .map(|throttle| throttle.debts(now_ms))
+                .unwrap_or_default(),
             ..SuspendedState::default()
         };
-        let partial = self.assembly.take();
-        let mut input = partial.map_or_else(Vec::new, |partial| partial.into_input());
+        let mut input = match self.assembly.take() {
+            Some(assembly) => assembly.into_input(),
+            None => Vec::new(),
+        };
         input.append(&mut self.buffered);
         self.is_registered = false;
         self.clear_state();
@@ -101,7 +106,7 @@ impl Inbound {
             has_expiry: parameters.has_expiry,
             authentication: method.map(|method| Box::new(Authentication::new(method))),
             published: state.open_publishes.min(u16::MAX.into()),
-            keep_alive_timeout_ms: u64::from(parameters.keep_alive_s) * 1500,
+            keep_alive_timeout_ms: keep_alive_timeout_ms(parameters.keep_alive_s),
             connect_deadline_ms: None,
             is_registered: true,
             ..Self::new(config, connection, now_ms)
@@ -115,7 +120,7 @@ impl Inbound {
                 .set(*alias, topic, inbound.config.topic_alias_max);
         }
         if let Some(throttle) = &mut inbound.throttle {
-            throttle.set_debts_ns(now_ms, state.rate_debts_ns);
+            throttle.set_debts(now_ms, state.rate_debts);
         }
         inbound
     }

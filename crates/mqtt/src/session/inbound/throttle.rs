@@ -4,6 +4,7 @@
 use super::Inbound;
 use crate::session::config::MqttConfig;
 use crate::session::rate::Rate;
+use crate::session::resume::RateDebts;
 
 #[derive(Debug)]
 pub(super) struct Throttle {
@@ -14,33 +15,39 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// Returns `None` if the configuration sets no rate limit.
+    /// Creates a connection's rate limits. Returns `None` if the configuration sets none.
     pub(super) fn of(config: &MqttConfig) -> Option<Box<Self>> {
-        let throttle = Self {
+        if config.publishes_per_second == 0 && config.bytes_per_second == 0 {
+            return None;
+        }
+        Some(Box::new(Self {
             publishes: Rate::new(config.publishes_per_second),
             bytes: Rate::new(config.bytes_per_second),
             until_ms: None,
-        };
-        (config.publishes_per_second > 0 || config.bytes_per_second > 0).then(|| Box::new(throttle))
+        }))
     }
 
     /// Whether the next packet must wait for a rate limit.
     pub(super) fn must_wait(&mut self, now_ms: u64, is_publish: bool) -> bool {
-        let of_publish = is_publish.then(|| self.publishes.ready_at_ms());
-        self.until_ms = of_publish
-            .max(Some(self.bytes.ready_at_ms()))
-            .filter(|at| *at > now_ms);
+        let mut ready_at_ms = self.bytes.ready_at_ms();
+        if is_publish {
+            ready_at_ms = ready_at_ms.max(self.publishes.ready_at_ms());
+        }
+        self.until_ms = (ready_at_ms > now_ms).then_some(ready_at_ms);
         self.until_ms.is_some()
     }
 
-    /// See [`Rate::debt_ns`].
-    pub(super) fn debts_ns(&self, now_ms: u64) -> [u64; 2] {
-        [self.publishes.debt_ns(now_ms), self.bytes.debt_ns(now_ms)]
+    /// Returns how far the client is ahead of each limit.
+    pub(super) fn debts(&self, now_ms: u64) -> RateDebts {
+        RateDebts {
+            publishes_ns: self.publishes.debt_ns(now_ms),
+            bytes_ns: self.bytes.debt_ns(now_ms),
+        }
     }
 
-    pub(super) fn set_debts_ns(&mut self, now_ms: u64, [publishes, bytes]: [u64; 2]) {
-        self.publishes.set_debt_ns(now_ms, publishes);
-        self.bytes.set_debt_ns(now_ms, bytes);
+    pub(super) fn set_debts(&mut self, now_ms: u64, debts: RateDebts) {
+        self.publishes.set_debt_ns(now_ms, debts.publishes_ns);
+        self.bytes.set_debt_ns(now_ms, debts.bytes_ns);
     }
 
     /// Charges processed input to the rate limits.

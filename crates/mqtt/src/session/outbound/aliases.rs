@@ -20,8 +20,10 @@ pub(super) enum Alias {
 
 impl Aliases {
     pub(super) fn new(max: u16) -> Self {
-        let used = Vec::new();
-        Self { max, used }
+        Self {
+            max,
+            used: Vec::new(),
+        }
     }
 
     /// Finds or assigns an alias. Returns `None` if the topic is too short to benefit or too long.
@@ -30,16 +32,16 @@ impl Aliases {
             return None;
         }
         let found = self.used.iter().position(|(known, _)| **known == *topic);
-        if let Some(at) = found {
-            let known = self.used.remove(at);
-            let number = known.1;
-            self.used.push(known);
+        if let Some(index) = found {
+            let (known, number) = self.used.remove(index);
+            self.used.push((known, number));
             return Some(Alias::Known(number));
         }
         let number = if self.used.len() < usize::from(self.max) {
             u16::try_from(self.used.len() + 1).ok()?
         } else {
-            self.used.remove(0).1
+            let (_, evicted) = self.used.remove(0);
+            evicted
         };
         self.used.push((topic.into(), number));
         Some(Alias::New(number))

@@ -1,6 +1,7 @@
 //! The final packet of a connection.
 //!
-//! Invariant: it follows all responses, unless the driver stops waiting for their commit.
+//! Invariant: the final packet follows all responses, unless the driver stops waiting for their
+//! commit.
 
 use menzil_core::EndReason;
 use menzil_model::wire::Writer as _;
@@ -31,10 +32,12 @@ impl Outbound {
         self.finish_close();
     }
 
-    /// Call it when no response waits.
+    /// Sends the final packet if it was deferred. Call this when no response is pending.
     #[inline]
     pub(super) fn send_deferred_final_packet(&mut self) {
-        if let Some(packet) = self.extras.as_mut().and_then(|one| one.final_packet.take()) {
+        if let Some(extras) = &mut self.extras
+            && let Some(packet) = extras.final_packet.take()
+        {
             self.close(packet);
         }
     }
@@ -62,7 +65,9 @@ impl Outbound {
 
     fn write_final(&mut self, packet: &[u8]) {
         self.reasons.count_final(packet);
-        self.traffic.packets += u64::from(!packet.is_empty());
+        if !packet.is_empty() {
+            self.traffic.packets += 1;
+        }
         self.outbox.write(|out| out.put(packet));
     }
 

@@ -17,7 +17,7 @@ pub struct CompactOutbound(Form);
 
 #[derive(Debug)]
 enum Form {
-    /// With the number of writes since the last pause of [`PAUSE_MS`].
+    /// The outbound half, and the number of writes since the last pause of [`PAUSE_MS`].
     Full(Box<Outbound>, u8),
     Idle(Idle),
 }
@@ -32,10 +32,12 @@ struct Idle {
     packet_bytes_max: u32,
     version: Version,
     refused_before_5: Denied,
-    has_reason_strings_and_optional_codes: (bool, bool),
+    sends_reason_strings: bool,
+    optional_codes: bool,
     writes: u8,
 }
 
+/// The state that only some idle connections have.
 #[derive(Debug, Default)]
 struct Optional {
     aliases: Option<Box<Aliases>>,
@@ -87,7 +89,8 @@ impl CompactOutbound {
     /// Frees the outbound half if it has no output, unless it writes so often that it would soon
     /// be rebuilt. Returns whether it is now idle. Take its counters and credit first.
     pub fn compact_if_sparse(&mut self) -> bool {
-        if let Form::Full(outbound, writes @ ..=SPARSE_WRITES_MAX) = &mut self.0
+        if let Form::Full(outbound, writes) = &mut self.0
+            && *writes <= SPARSE_WRITES_MAX
             && let Some(idle) = Idle::take_from(outbound, *writes)
         {
             self.0 = Form::Idle(idle);
@@ -95,7 +98,7 @@ impl CompactOutbound {
         self.busy().is_none()
     }
 
-    /// Frees what it can of a connection that has stopped writing. Call this periodically.
+    /// Frees the unused memory of a connection that has stopped writing. Call this periodically.
     pub fn compact_if_paused(&mut self, now_ms: u64) {
         if let Form::Full(outbound, writes) = &mut self.0
             && now_ms >= outbound.last_sent_ms + PAUSE_MS
@@ -174,7 +177,7 @@ impl CompactOutbound {
 }
 
 impl Idle {
-    /// Returns `None`, having changed nothing, unless the connection is idle.
+    /// Takes the state of an idle connection. Returns `None`, and changes nothing, if it is busy.
     fn take_from(outbound: &mut Outbound, writes: u8) -> Option<Self> {
         let is_idle = outbound.is_open()
             && outbound.pending_bytes() == 0
@@ -184,9 +187,13 @@ impl Idle {
             && outbound.credit == 0
             && outbound.traffic == Traffic::default()
             && outbound.reasons.counts().is_empty();
+        if !is_idle {
+            return None;
+        }
+
         let has_optional =
             outbound.aliases.is_some() || outbound.rights.is_some() || outbound.extras.is_some();
-        is_idle.then(|| Self {
+        Some(Self {
             committed: outbound.committed,
             answered: outbound.answered,
             last_sent_ms: outbound.last_sent_ms,
@@ -200,23 +207,20 @@ impl Idle {
             packet_bytes_max: outbound.packet_bytes_max,
             version: outbound.version,
             refused_before_5: outbound.refused_before_5,
-            has_reason_strings_and_optional_codes: (
-                outbound.sends_reason_strings,
-                outbound.optional_codes,
-            ),
+            sends_reason_strings: outbound.sends_reason_strings,
+            optional_codes: outbound.optional_codes,
             writes,
         })
     }
 
     fn take_outbound(&mut self) -> Outbound {
-        let optional = self.optional.take().map(|all| *all).unwrap_or_default();
-        let (sends_reason_strings, optional_codes) = self.has_reason_strings_and_optional_codes;
+        let optional = self.optional.take().map(|boxed| *boxed).unwrap_or_default();
         Outbound {
             version: self.version,
             packet_bytes_max: self.packet_bytes_max,
             refused_before_5: self.refused_before_5,
-            sends_reason_strings,
-            optional_codes,
+            sends_reason_strings: self.sends_reason_strings,
+            optional_codes: self.optional_codes,
             phase: Phase::Open,
             committed: self.committed,
             aliases: optional.aliases,
@@ -230,5 +234,6 @@ impl Idle {
 
 /// A connection that has not written for this long no longer counts as busy.
 const PAUSE_MS: u64 = 500;
-/// Enough for a client to connect, subscribe and exchange a few messages.
+/// A connection with more writes than this is compacted only after a pause. The limit is enough for
+/// a client to connect, subscribe and exchange a few messages.
 const SPARSE_WRITES_MAX: u8 = 8;

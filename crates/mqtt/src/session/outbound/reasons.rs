@@ -1,7 +1,7 @@
 //! Counts the reason codes other than success that are sent to a client.
 
 use super::response::Response;
-use crate::codec::{PacketType, ReasonCode};
+use crate::codec::{PacketType, ReasonCode, fixed_header};
 
 /// Counts by packet type and reason code. Before 5.0, CONNACK is counted by its return code.
 #[derive(Clone, Debug, Default)]
@@ -15,12 +15,13 @@ impl Reasons {
 
     /// Moves the counts from `other`, which keeps its allocation.
     pub fn absorb(&mut self, other: &mut Self) {
-        for (reason, count) in other.0.drain(..) {
-            self.add(reason, count);
+        for ((packet, code), count) in other.0.drain(..) {
+            self.add(packet, code, count);
         }
     }
 
-    pub(super) fn add(&mut self, reason: (PacketType, u8), count: u64) {
+    fn add(&mut self, packet: PacketType, code: u8, count: u64) {
+        let reason = (packet, code);
         match self.0.iter_mut().find(|(known, _)| *known == reason) {
             Some((_, sum)) => *sum += count,
             None => self.0.push((reason, count)),
@@ -55,20 +56,28 @@ impl Reasons {
     fn count(&mut self, packet: PacketType, codes: &[u8]) {
         for code in codes {
             if *code > ReasonCode::GrantedQos2.number() {
-                self.add((packet, *code), 1);
+                self.add(packet, *code, 1);
             }
         }
     }
 
     /// Counts the code of an encoded CONNACK or DISCONNECT that closes the connection.
     pub(super) fn count_final(&mut self, packet: &[u8]) {
-        let mut bytes = packet.iter().copied();
-        let kind = bytes.next().and_then(PacketType::of);
-        // Skip the remaining length and, in CONNACK, the flags.
-        let flags = usize::from(kind == Some(PacketType::ConnAck));
-        let code = bytes.skip_while(|byte| *byte >= 0x80).nth(1 + flags);
-        if let Some(reason) = kind.zip(code).filter(|(_, code)| *code != 0) {
-            self.add(reason, 1);
+        let Ok(Some(header)) = fixed_header(packet) else {
+            return;
+        };
+        let Some(kind) = PacketType::of(header.first) else {
+            return;
+        };
+        let mut code_offset = header.header_bytes;
+        if kind == PacketType::ConnAck {
+            // The acknowledge flags precede the code.
+            code_offset += 1;
+        }
+        if let Some(&code) = packet.get(code_offset)
+            && code != ReasonCode::Success.number()
+        {
+            self.add(kind, code, 1);
         }
     }
 }

@@ -55,13 +55,6 @@ impl Response {
         sends_reason_strings: bool,
         out: &mut Vec<u8>,
     ) -> bool {
-        let found = |is_known: bool| {
-            if is_known {
-                ReasonCode::Success
-            } else {
-                ReasonCode::PacketIdNotFound
-            }
-        };
         let (kind, packet_id, reason) = match self {
             Self::Published {
                 packet_id,
@@ -77,18 +70,30 @@ impl Response {
             Self::Release {
                 packet_id,
                 is_known,
-            } => (PacketType::PubRel, *packet_id, found(*is_known)),
+            } => (PacketType::PubRel, *packet_id, packet_id_reason(*is_known)),
             Self::Completed {
                 packet_id,
                 is_known,
-            } => (PacketType::PubComp, *packet_id, found(*is_known)),
+            } => (PacketType::PubComp, *packet_id, packet_id_reason(*is_known)),
             Self::Subscribed { packet_id, codes } => {
-                let packet = PacketType::SubAck;
-                return sub_ack(packet, *packet_id, codes, version, packet_bytes_max, out);
+                return sub_ack(
+                    PacketType::SubAck,
+                    *packet_id,
+                    codes,
+                    version,
+                    packet_bytes_max,
+                    out,
+                );
             }
             Self::Unsubscribed { packet_id, codes } => {
-                let packet = PacketType::UnsubAck;
-                return sub_ack(packet, *packet_id, codes, version, packet_bytes_max, out);
+                return sub_ack(
+                    PacketType::UnsubAck,
+                    *packet_id,
+                    codes,
+                    version,
+                    packet_bytes_max,
+                    out,
+                );
             }
             Self::Packet(packet) => {
                 out.put(packet);
@@ -104,7 +109,11 @@ impl Response {
             out.put(&[kind.first_byte(), 2, high, low]);
             return true;
         }
-        let text = reason_string(reason).filter(|_| sends_reason_strings);
+        let text = if sends_reason_strings {
+            reason_string(reason)
+        } else {
+            None
+        };
         ack_with_reason(
             kind,
             packet_id,
@@ -117,7 +126,18 @@ impl Response {
     }
 }
 
+/// The size of an acknowledgement without a reason code.
 const ACK_BYTES: u32 = 4;
+
+/// Returns the reason code of PUBREL or PUBCOMP, given whether the packet identifier is known.
+#[inline]
+fn packet_id_reason(is_known: bool) -> ReasonCode {
+    if is_known {
+        ReasonCode::Success
+    } else {
+        ReasonCode::PacketIdNotFound
+    }
+}
 
 /// Appends an acknowledgement with a reason code and an optional reason string.
 fn ack_with_reason(
@@ -150,6 +170,7 @@ fn ack_with_reason(
     packet.encode_within(version, packet_bytes_max, out).is_ok()
 }
 
+/// Appends SUBACK or UNSUBACK. Returns false if it exceeds the client's size limit.
 fn sub_ack(
     packet: PacketType,
     packet_id: u16,
@@ -161,13 +182,12 @@ fn sub_ack(
     let Some(packet_id) = PacketId::new(packet_id) else {
         return true;
     };
-    let before_5 = |code: &u8| if *code >= FAILURE { FAILURE } else { *code };
-    let plain: Vec<u8>;
+    let return_codes: Vec<u8>;
     let codes = if version.is_5() {
         codes
     } else {
-        plain = codes.iter().map(before_5).collect();
-        &plain
+        return_codes = codes.iter().map(|&code| code.min(FAILURE)).collect();
+        &return_codes
     };
     let ack = SubAck {
         packet_id,
@@ -236,6 +256,6 @@ fn reason_string(reason: ReasonCode) -> Option<&'static str> {
         ),
         (ReasonCode::PayloadFormatInvalid, "the payload is not UTF-8"),
     ];
-    let found = TEXTS.iter().find(|(of, _)| *of == reason);
-    found.map(|(_, text)| *text)
+    let (_, text) = TEXTS.iter().find(|(known, _)| *known == reason)?;
+    Some(text)
 }

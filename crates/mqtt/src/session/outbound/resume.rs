@@ -1,4 +1,4 @@
-//! The outbound half's part in a change of leader.
+//! Suspends the outbound half for a change of leader, and rebuilds it.
 
 use menzil_core::SessionRequest;
 
@@ -6,7 +6,7 @@ use super::{Outbound, Phase, acknowledgement_of_withheld};
 use crate::codec::PropertyList;
 use crate::session::action::{Accepted, Outgoing};
 use crate::session::config::MqttConfig;
-use crate::session::resume::{Parameters, SuspendedState};
+use crate::session::resume::{Parameters, SuspendedState, WithheldDelivery};
 
 impl Outbound {
     /// Rebuilds the outbound half of a client that has its CONNACK. The driver must set its topic
@@ -29,9 +29,10 @@ impl Outbound {
             mount_point: config.mount_point.clone(),
         })));
         outbound.phase = Phase::Open;
-        let withheld = state.withheld.iter();
-        outbound.requests = withheld
-            .filter_map(|(packet_id, qos)| acknowledgement_of_withheld(*packet_id, *qos))
+        outbound.requests = state
+            .withheld
+            .iter()
+            .filter_map(|delivery| acknowledgement_of_withheld(delivery.packet_id, delivery.qos))
             .collect();
         outbound
     }
@@ -51,25 +52,27 @@ impl Outbound {
         }
     }
 
-    pub(in crate::session) fn alias_max_and_reason_strings(&self) -> (u16, bool) {
-        let max = self.aliases.as_ref().map_or(0, |aliases| aliases.max);
-        (max, self.sends_reason_strings)
+    pub(in crate::session) fn topic_alias_max(&self) -> u16 {
+        self.aliases.as_ref().map_or(0, |aliases| aliases.max)
+    }
+
+    pub(in crate::session) fn sends_reason_strings(&self) -> bool {
+        self.sends_reason_strings
     }
 
     /// Takes the withheld deliveries that are not settled yet. `None` unless all output is encoded.
-    pub(in crate::session) fn suspend(&mut self) -> Option<Vec<(u16, u8)>> {
-        if !(self.is_open() && self.responses.is_empty() && self.deliveries.is_empty()) {
+    pub(in crate::session) fn suspend(&mut self) -> Option<Vec<WithheldDelivery>> {
+        if !self.is_open() || !self.responses.is_empty() || !self.deliveries.is_empty() {
             return None;
         }
-        let withheld = self.take_requests().into_iter().filter_map(|request| {
+        let mut withheld = Vec::new();
+        for request in self.take_requests() {
             if let SessionRequest::Acknowledge { packet_id } = request {
-                Some((packet_id, 1))
+                withheld.push(WithheldDelivery { packet_id, qos: 1 });
             } else if let SessionRequest::Received { packet_id, .. } = request {
-                Some((packet_id, 2))
-            } else {
-                None
+                withheld.push(WithheldDelivery { packet_id, qos: 2 });
             }
-        });
-        Some(withheld.collect())
+        }
+        Some(withheld)
     }
 }

@@ -15,76 +15,77 @@ use crate::codec::{Property, PropertyId, Version};
 #[derive(Debug, Default)]
 pub(super) struct Template {
     /// The envelope number from [`CopyContent::Passing`], or 0 for a stored message.
-    number: u64,
+    envelope: u64,
     topic: Vec<u8>,
     /// The length of the mount point in `topic`.
-    hidden_bytes: usize,
+    mount_point_bytes: usize,
+    /// The encoded properties that are forwarded from the publisher.
     forwarded: Vec<u8>,
-    ids: Vec<u32>,
+    subscription_ids: Vec<u32>,
     expiry: Option<u32>,
     has_packet_id: bool,
     /// The variable header: topic name, space for the packet identifier, and properties.
     head: Vec<u8>,
-    id_at: usize,
+    packet_id_offset: usize,
     /// Whether the header sets a topic alias, in which case it is not reused.
     sets_alias: bool,
 }
 
 impl Template {
-    /// Rebuilds the template unless it already matches the delivery. The first `hidden_bytes` of the
-    /// topic are omitted.
+    /// Rebuilds the template unless it already matches the delivery. The first `mount_point_bytes`
+    /// of the topic are omitted.
     #[inline]
     pub(super) fn prepare(
         &mut self,
         copy: &Copy<'_>,
-        hidden_bytes: usize,
+        mount_point_bytes: usize,
         version: Version,
         aliases: Option<&mut Aliases>,
     ) {
         if !self.matches(copy) {
-            self.hidden_bytes = hidden_bytes;
+            self.mount_point_bytes = mount_point_bytes;
             self.rebuild(copy, version, aliases);
         }
     }
 
+    /// Whether the cached header fits the delivery. After a match, further deliveries with the same
+    /// envelope number need no comparison of the topic and properties.
     #[inline]
     fn matches(&mut self, copy: &Copy<'_>) -> bool {
         if self.head.is_empty()
             || self.sets_alias
             || self.has_packet_id != (copy.qos > 0)
             || self.expiry != copy.expiry
-            || !is_same(&self.ids, copy.ids)
+            || !is_same(&self.subscription_ids, copy.ids)
         {
             return false;
         }
-        let number = match copy.content {
+        let envelope = match copy.content {
             CopyContent::Passing { envelope, .. } => envelope,
             CopyContent::Stored(_) => 0,
         };
-        if number == self.number && number != 0 {
+        if envelope == self.envelope && envelope != 0 {
             return true;
         }
         let notes = copy.notes();
-        let is_same = self.topic == notes.topic && is_same(&self.forwarded, notes.properties);
-        if is_same {
-            self.number = number;
+        if self.topic != notes.topic || !is_same(&self.forwarded, notes.properties) {
+            return false;
         }
-        is_same
+        self.envelope = envelope;
+        true
     }
 
     fn rebuild(&mut self, copy: &Copy<'_>, version: Version, aliases: Option<&mut Aliases>) {
         let notes = copy.notes();
-        let replace = |target: &mut Vec<u8>, bytes: &[u8]| {
-            target.clear();
-            target.extend_from_slice(bytes);
-        };
-        replace(&mut self.topic, notes.topic);
-        replace(&mut self.forwarded, notes.properties);
-        self.ids.clear();
-        self.ids.extend_from_slice(copy.ids);
+        self.topic.clear();
+        self.topic.extend_from_slice(notes.topic);
+        self.forwarded.clear();
+        self.forwarded.extend_from_slice(notes.properties);
+        self.subscription_ids.clear();
+        self.subscription_ids.extend_from_slice(copy.ids);
         self.expiry = copy.expiry;
         self.has_packet_id = copy.qos > 0;
-        self.number = match copy.content {
+        self.envelope = match copy.content {
             CopyContent::Passing { envelope, .. } => envelope,
             CopyContent::Stored(_) => 0,
         };
@@ -92,36 +93,39 @@ impl Template {
     }
 
     fn encode_head(&mut self, version: Version, alias: Option<Alias>) {
-        let visible = self.topic.get(self.hidden_bytes..).unwrap_or_default();
-        let (topic, alias, sets) = match alias {
-            None => (visible, None, false),
-            Some(Alias::New(number)) => (visible, Some(number), true),
-            Some(Alias::Known(number)) => (&[][..], Some(number), false),
+        let visible = self.topic.get(self.mount_point_bytes..).unwrap_or_default();
+        let topic = match alias {
+            Some(Alias::Known(_)) => &[],
+            Some(Alias::New(_)) | None => visible,
         };
-        self.sets_alias = sets;
+        self.sets_alias = matches!(alias, Some(Alias::New(_)));
+
         let head = &mut self.head;
         head.clear();
         put_field(head, topic);
-        self.id_at = head.len();
+        self.packet_id_offset = head.len();
         if self.has_packet_id {
             head.put_u16(0);
         }
         if !version.is_5() {
             return;
         }
-        let mut own = Vec::new();
-        for id in &self.ids {
-            Property::Variable(PropertyId::SubscriptionIdentifier, *id).write(&mut own);
+
+        // The forwarded properties go between the subscription identifiers and the other properties
+        // that the server adds.
+        let mut added = Vec::new();
+        for id in &self.subscription_ids {
+            Property::Variable(PropertyId::SubscriptionIdentifier, *id).write(&mut added);
         }
-        let forwarded_at = own.len();
+        let forwarded_at = added.len();
         if let Some(expiry) = self.expiry {
-            Property::Long(PropertyId::MessageExpiryInterval, expiry).write(&mut own);
+            Property::Long(PropertyId::MessageExpiryInterval, expiry).write(&mut added);
         }
-        if let Some(alias) = alias {
-            Property::Short(PropertyId::TopicAlias, alias).write(&mut own);
+        if let Some(Alias::New(alias) | Alias::Known(alias)) = alias {
+            Property::Short(PropertyId::TopicAlias, alias).write(&mut added);
         }
-        let (before, after) = own.split_at(forwarded_at);
-        head.put_varint((own.len() + self.forwarded.len()) as u64);
+        let (before, after) = added.split_at(forwarded_at);
+        head.put_varint((added.len() + self.forwarded.len()) as u64);
         for part in [before, &self.forwarded, after] {
             head.put(part);
         }
@@ -144,7 +148,9 @@ impl Template {
     #[inline]
     pub(super) fn write(&mut self, copy: &Copy<'_>, payload_bytes: usize, out: &mut Vec<u8>) {
         if self.has_packet_id
-            && let Some(target) = self.head.get_mut(self.id_at..self.id_at + 2)
+            && let Some(target) = self
+                .head
+                .get_mut(self.packet_id_offset..self.packet_id_offset + 2)
         {
             target.copy_from_slice(&copy.packet_id.to_be_bytes());
         }

@@ -119,7 +119,10 @@ impl Client {
     }
 
     pub(super) fn payloads(&self) -> Vec<&str> {
-        self.messages.iter().map(|one| &*one.payload).collect()
+        self.messages
+            .iter()
+            .map(|message| &*message.payload)
+            .collect()
     }
 
     /// Takes whole packets.

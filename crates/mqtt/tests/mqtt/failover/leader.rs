@@ -112,7 +112,7 @@ impl Leader {
         let read = export
             .unread()
             .iter()
-            .map(|one| self.log.read(one))
+            .map(|request| self.log.read(request))
             .collect();
         let handoff = Handoff::decode(&export.encode(read).unwrap()).unwrap();
         self.replace_shard(usize::MAX);
@@ -294,7 +294,10 @@ impl Leader {
                 }
                 self.links.get_mut(&to.0).unwrap().outbound.handle(effect);
             } else if let Effect::Fetch { queue, wanted, .. } = effect {
-                let messages = wanted.iter().map(|one| self.log.read(one)).collect();
+                let messages = wanted
+                    .iter()
+                    .map(|request| self.log.read(request))
+                    .collect();
                 reads.push(Command::Fetched { queue, messages });
             }
         }
