@@ -32,9 +32,9 @@ pub enum Command<'a> {
     Hello {
         /// `None` keeps the current version.
         version: Option<Version>,
-        /// From the option `AUTH`.
+        /// The credentials of the `AUTH` option.
         credentials: Option<Credentials<'a>>,
-        /// From the option `SETNAME`.
+        /// The client name of the `SETNAME` option.
         name: Option<&'a [u8]>,
     },
     /// `AUTH`
@@ -58,14 +58,14 @@ pub enum Command<'a> {
 /// A user name and password.
 #[derive(Clone, Copy)]
 pub struct Credentials<'a> {
-    /// `default` if the client gave only a password.
+    /// The user name, which is `default` if the client gave only a password.
     pub user: &'a [u8],
     /// A password or a token.
     pub password: &'a [u8],
 }
 
 impl<'a> Command<'a> {
-    /// The error is the reply for the client.
+    /// Parses a command. The error is the reply for the client.
     pub fn parse(name: &[u8], arguments: &'a [Argument<'a>]) -> Result<Self, String> {
         let lowercase = lowercase(name);
         Ok(match (lowercase.as_slice(), arguments) {
@@ -118,7 +118,12 @@ impl<'a> Command<'a> {
                     shown(name)
                 ));
             }
-            _ => return Err(format!("ERR unknown command '{}': {BUS}", shown(name))),
+            _ => {
+                return Err(format!(
+                    "ERR unknown command '{}': {PUB_SUB_ONLY}",
+                    shown(name)
+                ));
+            }
         })
     }
 
@@ -128,7 +133,8 @@ impl<'a> Command<'a> {
         !logs_in && !matches!(self, Self::Quit | Self::Reset | Self::Http)
     }
 
-    /// Whether it is executed at once inside a transaction, instead of being queued or refused.
+    /// Whether the command is executed at once inside a transaction, instead of being queued or
+    /// refused.
     pub fn is_immediate(&self) -> bool {
         matches!(
             self,
@@ -136,7 +142,7 @@ impl<'a> Command<'a> {
         )
     }
 
-    /// The credentials that it logs in with.
+    /// Returns the credentials of a command that logs in.
     pub fn credentials(&self) -> Option<Credentials<'a>> {
         if let Self::Hello { credentials, .. } = self {
             *credentials
@@ -147,7 +153,8 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// The error for a RESP2 subscriber, which could not tell this command's reply from a message.
+    /// Returns the error for a RESP2 subscriber, which could not tell this command's reply from a
+    /// message. Returns `None` if a subscriber may send the command.
     pub fn refusal_while_subscribed(&self, name: &[u8]) -> Option<String> {
         let is_allowed = matches!(
             self,
@@ -158,13 +165,14 @@ impl<'a> Command<'a> {
                 | Self::Reset
                 | Self::Http
         );
-        (!is_allowed).then(|| {
-            format!(
-                "ERR Can't execute '{}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET \
-                 are allowed in this context",
-                shown(&lowercase(name))
-            )
-        })
+        if is_allowed {
+            return None;
+        }
+        Some(format!(
+            "ERR Can't execute '{}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET \
+             are allowed in this context",
+            shown(&lowercase(name))
+        ))
     }
 
     fn hello(arguments: &'a [Argument<'a>]) -> Result<Self, String> {
@@ -207,20 +215,24 @@ impl<'a> Command<'a> {
             (b"id", []) => Ok(Self::Id),
             (b"setinfo", [_, _]) => Ok(Self::Constant(Reply::OK)),
             _ => Err(format!(
-                "ERR unknown subcommand or wrong number of arguments for '{}': {BUS}",
+                "ERR unknown subcommand or wrong number of arguments for '{}': {PUB_SUB_ONLY}",
                 shown(subcommand)
             )),
         }
     }
 }
 
-/// A client's text for an error or a log line: shortened, and without line breaks.
+/// Formats a client's text for an error or a log line: shortened, and without line breaks.
 pub fn shown(text: &[u8]) -> Escaped<'_> {
-    Escaped(text.get(..SHOWN_BYTES_MAX).unwrap_or(text))
+    Escaped(shortened(text))
 }
 
 fn lowercase(name: &[u8]) -> Vec<u8> {
-    shown(name).0.to_ascii_lowercase()
+    shortened(name).to_ascii_lowercase()
+}
+
+fn shortened(text: &[u8]) -> &[u8] {
+    text.get(..SHOWN_BYTES_MAX).unwrap_or(text)
 }
 
 fn client_name(name: &[u8]) -> Result<&[u8], String> {
@@ -235,7 +247,7 @@ fn client_name(name: &[u8]) -> Result<&[u8], String> {
     }
 }
 
-const BUS: &str =
+const PUB_SUB_ONLY: &str =
     "this server is a pub/sub bus and stores no keys; use SUBSCRIBE, PSUBSCRIBE or PUBLISH";
 /// The fields that clients read to decide whether the server is ready.
 const INFO: &[u8] =

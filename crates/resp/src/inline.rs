@@ -2,7 +2,11 @@
 
 use crate::request::Argument;
 
-/// `None` if a quote is not closed, or is not followed by a space.
+const BELL: u8 = 0x07;
+const BACKSPACE: u8 = 0x08;
+
+/// Splits a line into words. Returns `None` if a quote is not closed, or if the closing quote is
+/// not followed by a space.
 pub(crate) fn split(line: &[u8]) -> Option<Vec<Argument<'static>>> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
@@ -14,44 +18,54 @@ pub(crate) fn split(line: &[u8]) -> Option<Vec<Argument<'static>>> {
     Some(words)
 }
 
-/// Returns the text that follows the word.
+/// Appends the first word to `word`, and returns the text that follows it.
 fn read_word<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
-    let mut quote = None;
     loop {
-        let byte;
-        (byte, rest) = match (quote, rest) {
-            (None, [] | [b' ' | b'\t' | b'\r' | b'\n', ..]) => return Some(rest),
-            (None, [opening @ (b'"' | b'\''), tail @ ..]) => {
-                quote = Some(*opening);
+        match rest {
+            [] | [b' ' | b'\t' | b'\r' | b'\n', ..] => return Some(rest),
+            [quote @ (b'"' | b'\''), tail @ ..] => return read_quoted(tail, *quote, word),
+            [byte, tail @ ..] => {
+                word.push(*byte);
                 rest = tail;
-                continue;
             }
-            (Some(_), []) => return None,
-            (Some(b'"'), [b'\\', escaped, tail @ ..]) => unescape(*escaped, tail),
-            (Some(b'\''), [b'\\', b'\'', tail @ ..]) => (b'\'', tail),
-            (Some(opening), [closing, tail @ ..]) if opening == *closing => {
-                let ends = tail.first().is_none_or(u8::is_ascii_whitespace);
-                return ends.then_some(tail);
-            }
-            (_, [other, tail @ ..]) => (*other, tail),
-        };
-        word.push(byte);
+        }
     }
 }
 
+/// Appends the text up to the closing `quote` to `word`, and returns the text that follows it.
+fn read_quoted<'a>(mut rest: &'a [u8], quote: u8, word: &mut Vec<u8>) -> Option<&'a [u8]> {
+    loop {
+        let (byte, tail) = match rest {
+            [] => return None,
+            [b'\\', escaped, tail @ ..] if quote == b'"' => unescape(*escaped, tail),
+            [b'\\', b'\'', tail @ ..] => (b'\'', tail),
+            [byte, tail @ ..] if *byte == quote => {
+                let ends_word = tail.first().is_none_or(u8::is_ascii_whitespace);
+                return ends_word.then_some(tail);
+            }
+            [byte, tail @ ..] => (*byte, tail),
+        };
+        word.push(byte);
+        rest = tail;
+    }
+}
+
+/// Decodes the escape sequence after a backslash. Returns its byte and the remaining text.
 fn unescape(escaped: u8, rest: &[u8]) -> (u8, &[u8]) {
-    let hexadecimal = || {
-        let ([high, low], tail) = rest.split_first_chunk()?;
-        let value = char::from(*high).to_digit(16)? * 16 + char::from(*low).to_digit(16)?;
-        Some((u8::try_from(value).ok()?, tail))
-    };
     match escaped {
-        b'x' => hexadecimal().unwrap_or((escaped, rest)),
+        b'x' => read_hex_byte(rest).unwrap_or((escaped, rest)),
         b'n' => (b'\n', rest),
         b'r' => (b'\r', rest),
         b't' => (b'\t', rest),
-        b'b' => (8, rest),
-        b'a' => (7, rest),
+        b'b' => (BACKSPACE, rest),
+        b'a' => (BELL, rest),
         _ => (escaped, rest),
     }
+}
+
+/// Decodes two hexadecimal digits. Returns their byte and the remaining text.
+fn read_hex_byte(text: &[u8]) -> Option<(u8, &[u8])> {
+    let ([high, low], tail) = text.split_first_chunk()?;
+    let value = char::from(*high).to_digit(16)? * 16 + char::from(*low).to_digit(16)?;
+    Some((u8::try_from(value).ok()?, tail))
 }

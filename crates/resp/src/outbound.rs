@@ -1,9 +1,11 @@
-//! The sending half of a connection: replies and the session's messages in, bytes out.
+//! The sending half of a connection, which encodes replies and the session's messages.
 //!
-//! Invariant: everything leaves in the order in which it was decided, and not before the journal
-//! has committed the index that it depends on. The subscriptions are kept here, so a message is
-//! never sent before the confirmation of its subscription or after that of its end. The
-//! exception to the order is a message that arrives inside the reply to `EXEC`: it follows that.
+//! Invariant: output is sent in the order in which it was decided, and not before the journal has
+//! committed the index that it depends on. The only exception to the order is a message that
+//! arrives during the reply to `EXEC`, which is sent after that reply.
+//!
+//! The subscriptions are kept here, so a message is sent only between the confirmations of
+//! `SUBSCRIBE` and `UNSUBSCRIBE`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,23 +25,23 @@ use crate::subscriptions::{Kind, Subscription, Subscriptions};
 /// The sending half of one connection.
 #[derive(Debug, Default)]
 pub struct Outbound {
-    /// Applies to what is decided from now on.
+    /// The protocol version. A change does not affect output that is already waiting.
     pub version: Version,
     /// Messages that these topic rules do not allow are dropped; `None` allows all.
     pub rights: Option<Arc<TopicRights>>,
-    /// The reply to the next publish, if the core accepts it.
+    /// The number of subscribers to report for the next publish, if the core accepts it.
     pub subscribers: u64,
     subscriptions: Subscriptions,
     outbox: Outbox,
     committed: u64,
-    /// Each with the journal index that it depends on.
+    /// Pending output, each item with the journal index that it depends on.
     waiting: VecDeque<(u64, Waiting)>,
     waiting_reply_bytes: usize,
-    /// Replies that the array of `EXEC` still lacks.
+    /// The number of replies that the array of `EXEC` still lacks.
     elements_missing: usize,
     /// Messages that join `waiting` when that array is complete.
     after_array: Vec<(u64, Waiting)>,
-    /// Of messages that were dropped instead of sent.
+    /// The flow-control credit of messages that were dropped instead of sent.
     credit: u64,
     is_closed: bool,
 }
@@ -94,7 +96,7 @@ impl Outbound {
     /// Ends and confirms the named subscriptions, or all of that kind. Returns the topic filters
     /// that are no longer needed.
     pub fn unsubscribe(&mut self, kind: Kind, names: &[Argument<'_>]) -> Vec<Bytes> {
-        let word: &[u8] = match kind {
+        let command: &[u8] = match kind {
             Kind::Channel => b"unsubscribe",
             Kind::Pattern => b"punsubscribe",
         };
@@ -103,12 +105,12 @@ impl Outbound {
             _ => names.iter().map(|name| name.to_vec().into()).collect(),
         };
         if names.is_empty() {
-            self.confirm(word, Reply::Null);
+            self.confirm(command, Reply::Null);
         }
         let mut filters = Vec::new();
         for name in names {
             filters.extend(self.subscriptions.remove(kind, &name));
-            self.confirm(word, Reply::Bulk(&name));
+            self.confirm(command, Reply::Bulk(&name));
         }
         filters
     }
@@ -122,7 +124,7 @@ impl Outbound {
         filters
     }
 
-    /// Takes an effect for this connection.
+    /// Handles an effect addressed to this connection.
     pub fn handle(&mut self, effect: Effect) {
         let Effect::Session { to, after, output } = effect else {
             return;
@@ -146,10 +148,15 @@ impl Outbound {
         }
     }
 
-    /// Takes a message of the session, which has QoS 0.
+    /// Sends or buffers a message of the session. Such messages have QoS 0.
     pub fn deliver_copy(&mut self, copy: &Copy<'_>) {
         let topic = copy.notes().topic;
-        if self.is_closed || self.rights.as_ref().is_some_and(|all| !all.may_read(topic)) {
+        if self.is_closed
+            || self
+                .rights
+                .as_ref()
+                .is_some_and(|rights| !rights.may_read(topic))
+        {
             self.credit += copy.credit_bytes();
             return;
         }
@@ -169,12 +176,12 @@ impl Outbound {
         }
     }
 
-    /// The journal has committed up to that index.
+    /// Records that the journal has committed up to `index`.
     pub fn committed(&mut self, index: u64) {
         self.committed = self.committed.max(index);
     }
 
-    /// Nothing more will be committed: drops the output that waits.
+    /// Drops the waiting output. Call this when nothing more will be committed.
     pub fn discard_waiting(&mut self) {
         self.waiting.clear();
         self.after_array.clear();
@@ -182,12 +189,10 @@ impl Outbound {
         self.elements_missing = 0;
     }
 
-    /// Encodes what is due; call it before [`Outbound::hand_over`].
+    /// Encodes the output that is ready. Call this before [`Outbound::hand_over`].
     pub fn flush(&mut self) {
-        while self
-            .waiting
-            .front()
-            .is_some_and(|(after, _)| self.may_encode(*after))
+        while let Some((after, _)) = self.waiting.front()
+            && self.may_encode(*after)
         {
             match self.waiting.pop_front() {
                 Some((_, Waiting::Reply(bytes))) => {
@@ -213,7 +218,7 @@ impl Outbound {
         sending.take_over(&mut self.outbox);
     }
 
-    /// Credit of messages that were dropped instead of sent.
+    /// Takes the flow-control credit of messages that were dropped instead of sent.
     pub fn take_credit(&mut self) -> u64 {
         std::mem::take(&mut self.credit)
     }
@@ -233,9 +238,10 @@ impl Outbound {
         after <= self.committed && self.outbox.pending_bytes() < ENCODED_BYTES_MAX
     }
 
-    fn confirm(&mut self, word: &[u8], name: Reply<'_>) {
+    /// Confirms a change to a subscription, with the number of subscriptions that remain.
+    fn confirm(&mut self, command: &[u8], name: Reply<'_>) {
         let count = Reply::Integer(self.subscriptions.count() as u64);
-        self.reply(Reply::Push(&[Reply::Bulk(word), name, count]));
+        self.reply(Reply::Push(&[Reply::Bulk(command), name, count]));
     }
 
     fn reply_after(&mut self, after: u64, reply: Reply<'_>) {
@@ -251,42 +257,51 @@ impl Outbound {
             self.waiting_reply_bytes += bytes.len();
             self.waiting.push_back((after, Waiting::Reply(bytes)));
         }
-        if self.elements_missing == 1 {
-            self.waiting.extend(std::mem::take(&mut self.after_array));
+        if self.elements_missing > 0 {
+            self.elements_missing -= 1;
+            if self.elements_missing == 0 {
+                self.waiting.extend(std::mem::take(&mut self.after_array));
+            }
         }
-        self.elements_missing = self.elements_missing.saturating_sub(1);
     }
 
-    /// One `message` for the channel, and one `pmessage` for each matching pattern.
+    /// Writes one `message` for the channel, and one `pmessage` for each matching pattern.
     fn write_message(&mut self, copy: &Copy<'_>, recipient: &Recipient) {
         let channel = channel_of_topic(copy.notes().topic);
         let start = self.outbox.end();
-        let mut shared = None;
-        let mut write = |words: &[&[u8]]| {
-            let parts: &Vec<Bytes> = shared.get_or_insert_with(|| payload_of(copy));
-            let bytes = parts.iter().map(|part| part.len() as u64).sum();
-            let outbox = &mut self.outbox;
-            outbox.write(|out| begin_message(recipient.version, words, bytes, out));
-            for part in parts {
-                outbox.share(part.clone());
-            }
-            outbox.write(|out| out.extend_from_slice(b"\r\n"));
-        };
+        // The payload is copied only if a subscription matches, and at most once.
+        let mut payload = None;
         if recipient.has_channel {
-            write(&[b"message", &channel]);
+            let parts = payload.get_or_insert_with(|| payload_of(copy));
+            self.write_push(recipient.version, &[b"message", &channel], parts);
         }
-        for glob in recipient
-            .patterns
-            .iter()
-            .filter(|one| one.matches(&channel))
-        {
-            write(&[b"pmessage", glob.text(), &channel]);
+        for glob in recipient.patterns.iter() {
+            if glob.matches(&channel) {
+                let parts = payload.get_or_insert_with(|| payload_of(copy));
+                self.write_push(
+                    recipient.version,
+                    &[b"pmessage", glob.text(), &channel],
+                    parts,
+                );
+            }
         }
+
         if self.outbox.end() == start {
             self.credit += copy.credit_bytes();
         } else {
             self.outbox.mark(start, copy.credit_bytes());
         }
+    }
+
+    /// Writes a push that consists of `words` and the payload.
+    fn write_push(&mut self, version: Version, words: &[&[u8]], payload: &[Bytes]) {
+        let payload_bytes = payload.iter().map(|part| part.len() as u64).sum();
+        self.outbox
+            .write(|out| begin_message(version, words, payload_bytes, out));
+        for part in payload {
+            self.outbox.share(part.clone());
+        }
+        self.outbox.write(|out| out.extend_from_slice(b"\r\n"));
     }
 }
 
@@ -300,6 +315,7 @@ fn payload_of(copy: &Copy<'_>) -> Vec<Bytes> {
     }
 }
 
-/// A message takes its credit once but is encoded once per pattern, so encoding stops here.
+/// Encoding pauses while this much output is pending. Credit alone does not limit the output,
+/// because a message takes its credit once but is encoded once for each matching pattern.
 const ENCODED_BYTES_MAX: usize = 256 << 10;
 const REFUSED: &str = "ERR message refused: a queue, a collection's backlog or the disk is full";

@@ -3,10 +3,10 @@
 /// The version of the protocol, which `HELLO` selects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Version {
-    /// Has no maps and no pushes, and restricts the commands of a subscriber.
+    /// RESP2 has no maps and no pushes, and restricts the commands of a subscriber.
     #[default]
     Resp2,
-    /// Messages are pushes, which may come between replies.
+    /// In RESP3, messages are pushes, which may come between replies.
     Resp3,
 }
 
@@ -15,7 +15,8 @@ pub enum Version {
 pub enum Reply<'a> {
     /// A simple string.
     Status(&'static str),
-    /// Begins with its prefix, such as `ERR`. A client's text must pass through [`crate::shown`].
+    /// An error, which begins with a prefix such as `ERR`. Any text from the client must pass
+    /// through [`crate::shown`].
     Error(&'a str),
     /// A count or an identifier.
     Integer(u64),
@@ -68,7 +69,7 @@ impl Reply<'_> {
 }
 
 impl Version {
-    /// The type byte that stands for that RESP3 aggregate.
+    /// Returns this version's type byte for a RESP3 aggregate type. RESP2 has only arrays.
     fn aggregate(self, kind: u8) -> u8 {
         match self {
             Self::Resp2 => b'*',
@@ -92,7 +93,7 @@ fn write_header(kind: u8, number: u64, out: &mut Vec<u8>) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// This runs for each message, and costs less than `write!`.
+/// Writes a number in decimal. This runs for each message, and costs less than `write!`.
 fn write_digits(number: u64, out: &mut Vec<u8>) {
     if number >= 10 {
         write_digits(number / 10, out);

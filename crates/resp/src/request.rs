@@ -17,9 +17,10 @@ pub type Argument<'a> = Cow<'a, [u8]>;
 /// A complete request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Request<'a> {
-    /// Empty for a blank line or an empty array, which get no reply.
+    /// The command name and its arguments. The list is empty for a blank line or an empty array,
+    /// which get no reply.
     pub arguments: Vec<Argument<'a>>,
-    /// Its length in the input.
+    /// The length of the request in the input.
     pub bytes: usize,
 }
 
@@ -28,7 +29,7 @@ pub struct Request<'a> {
 pub enum FrameError {
     /// The request exceeds the given size. The call may be repeated with a higher limit.
     TooLarge,
-    /// With the text for the client.
+    /// The request is malformed. Holds the error text for the client.
     Malformed(&'static str),
 }
 
@@ -36,13 +37,14 @@ pub enum FrameError {
 #[derive(Debug, Default)]
 pub struct Framer {
     /// Input before this offset has been checked.
-    at: usize,
-    /// Bulk strings that are still to come; `None` before the array's header.
-    missing: Option<usize>,
+    checked_bytes: usize,
+    /// The number of bulk strings that are still to come; `None` before the array's header.
+    strings_missing: Option<usize>,
 }
 
 impl Framer {
-    /// The request at the start of `input`. After `None`, call again with more input appended.
+    /// Reads the request at the start of `input`. Returns `None` if it is incomplete; call again
+    /// with more input appended.
     pub fn read<'a>(
         &mut self,
         input: &'a [u8],
@@ -63,89 +65,119 @@ impl Framer {
         } else {
             inline::split(frame).ok_or(FrameError::Malformed("unbalanced quotes in request"))?
         };
-        let bytes = frame.len();
-        Ok(Some(Request { arguments, bytes }))
+        Ok(Some(Request {
+            arguments,
+            bytes: frame.len(),
+        }))
     }
 
+    /// Returns the length of an inline command, or `None` if it is incomplete.
     fn scan_line(&mut self, input: &[u8]) -> Result<Option<usize>, FrameError> {
-        let mut unseen = input.iter().take(INLINE_BYTES_MAX).skip(self.at);
+        let mut unseen = input.iter().take(INLINE_BYTES_MAX).skip(self.checked_bytes);
         if let Some(offset) = unseen.position(|byte| *byte == b'\n') {
-            return Ok(Some(self.at + offset + 1));
+            return Ok(Some(self.checked_bytes + offset + 1));
         }
-        self.at = input.len();
-        if self.at >= INLINE_BYTES_MAX {
+        self.checked_bytes = input.len();
+        if self.checked_bytes >= INLINE_BYTES_MAX {
             return Err(FrameError::Malformed("too big inline request"));
         }
         Ok(None)
     }
 
+    /// Returns the length of an array, or `None` if it is incomplete.
     fn scan_array(&mut self, input: &[u8], bytes_max: usize) -> Result<Option<usize>, FrameError> {
-        while self.missing != Some(0) {
-            let rest = input.get(self.at..).unwrap_or_default();
-            let Some(missing) = self.missing else {
-                let invalid = FrameError::Malformed("invalid multibulk length");
-                let Some((count, header_bytes)) = header(rest, invalid)? else {
-                    return Ok(None);
-                };
-                if count > ARGUMENTS_MAX {
-                    return Err(invalid);
-                }
-                self.at = header_bytes;
-                self.missing = Some(count);
-                continue;
-            };
-            if rest.first().is_some_and(|kind| *kind != b'$') {
-                return Err(FrameError::Malformed("expected '$'"));
-            }
-            let invalid = FrameError::Malformed("invalid bulk length");
-            let Some((length, header_bytes)) = header(rest, invalid)? else {
+        if self.strings_missing.is_none() {
+            let Some(header) = read_header(input, INVALID_ARRAY_LENGTH)? else {
                 return Ok(None);
             };
-            let end = length.saturating_add(self.at + header_bytes + 2);
-            if end > bytes_max {
-                return Err(FrameError::TooLarge);
+            if header.number > ARGUMENTS_MAX {
+                return Err(INVALID_ARRAY_LENGTH);
             }
-            match input.get(end - 2..end) {
-                None => return Ok(None),
-                Some(b"\r\n") => {
-                    self.at = end;
-                    self.missing = Some(missing - 1);
-                }
-                Some(_) => return Err(invalid),
-            }
+            self.checked_bytes = header.bytes;
+            self.strings_missing = Some(header.number);
         }
-        Ok(Some(self.at))
+        while let Some(missing) = self.strings_missing
+            && missing > 0
+        {
+            let Some(end) = self.scan_bulk_string(input, bytes_max)? else {
+                return Ok(None);
+            };
+            self.checked_bytes = end;
+            self.strings_missing = Some(missing - 1);
+        }
+        Ok(Some(self.checked_bytes))
+    }
+
+    /// Returns the offset at which the next bulk string ends, or `None` if it is incomplete.
+    #[inline]
+    fn scan_bulk_string(
+        &self,
+        input: &[u8],
+        bytes_max: usize,
+    ) -> Result<Option<usize>, FrameError> {
+        let rest = input.get(self.checked_bytes..).unwrap_or_default();
+        if rest.first().is_some_and(|kind| *kind != b'$') {
+            return Err(FrameError::Malformed("expected '$'"));
+        }
+        let Some(header) = read_header(rest, INVALID_BULK_LENGTH)? else {
+            return Ok(None);
+        };
+        let start = self.checked_bytes + header.bytes;
+        let end = header.number.saturating_add(start + CRLF.len());
+        if end > bytes_max {
+            return Err(FrameError::TooLarge);
+        }
+        match input.get(end - CRLF.len()..end) {
+            None => Ok(None),
+            Some(b"\r\n") => Ok(Some(end)),
+            Some(_) => Err(INVALID_BULK_LENGTH),
+        }
     }
 }
 
-/// The number in a line such as `$12\r\n`, and the line's length.
-fn header(input: &[u8], invalid: FrameError) -> Result<Option<(usize, usize)>, FrameError> {
+/// The line that starts an array or a bulk string, such as `$12\r\n`.
+struct Header {
+    /// The number of elements in the array, or of bytes in the string.
+    number: usize,
+    /// The length of the line.
+    bytes: usize,
+}
+
+/// Reads a header. Returns `None` if it is incomplete, and the error `invalid` if it is malformed.
+fn read_header(input: &[u8], invalid: FrameError) -> Result<Option<Header>, FrameError> {
     let start = input.get(..HEADER_BYTES_MAX).unwrap_or(input);
-    let Some(end) = start.windows(2).position(|pair| pair == b"\r\n") else {
+    let Some(end) = start.windows(CRLF.len()).position(|pair| pair == CRLF) else {
         return if start.len() < HEADER_BYTES_MAX {
             Ok(None)
         } else {
             Err(invalid)
         };
     };
-    let digits = start.get(1..end).and_then(|text| str::from_utf8(text).ok());
-    let number = digits.and_then(|text| text.parse().ok()).ok_or(invalid)?;
-    Ok(Some((number, end + 2)))
+    let digits = start.get(1..end).ok_or(invalid)?;
+    let text = str::from_utf8(digits).map_err(|_| invalid)?;
+    Ok(Some(Header {
+        number: text.parse().map_err(|_| invalid)?,
+        bytes: end + CRLF.len(),
+    }))
 }
 
 /// Splits an array that the framer has checked into its bulk strings.
 fn decode(frame: &[u8]) -> Option<Vec<Argument<'_>>> {
-    let (count, header_bytes) = header(frame, INVALID_REQUEST).ok()??;
-    let mut arguments = Vec::with_capacity(count);
-    let mut rest = frame.get(header_bytes..)?;
-    for _ in 0..count {
-        let (length, start) = header(rest, INVALID_REQUEST).ok()??;
-        arguments.push(Cow::Borrowed(rest.get(start..start + length)?));
-        rest = rest.get(start + length + 2..)?;
+    let array = read_header(frame, INVALID_REQUEST).ok()??;
+    let mut arguments = Vec::with_capacity(array.number);
+    let mut rest = frame.get(array.bytes..)?;
+    for _ in 0..array.number {
+        let header = read_header(rest, INVALID_REQUEST).ok()??;
+        let end = header.bytes + header.number;
+        arguments.push(Cow::Borrowed(rest.get(header.bytes..end)?));
+        rest = rest.get(end + CRLF.len()..)?;
     }
     Some(arguments)
 }
 
+const CRLF: &[u8; 2] = b"\r\n";
+const INVALID_ARRAY_LENGTH: FrameError = FrameError::Malformed("invalid multibulk length");
+const INVALID_BULK_LENGTH: FrameError = FrameError::Malformed("invalid bulk length");
 const INVALID_REQUEST: FrameError = FrameError::Malformed("invalid request");
 const ARGUMENTS_MAX: usize = 16_384;
 const INLINE_BYTES_MAX: usize = 64 << 10;

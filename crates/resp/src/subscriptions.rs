@@ -26,7 +26,7 @@ pub enum Subscription {
 }
 
 impl Subscription {
-    /// The topic filter that the session needs for it.
+    /// Returns the topic filter that the session needs for this subscription.
     pub fn filter(&self) -> &Bytes {
         match self {
             Self::Channel(topic) => topic,
@@ -40,15 +40,16 @@ impl Subscription {
 pub struct Subscriptions {
     /// The topic names of the channels.
     pub(crate) channels: BTreeSet<Bytes>,
-    /// Shared with the session and with messages that wait, so a change replaces the list.
+    /// The patterns. The session and waiting messages share this list, so a change replaces it.
     patterns: Arc<[Arc<Glob>]>,
 }
 
 impl Subscriptions {
-    /// Each pattern is tried on every topic that its filter matches.
+    /// The maximum number of patterns. Each pattern is tried on every topic that its filter
+    /// matches.
     pub const PATTERNS_MAX: usize = 256;
 
-    /// Channels and patterns together.
+    /// Returns the total number of channels and patterns.
     pub fn count(&self) -> usize {
         self.channels.len() + self.patterns.len()
     }
@@ -58,7 +59,7 @@ impl Subscriptions {
         &self.patterns
     }
 
-    /// Whether it has that channel or pattern.
+    /// Whether the connection is subscribed to the channel or pattern.
     pub fn contains(&self, kind: Kind, name: &[u8]) -> bool {
         match kind {
             Kind::Channel => self.channels.contains(&*topic_of_channel(name)),
@@ -73,7 +74,11 @@ impl Subscriptions {
                 .iter()
                 .map(|topic| channel_of_topic(topic).into_owned().into())
                 .collect(),
-            Kind::Pattern => self.patterns.iter().map(|one| one.text().clone()).collect(),
+            Kind::Pattern => self
+                .patterns
+                .iter()
+                .map(|glob| glob.text().clone())
+                .collect(),
         }
     }
 
@@ -89,7 +94,7 @@ impl Subscriptions {
         }
     }
 
-    /// Returns its topic filter, unless another subscription still needs that.
+    /// Removes a subscription. Returns its topic filter if no other subscription needs the filter.
     pub(crate) fn remove(&mut self, kind: Kind, name: &[u8]) -> Option<Bytes> {
         let filter = match kind {
             Kind::Channel => self.channels.take(&*topic_of_channel(name))?,

@@ -60,5 +60,5 @@ impl Transaction {
     }
 }
 
-/// `EXEC` holds the shard's lock for all of them.
+/// The maximum number of commands in a transaction. `EXEC` holds the shard's lock for all of them.
 const COMMANDS_MAX: usize = 10_000;
