@@ -6,10 +6,10 @@ use menzil_model::wire::{Reader, Truncated};
 use crate::code::Code;
 use crate::key::{self, RESPONSE};
 
-/// Items of one list in a request. Each may need a permission check.
+/// The maximum number of items in a list of a request. Each item may need a permission check.
 const ITEMS_MAX: u32 = 10_000;
 
-/// Why input ends its connection.
+/// An error in the input, which closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameError {
     /// A frame of that size exceeds the limit.
@@ -27,7 +27,7 @@ impl From<Truncated> for FrameError {
 }
 
 impl FrameError {
-    /// The code of the `Close` command.
+    /// Returns the code to send in the `Close` command.
     pub fn code(self) -> Code {
         match self {
             Self::TooLarge(_) => Code::FrameTooLarge,
@@ -59,9 +59,13 @@ impl Tag {
         Self(u64::from(key) << 32 | u64::from(correlation))
     }
 
+    /// Returns the key and the correlation number.
     pub(crate) fn parts(self) -> (u16, u32) {
-        let [_, _, key @ .., a, b, c, d] = self.0.to_be_bytes();
-        (u16::from_be_bytes(key), u32::from_be_bytes([a, b, c, d]))
+        let [_, _, key_high, key_low, correlation @ ..] = self.0.to_be_bytes();
+        (
+            u16::from_be_bytes([key_high, key_low]),
+            u32::from_be_bytes(correlation),
+        )
     }
 }
 
@@ -84,7 +88,7 @@ pub enum Command<'a> {
         tag: Tag,
         virtual_host: &'a [u8],
     },
-    /// With the highest version of `Deliver` that the client reads.
+    /// `ExchangeCommandVersions`, with the highest version of `Deliver` that the client reads.
     Versions(Tag, u16),
     Heartbeat,
     Close(Tag),
@@ -104,8 +108,8 @@ pub struct Publishes<'a> {
 
 impl<'a> Publishes<'a> {
     /// Appends all entries, or none if the frame is malformed.
-    pub fn read_into(&self, all: &mut Vec<StreamPublish<'a>>) -> Result<(), FrameError> {
-        self.read_part_into(0, usize::MAX, all).map(|_| ())
+    pub fn read_into(&self, publishes: &mut Vec<StreamPublish<'a>>) -> Result<(), FrameError> {
+        self.read_part_into(0, usize::MAX, publishes).map(|_| ())
     }
 
     /// Appends the entries that start within `bytes` from the position `from`, or none if one is
@@ -115,23 +119,29 @@ impl<'a> Publishes<'a> {
         &self,
         from: usize,
         bytes: usize,
-        all: &mut Vec<StreamPublish<'a>>,
+        publishes: &mut Vec<StreamPublish<'a>>,
     ) -> Result<Option<usize>, FrameError> {
         let entries = self.entries.get(from..).unwrap_or_default();
         let mut reader = Reader::new(entries);
-        let before = all.len();
+        let original_len = publishes.len();
         let left_bytes = entries.len().saturating_sub(bytes);
         while reader.rest().len() > left_bytes {
-            let publish = self
-                .read_one(&mut reader)
-                .inspect_err(|_| all.truncate(before))?;
-            all.push(publish);
+            match self.read_entry(&mut reader) {
+                Ok(publish) => publishes.push(publish),
+                Err(error) => {
+                    publishes.truncate(original_len);
+                    return Err(error.into());
+                }
+            }
         }
-        Ok((!reader.is_empty()).then(|| self.entries.len() - reader.rest().len()))
+        if reader.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(self.entries.len() - reader.rest().len()))
     }
 
     #[inline]
-    fn read_one(&self, reader: &mut Reader<'a>) -> Result<StreamPublish<'a>, Truncated> {
+    fn read_entry(&self, reader: &mut Reader<'a>) -> Result<StreamPublish<'a>, Truncated> {
         Ok(StreamPublish {
             id: reader.u64()?,
             filter: if self.has_filters {
@@ -150,10 +160,10 @@ impl<'a> Command<'a> {
         let reader = &mut Reader::new(frame);
         let key = reader.u16()?;
         let version = reader.u16()?;
-        if !(1..=key::version_max(key)).contains(&version) {
+        if !(key::VERSION_MIN..=key::version_max(key)).contains(&version) {
             return Err(FrameError::Unknown(key, version));
         }
-        let unanswered = |action| Self::Request(Tag::new(key, 0), action);
+        let without_response = |action| Self::Request(Tag::new(key, 0), action);
         Ok(match key {
             key::PUBLISH => {
                 // As in RabbitMQ, the entries fill the frame, whatever their count says.
@@ -171,6 +181,7 @@ impl<'a> Command<'a> {
                 heartbeat_seconds: reader.u32()?,
             },
             key::CREDIT => {
+                // This request has no correlation number. Its response names the subscription.
                 let subscription = reader.u8()?;
                 let credit = reader.u16()?;
                 Self::Request(
@@ -181,7 +192,7 @@ impl<'a> Command<'a> {
                     },
                 )
             }
-            key::STORE_OFFSET => unanswered(StreamAction::StoreOffset {
+            key::STORE_OFFSET => without_response(StreamAction::StoreOffset {
                 name: string(reader)?,
                 stream: string(reader)?,
                 offset: reader.u64()?,
@@ -189,9 +200,9 @@ impl<'a> Command<'a> {
             _ if key == RESPONSE | key::CONSUMER_UPDATE => {
                 let correlation = reader.u32()?;
                 let _code = reader.u16()?;
-                unanswered(StreamAction::Updated {
+                without_response(StreamAction::Updated {
                     correlation,
-                    start: start(reader)?,
+                    start: start_offset(reader)?,
                 })
             }
             _ => Self::parse_request(Tag::new(key, reader.u32()?), reader)?,
@@ -199,7 +210,8 @@ impl<'a> Command<'a> {
     }
 
     fn parse_request(tag: Tag, reader: &mut Reader<'a>) -> Result<Self, FrameError> {
-        Ok(match tag.parts().0 {
+        let (key, _) = tag.parts();
+        Ok(match key {
             key::PEER_PROPERTIES => Self::PeerProperties(tag, pairs(reader)?),
             key::SASL_HANDSHAKE => Self::SaslHandshake(tag),
             key::SASL_AUTHENTICATE => {
@@ -216,18 +228,25 @@ impl<'a> Command<'a> {
                 virtual_host: string(reader)?,
             },
             key::CLOSE => Self::Close(tag),
-            key::COMMAND_VERSIONS => {
-                let all = list(reader, |reader| {
-                    Ok([reader.u16()?, reader.u16()?, reader.u16()?])
-                })?;
-                let deliver = all.iter().find(|[key, ..]| *key == key::DELIVER);
-                Self::Versions(tag, deliver.map_or(1, |[.., max]| *max))
-            }
+            key::COMMAND_VERSIONS => Self::Versions(tag, deliver_version_max(reader)?),
             key => Self::Request(tag, action(key, reader)?),
         })
     }
 }
 
+/// Reads the client's command versions, and returns the highest version of `Deliver`.
+fn deliver_version_max(reader: &mut Reader<'_>) -> Result<u16, FrameError> {
+    let versions = list(reader, |reader| {
+        let key = reader.u16()?;
+        let _version_min = reader.u16()?;
+        let version_max = reader.u16()?;
+        Ok((key, version_max))
+    })?;
+    let deliver = versions.iter().find(|(key, _)| *key == key::DELIVER);
+    Ok(deliver.map_or(1, |(_, version_max)| *version_max))
+}
+
+/// Reads the fields of a request that the shard executes.
 fn action<'a>(key: u16, reader: &mut Reader<'a>) -> Result<StreamAction<'a>, FrameError> {
     Ok(match key {
         key::DECLARE_PUBLISHER => StreamAction::DeclarePublisher {
@@ -245,7 +264,7 @@ fn action<'a>(key: u16, reader: &mut Reader<'a>) -> Result<StreamAction<'a>, Fra
         key::SUBSCRIBE => StreamAction::Subscribe {
             subscription: reader.u8()?,
             stream: string(reader)?,
-            start: start(reader)?.ok_or(FrameError::Malformed)?,
+            start: start_offset(reader)?.ok_or(FrameError::Malformed)?,
             credit: reader.u16()?,
             properties: pairs(reader)?,
         },
@@ -258,7 +277,7 @@ fn action<'a>(key: u16, reader: &mut Reader<'a>) -> Result<StreamAction<'a>, Fra
         },
         key::RESOLVE_OFFSET => StreamAction::ResolveOffset {
             stream: string(reader)?,
-            start: start(reader)?.ok_or(FrameError::Malformed)?,
+            start: start_offset(reader)?.ok_or(FrameError::Malformed)?,
         },
         key::STATS => StreamAction::Stats {
             stream: string(reader)?,
@@ -293,7 +312,8 @@ fn action<'a>(key: u16, reader: &mut Reader<'a>) -> Result<StreamAction<'a>, Fra
     })
 }
 
-fn start(reader: &mut Reader<'_>) -> Result<Option<StartOffset>, FrameError> {
+/// Reads an offset specification. Returns `None` if it names no offset.
+fn start_offset(reader: &mut Reader<'_>) -> Result<Option<StartOffset>, FrameError> {
     Ok(Some(match reader.u16()? {
         0 => return Ok(None),
         1 => StartOffset::First,
@@ -305,18 +325,20 @@ fn start(reader: &mut Reader<'_>) -> Result<Option<StartOffset>, FrameError> {
     }))
 }
 
-/// A negative length means null.
+/// Reads a string. Returns `None` for a negative length, which means null.
 #[inline]
 fn nullable_string<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a [u8]>, Truncated> {
-    let length = usize::try_from(reader.i16()?).ok();
-    length.map(|length| reader.bytes(length)).transpose()
+    match usize::try_from(reader.i16()?) {
+        Ok(length) => Ok(Some(reader.bytes(length)?)),
+        Err(_) => Ok(None),
+    }
 }
 
 fn string<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
     nullable_string(reader).map(Option::unwrap_or_default)
 }
 
-/// Some clients omit an empty list at the end of a frame.
+/// Reads a list. Some clients omit an empty list at the end of a frame.
 fn list<'a, T>(
     reader: &mut Reader<'a>,
     item: impl Fn(&mut Reader<'a>) -> Result<T, Truncated>,

@@ -8,6 +8,21 @@ use crate::code::Code;
 use crate::command::Tag;
 use crate::key::{self, RESPONSE};
 
+/// The type of an offset specification that holds an offset.
+const OFFSET_TYPE: u16 = 4;
+/// The offset that the statistics of an empty stream report, which is -1 on the wire.
+const NO_OFFSET: u64 = u64::MAX;
+/// The reference of the only broker in a metadata response.
+const BROKER_REFERENCE: u16 = 0;
+const NO_LEADER: u16 = u16::MAX;
+const CLOSE_CORRELATION: u32 = 1;
+/// The frame space for each confirmed message: its ID, its error code, and one byte toward the
+/// frame's header.
+const CONFIRM_BYTES_PER_ID: usize = 8 + 2 + 1;
+const CHUNK_MAGIC_AND_VERSION: u8 = 0x50;
+const CHUNK_TYPE_MESSAGES: u8 = 0;
+const CHUNK_EPOCH: u64 = 1;
+
 /// A frame that does not come from the shard.
 #[derive(Clone, Copy, Debug)]
 pub enum Outgoing<'a> {
@@ -43,13 +58,13 @@ impl Outgoing<'_> {
             Self::Mechanisms(tag, names) => response(out, tag, Code::Ok, |out| {
                 list(out, names, |out, name| string(out, name.as_bytes()));
             }),
-            // In the order of their keys, because some clients find `Publish` by its position.
+            // The commands are sorted by key, because some clients find `Publish` by its position.
             Self::Versions(tag) => response(out, tag, Code::Ok, |out| {
                 let keys: Vec<u16> = (1..=key::RESOLVE_OFFSET).collect();
                 list(out, &keys, |out, key| {
-                    for number in [*key, 1, key::version_max(*key)] {
-                        out.put_u16(number);
-                    }
+                    out.put_u16(*key);
+                    out.put_u16(key::VERSION_MIN);
+                    out.put_u16(key::version_max(*key));
                 });
             }),
             Self::Tune {
@@ -66,18 +81,19 @@ impl Outgoing<'_> {
 
 fn write_close(out: &mut Vec<u8>, code: Code, reason: &str) {
     frame(out, key::CLOSE, 1, |out| {
-        out.put_u32(1);
+        out.put_u32(CLOSE_CORRELATION);
         out.put_u16(code as u16);
         string(out, reason.as_bytes());
     });
 }
 
-/// `endpoint` is the host and port at which clients reach every stream.
+/// Encodes the shard's reply to a request. Clients reach every stream at `host` and `port`.
 pub(crate) fn reply(
     out: &mut Vec<u8>,
     tag: Tag,
     result: &Result<StreamReply, StreamError>,
-    endpoint: &(String, u16),
+    host: &str,
+    port: u16,
 ) {
     let (key, correlation) = tag.parts();
     let code = result.as_ref().err().map_or(Code::Ok, Code::from);
@@ -85,13 +101,16 @@ pub(crate) fn reply(
     let mut streams = &[][..];
     let mut stats = None;
     match result {
-        Ok(StreamReply::Metadata(all)) => return metadata(out, correlation, all, endpoint),
+        Ok(StreamReply::Metadata(streams)) => {
+            return metadata(out, correlation, streams, host, port);
+        }
         Ok(StreamReply::Number(value)) => number = *value,
         Ok(StreamReply::Streams(names)) => streams = names,
-        Ok(StreamReply::Stats(offsets)) => stats = Some(offsets.unwrap_or([u64::MAX; 3])),
+        Ok(StreamReply::Stats(offsets)) => stats = Some(offsets.unwrap_or([NO_OFFSET; 3])),
         Ok(StreamReply::Done) | Err(_) => {}
     }
     if key == key::CREDIT {
+        // The tag of a credit request holds the subscription in place of a correlation number.
         return frame(out, RESPONSE | key, 1, |out| {
             out.put_u16(code as u16);
             out.put_u8(u8::try_from(correlation).unwrap_or_default());
@@ -112,54 +131,56 @@ pub(crate) fn reply(
     });
 }
 
-const OFFSET_TYPE: u16 = 4;
-
-/// Those of an empty stream are -1.
+/// Encodes the statistics of a stream. Without offsets, the list is empty.
 fn statistics(out: &mut Vec<u8>, offsets: Option<[u64; 3]>) {
-    let all = offsets.map(|[first, last_entry, last]| {
-        [
-            ("committed_chunk_id", last_entry),
-            ("committed_offset", last),
-            ("first_chunk_id", first),
-            ("last_chunk_id", last_entry),
-        ]
+    let Some([first, last_entry, last]) = offsets else {
+        out.put_u32(0);
+        return;
+    };
+    let values = [
+        ("committed_chunk_id", last_entry),
+        ("committed_offset", last),
+        ("first_chunk_id", first),
+        ("last_chunk_id", last_entry),
+    ];
+    list(out, &values, |out, (name, value)| {
+        string(out, name.as_bytes());
+        out.put_u64(*value);
     });
-    list(
-        out,
-        all.as_ref().map_or(&[][..], |all| all),
-        |out, (name, value)| {
-            string(out, name.as_bytes());
-            out.put_u64(*value);
-        },
-    );
 }
 
 fn metadata(
     out: &mut Vec<u8>,
     correlation: u32,
     streams: &[(impl AsRef<[u8]>, Option<StreamError>)],
-    (host, port): &(String, u16),
+    host: &str,
+    port: u16,
 ) {
     frame(out, RESPONSE | key::METADATA, 1, |out| {
         out.put_u32(correlation);
         let has_broker = streams.iter().any(|(_, error)| error.is_none());
-        out.put_u32(has_broker.into());
-        if has_broker {
-            out.put_u16(0);
+        let brokers: &[u16] = if has_broker { &[BROKER_REFERENCE] } else { &[] };
+        list(out, brokers, |out, reference| {
+            out.put_u16(*reference);
             string(out, host.as_bytes());
-            out.put_u32((*port).into());
-        }
+            out.put_u32(port.into());
+        });
         list(out, streams, |out, (name, error)| {
             string(out, name.as_ref());
             out.put_u16(error.as_ref().map_or(Code::Ok, Code::from) as u16);
-            // The leader's reference, and no replicas.
-            out.put_u16(if error.is_some() { u16::MAX } else { 0 });
+            out.put_u16(if error.is_some() {
+                NO_LEADER
+            } else {
+                BROKER_REFERENCE
+            });
+            // The list of replicas is empty.
             out.put_u32(0);
         });
     });
 }
 
-/// No frame is longer than `frame_max`, which is at least 1 KiB.
+/// Encodes `PublishConfirm` or `PublishError` frames. No frame is longer than `frame_max`, which is
+/// at least 1 KiB.
 pub(crate) fn confirm(
     out: &mut Vec<u8>,
     publisher: u8,
@@ -172,7 +193,8 @@ pub(crate) fn confirm(
     } else {
         key::PUBLISH_CONFIRM
     };
-    for ids in ids.chunks((frame_max as usize / 11).max(1)) {
+    let ids_per_frame = (frame_max as usize / CONFIRM_BYTES_PER_ID).max(1);
+    for ids in ids.chunks(ids_per_frame) {
         frame(out, key, 1, |out| {
             out.put_u8(publisher);
             list(out, ids, |out, id| {
@@ -185,45 +207,51 @@ pub(crate) fn confirm(
     }
 }
 
-/// With `committed`, the first offset of the newest committed entry, it is version 2.
+/// Encodes a `Deliver` frame. `committed` is the first offset of the newest committed entry; if it
+/// is given, the frame has version 2.
 pub(crate) fn deliver(outbox: &mut Outbox, chunk: &Chunk, committed: Option<u64>) {
     /// The key, the version, the subscription and the chunk's header.
     const HEADER_BYTES: usize = 2 + 2 + 1 + 48;
     let mut parts = Vec::new();
     let mut data_bytes = 0;
     let mut checksum = Hasher::new();
-    let content = chunk.for_each_part(|part, shared| {
-        match shared {
-            Some(shared) => {
-                let known = *shared.get_or_init(|| crc32fast::hash(&part));
-                checksum.combine(&Hasher::new_with_initial_len(known, part.len() as u64));
+    let content = chunk.for_each_part(|part, cached_checksum| {
+        match cached_checksum {
+            Some(cached_checksum) => {
+                let part_checksum = *cached_checksum.get_or_init(|| crc32fast::hash(&part));
+                checksum.combine(&Hasher::new_with_initial_len(
+                    part_checksum,
+                    part.len() as u64,
+                ));
             }
             None => checksum.update(&part),
         }
         data_bytes += part.len();
         parts.push(part);
     });
-    let committed_bytes = committed.map_or(0, |_| size_of::<u64>());
+
+    let (version, committed_bytes) = match committed {
+        Some(_) => (2, size_of::<u64>()),
+        None => (1, 0),
+    };
     outbox.write(|out| {
         out.reserve(size_of::<u32>() + HEADER_BYTES + committed_bytes);
-        out.put_u32(count(HEADER_BYTES + committed_bytes + data_bytes));
+        out.put_u32(saturating_u32(HEADER_BYTES + committed_bytes + data_bytes));
         out.put_u16(key::DELIVER);
-        out.put_u16(1 + u16::from(committed.is_some()));
+        out.put_u16(version);
         out.put_u8(chunk.subscription);
         if let Some(committed) = committed {
             out.put_u64(committed.max(content.first_offset));
         }
-        // The magic number and version, and the type of a chunk with messages.
-        out.put(&[0x50, 0]);
+        out.put(&[CHUNK_MAGIC_AND_VERSION, CHUNK_TYPE_MESSAGES]);
         out.put_u16(u16::try_from(content.entries).unwrap_or(u16::MAX));
         out.put_u32(u32::try_from(content.messages).unwrap_or(u32::MAX));
         out.put_u64(chunk.time_ms);
-        // The epoch.
-        out.put_u64(1);
+        out.put_u64(CHUNK_EPOCH);
         out.put_u64(content.first_offset);
         out.put_u32(checksum.finalize());
-        out.put_u32(count(data_bytes));
-        // No trailer and no Bloom filter.
+        out.put_u32(saturating_u32(data_bytes));
+        // The chunk has no trailer and no Bloom filter.
         out.put_u64(0);
     });
     for part in parts {
@@ -269,14 +297,14 @@ fn frame(out: &mut Vec<u8>, key: u16, version: u16, content: impl FnOnce(&mut Ve
     out.put_u16(key);
     out.put_u16(version);
     content(out);
-    let size = count(out.len() - start - 4);
+    let size = saturating_u32(out.len() - start - 4);
     if let Some(place) = out.get_mut(start..start + 4) {
         place.copy_from_slice(&size.to_be_bytes());
     }
 }
 
 fn list<T>(out: &mut Vec<u8>, items: &[T], write: impl Fn(&mut Vec<u8>, &T)) {
-    out.put_u32(count(items.len()));
+    out.put_u32(saturating_u32(items.len()));
     for item in items {
         write(out, item);
     }
@@ -290,6 +318,6 @@ fn string(out: &mut Vec<u8>, text: &[u8]) {
     out.put(text.get(..length.into()).unwrap_or(text));
 }
 
-fn count(number: usize) -> u32 {
+fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }

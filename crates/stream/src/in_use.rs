@@ -1,7 +1,7 @@
 //! The streams that a connection publishes or subscribes to, for the `MetadataUpdate` that tells
 //! its client to look up their leader again.
 //!
-//! It needs no shard, because that is gone when the leader changes.
+//! The streams are tracked outside the shard, because the shard is gone when the leader changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +11,15 @@ use menzil_model::Name;
 use crate::command::Command;
 use crate::{encode, key};
 
-/// The size and the key of a frame.
-const HEAD_BYTES: usize = 6;
-/// A larger request is skipped.
+/// The length of the size field that starts a frame.
+const SIZE_BYTES: usize = 4;
+/// The length of a frame's size and key.
+const HEAD_BYTES: usize = SIZE_BYTES + 2;
+/// Requests above this size are skipped.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// The one-byte numbers limit publishers and subscriptions to 256 each.
+/// The stream of each publisher and subscription of a connection. Their one-byte numbers limit them
+/// to 256 each.
 #[derive(Debug, Default)]
 pub struct StreamsInUse {
     publishers: BTreeMap<u8, Name>,
@@ -24,7 +27,7 @@ pub struct StreamsInUse {
     /// The start of the current frame of [`StreamsInUse::follow`].
     frame: Vec<u8>,
     /// The bytes of that frame that are still to be skipped.
-    skipped_bytes: usize,
+    bytes_to_skip: usize,
 }
 
 impl StreamsInUse {
@@ -53,51 +56,67 @@ impl StreamsInUse {
     /// starts with a frame, and may be split anywhere.
     pub fn follow(&mut self, mut input: &[u8]) {
         while !input.is_empty() {
-            self.skipped_bytes -= take(&mut input, self.skipped_bytes).len();
+            let skipped = take(&mut input, self.bytes_to_skip);
+            self.bytes_to_skip -= skipped.len();
+
             self.fill(&mut input, HEAD_BYTES);
-            let Some(&[a, b, c, d, high, low]) = self.frame.first_chunk::<HEAD_BYTES>() else {
+            let Some(&[size @ .., key_high, key_low]) = self.frame.first_chunk::<HEAD_BYTES>()
+            else {
                 return;
             };
-            let bytes = (u32::from_be_bytes([a, b, c, d]) as usize).saturating_add(4);
-            if bytes > REQUEST_BYTES_MAX || !KEYS.contains(&u16::from_be_bytes([high, low])) {
-                self.skipped_bytes = bytes.saturating_sub(HEAD_BYTES);
+            let frame_bytes = (u32::from_be_bytes(size) as usize).saturating_add(SIZE_BYTES);
+            let key = u16::from_be_bytes([key_high, key_low]);
+            if frame_bytes > REQUEST_BYTES_MAX || !TRACKED_KEYS.contains(&key) {
+                self.bytes_to_skip = frame_bytes.saturating_sub(HEAD_BYTES);
                 self.frame.clear();
-            } else if self.fill(&mut input, bytes) {
-                let frame = std::mem::take(&mut self.frame);
-                if let Some(Ok(Command::Request(_, action))) = frame.get(4..).map(Command::parse) {
-                    self.note(&action);
-                }
+                continue;
+            }
+
+            self.fill(&mut input, frame_bytes);
+            if self.frame.len() < frame_bytes {
+                return;
+            }
+            let frame = std::mem::take(&mut self.frame);
+            if let Some(content) = frame.get(SIZE_BYTES..)
+                && let Ok(Command::Request(_, action)) = Command::parse(content)
+            {
+                self.note(&action);
             }
         }
     }
 
-    /// One `MetadataUpdate` with "stream not available" for each stream.
+    /// Encodes one `MetadataUpdate` with "stream not available" for each stream.
     pub fn updates(&self) -> Vec<u8> {
-        let all = self.publishers.values().chain(self.subscriptions.values());
+        let streams: BTreeSet<_> = self
+            .publishers
+            .values()
+            .chain(self.subscriptions.values())
+            .map(Name::as_bytes)
+            .collect();
         let mut frames = Vec::new();
-        for stream in all.map(Name::as_bytes).collect::<BTreeSet<_>>() {
+        for stream in streams {
             encode::metadata_update(&mut frames, stream);
         }
         frames
     }
 
-    /// Returns whether `frame` has that many bytes now.
-    fn fill(&mut self, input: &mut &[u8], bytes: usize) -> bool {
+    /// Moves input to `frame` until that has `bytes` bytes or the input is empty.
+    fn fill(&mut self, input: &mut &[u8], bytes: usize) {
         let missing = bytes.saturating_sub(self.frame.len());
         self.frame.extend_from_slice(take(input, missing));
-        self.frame.len() >= bytes
     }
 }
 
-const KEYS: [u16; 4] = [
+const TRACKED_KEYS: [u16; 4] = [
     key::DECLARE_PUBLISHER,
     key::DELETE_PUBLISHER,
     key::SUBSCRIBE,
     key::UNSUBSCRIBE,
 ];
 
-fn take<'a>(input: &mut &'a [u8], most: usize) -> &'a [u8] {
-    let (first, rest) = input.split_at(most.min(input.len()));
+/// Removes up to `bytes_max` bytes from the start of the input, and returns them.
+fn take<'a>(input: &mut &'a [u8], bytes_max: usize) -> &'a [u8] {
+    let (first, rest) = input.split_at(bytes_max.min(input.len()));
     *input = rest;
     first
 }

@@ -35,6 +35,9 @@ pub(crate) const RESOLVE_OFFSET: u16 = 0x1F;
 /// Set in the key of a response.
 pub(crate) const RESPONSE: u16 = 0x8000;
 
+/// The lowest version of every command.
+pub(crate) const VERSION_MIN: u16 = 1;
+
 /// The highest version of a command.
 pub(crate) fn version_max(key: u16) -> u16 {
     if matches!(key, PUBLISH | DELIVER) {

@@ -1,4 +1,4 @@
-//! The sending half of a connection: replies, confirms and chunks in, bytes out.
+//! The sending half of a connection, which encodes replies, confirms and chunks.
 //!
 //! Invariant: output leaves in the order in which it was decided, and not before the journal has
 //! committed the index that it depends on. Only heartbeats overtake.
@@ -12,6 +12,9 @@ use crate::command::Tag;
 use crate::encode::{self, Outgoing};
 use crate::in_use::StreamsInUse;
 
+/// Enough space for the fields of a confirm that precede its IDs.
+const CONFIRM_HEADER_BYTES: usize = 16;
+
 /// The sending half of one connection.
 #[derive(Debug, Default)]
 pub struct Outbound {
@@ -19,15 +22,16 @@ pub struct Outbound {
     pub endpoint: (String, u16),
     /// The largest frame that the client accepts.
     pub frame_max: u32,
-    /// The negotiated heartbeat timeout; 0 is none.
+    /// The negotiated heartbeat timeout; 0 disables heartbeats.
     pub heartbeat_ms: u64,
     /// Whether the client reads version 2 of `Deliver`.
     pub delivers_committed: bool,
     outbox: Outbox,
     committed: u64,
-    /// Each with the journal index that it depends on.
+    /// Pending output, each item with the journal index that it depends on.
     waiting: VecDeque<(u64, Waiting)>,
-    /// Of the frames among them. Chunks are limited by the connection's credit.
+    /// The size of the frames in `waiting`. Chunks are not counted, because the connection's credit
+    /// limits them.
     waiting_bytes: usize,
     sent_at_ms: u64,
 }
@@ -35,7 +39,7 @@ pub struct Outbound {
 #[derive(Debug)]
 enum Waiting {
     Frames(Vec<u8>),
-    /// It is encoded when it is due, while the shard is not locked.
+    /// A chunk is encoded only when it can be sent, while the shard is not locked.
     Chunk(Chunk),
 }
 
@@ -56,7 +60,7 @@ impl Outbound {
         }
     }
 
-    /// Takes an effect for this connection.
+    /// Handles an effect addressed to this connection.
     pub fn handle(&mut self, effect: Effect) {
         let Effect::Stream { after, output, .. } = effect else {
             return;
@@ -64,17 +68,19 @@ impl Outbound {
         let mut out = Vec::new();
         match output {
             StreamOutput::Chunk(chunk) => {
-                return self.waiting.push_back((after, Waiting::Chunk(chunk)));
+                self.waiting.push_back((after, Waiting::Chunk(chunk)));
+                return;
             }
             StreamOutput::Reply { tag, result } => {
-                encode::reply(&mut out, Tag(tag), &result, &self.endpoint);
+                let (host, port) = &self.endpoint;
+                encode::reply(&mut out, Tag(tag), &result, host, *port);
             }
             StreamOutput::Confirm {
                 publisher,
                 ids,
                 error,
             } => {
-                out.reserve(16 + 8 * ids.len());
+                out.reserve(CONFIRM_HEADER_BYTES + size_of::<u64>() * ids.len());
                 encode::confirm(
                     &mut out,
                     publisher,
@@ -102,25 +108,25 @@ impl Outbound {
         self.waiting.push_back((after, Waiting::Frames(frames)));
     }
 
-    /// The journal has committed up to that index.
+    /// Records that the journal has committed up to `index`.
     pub fn committed(&mut self, index: u64) {
         self.committed = self.committed.max(index);
     }
 
-    /// Nothing more will be committed: drops the output that waits.
+    /// Drops the output that waits for a commit. Call this when nothing more will be committed.
     pub fn discard_waiting(&mut self) {
         self.flush();
         self.waiting.clear();
         self.waiting_bytes = 0;
     }
 
-    /// Encodes what is due; call it before [`Outbound::hand_over`].
+    /// Encodes the output that is ready. Call this before [`Outbound::hand_over`].
     pub fn flush(&mut self) {
-        while let Some((_, due)) = self
+        while let Some((_, output)) = self
             .waiting
             .pop_front_if(|(after, _)| *after <= self.committed)
         {
-            match due {
+            match output {
                 Waiting::Frames(bytes) => {
                     self.waiting_bytes -= bytes.len();
                     self.outbox.share(bytes.into());
@@ -132,10 +138,15 @@ impl Outbound {
 
     fn write_chunk(&mut self, chunk: &Chunk) {
         let (offset, index) = chunk.last_entry;
-        let committed = if index <= self.committed { offset } else { 0 };
+        let committed_offset = if !self.delivers_committed {
+            None
+        } else if index <= self.committed {
+            Some(offset)
+        } else {
+            Some(0)
+        };
         let start = self.outbox.end();
-        let committed = self.delivers_committed.then_some(committed);
-        encode::deliver(&mut self.outbox, chunk, committed);
+        encode::deliver(&mut self.outbox, chunk, committed_offset);
         self.outbox.mark(start, chunk.credit_bytes);
     }
 
@@ -144,7 +155,7 @@ impl Outbound {
         self.waiting.front().map(|(after, _)| *after)
     }
 
-    /// No delivery is dropped here, so there is no credit for any.
+    /// Returns the credit of dropped deliveries, which is 0 because this protocol drops none.
     pub fn take_credit(&mut self) -> u64 {
         0
     }

@@ -1,3 +1,5 @@
+//! Tests of framing, parsing and the order of output.
+
 mod replay;
 
 use menzil_core::{Effect, SendBuffer, StreamOutput};
@@ -63,9 +65,9 @@ fn a_publish_with_an_incomplete_entry_yields_none() {
     let Ok(Command::Publish(publishes)) = Command::parse(&frame) else {
         panic!("not a publish");
     };
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     assert_eq!(
-        (publishes.read_into(&mut all), all.len()),
+        (publishes.read_into(&mut entries), entries.len()),
         (Err(FrameError::Malformed), 0)
     );
 }
@@ -80,9 +82,9 @@ proptest! {
     ) {
         let frame = [&[u8::from(is_response) << 7, key, 0, version], content.as_slice()].concat();
         if let Ok(Command::Publish(publishes)) = Command::parse(&frame) {
-            let mut all = Vec::new();
-            prop_assert!(publishes.read_into(&mut all).is_ok() || all.is_empty());
-            prop_assert!(all.len() * 12 <= content.len());
+            let mut entries = Vec::new();
+            prop_assert!(publishes.read_into(&mut entries).is_ok() || entries.is_empty());
+            prop_assert!(entries.len() * 12 <= content.len());
         }
     }
 }

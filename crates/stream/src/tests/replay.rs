@@ -86,13 +86,15 @@ impl Broker {
         broker
             .shard
             .open_stream_client(PUBLISHER, Name::from("guest"), 0);
-        let stream = STREAM;
-        let arguments = Vec::new();
-        broker.request(PUBLISHER.0, &StreamAction::Create { stream, arguments });
+        let create = StreamAction::Create {
+            stream: STREAM,
+            arguments: Vec::new(),
+        };
+        broker.request(PUBLISHER.0, &create);
         let declare = StreamAction::DeclarePublisher {
             publisher: 0,
             name: b"",
-            stream,
+            stream: STREAM,
         };
         broker.request(PUBLISHER.0, &declare);
         broker
@@ -117,13 +119,13 @@ impl Broker {
         }
         let mut reader = Reader::new(&wire);
         let mut effects = Vec::new();
-        let all = [0; 4].map(|id| StreamPublish {
+        let publishes = [0; 4].map(|id| StreamPublish {
             id,
             filter: None,
             entry: StreamEntry::read(&mut reader).unwrap(),
         });
         self.shard
-            .publish_to_stream(0, (PUBLISHER, 0), &all, &mut self.log, &mut effects);
+            .publish_to_stream(0, (PUBLISHER, 0), &publishes, &mut self.log, &mut effects);
         self.handle(effects);
     }
 
@@ -142,26 +144,25 @@ impl Broker {
     }
 
     fn credit(&mut self, reader: u64, credit: u16) {
-        let subscription = 0;
         let action = StreamAction::Credit {
-            subscription,
+            subscription: 0,
             credit,
         };
         self.request(reader, &action);
     }
 
-    fn complete_read(&mut self, at: usize) {
-        let (queue, wanted) = self.pending_reads.remove(at);
+    fn complete_read(&mut self, index: usize) {
+        let (queue, wanted) = self.pending_reads.remove(index);
         self.entries_read += wanted.len();
-        let read = |one: &FetchRequest| {
-            let chunks = one
+        let read = |request: &FetchRequest| {
+            let chunks = request
                 .chunks
                 .indexes()
-                .map(|at| read_chunk(self.log.get(at)).unwrap());
-            let record = self.log.get(one.origin.index);
-            let message = read_message(record, one.origin.part, chunks.collect()).unwrap();
-            let is_intact = self.damaged != Some(one.sequence.0);
-            (one.sequence, is_intact.then_some(message))
+                .map(|index| read_chunk(self.log.get(index)).unwrap());
+            let record = self.log.get(request.origin.index);
+            let message = read_message(record, request.origin.part, chunks.collect()).unwrap();
+            let is_intact = self.damaged != Some(request.sequence.0);
+            (request.sequence, is_intact.then_some(message))
         };
         let messages = wanted.iter().map(read).collect();
         let mut effects = Vec::new();
@@ -217,23 +218,30 @@ impl Broker {
         let received = self.received.get_mut(&reader).unwrap();
         for slice in slices {
             bytes.put(&slice);
-            received
-                .addresses
-                .extend((slice.len() > 4096).then_some(slice.as_ptr().addr()));
+            if slice.len() > 4096 {
+                received.addresses.push(slice.as_ptr().addr());
+            }
         }
+
         let (frame, rest) = split_frame(&bytes, u32::MAX).unwrap().unwrap();
         assert!(rest.is_empty());
         let mut frame = Reader::new(frame);
-        assert_eq!(frame.u16(), Ok(8));
-        let committed_bytes = 8 * (usize::from(frame.u16().unwrap()) - 1);
-        frame.bytes(1 + committed_bytes + 2).unwrap();
+        assert_eq!(frame.u16(), Ok(8), "the key of Deliver");
+        let version = frame.u16().unwrap();
+        let _subscription = frame.u8().unwrap();
+        if version != 1 {
+            assert_eq!(version, 2);
+            let _committed_offset = frame.u64().unwrap();
+        }
+        let _magic_and_type = frame.u16().unwrap();
         let entries = frame.u16().unwrap();
         let messages = frame.u32().unwrap();
-        frame.bytes(16).unwrap();
+        let _time_and_epoch = frame.bytes(16).unwrap();
         let first = frame.u64().unwrap();
         let checksum = frame.u32().unwrap();
         let length = frame.u32().unwrap();
-        frame.bytes(8).unwrap();
+        let _trailer_and_filter_sizes = frame.bytes(8).unwrap();
+
         assert_eq!(checksum, crc32fast::hash(frame.rest()));
         assert_eq!(length as usize, frame.rest().len());
         assert_eq!(messages, u32::from(entries));
@@ -316,7 +324,8 @@ proptest! {
         memory in prop::sample::select(vec![0_u64, 400_000, 64 << 20]),
         steps in prop::collection::vec((0..8_u8, 0..1000_usize), 1..80),
     ) {
-        let (mut broker, mut starts) = (Broker::new(memory), Vec::new());
+        let mut broker = Broker::new(memory);
+        let mut starts = Vec::new();
         for (kind, number) in steps {
             match kind {
                 0..3 => broker.publish([10, 10, 1500, 5000, 5000, 13_000][number % 6]),
