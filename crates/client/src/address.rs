@@ -16,8 +16,9 @@ pub(crate) struct Address {
     pub(crate) port: u16,
     pub(crate) user: String,
     pub(crate) password: String,
+    /// The virtual host, which is `/` if the URL has no path.
     pub(crate) virtual_host: String,
-    /// Present for `amqps`.
+    /// The TLS settings, which are present for `amqps`.
     pub(crate) tls: Option<TlsFiles>,
     mechanisms: Vec<Mechanism>,
     pub(crate) heartbeat: Option<Duration>,
@@ -87,7 +88,7 @@ impl Address {
         if address.virtual_host.len() > 255 {
             return Err("the virtual host has more than 255 bytes".into());
         }
-        for parameter in query.split('&').filter(|one| !one.is_empty()) {
+        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
             address.set(name, decode(value)?)?;
         }
@@ -113,7 +114,7 @@ impl Address {
             "auth_mechanism" => {
                 let found = [Mechanism::Plain, Mechanism::AmqPlain, Mechanism::External]
                     .into_iter()
-                    .find(|one| one.name().eq_ignore_ascii_case(&value));
+                    .find(|mechanism| mechanism.name().eq_ignore_ascii_case(&value));
                 self.mechanisms
                     .push(found.ok_or("auth_mechanism must be plain, amqplain or external")?);
             }
@@ -135,7 +136,8 @@ fn host_and_port(authority: &str, default_port: u16) -> Result<(&str, u16), Stri
         .and_then(|rest| rest.split_once(']'));
     let (host, rest) = bracketed
         .unwrap_or_else(|| authority.split_at(authority.find(':').unwrap_or(authority.len())));
-    let is_allowed = |one: char| one.is_ascii_alphanumeric() || ".-_:%".contains(one);
+    let is_allowed =
+        |character: char| character.is_ascii_alphanumeric() || ".-_:%".contains(character);
     if host.is_empty() || !host.chars().all(is_allowed) {
         return Err(format!("the host is missing or malformed; {FORM}"));
     }
@@ -149,10 +151,11 @@ fn host_and_port(authority: &str, default_port: u16) -> Result<(&str, u16), Stri
 
 fn decode(part: &str) -> Result<String, &'static str> {
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    let text = percent_decode_str(part).decode_utf8().ok();
-    text.filter(|_| part.split('%').skip(1).all(is_escape))
-        .map(String::from)
-        .ok_or(ESCAPE)
+    if !part.split('%').skip(1).all(is_escape) {
+        return Err(ESCAPE);
+    }
+    let text = percent_decode_str(part).decode_utf8().map_err(|_| ESCAPE)?;
+    Ok(text.into_owned())
 }
 
 /// `HOST:PORT`.
@@ -184,8 +187,11 @@ mod tests {
             ("amqp://a%3Ab:p%2F:@x@[::1]:1/%2f", "a:b p/:@x [::1]:1 /"),
             ("amqp://u@h:2/v%20w?heartbeat=5", "u  h:2 v w"),
         ] {
-            let one = Address::parse(url).unwrap();
-            let found = format!("{} {} {one} {}", one.user, one.password, one.virtual_host);
+            let address = Address::parse(url).unwrap();
+            let found = format!(
+                "{} {} {address} {}",
+                address.user, address.password, address.virtual_host
+            );
             assert_eq!(found, expected);
         }
     }

@@ -1,4 +1,4 @@
-//! One connection with one channel at a time.
+//! An AMQP connection that uses one channel at a time.
 //!
 //! Its owner queues frames with `send`, awaits `transfer`, and then takes everything that
 //! `receive` has. Invariant: every channel has a new number, and frames of other channels are
@@ -22,14 +22,15 @@ pub(crate) use self::socket::Socket;
 use crate::{Declaration, Error, ErrorKind};
 
 const BASIC_CLASS: u16 = 60;
-/// The class, the weight and the body size.
+/// The size of a content header's fixed fields: the class, the weight and the body size.
 const CONTENT_HEADER_BYTES: usize = 12;
+const REPLY_SUCCESS: u16 = 200;
 const PRECONDITION_FAILED: u16 = 406;
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Connection {
     socket: Socket,
-    /// The limit for one request.
+    /// The time limit for one request.
     timeout: Duration,
     frame_bytes_max: u32,
     channel_max: u16,
@@ -40,11 +41,11 @@ pub(crate) struct Connection {
     pub(crate) blocked: Option<String>,
     /// The tag of the last consumer that `open_channel` has started.
     pub(crate) consumer_tag: Vec<u8>,
-    /// An encoded table.
+    /// The broker's properties, as an encoded table.
     server_properties: Vec<u8>,
-    /// A larger message is an error.
+    /// Receiving a body above this size is an error.
     pub(crate) body_bytes_max: usize,
-    /// A larger body is discarded as it arrives.
+    /// A body above this size is discarded as it arrives.
     pub(crate) kept_body_bytes_max: usize,
 }
 
@@ -84,23 +85,26 @@ impl Connection {
             && self.checks_stream_arguments()
         {
             match self.open_channel(topology, probe).await {
+                Ok(()) => return Ok(true),
                 Err(error) if error.reply_code == Some(PRECONDITION_FAILED) => {}
-                result => return result.map(|()| true),
+                Err(error) => return Err(error),
             }
         }
-        self.open_channel(topology, requests).await.map(|()| false)
+        self.open_channel(topology, requests).await?;
+        Ok(false)
     }
 
     /// Whether the broker is known to refuse `x-stream-offset` for a queue. Others may ignore it.
     fn checks_stream_arguments(&self) -> bool {
         let product = self.server_property(b"product");
         let version = self.server_property(b"version");
-        self.is_menzil()
-            || (matches!(product, Some(Value::LongString(b"RabbitMQ")))
-                && matches!(version, Some(Value::LongString([b'4', b'.', ..]))))
+        let is_rabbitmq = matches!(product, Some(Value::LongString(b"RabbitMQ")));
+        let is_version_4 =
+            matches!(version, Some(Value::LongString(text)) if text.starts_with(b"4."));
+        self.is_menzil() || (is_rabbitmq && is_version_4)
     }
 
-    /// The property `product` does not tell, because it is a setting.
+    /// Whether the broker is Menzil. This checks `platform`, because `product` is configurable.
     pub(crate) fn is_menzil(&self) -> bool {
         let platform = self.server_property(b"platform");
         matches!(platform, Some(Value::LongString(b"Rust")))
@@ -148,7 +152,7 @@ impl Connection {
         }
     }
 
-    /// The properties of a message must fit into one frame.
+    /// Returns the maximum size of a message's properties, which must fit into one frame.
     pub(crate) fn properties_bytes_max(&self) -> usize {
         self.frame_bytes_max as usize - FRAME_OVERHEAD_BYTES - CONTENT_HEADER_BYTES
     }
@@ -164,30 +168,33 @@ impl Connection {
         self.socket.transfer().await
     }
 
-    /// As [`Connection::transfer`] without reading: it returns only with an error.
+    /// Like [`Connection::transfer`], but does not read, and returns only after an error.
     pub(crate) async fn hold(&mut self) -> Error {
         self.socket.hold().await
     }
 
     pub(crate) fn server_property(&self, name: &[u8]) -> Option<Value<'_>> {
-        let mut all = Fields::of(&self.server_properties);
-        all.find(|(key, _)| *key == name).map(|(_, value)| value)
+        Fields::of(&self.server_properties)
+            .find(|(key, _)| *key == name)
+            .map(|(_, value)| value)
     }
 
     /// Writes what is queued, and closes the connection. `Ok` means that the broker has read it all.
     pub(crate) async fn close(mut self) -> Result<(), Error> {
         let close = Method::ConnectionClose(ConnectionClose {
-            reply_code: 200,
+            reply_code: REPLY_SUCCESS,
             reply_text: b"OK",
             class_id: 0,
             method_id: 0,
         });
         self.socket.send(0, &close);
         self.channel = 0;
-        within(CLOSE_TIMEOUT, self.reply()).await.map(drop)
+        within(CLOSE_TIMEOUT, self.reply()).await?;
+        Ok(())
     }
 }
 
+/// Runs `work`, and fails with a network error if it takes longer than `limit`.
 pub(crate) async fn within<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, Error>>,

@@ -42,7 +42,8 @@ impl Connector {
         Ok(connection)
     }
 
-    /// As [`Connector::connect`], with the result of [`Connection::open_channel_with_probe`].
+    /// Like [`Connector::connect`], but also returns whether the broker accepted the probe. See
+    /// [`Connection::open_channel_with_probe`].
     pub(crate) async fn connect_with_probe(
         &mut self,
         probe: Option<&[Method<'_>]>,
@@ -53,20 +54,21 @@ impl Connector {
             if connected_at.elapsed() > self.options.reconnect_delay_max {
                 self.delay = self.options.reconnect_delay_min;
             }
-            self.pause().await;
+            self.back_off().await;
         }
-        let is_first = self.connected_at.is_none();
+        let is_first_connection = self.connected_at.is_none();
         loop {
             let addresses = &self.options.addresses;
-            let mut permanent = None;
+            let mut permanent_error = None;
             let round = addresses.iter().cycle().skip(self.next_address);
             for (index, address) in round.take(addresses.len()).enumerate() {
                 self.next_address = (self.next_address + 1) % addresses.len();
                 let error = match attempt(address, &self.options, probe, requests).await {
                     Ok(connection) => {
                         self.connected_at = Some(Instant::now());
-                        let address = address.to_string();
-                        report(Event::Connected { address });
+                        report(Event::Connected {
+                            address: address.to_string(),
+                        });
                         return Ok(connection);
                     }
                     Err(error) if error.kind == ErrorKind::ChannelClosed => {
@@ -74,30 +76,33 @@ impl Connector {
                     }
                     Err(error) => error.context(format!("cannot connect to {address}")),
                 };
-                if is_first && error.is_permanent() {
-                    // A refusal holds for the cluster. A bad certificate or port is one node's.
+                if is_first_connection && error.is_permanent() {
+                    // A refusal applies to the whole cluster, but a bad certificate or port may
+                    // affect only one node.
                     if error.reply_code.is_some() {
                         return Err(error);
                     }
-                    permanent.get_or_insert_with(|| error.clone());
+                    permanent_error.get_or_insert_with(|| error.clone());
                 }
-                let gives_up = permanent.is_some() || !self.waits_for_broker;
-                if is_first && gives_up && index + 1 == addresses.len() {
-                    return Err(permanent.unwrap_or(error));
+                let gives_up = permanent_error.is_some() || !self.waits_for_broker;
+                if is_first_connection && gives_up && index + 1 == addresses.len() {
+                    return Err(permanent_error.unwrap_or(error));
                 }
                 report(Event::ConnectFailed { error });
             }
-            self.pause().await;
+            self.back_off().await;
         }
     }
 
-    async fn pause(&mut self) {
+    /// Sleeps for a random time between half of the delay and all of it, and doubles the delay.
+    async fn back_off(&mut self) {
         let delay = self.delay.min(self.options.reconnect_delay_max);
         self.delay = delay.saturating_mul(2).max(Duration::from_millis(1));
         tokio::time::sleep(delay / 2 + (delay / 2).mul_f64(fastrand::f64())).await;
     }
 }
 
+/// Connects to one broker. Also returns whether the broker accepted the probe.
 async fn attempt(
     address: &Address,
     options: &ConnectOptions,

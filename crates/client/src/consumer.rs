@@ -83,9 +83,9 @@ impl Consumer {
         Self { shared }
     }
 
-    /// Waits until it consumes, or fails with the reason why it has stopped.
+    /// Waits until the consumer is subscribed, or fails with the reason why it has stopped.
     pub async fn connected(&self) -> Result<(), Error> {
-        match self.phase(|phase| *phase != Phase::Starting).await {
+        match self.wait_for_phase(|phase| *phase != Phase::Starting).await {
             Phase::Starting | Phase::Running => self.shared.subscription.connected().await,
             Phase::Stopped(_) => Err(self.stopped().await),
         }
@@ -93,8 +93,10 @@ impl Consumer {
 
     /// Waits until the consumer has stopped, and returns the reason.
     pub async fn stopped(&self) -> Error {
-        let closed = || Error::new(ErrorKind::Closed, "the consumer has stopped");
-        self.result().await.err().unwrap_or_else(closed)
+        match self.result().await {
+            Ok(()) => Error::new(ErrorKind::Closed, "the consumer has stopped"),
+            Err(error) => error,
+        }
     }
 
     /// The events from now on: connections, retries and dead letters.
@@ -114,16 +116,21 @@ impl Consumer {
     }
 
     async fn result(&self) -> Result<(), Error> {
-        match self.phase(|phase| matches!(phase, Phase::Stopped(_))).await {
+        match self
+            .wait_for_phase(|phase| matches!(phase, Phase::Stopped(_)))
+            .await
+        {
             Phase::Stopped(result) => result,
             Phase::Starting | Phase::Running => Ok(()),
         }
     }
 
-    async fn phase(&self, is_wanted: impl Fn(&Phase) -> bool) -> Phase {
+    async fn wait_for_phase(&self, is_wanted: impl Fn(&Phase) -> bool) -> Phase {
         let mut phases = self.shared.phase.subscribe();
-        let phase = phases.wait_for(is_wanted).await;
-        phase.map_or(Phase::Stopped(Ok(())), |phase| phase.clone())
+        match phases.wait_for(is_wanted).await {
+            Ok(phase) => phase.clone(),
+            Err(_) => Phase::Stopped(Ok(())),
+        }
     }
 }
 

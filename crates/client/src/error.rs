@@ -82,7 +82,7 @@ impl Error {
     }
 }
 
-/// The text of an error and its first sources. The PostgreSQL driver puts the server's message there.
+/// Formats an error with its sources, where the PostgreSQL driver puts the server's message.
 pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
     const CAUSES_MAX: usize = 16;
     let causes = std::iter::successors(Some(error), |error| error.source());
@@ -90,7 +90,7 @@ pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
     texts.join(": ")
 }
 
-/// A broker's reply on one line.
+/// Formats a broker's reply on one line.
 pub(crate) fn reply_text(code: u16, text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text).replace(char::is_control, " ");
     format!("{code} {text}")
@@ -104,12 +104,13 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+/// Converts a socket error, and adds advice to the common TLS errors.
 pub(crate) fn from_socket(error: &io::Error) -> Error {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
         return Error::new(ErrorKind::Network, error);
     };
-    if let Some(why) = menzil_tls::CaValidityError::of_io(error) {
-        let text = format!("TLS failed: the broker's certificate is refused: {why}");
+    if let Some(reason) = menzil_tls::CaValidityError::of_io(error) {
+        let text = format!("TLS failed: the broker's certificate is refused: {reason}");
         return Error::new(ErrorKind::Tls, text);
     }
     #[expect(

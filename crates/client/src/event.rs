@@ -1,4 +1,5 @@
-//! Events, and their delivery to readers. A slow reader misses events and slows nothing.
+//! Events, and their delivery to readers. A slow reader misses events instead of delaying the
+//! client.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -128,10 +129,11 @@ impl futures_util::Stream for Events {
     type Item = Event;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Event>> {
-        if self.receiver.is_empty()
-            && let count @ 1.. = self.missed.swap(0, Ordering::Relaxed)
-        {
-            return Poll::Ready(Some(Event::Missed { count }));
+        if self.receiver.is_empty() {
+            let count = self.missed.swap(0, Ordering::Relaxed);
+            if count > 0 {
+                return Poll::Ready(Some(Event::Missed { count }));
+            }
         }
         self.receiver.poll_recv(context)
     }
@@ -140,6 +142,7 @@ impl futures_util::Stream for Events {
 /// The readers of one client's events.
 #[derive(Default)]
 pub(crate) struct Subscribers {
+    /// The channel of each reader, and the number of events that the reader has missed.
     readers: Vec<(mpsc::Sender<Event>, Arc<AtomicU64>)>,
     is_closed: bool,
 }
@@ -155,14 +158,21 @@ impl Subscribers {
         Events { receiver, missed }
     }
 
-    /// `event` is called only if there is a reader.
+    /// Sends an event to every reader. `event` is called only if there is a reader.
     pub(crate) fn emit(&self, event: impl Fn() -> Event) {
         for (sender, missed) in &self.readers {
-            // Nothing follows a gap until the reader has been told of it.
-            // One atomic step: a gap that began after the reader took the count would not wake it.
-            let widen = |count| (count > 0).then_some(count + 1);
-            let gap = missed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, widen);
-            if gap.is_err() && sender.try_send(event()).is_err() {
+            // A reader that has missed events gets no more until it has taken their count. The
+            // check and the increment are one atomic step: otherwise the count could rise again
+            // just after the reader took it, and nothing would wake the reader.
+            let is_behind = missed
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+                    (count > 0).then_some(count + 1)
+                })
+                .is_ok();
+            if is_behind {
+                continue;
+            }
+            if sender.try_send(event()).is_err() {
                 missed.fetch_add(1, Ordering::Relaxed);
             }
         }

@@ -26,10 +26,9 @@ use crate::{Error, Message};
 const DEFAULT_TABLE: &str = "\"menzil_inbox\"";
 
 fn message_id(message: &Message) -> Result<&[u8], Error> {
-    let id = message.properties.message_id.as_ref();
-    match id.map(|id| id.checked("message_id")).transpose()? {
-        Some(id @ [_, ..]) => Ok(id),
-        Some(_) | None => Err(Error::invalid(
+    match &message.properties.message_id {
+        Some(id) if !id.as_bytes().is_empty() => id.checked("message_id"),
+        _ => Err(Error::invalid(
             "the message has no message_id, which an inbox needs; set it in the publisher",
         )),
     }

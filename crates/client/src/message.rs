@@ -8,6 +8,9 @@ use uuid::fmt::Hyphenated;
 
 use crate::{FieldValue, Properties, ShortString};
 
+const DELIVERY_MODE_PERSISTENT: u8 = 2;
+const DEBUG_BODY_BYTES_MAX: usize = 64;
+
 /// A message to publish, or one that was delivered.
 ///
 /// ```
@@ -35,7 +38,7 @@ pub struct Message {
 }
 
 impl Message {
-    /// A persistent, mandatory message.
+    /// Creates a persistent, mandatory message.
     pub fn new(
         exchange: impl Into<ShortString>,
         routing_key: impl Into<ShortString>,
@@ -46,7 +49,7 @@ impl Message {
             routing_key: routing_key.into(),
             mandatory: true,
             properties: Properties {
-                delivery_mode: Some(2),
+                delivery_mode: Some(DELIVERY_MODE_PERSISTENT),
                 ..Properties::default()
             },
             body: body.into(),
@@ -78,13 +81,14 @@ impl Message {
     pub fn ensure_id(&mut self) -> &ShortString {
         self.properties.message_id.take_if(|id| *id == "");
         self.properties.message_id.get_or_insert_with(|| {
-            let mut text = [0; Hyphenated::LENGTH];
-            (&*Uuid::now_v7().hyphenated().encode_lower(&mut text)).into()
+            let mut buffer = [0; Hyphenated::LENGTH];
+            let text = Uuid::now_v7().hyphenated().encode_lower(&mut buffer);
+            ShortString::from(text.as_bytes())
         })
     }
 }
 
-/// It shows only the start of the body, so that an error fits into a log line.
+/// Shows only the start of the body, so that an error fits into a log line.
 impl fmt::Debug for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Message")
@@ -92,7 +96,10 @@ impl fmt::Debug for Message {
             .field("routing_key", &self.routing_key)
             .field("mandatory", &self.mandatory)
             .field("properties", &self.properties)
-            .field("body", &self.body.slice(..self.body.len().min(64)))
+            .field(
+                "body",
+                &self.body.slice(..self.body.len().min(DEBUG_BODY_BYTES_MAX)),
+            )
             .field("body_bytes", &self.body.len())
             .finish()
     }

@@ -1,4 +1,4 @@
-//! Where and how to connect.
+//! Connection options.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,15 +31,15 @@ pub struct ConnectOptions {
     pub name: Option<String>,
     /// The configuration for `amqps` URLs, instead of the files that they name.
     pub tls: Option<Arc<rustls::ClientConfig>>,
-    /// The heartbeat timeout, in whole seconds; 15 s. A broker that is silent for twice as long
-    /// counts as lost. Zero disables heartbeats.
+    /// The heartbeat timeout, in whole seconds. The default is 15 s. A broker that is silent for
+    /// twice as long counts as lost. Zero disables heartbeats.
     pub heartbeat: Duration,
-    /// The limit for connecting and logging in, and for each declaration; 10 s.
+    /// The time limit for connecting and logging in, and for each declaration. The default is 10 s.
     pub connect_timeout: Duration,
-    /// The first delay before reconnecting; 100 ms. It doubles after every round of the addresses,
-    /// and jitter shortens it by up to half.
+    /// The first delay before reconnecting. The default is 100 ms. The delay doubles after every
+    /// round of the addresses, and jitter shortens it by up to half.
     pub reconnect_delay_min: Duration,
-    /// The longest delay before reconnecting; 5 s.
+    /// The longest delay before reconnecting. The default is 5 s.
     pub reconnect_delay_max: Duration,
 }
 

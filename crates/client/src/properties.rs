@@ -14,7 +14,7 @@ pub struct Properties {
     pub content_encoding: Option<ShortString>,
     /// Application headers.
     pub headers: Option<Table>,
-    /// 2 is persistent. Anything else is transient.
+    /// The delivery mode: 2 is persistent, and anything else is transient.
     pub delivery_mode: Option<u8>,
     /// The priority in a priority queue.
     pub priority: Option<u8>,
@@ -46,29 +46,29 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<menzil_model::Properties<'_>, Error>
 impl Properties {
     /// Reads the flags and the list of a content header. The values share `bytes`.
     pub(crate) fn decode(bytes: &Bytes) -> Result<Self, Error> {
-        let read = parse(bytes)?;
+        let parsed = parse(bytes)?;
         let text = |value: Option<&[u8]>| value.map(|value| bytes.slice_ref(value).into());
         Ok(Self {
-            content_type: text(read.content_type),
-            content_encoding: text(read.content_encoding),
-            headers: read
+            content_type: text(parsed.content_type),
+            content_encoding: text(parsed.content_encoding),
+            headers: parsed
                 .headers
                 .map(|content| Table::from_encoded(bytes.slice_ref(content))),
-            delivery_mode: read.delivery_mode,
-            priority: read.priority,
-            correlation_id: text(read.correlation_id),
-            reply_to: text(read.reply_to),
-            expiration: text(read.expiration),
-            message_id: text(read.message_id),
-            timestamp: read.timestamp,
-            kind: text(read.kind),
-            user_id: text(read.user_id),
-            app_id: text(read.app_id),
-            cluster_id: text(read.cluster_id),
+            delivery_mode: parsed.delivery_mode,
+            priority: parsed.priority,
+            correlation_id: text(parsed.correlation_id),
+            reply_to: text(parsed.reply_to),
+            expiration: text(parsed.expiration),
+            message_id: text(parsed.message_id),
+            timestamp: parsed.timestamp,
+            kind: text(parsed.kind),
+            user_id: text(parsed.user_id),
+            app_id: text(parsed.app_id),
+            cluster_id: text(parsed.cluster_id),
         })
     }
 
-    /// The same properties, whose lengths are not checked.
+    /// Borrows the properties without checking their lengths.
     #[doc(hidden)]
     pub fn borrowed(&self) -> menzil_model::Properties<'_> {
         menzil_model::Properties {
@@ -89,10 +89,10 @@ impl Properties {
         }
     }
 
-    /// Appends the flags and the list.
+    /// Appends the property flags and the property list of a content header.
     #[doc(hidden)]
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), Error> {
-        let headers = self.headers.as_ref().map(|one| one.checked("headers"));
+        let headers = self.headers.as_ref().map(|table| table.checked("headers"));
         let properties = menzil_model::Properties {
             content_type: checked(self.content_type.as_ref(), "content_type")?,
             content_encoding: checked(self.content_encoding.as_ref(), "content_encoding")?,
@@ -132,6 +132,8 @@ mod tests {
         ) {
             let mut bytes = (flags & !0b11).to_be_bytes().to_vec();
             for (bit, text) in (2..16).rev().zip(texts).filter(|(bit, _)| flags >> bit & 1 == 1) {
+                // Bit 13 marks the headers, 12 the delivery mode, 11 the priority and 6 the
+                // timestamp. The other properties are short strings.
                 match bit {
                     13 => bytes.extend(b"\0\0\0\x08\x01kt\x07\x01kt\0"),
                     11 | 12 => bytes.push(bit),

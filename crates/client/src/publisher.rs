@@ -18,7 +18,7 @@ pub use self::snapshot::{CloseError, Counts, MessageState, OpenMessage, Snapshot
 use crate::connector::Connector;
 use crate::{ConnectOptions, Error, Events, Message};
 
-/// Publishes on one connection with confirms, and sends again what a failure left unknown.
+/// Publishes on one connection with confirms, and resends messages whose outcome is unknown.
 ///
 /// Delivery is at least once. A message that is sent again keeps its `message_id`, so that a
 /// deduplicating queue or a consumer's inbox can drop the copy.
@@ -28,6 +28,7 @@ use crate::{ConnectOptions, Error, Events, Message};
 #[derive(Clone)]
 pub struct Publisher(Arc<Handle>);
 
+/// Closes the publisher when its last clone is dropped.
 struct Handle {
     shared: Arc<Shared>,
 }
@@ -36,17 +37,19 @@ struct Handle {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PublisherOptions {
-    /// How many messages may be open; 8,192.
+    /// How many messages may await their outcome. The default is 8,192.
     pub window_messages: usize,
-    /// How many bytes they may have; 64 MiB, and at most 4 GiB. A larger message is sent alone.
+    /// The total size of those messages, at most 4 GiB. The default is 64 MiB. A larger message is
+    /// sent alone.
     pub window_bytes: usize,
-    /// The time from the call until a message expires; 60 s.
+    /// The time from the call until a message expires. The default is 60 s.
     pub timeout: Duration,
-    /// How often a message is sent again after a nack; 3. Later messages overtake it meanwhile.
+    /// How often a message is sent again after a nack. The default is 3. Later messages overtake it
+    /// meanwhile.
     pub retries: u32,
-    /// The delay between a nack and the next attempt; 1 s.
+    /// The delay between a nack and the next attempt. The default is 1 s.
     pub retry_delay: Duration,
-    /// Whether a message without a `message_id` gets a version 7 UUID; true.
+    /// Whether a message without a `message_id` gets a version 7 UUID. The default is true.
     pub assign_ids: bool,
 }
 
@@ -91,7 +94,10 @@ impl Publisher {
     /// Waits until there is a connection, or fails with the reason why the publisher has stopped.
     pub async fn connected(&self) -> Result<(), Error> {
         let shared = &self.0.shared;
-        match shared.phase(|phase| phase != Phase::Connecting).await {
+        match shared
+            .wait_for_phase(|phase| phase != Phase::Connecting)
+            .await
+        {
             Phase::Connected => Ok(()),
             Phase::Connecting | Phase::Stopped => Err(self.stopped().await),
         }
@@ -100,7 +106,7 @@ impl Publisher {
     /// Waits until the publisher has stopped, and returns the reason.
     pub async fn stopped(&self) -> Error {
         let shared = &self.0.shared;
-        shared.phase(|phase| phase == Phase::Stopped).await;
+        shared.wait_for_phase(|phase| phase == Phase::Stopped).await;
         shared.state.lock().stop_reason()
     }
 
@@ -109,7 +115,8 @@ impl Publisher {
     ///
     /// Dropping the future does not withdraw a message that has entered the window.
     pub async fn publish(&self, message: Message) -> Result<Confirmed, PublishError> {
-        self.send(message).await.await
+        let confirmation = self.send(message).await;
+        confirmation.await
     }
 
     /// Waits only for room in the window, and returns the future of the outcome.
@@ -139,6 +146,7 @@ impl Publisher {
         match Entry::new(&mut message, deadline, sender) {
             Ok(mut entry) => {
                 if !retries_nacks {
+                    // With its retries used up, the entry fails at its first nack.
                     entry.nacks = shared.options.retries;
                 }
                 shared.admit(entry).await;
@@ -175,9 +183,12 @@ impl Publisher {
         self.0.shared.close_at(after(Instant::now(), timeout));
         self.stopped().await;
         let state = self.0.shared.state.lock();
-        match state.abandoned.clone() {
-            open if open.is_empty() => Ok(state.window.counts()),
-            open => Err(CloseError { open }),
+        if state.abandoned.is_empty() {
+            Ok(state.window.counts())
+        } else {
+            Err(CloseError {
+                open: state.abandoned.clone(),
+            })
         }
     }
 }
@@ -194,7 +205,7 @@ impl std::fmt::Debug for Publisher {
     }
 }
 
-/// Adds without overflow, so that `Duration::MAX` can stand for no limit.
+/// Adds a duration to a time without overflow, so that `Duration::MAX` can stand for no limit.
 pub(crate) fn after(now: Instant, duration: Duration) -> Instant {
     const CENTURY: Duration = Duration::from_hours(100 * 365 * 24);
     now + duration.min(CENTURY)

@@ -18,6 +18,7 @@ use crate::{ConnectOptions, Error};
 /// await [`Channel::transfer`], and then take all that [`Channel::receive`] has.
 pub struct Channel {
     connection: Connection,
+    /// A reusable buffer for encoding `basic.publish`.
     method: Vec<u8>,
     is_body_discarded: bool,
 }
@@ -28,14 +29,14 @@ pub enum Received {
     Confirm {
         /// The channel's count of publishes.
         sequence: u64,
-        /// It includes all earlier ones.
+        /// Whether the confirm also covers all earlier publishes.
         multiple: bool,
         /// False for `basic.nack`.
         is_ack: bool,
     },
     /// `basic.deliver` or `basic.return`.
     Message {
-        /// For [`decode`].
+        /// The payload of the method frame, which [`decode`] reads.
         method: Bytes,
         /// The property flags and list, which are well-formed.
         properties: Bytes,
@@ -63,7 +64,7 @@ pub trait Restrictions: Debug + Send + Sync {
 
 #[doc(hidden)]
 impl ConnectOptions {
-    /// Applies them to every connection.
+    /// Applies the restrictions to every connection.
     pub fn restrict(&mut self, restrictions: Arc<dyn Restrictions>) {
         self.restrictions = Some(restrictions);
     }
@@ -72,7 +73,7 @@ impl ConnectOptions {
     pub fn files(&self) -> Vec<String> {
         self.addresses
             .iter()
-            .filter_map(|one| one.tls.as_ref())
+            .filter_map(|address| address.tls.as_ref())
             .flat_map(|files| [&files.roots, &files.certificate, &files.key])
             .flatten()
             .cloned()
@@ -81,9 +82,12 @@ impl ConnectOptions {
 
     /// The user of the first URL, and whether only a certificate can log in instead.
     pub fn login(&self) -> Option<(&str, bool)> {
-        let one = self.addresses.first()?;
-        let mut mechanisms = one.mechanisms().iter();
-        Some((&one.user, mechanisms.all(|one| *one == Mechanism::External)))
+        let address = self.addresses.first()?;
+        let is_certificate_only = address
+            .mechanisms()
+            .iter()
+            .all(|mechanism| *mechanism == Mechanism::External);
+        Some((&address.user, is_certificate_only))
     }
 }
 
@@ -101,15 +105,14 @@ impl Channel {
         let mut connection = Connection::open(first_address(options)?, options).await?;
         connection.body_bytes_max = body_bytes_max;
         connection.open_channel(&options.topology, &[]).await?;
-        let method = Vec::new();
         Ok(Self {
             connection,
-            method,
+            method: Vec::new(),
             is_body_discarded: false,
         })
     }
 
-    /// Makes a message with a larger body arrive with an empty one.
+    /// Discards each received body above this size. Its message arrives with an empty body.
     #[doc(hidden)]
     pub fn discard_bodies_over(&mut self, bytes: usize) {
         self.connection.kept_body_bytes_max = bytes;
@@ -136,10 +139,12 @@ impl Channel {
 
     /// Whether the broker announces that capability.
     pub fn has_capability(&self, name: &str) -> bool {
-        let Some(Value::Table(mut all)) = self.connection.server_property(b"capabilities") else {
+        let Some(Value::Table(mut capabilities)) = self.connection.server_property(b"capabilities")
+        else {
             return false;
         };
-        all.any(|(key, value)| key == name.as_bytes() && matches!(value, Value::Bool(true)))
+        capabilities
+            .any(|(key, value)| key == name.as_bytes() && matches!(value, Value::Bool(true)))
     }
 
     /// The broker's reason, while it blocks publishers.
@@ -197,31 +202,31 @@ impl Channel {
         self.connection.hold().await
     }
 
-    /// The next complete item of the input.
+    /// Takes the next complete item of the input, if there is one.
     pub fn receive(&mut self) -> Result<Option<Received>, Error> {
-        Ok(self
-            .connection
-            .receive_raw()?
-            .map(|incoming| match incoming {
-                Incoming::Confirm {
-                    sequence,
-                    multiple,
-                    is_ack,
-                } => Received::Confirm {
-                    sequence,
-                    multiple,
-                    is_ack,
-                },
-                Incoming::Message(method, content) => {
-                    self.is_body_discarded = content.is_body_discarded;
-                    Received::Message {
-                        method,
-                        properties: content.properties,
-                        body: content.body.into(),
-                    }
+        let Some(incoming) = self.connection.receive_raw()? else {
+            return Ok(None);
+        };
+        Ok(Some(match incoming {
+            Incoming::Confirm {
+                sequence,
+                multiple,
+                is_ack,
+            } => Received::Confirm {
+                sequence,
+                multiple,
+                is_ack,
+            },
+            Incoming::Message(method, content) => {
+                self.is_body_discarded = content.is_body_discarded;
+                Received::Message {
+                    method,
+                    properties: content.properties,
+                    body: content.body.into(),
                 }
-                Incoming::Other(method) => Received::Other(method),
-            }))
+            }
+            Incoming::Other(method) => Received::Other(method),
+        }))
     }
 
     /// Writes what is queued, and closes the connection. `Ok` means that the broker has read it all.
@@ -261,12 +266,12 @@ impl Transport {
         [&address.host, &address.user, &address.password]
     }
 
-    /// What has been read.
+    /// Returns the buffer of bytes that have been read.
     pub fn input(&mut self) -> &mut BytesMut {
         &mut self.socket.input
     }
 
-    /// What is to be written.
+    /// Returns the buffer of bytes to write.
     pub fn output(&mut self) -> &mut Vec<u8> {
         &mut self.socket.output
     }

@@ -49,10 +49,11 @@ pub struct Subscription {
 pub struct SubscriptionOptions {
     /// The queue.
     pub queue: ShortString,
-    /// How many unacknowledged messages the broker may send, which bounds memory; 256. Zero counts
-    /// as 1.
+    /// How many unacknowledged messages the broker may send, which bounds memory. The default is
+    /// 256, and zero counts as 1.
     pub prefetch: u16,
-    /// The number of deliveries after which the subscription ends, including redeliveries; none.
+    /// The number of deliveries after which the subscription ends, including redeliveries. By
+    /// default there is no limit.
     ///
     /// The broker sends no more than these, so later messages are not marked as redelivered. A
     /// second AMQP consumer receives the last messages, so do not use a limit with a stream.
@@ -66,7 +67,7 @@ pub struct SubscriptionOptions {
 }
 
 impl SubscriptionOptions {
-    /// The defaults for a queue.
+    /// Creates the default options for a queue.
     pub fn new(queue: impl Into<ShortString>) -> Self {
         Self {
             queue: queue.into(),
@@ -106,7 +107,7 @@ impl Subscription {
         Self { shared }
     }
 
-    /// Waits until it is subscribed, or fails with the reason why it has stopped.
+    /// Waits until the subscription is active, or fails with the reason why it has stopped.
     pub async fn connected(&self) -> Result<(), Error> {
         let check = |state: &mut driver::State| match state.phase {
             Phase::Connecting => None,
@@ -126,7 +127,13 @@ impl Subscription {
                 return Some(Ok(Some(delivery)));
             }
             let has_ended = state.remaining == Some(0) || state.phase == Phase::Stopped;
-            has_ended.then(|| state.failure.clone().map_or(Ok(None), Err))
+            if !has_ended {
+                return None;
+            }
+            match &state.failure {
+                Some(error) => Some(Err(error.clone())),
+                None => Some(Ok(None)),
+            }
         };
         self.shared.wait(check).await
     }
@@ -136,18 +143,24 @@ impl Subscription {
         self.shared.state.lock().take(&self.shared)
     }
 
-    /// Whether it reads a stream. This needs `on_stream_gap`.
+    /// Whether the subscription reads a stream. This is detected only if `on_stream_gap` is set.
     #[doc(hidden)]
     pub fn is_stream(&self) -> bool {
         let state = self.shared.state.lock();
-        state.position.as_ref().is_some_and(|one| one.is_stream)
+        state
+            .position
+            .as_ref()
+            .is_some_and(|position| position.is_stream)
     }
 
     /// Whether `on_stream_gap` has been called.
     #[doc(hidden)]
     pub fn has_stream_gap(&self) -> bool {
         let state = self.shared.state.lock();
-        state.position.as_ref().is_some_and(|one| one.has_gap)
+        state
+            .position
+            .as_ref()
+            .is_some_and(|position| position.has_gap)
     }
 
     /// The events from now on.

@@ -20,7 +20,7 @@ use crate::{Error, ShortString};
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Table {
     content: Bytes,
-    /// A name did not fit, so the table must not be sent.
+    /// Whether a field name exceeds 255 bytes, in which case the table must not be sent.
     has_long_name: bool,
 }
 
@@ -75,10 +75,13 @@ impl Table {
     pub fn remove(&mut self, name: impl AsRef<[u8]>) {
         let mut kept = Vec::with_capacity(self.content.len());
         let mut fields = table::Fields::of(&self.content);
-        while let (before, Some((field, _))) = (fields.rest(), fields.next()) {
+        let mut unread = fields.rest();
+        while let Some((field, _)) = fields.next() {
+            let (encoded_field, rest) = unread.split_at(unread.len() - fields.rest().len());
             if field != name.as_ref() {
-                kept.put(before.split_at(before.len() - fields.rest().len()).0);
+                kept.put(encoded_field);
             }
+            unread = rest;
         }
         self.content = kept.into();
     }
@@ -96,7 +99,7 @@ impl Table {
             .map(|(name, value)| (self.content.slice_ref(name).into(), self.decode(value)))
     }
 
-    /// `content` must have been checked.
+    /// Wraps encoded fields, which must have been validated.
     pub(crate) fn from_encoded(content: Bytes) -> Self {
         Self {
             content,
@@ -134,7 +137,7 @@ impl Table {
             Value::F64(number) => FieldValue::F64(number),
             Value::Decimal(places, number) => FieldValue::Decimal(places, number),
             Value::LongString(text) => FieldValue::String(self.content.slice_ref(text)),
-            Value::Array(items) => FieldValue::Array(items.map(|one| self.decode(one)).collect()),
+            Value::Array(items) => FieldValue::Array(items.map(|item| self.decode(item)).collect()),
             Value::Timestamp(seconds) => FieldValue::Timestamp(seconds),
             Value::Table(fields) => {
                 FieldValue::Table(Self::from_encoded(self.content.slice_ref(fields.rest())))
@@ -178,7 +181,7 @@ impl Table {
     }
 }
 
-/// Appends fields, also those whose name is already there.
+/// Appends fields, even if the table already has fields with their names.
 impl Extend<(ShortString, FieldValue)> for Table {
     fn extend<T: IntoIterator<Item = (ShortString, FieldValue)>>(&mut self, fields: T) {
         let mut content = Vec::from(std::mem::take(&mut self.content));

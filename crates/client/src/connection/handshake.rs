@@ -19,14 +19,15 @@ use crate::{ConnectOptions, Error, ErrorKind, Table};
 /// RabbitMQ's default, which is used if the broker sets no limit.
 const FRAME_BYTES_DEFAULT: u32 = 128 << 10;
 const FRAME_BYTES_MAX: u32 = 16 << 20;
-/// No broker allows more.
+/// The default limit on a received body. No broker allows a larger one.
 const BODY_BYTES_MAX: usize = 2 << 30;
+const PROTOCOL_HEADER: &[u8] = b"AMQP\x00\x00\x09\x01";
 
 impl Connection {
-    /// Returns a connection without a channel.
+    /// Opens a connection, which has no channel yet.
     pub(crate) async fn open(address: &Address, options: &ConnectOptions) -> Result<Self, Error> {
         let timeout = address.connect_timeout.unwrap_or(options.connect_timeout);
-        let open = async {
+        let handshake = async {
             let mut connection = Self {
                 socket: connect(address, options).await?,
                 timeout,
@@ -40,7 +41,7 @@ impl Connection {
                 body_bytes_max: BODY_BYTES_MAX,
                 kept_body_bytes_max: usize::MAX,
             };
-            connection.socket.output.extend(b"AMQP\x00\x00\x09\x01");
+            connection.socket.output.extend(PROTOCOL_HEADER);
             let start = connection.reply().await.map_err(with_port_advice)?;
             let tune = connection.log_in(&start, address, options).await?;
             connection.tune(&tune, address, options)?;
@@ -52,9 +53,10 @@ impl Connection {
             connection.call(&open).await?;
             Ok(connection)
         };
-        within(timeout, Box::pin(open)).await
+        within(timeout, Box::pin(handshake)).await
     }
 
+    /// Answers `connection.start` with the credentials, and returns the broker's next method.
     async fn log_in(
         &mut self,
         start: &[u8],
@@ -65,16 +67,7 @@ impl Connection {
             return Err(Error::protocol("expected connection.start"));
         };
         self.server_properties = start.server_properties.to_vec();
-        let offered = String::from_utf8_lossy(start.mechanisms);
-        let wanted = address.mechanisms();
-        let is_offered = |one: &&Mechanism| offered.split(' ').any(|name| name == one.name());
-        let Some(mechanism) = wanted.iter().find(is_offered) else {
-            let names: Vec<_> = wanted.iter().map(|one| one.name()).collect();
-            return Err(Error::invalid(format!(
-                "the broker does not offer the mechanism {}, only {offered:?}",
-                names.join(" or ")
-            )));
-        };
+        let mechanism = choose_mechanism(address.mechanisms(), start.mechanisms)?;
         let user = address.user.as_str();
         let password = address.password.as_str();
         let response = match mechanism {
@@ -110,8 +103,8 @@ impl Connection {
         if tune.channel_max > 0 {
             self.channel_max = tune.channel_max;
         }
-        let heartbeat = address.heartbeat.unwrap_or(options.heartbeat);
-        let heartbeat = u16::try_from(heartbeat.as_millis().div_ceil(1000)).unwrap_or(u16::MAX);
+        let timeout = address.heartbeat.unwrap_or(options.heartbeat);
+        let heartbeat = u16::try_from(timeout.as_millis().div_ceil(1000)).unwrap_or(u16::MAX);
         self.socket.start_heartbeats(heartbeat, &HEARTBEAT_FRAME);
         self.send(&Method::ConnectionTuneOk(ConnectionTuneOk {
             channel_max: self.channel_max,
@@ -122,6 +115,22 @@ impl Connection {
     }
 }
 
+/// Returns the first of the wanted mechanisms that the broker offers.
+fn choose_mechanism(wanted: &[Mechanism], offered: &[u8]) -> Result<Mechanism, Error> {
+    let offered = String::from_utf8_lossy(offered);
+    for mechanism in wanted {
+        if offered.split(' ').any(|name| name == mechanism.name()) {
+            return Ok(*mechanism);
+        }
+    }
+    let names: Vec<_> = wanted.iter().map(|mechanism| mechanism.name()).collect();
+    Err(Error::invalid(format!(
+        "the broker does not offer the mechanism {}, only {offered:?}",
+        names.join(" or ")
+    )))
+}
+
+/// Opens a socket to the broker, with TLS if the address requires it.
 pub(crate) async fn connect(address: &Address, options: &ConnectOptions) -> Result<Socket, Error> {
     let tls = match &address.tls {
         Some(files) => {
@@ -135,30 +144,40 @@ pub(crate) async fn connect(address: &Address, options: &ConnectOptions) -> Resu
         }
         None => None,
     };
-    let connect = async {
-        let broker = (address.host.as_str(), address.port);
-        let stream = match &options.restrictions {
-            Some(restrictions) => connect_restricted(broker, &**restrictions).await?,
-            None => TcpStream::connect(broker).await?,
-        };
-        stream.set_nodelay(true)?;
-        Ok::<Box<dyn Stream>, _>(match tls {
-            Some((connector, name)) => Box::new(connector.connect(name, stream).await?),
-            None => Box::new(stream),
-        })
+    let tcp = connect_tcp(address, options)
+        .await
+        .map_err(|error| from_socket(&error))?;
+    let stream: Box<dyn Stream> = match tls {
+        Some((connector, name)) => {
+            let stream = connector
+                .connect(name, tcp)
+                .await
+                .map_err(|error| from_socket(&error))?;
+            Box::new(stream)
+        }
+        None => Box::new(tcp),
     };
-    let stream = connect.await.map_err(|error| from_socket(&error))?;
     Ok(Socket::new(stream))
 }
 
-/// Each resolved address is checked, so a host name cannot evade the restrictions.
+async fn connect_tcp(address: &Address, options: &ConnectOptions) -> io::Result<TcpStream> {
+    let stream = match &options.restrictions {
+        Some(restrictions) => connect_restricted(address, restrictions.as_ref()).await?,
+        None => TcpStream::connect((address.host.as_str(), address.port)).await?,
+    };
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// Connects to the first IP address of the host that is allowed and reachable. Each resolved
+/// address is checked, so a host name cannot evade the restrictions.
 async fn connect_restricted(
-    broker: (&str, u16),
+    address: &Address,
     restrictions: &dyn Restrictions,
 ) -> io::Result<TcpStream> {
     let mut failure = None;
     let mut refusal = None;
-    for mut peer in lookup_host(broker).await? {
+    for mut peer in lookup_host((address.host.as_str(), address.port)).await? {
         peer.set_ip(peer.ip().to_canonical());
         let connected = match restrictions.source_for(peer.ip()) {
             Ok(None) => TcpStream::connect(peer).await,
@@ -171,8 +190,8 @@ async fn connect_restricted(
                 })?;
                 socket.connect(peer).await
             }
-            Err(why) => {
-                refusal = Some(why);
+            Err(reason) => {
+                refusal = Some(reason);
                 continue;
             }
         };

@@ -13,6 +13,7 @@ const CONNECTION_CLASS: u16 = 10;
 /// How much of an announced body is allocated before it arrives.
 const BODY_BYTES_RESERVED: usize = 1 << 20;
 
+/// A complete item of the broker's input. `M` is a decoded message, or its raw [`Content`].
 pub(crate) enum Incoming<M = Box<Message>> {
     /// `basic.ack` or `basic.nack`.
     Confirm {
@@ -26,10 +27,11 @@ pub(crate) enum Incoming<M = Box<Message>> {
     Other(Bytes),
 }
 
+/// A message that is assembled from its method, header and body frames.
 pub(crate) struct Content {
     method: Bytes,
     pub(crate) properties: Bytes,
-    /// How much of the body has not arrived, which is known from the header frame.
+    /// The number of body bytes that have not arrived; `None` before the header frame.
     missing_bytes: Option<usize>,
     pub(crate) is_body_discarded: bool,
     pub(crate) body: Vec<u8>,
@@ -48,29 +50,31 @@ impl Incoming {
 }
 
 impl Connection {
-    /// The next complete item of the input. After an error of the kind `ChannelClosed` a new
+    /// Takes the next complete item of the input. After an error of the kind `ChannelClosed` a new
     /// channel can be opened; after any other, the connection is lost.
     pub(crate) fn receive(&mut self) -> Result<Option<Incoming>, Error> {
-        let decode = |incoming| match incoming {
+        let Some(incoming) = self.receive_raw()? else {
+            return Ok(None);
+        };
+        Ok(Some(match incoming {
             Incoming::Message(method, content) => {
-                let message = Content::into_message(content, &method)?;
-                Ok(Incoming::Message(method, Box::new(message)))
+                let message = content.into_message(&method)?;
+                Incoming::Message(method, Box::new(message))
             }
             Incoming::Confirm {
                 sequence,
                 multiple,
                 is_ack,
-            } => Ok(Incoming::Confirm {
+            } => Incoming::Confirm {
                 sequence,
                 multiple,
                 is_ack,
-            }),
-            Incoming::Other(method) => Ok(Incoming::Other(method)),
-        };
-        self.receive_raw()?.map(decode).transpose()
+            },
+            Incoming::Other(method) => Incoming::Other(method),
+        }))
     }
 
-    /// As [`Connection::receive`], with the properties of a message as they came.
+    /// Like [`Connection::receive`], but leaves the properties of a message encoded.
     pub(crate) fn receive_raw(&mut self) -> Result<Option<Incoming<Content>>, Error> {
         loop {
             let (kind, channel, length) =
@@ -106,46 +110,56 @@ impl Connection {
         if channel != 0 && self.content.is_some() {
             return Err(Error::protocol("a method interrupts a message"));
         }
-        let confirm = |sequence, multiple, is_ack| Incoming::Confirm {
-            sequence,
-            multiple,
-            is_ack,
-        };
         let method = Incoming::method(payload)?;
+        // Channel 0 carries the methods of the connection class, and no others.
         if (channel == 0) != (method.id().class == CONNECTION_CLASS) {
             let id = method.id();
             return Err(Error::protocol(format!("{id} on channel {channel}")));
         }
         match method {
             Method::BasicAck(ack) => {
-                return Ok(Some(confirm(ack.delivery_tag, ack.multiple, true)));
+                return Ok(Some(Incoming::Confirm {
+                    sequence: ack.delivery_tag,
+                    multiple: ack.multiple,
+                    is_ack: true,
+                }));
             }
             Method::BasicNack(nack) => {
-                return Ok(Some(confirm(nack.delivery_tag, nack.multiple, false)));
+                return Ok(Some(Incoming::Confirm {
+                    sequence: nack.delivery_tag,
+                    multiple: nack.multiple,
+                    is_ack: false,
+                }));
             }
-            Method::BasicDeliver(_) | Method::BasicReturn(_) => self.begin(payload),
+            Method::BasicDeliver(_) | Method::BasicReturn(_) => self.begin_content(payload),
             Method::ConnectionBlocked(blocked) => {
                 self.blocked = Some(String::from_utf8_lossy(blocked.reason).into_owned());
             }
             Method::ConnectionUnblocked(_) => self.blocked = None,
             Method::ChannelClose(close) => {
                 self.send(&Method::ChannelCloseOk(ChannelCloseOk {}));
-                let kind = ErrorKind::ChannelClosed;
-                return Err(Error::reply(kind, close.reply_code, close.reply_text));
+                return Err(Error::reply(
+                    ErrorKind::ChannelClosed,
+                    close.reply_code,
+                    close.reply_text,
+                ));
             }
             Method::ConnectionClose(close) => {
                 self.socket
                     .send(0, &Method::ConnectionCloseOk(ConnectionCloseOk {}));
                 self.socket.try_write();
-                let kind = ErrorKind::ConnectionClosed;
-                return Err(Error::reply(kind, close.reply_code, close.reply_text));
+                return Err(Error::reply(
+                    ErrorKind::ConnectionClosed,
+                    close.reply_code,
+                    close.reply_text,
+                ));
             }
             _ => return Ok(Some(Incoming::Other(Bytes::copy_from_slice(payload)))),
         }
         Ok(None)
     }
 
-    fn begin(&mut self, method: &[u8]) {
+    fn begin_content(&mut self, method: &[u8]) {
         self.content = Some(Content {
             method: Bytes::copy_from_slice(method),
             properties: Bytes::new(),
@@ -170,8 +184,14 @@ impl Connection {
             }
             _ => return Err(unexpected()),
         }
-        let complete = self.content.take_if(|one| one.missing_bytes == Some(0));
-        Ok(complete.map(|mut one| Incoming::Message(std::mem::take(&mut one.method), one)))
+        if content.missing_bytes != Some(0) {
+            return Ok(None);
+        }
+        let method = std::mem::take(&mut content.method);
+        Ok(self
+            .content
+            .take()
+            .map(|content| Incoming::Message(method, content)))
     }
 }
 
@@ -182,8 +202,8 @@ impl Content {
     )]
     fn into_message(self, method: &[u8]) -> Result<Message, Error> {
         let (exchange, routing_key) = match Incoming::method(method)? {
-            Method::BasicDeliver(one) => (one.exchange, one.routing_key),
-            Method::BasicReturn(one) => (one.exchange, one.routing_key),
+            Method::BasicDeliver(deliver) => (deliver.exchange, deliver.routing_key),
+            Method::BasicReturn(returned) => (returned.exchange, returned.routing_key),
             other => return Err(Error::protocol(format!("{} has content", other.id()))),
         };
         let mut message = Message::new(exchange, routing_key, Bytes::from(self.body));
@@ -199,11 +219,15 @@ impl Content {
     ) -> Result<(), Error> {
         let mut reader = Reader::new(payload);
         let _class_and_weight = reader.u32().map_err(truncated)?;
-        let size = usize::try_from(reader.u64().map_err(truncated)?).ok();
-        let too_large = || Error::protocol(format!("a message is larger than {bytes_max} bytes"));
-        let size = size
-            .filter(|size| *size <= bytes_max)
-            .ok_or_else(too_large)?;
+        let announced_size = reader.u64().map_err(truncated)?;
+        let size = match usize::try_from(announced_size) {
+            Ok(size) if size <= bytes_max => size,
+            _ => {
+                return Err(Error::protocol(format!(
+                    "a message is larger than {bytes_max} bytes"
+                )));
+            }
+        };
         self.properties = Bytes::copy_from_slice(reader.rest());
         crate::properties::parse(&self.properties)?;
         self.is_body_discarded = size > kept_bytes_max;

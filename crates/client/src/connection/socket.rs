@@ -30,7 +30,9 @@ pub(crate) struct Socket {
     stream: Box<dyn Stream>,
     pub(crate) input: BytesMut,
     pub(crate) output: Vec<u8>,
+    /// How much space to reserve for a read.
     read_bytes: usize,
+    /// The number of bytes of `output` that have been written.
     written: usize,
     /// The timer, and the frame to send.
     heartbeat: Option<(Interval, &'static [u8])>,
@@ -52,13 +54,16 @@ impl Socket {
         }
     }
 
+    /// Starts to send `frame` twice within each timeout of `seconds`; 0 disables heartbeats.
     pub(crate) fn start_heartbeats(&mut self, seconds: u16, frame: &'static [u8]) {
-        self.heartbeat = (seconds > 0).then(|| {
-            let period = Duration::from_secs(seconds.into()) / 2;
-            let mut timer = tokio::time::interval_at(Instant::now() + period, period);
-            timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            (timer, frame)
-        });
+        if seconds == 0 {
+            self.heartbeat = None;
+            return;
+        }
+        let period = Duration::from_secs(seconds.into()) / 2;
+        let mut timer = tokio::time::interval_at(Instant::now() + period, period);
+        timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        self.heartbeat = Some((timer, frame));
     }
 
     pub(crate) fn send(&mut self, channel: u16, method: &Method<'_>) {
@@ -71,11 +76,12 @@ impl Socket {
         self.output.len() >= WRITE_BYTES
     }
 
-    /// Writes what the socket takes at once, for a last reply.
+    /// Writes as much as possible without waiting, to send a last reply.
     pub(crate) fn try_write(&mut self) {
         let _ = self.poll_write(&mut Context::from_waker(std::task::Waker::noop()));
     }
 
+    /// Writes, reads and sends heartbeats until something was read or all output is written.
     pub(crate) async fn transfer(&mut self) -> Result<(), Error> {
         poll_fn(|context| {
             let heartbeat = self.poll_heartbeat(context);
@@ -110,8 +116,10 @@ impl Socket {
         }
         match ready!(pin!(self.stream.read_buf(&mut self.input)).poll(context)) {
             Ok(1..) => self.silent_ticks = 0,
-            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error).into(),
-            _ => return Err(io::Error::other("the broker closed the socket")).into(),
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
+                return Poll::Ready(Err(error));
+            }
+            _ => return Poll::Ready(Err(io::Error::other("the broker closed the socket"))),
         }
         if self.input.len() == self.input.capacity() {
             self.read_bytes = READ_BYTES_MAX.min(2 * self.read_bytes);
@@ -119,14 +127,16 @@ impl Socket {
         Poll::Ready(Ok(()))
     }
 
-    /// Ready when it has written the last byte.
+    /// Writes the output, and is ready after its last byte. Without output, this stays pending.
     fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.output.is_empty() {
             return Poll::Pending;
         }
-        while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
+        while let Some(rest) = self.output.get(self.written..)
+            && !rest.is_empty()
+        {
             match ready!(Pin::new(&mut self.stream).poll_write(context, rest))? {
-                0 => return Err(io::ErrorKind::WriteZero.into()).into(),
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 count => self.written += count,
             }
         }
@@ -137,6 +147,8 @@ impl Socket {
         Poll::Ready(Ok(()))
     }
 
+    /// Queues the heartbeats that are due. This is ready if the broker has been silent for too
+    /// long.
     fn poll_heartbeat(&mut self, context: &mut Context<'_>) -> Poll<Error> {
         let Some((timer, frame)) = &mut self.heartbeat else {
             return Poll::Pending;

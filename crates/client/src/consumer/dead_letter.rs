@@ -1,7 +1,7 @@
 //! Publishes copies of failed messages to a dead-letter queue.
 //!
-//! It has a connection of its own, because a broker stops reading from a blocked publisher, and
-//! acknowledgements must still reach it.
+//! Dead letters use a separate connection, because a broker stops reading from a blocked publisher,
+//! and acknowledgements must still reach the broker.
 
 use std::time::SystemTime;
 
@@ -45,7 +45,7 @@ impl DeadLetters {
             .map_err(|error| error.context(context))
     }
 
-    /// `Ok` means that the queue has a copy.
+    /// Publishes a copy of a failed message, and returns when the dead-letter queue has it.
     pub(super) async fn publish(
         &self,
         original: &Message,
@@ -59,6 +59,8 @@ impl DeadLetters {
         headers.insert("x-consumer-error", reason);
         headers.insert("x-consumer-attempts", attempts);
         self.add_origin(headers, original);
+
+        // The added headers can cause a refusal, for example if they exceed the frame size.
         let result = match publisher.publish(copy).await {
             Err(error) if error.failure == Failure::Refused => publisher.publish(bare).await,
             result => result,
@@ -89,7 +91,8 @@ impl DeadLetters {
         self.publisher.lock().get_or_insert_with(start).clone()
     }
 
-    /// A copy without anything that could make it expire, be refused or reach another queue.
+    /// Copies a message without anything that could make it expire, be refused or reach another
+    /// queue.
     fn bare_copy(&self, original: &Message) -> Message {
         let mut copy = Message::new("", self.destination.clone(), original.body.clone());
         copy.properties = original.properties.clone();
@@ -112,12 +115,15 @@ impl DeadLetters {
         if let Some(user_id) = &properties.user_id {
             headers.insert("x-original-user-id", text(user_id));
         }
-        if let Some(cc) = properties.headers.as_ref().and_then(|all| all.get("CC")) {
+        if let Some(original_headers) = &properties.headers
+            && let Some(cc) = original_headers.get("CC")
+        {
             headers.insert("x-original-cc", cc);
         }
     }
 
-    /// The history as a broker keeps it: the newest first, and one entry per queue and reason.
+    /// Builds the `x-death` header as a broker does: newest first, with one entry for each queue
+    /// and reason.
     fn deaths(&self, original: &Message, earlier: Vec<FieldValue>) -> Vec<FieldValue> {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let mut death = Table::new()
@@ -132,13 +138,12 @@ impl DeadLetters {
         let mut count = 1;
         let mut deaths = Vec::new();
         for entry in earlier {
-            if let FieldValue::Table(one) = &entry
-                && ["queue", "reason"]
-                    .iter()
-                    .all(|name| one.get(name) == death.get(name))
-                && let Some(FieldValue::I64(before)) = one.get("count")
+            if let FieldValue::Table(previous) = &entry
+                && previous.get("queue") == death.get("queue")
+                && previous.get("reason") == death.get("reason")
+                && let Some(FieldValue::I64(previous_count)) = previous.get("count")
             {
-                count = before.saturating_add(1);
+                count = previous_count.saturating_add(1);
             } else {
                 deaths.push(entry);
             }

@@ -1,4 +1,4 @@
-//! What a handler gets and returns.
+//! The argument and the error type of a consumer's handler.
 
 use std::any::Any;
 use std::fmt;
@@ -58,13 +58,16 @@ pub struct HandlerError {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
+    /// The failure counts toward the limit on attempts.
     Counted,
+    /// The message is dead-lettered at once.
     Permanent,
+    /// The message is retried without a limit.
     Unavailable,
 }
 
 impl Attempt {
-    /// The first attempt for a message, to test a handler without a broker.
+    /// Creates the first attempt for a message, to test a handler without a broker.
     pub fn new(message: Message) -> Self {
         Self {
             message,

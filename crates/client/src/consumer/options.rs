@@ -21,28 +21,30 @@ use crate::{Queue, ShortString, Table};
 pub struct ConsumerOptions {
     /// The queue.
     pub queue: ShortString,
-    /// How many handlers may run at once; 16. Zero counts as 1. With 1, they start in queue order.
+    /// How many handlers may run at once. The default is 16, and zero counts as 1. With 1, handlers
+    /// start in queue order.
     pub concurrency: u16,
-    /// How many unacknowledged messages the broker may send; 256, and at least `concurrency`.
+    /// How many unacknowledged messages the broker may send. The default is 256, and a value below
+    /// `concurrency` is raised to it.
     ///
-    /// Messages that wait for a retry count. If both are 1, no message overtakes one that is
-    /// retried.
+    /// Messages that wait for a retry count toward this limit. If `prefetch` and `concurrency` are
+    /// both 1, no message overtakes one that is retried.
     pub prefetch: u16,
-    /// After how many failures a message is dead-lettered; 5.
+    /// The number of failures after which a message is dead-lettered. The default is 5.
     ///
     /// The count starts again when the broker redelivers the message. `x-delivery-count` is not
     /// added, because a lost connection raises it even for messages that no handler has seen. To
     /// stop a message that crashes the process, set a delivery limit and a dead-letter exchange on
     /// the queue.
     pub attempts_max: u32,
-    /// The delay before the first retry; 1 s. It doubles with every retry.
+    /// The delay before the first retry, which doubles with every retry. The default is 1 s.
     pub retry_delay_min: Duration,
-    /// The longest delay before a retry; 60 s.
+    /// The longest delay before a retry. The default is 60 s.
     ///
     /// If the retries of a message outlast the broker's acknowledgement timeout, the broker takes
     /// the message back and delivers it again.
     pub retry_delay_max: Duration,
-    /// Where failed messages go; the durable queue `QUEUE.dead`.
+    /// Where failed messages go. The default is the durable queue `QUEUE.dead`.
     pub dead_letter: DeadLetter,
     /// Arguments of `basic.consume`, such as `x-priority`.
     pub arguments: Table,
@@ -75,7 +77,7 @@ pub enum DeadLetter {
 }
 
 impl ConsumerOptions {
-    /// The defaults for a queue.
+    /// Creates the default options for a queue.
     pub fn new(queue: impl Into<ShortString>) -> Self {
         let queue = queue.into();
         let dead = Bytes::from([queue.as_bytes(), b".dead"].concat());

@@ -23,7 +23,7 @@ pub(super) struct Shared {
     options: ConsumerOptions,
     handler: Handler,
     dead_letters: Option<DeadLetters>,
-    /// Closed when the consumer is told to stop.
+    /// One permit for each handler that may run. The semaphore is closed when the consumer stops.
     slots: Arc<Semaphore>,
     /// How long running handlers may take, from when the consumer is told to stop.
     stop_timeout: watch::Sender<Option<Duration>>,
@@ -36,7 +36,7 @@ pub(super) enum Phase {
     Stopped(Result<(), Error>),
 }
 
-/// The main task's reference, which publishes the result when it is dropped, also with its runtime.
+/// The consumer's main task. Dropping it reports the result, even if the runtime shuts down.
 struct Worker {
     shared: Arc<Shared>,
     result: Result<(), Error>,
@@ -88,18 +88,19 @@ impl Worker {
     async fn run(mut self) {
         let shared = &self.shared;
         let mut tasks = JoinSet::new();
-        let result = tokio::select! {
+        let dispatched = tokio::select! {
             result = shared.dispatch(&mut tasks) => result,
             _ = shared.stopping() => Ok(()),
         };
-        let result = match result {
+        let finished = match dispatched {
             Ok(()) => finish(tasks, shared.stopping().await).await,
             Err(error) => Err(error),
         };
         if let Some(dead_letters) = &shared.dead_letters {
             dead_letters.close();
         }
-        self.result = result.and(shared.subscription.close().await);
+        let closed = shared.subscription.close().await;
+        self.result = finished.and(closed);
     }
 }
 
@@ -113,8 +114,8 @@ impl Drop for Worker {
 
 /// Waits for the tasks, and cancels those that outlast the timeout.
 async fn finish(mut tasks: JoinSet<()>, timeout: Duration) -> Result<(), Error> {
-    let all = async { while tasks.join_next().await.is_some() {} };
-    if tokio::time::timeout(timeout, all).await.is_ok() || tasks.is_empty() {
+    let join_all = async { while tasks.join_next().await.is_some() {} };
+    if tokio::time::timeout(timeout, join_all).await.is_ok() || tasks.is_empty() {
         return Ok(());
     }
     let count = tasks.len();
@@ -123,17 +124,21 @@ async fn finish(mut tasks: JoinSet<()>, timeout: Duration) -> Result<(), Error> 
 }
 
 impl Shared {
+    /// Tells the consumer to stop. Only the timeout of the first call applies.
     pub(super) fn stop(&self, timeout: Duration) {
-        self.stop_timeout.send_modify(|first| {
-            first.get_or_insert(timeout);
+        self.stop_timeout.send_modify(|stop_timeout| {
+            stop_timeout.get_or_insert(timeout);
         });
         self.slots.close();
     }
 
+    /// Waits until the consumer is told to stop, and returns the timeout for running handlers.
     async fn stopping(&self) -> Duration {
         let mut timeouts = self.stop_timeout.subscribe();
-        let timeout = timeouts.wait_for(Option::is_some).await;
-        timeout.ok().and_then(|one| *one).unwrap_or_default()
+        match timeouts.wait_for(Option::is_some).await {
+            Ok(timeout) => timeout.unwrap_or_default(),
+            Err(_) => Duration::ZERO,
+        }
     }
 
     async fn dispatch(self: &Arc<Self>, tasks: &mut JoinSet<()>) -> Result<(), Error> {
@@ -146,12 +151,14 @@ impl Shared {
         while let Some(mut delivery) = self.subscription.recv().await? {
             delivery.hold_until_close();
             let Some(slot) = self.slot().await else { break };
+            // Free the tasks that have finished.
             while tasks.try_join_next().is_some() {}
             tasks.spawn(Arc::clone(self).process(delivery, slot));
         }
         Ok(())
     }
 
+    /// Waits until another handler may run. Returns `None` if the consumer is stopping.
     async fn slot(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.slots).acquire_owned().await.ok()
     }
@@ -163,15 +170,18 @@ impl Shared {
             redelivered,
             ..Attempt::new(message)
         };
-        // If the delivery is stale by now, the broker delivers it again.
-        match self.handle(attempt, &acknowledger, slot).await {
-            Some(Outcome::Ack) => drop(acknowledger.ack()),
-            Some(Outcome::Reject) => drop(acknowledger.reject()),
-            None => {}
-        }
+        let Some(outcome) = self.handle(attempt, &acknowledger, slot).await else {
+            return;
+        };
+        // Settling fails if the delivery is stale by now. The broker then delivers it again.
+        let _ = match outcome {
+            Outcome::Ack => acknowledger.ack(),
+            Outcome::Reject => acknowledger.reject(),
+        };
     }
 
-    /// `None` means that the delivery is stale or the consumer is stopping.
+    /// Calls the handler until it succeeds or the message is dead-lettered. Returns `None` if the
+    /// delivery is stale or the consumer is stopping.
     async fn handle(
         &self,
         mut attempt: Attempt,
@@ -193,10 +203,13 @@ impl Shared {
                 }
             };
             if is_last {
-                let message = &attempt.message;
-                let attempts = attempt.number;
                 return self
-                    .dead_letter(message, &error.reason, attempts, acknowledger)
+                    .dead_letter(
+                        &attempt.message,
+                        &error.reason,
+                        attempt.number,
+                        acknowledger,
+                    )
                     .await;
             }
             let delay = self.options.retry_delay(attempt.number);
@@ -246,7 +259,8 @@ impl Shared {
         Some(outcome)
     }
 
-    /// Ends early, with `None`, if the delivery becomes stale or the consumer is stopping.
+    /// Sleeps for `delay`. Returns `None` early if the delivery becomes stale or the consumer is
+    /// stopping.
     async fn pause(&self, delay: Duration, acknowledger: &Acknowledger) -> Option<()> {
         tokio::select! {
             biased;

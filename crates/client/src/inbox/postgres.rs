@@ -29,12 +29,12 @@ use crate::{Error, ErrorKind, Message, sql};
 #[derive(Clone, Debug)]
 pub struct PostgresInbox {
     consumer: String,
-    /// Quoted.
+    /// The quoted name of the table.
     table: String,
 }
 
 impl PostgresInbox {
-    /// The inbox of a consumer in the table `menzil_inbox`.
+    /// Creates the inbox of a consumer, which uses the table `menzil_inbox`.
     ///
     /// Processes that share a queue use the same name. Consumers with different names can share
     /// the table, and each handles a message once.
@@ -98,13 +98,13 @@ impl PostgresInbox {
                  WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END",
             self.table
         );
-        let row = transaction
+        transaction
             .query_typed_one(
                 &statement,
                 &[(&self.consumer, Type::TEXT), (&id, Type::BYTEA)],
             )
-            .await;
-        row.and_then(|row| row.try_get(0))
+            .await
+            .and_then(|row| row.try_get(0))
             .map_err(|error| self.explain(&error))
     }
 

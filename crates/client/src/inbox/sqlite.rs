@@ -38,12 +38,12 @@ const SYNCHRONOUS_FULL: i64 = 2;
 #[derive(Clone, Debug)]
 pub struct SqliteInbox {
     consumer: String,
-    /// Quoted.
+    /// The quoted name of the table.
     table: String,
 }
 
 impl SqliteInbox {
-    /// The inbox of a consumer in the table `menzil_inbox`.
+    /// Creates the inbox of a consumer, which uses the table `menzil_inbox`.
     ///
     /// Processes that share a queue use the same name. Consumers with different names can share
     /// the table, and each handles a message once.
@@ -84,8 +84,10 @@ impl SqliteInbox {
     /// busy timeout. It fails unless `PRAGMA synchronous` is `FULL`, the default, or `EXTRA`.
     pub fn record(&self, transaction: &Transaction<'_>, message: &Message) -> Result<bool, Error> {
         let id = super::message_id(message)?;
-        let level = transaction.pragma_query_value(None, "synchronous", |row| row.get::<_, i64>(0));
-        if level.map_err(|error| self.explain(error))? < SYNCHRONOUS_FULL {
+        let level: i64 = transaction
+            .pragma_query_value(None, "synchronous", |row| row.get(0))
+            .map_err(|error| self.explain(error))?;
+        if level < SYNCHRONOUS_FULL {
             return Err(self.explain("commits are not durable; set PRAGMA synchronous = FULL"));
         }
         let statement = format!(
@@ -111,8 +113,10 @@ impl SqliteInbox {
             "DELETE FROM {} WHERE consumer = ? AND unixepoch() - recorded_at > ?",
             self.table
         );
-        let count = connection.execute(&statement, (&self.consumer, age.as_secs_f64()));
-        Ok(count.map_err(|error| self.explain(error))? as u64)
+        let count = connection
+            .execute(&statement, (&self.consumer, age.as_secs_f64()))
+            .map_err(|error| self.explain(error))?;
+        Ok(count as u64)
     }
 
     fn explain(&self, cause: impl Display) -> Error {

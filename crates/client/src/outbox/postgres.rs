@@ -14,7 +14,7 @@ use super::{FailedRow, OutboxCounts, PAGE_ROWS_MAX, Relay, RelayEvent, RelayOpti
 use crate::error::with_causes;
 use crate::{Error, ErrorKind, Message, Publisher, ShortString, sql};
 
-/// It keeps a key well within the size of an index entry.
+/// The maximum size of a key, which is well within the size of an index entry.
 const KEY_BYTES_MAX: usize = 1024;
 
 /// An outbox table that the application writes in its own transactions, so that a message is
@@ -119,13 +119,13 @@ impl PostgresOutbox {
             lock = lock_key("$2"),
             table = self.table,
         );
-        let text = readable(&message_id);
+        let readable_id = readable(&message_id);
         let properties = &*stored.properties;
         let body = &*stored.body;
         let parameters: &Parameters<'_> = &[
             (&self.table, Type::TEXT),
             (&key, Type::TEXT),
-            (&text, Type::TEXT),
+            (&readable_id, Type::TEXT),
             (&stored.exchange, Type::BYTEA),
             (&stored.routing_key, Type::BYTEA),
             (&stored.mandatory, Type::BOOL),
@@ -149,11 +149,8 @@ impl PostgresOutbox {
                 failed: row.try_get::<_, i64>(1)?.cast_unsigned(),
             })
         };
-        Ok(self
-            .query(client, &sql, &[], read)
-            .await?
-            .pop()
-            .unwrap_or_default())
+        let mut rows = self.query(client, &sql, &[], read).await?;
+        Ok(rows.pop().unwrap_or_default())
     }
 
     /// Lists up to `limit` failed rows, and at most 10,000, whose row IDs are above `after`.
@@ -190,10 +187,8 @@ impl PostgresOutbox {
         let mut count = 0;
         for row_id in row_ids {
             let parameters: &Parameters<'_> = &[(&self.table, Type::TEXT), (row_id, Type::INT8)];
-            count += self
-                .query(client, &sql, parameters, |_| Ok(()))
-                .await?
-                .len() as u64;
+            let updated = self.query(client, &sql, parameters, |_| Ok(())).await?;
+            count += updated.len() as u64;
         }
         Ok(count)
     }
@@ -234,7 +229,7 @@ impl PostgresOutbox {
         E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         let outbox = self.clone();
-        let connect = move || -> lease::Connecting {
+        let connect_and_check = move || -> lease::Connecting {
             let outbox = outbox.clone();
             let connecting = connect();
             Box::pin(async move {
@@ -245,7 +240,7 @@ impl PostgresOutbox {
                 Ok(Box::new(client) as lease::Connection)
             })
         };
-        let leases = Leases::new(self.clone(), Box::new(connect), options.clone());
+        let leases = Leases::new(self.clone(), Box::new(connect_and_check), options.clone());
         Relay::spawn(leases, publisher, options, report)
     }
 
@@ -258,9 +253,13 @@ impl PostgresOutbox {
         parameters: &Parameters<'_>,
         read: impl Fn(&Row) -> Result<T, tokio_postgres::Error>,
     ) -> Result<Vec<T>, Error> {
-        let rows = client.query_typed(sql, parameters).await;
-        let rows = rows.and_then(|rows| rows.into_iter().map(|row| read(&row)).collect());
-        rows.map_err(|error| self.explain(&error))
+        let rows = client
+            .query_typed(sql, parameters)
+            .await
+            .map_err(|error| self.explain(&error))?;
+        rows.into_iter()
+            .map(|row| read(&row).map_err(|error| self.explain(&error)))
+            .collect()
     }
 
     fn explain(&self, error: &(dyn std::error::Error + 'static)) -> Error {

@@ -27,17 +27,17 @@ pub struct Relay {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RelayOptions {
-    /// How many rows a batch may have; 4,096.
+    /// How many rows a batch may have. The default is 4,096.
     pub batch_rows: u16,
-    /// A batch ends with the row that brings it to this size; 16 MiB.
+    /// A batch ends with the row that brings it to this size. The default is 16 MiB.
     pub batch_bytes: u32,
-    /// The delay after a database error, and before a row is sent again; 1 s.
+    /// The delay after a database error, and before a row is sent again. The default is 1 s.
     pub retry_delay: Duration,
-    /// How often an idle relay looks for rows; 100 ms.
+    /// How often an idle relay looks for rows. The default is 100 ms.
     pub poll_interval: Duration,
-    /// How long a PostgreSQL relay reserves a batch; 30 s, and from 1 s to one day. If the relay
-    /// dies or freezes, others take over its rows after this time. Messages expire after half of
-    /// it, unless the publisher's timeout is shorter.
+    /// How long a PostgreSQL relay reserves a batch, from 1 s to one day. The default is 30 s. If
+    /// the relay dies or freezes, others take over its rows after this time. Messages expire after
+    /// half of it, unless the publisher's timeout is shorter.
     pub lease: Duration,
 }
 
@@ -49,7 +49,7 @@ pub struct RelayCounts {
     pub confirmed: u64,
     /// Rows that were marked as failed.
     pub failed: u64,
-    /// Attempts that left their row for a later one.
+    /// Attempts after which the row stayed in the outbox, to be sent again.
     pub postponed: u64,
 }
 
@@ -92,15 +92,15 @@ impl Relay {
         options: RelayOptions,
         report: impl FnMut(RelayEvent) + Send + 'static,
     ) -> Self {
-        let (mode, modes) = watch::channel(Mode::Run);
-        let (statuses, status) = watch::channel(Status::default());
+        let (mode, mode_receiver) = watch::channel(Mode::Run);
+        let (status_sender, status) = watch::channel(Status::default());
         let worker = Worker {
             store,
             publisher,
             options,
             report: Box::new(report),
-            mode: modes,
-            status: statuses,
+            mode: mode_receiver,
+            status: status_sender,
         };
         tokio::spawn(worker.run());
         Self {
@@ -121,9 +121,11 @@ impl Relay {
     /// There is no time limit. To set one, drop this future and call [`stop`](Self::stop).
     pub async fn run_until_empty(&self) -> Result<RelayCounts, Error> {
         if self.has_ended.load(Ordering::Relaxed) {
-            let text = "the relay has already stopped; start a new one";
             self.stopped().await?;
-            return Err(Error::new(ErrorKind::Closed, text));
+            return Err(Error::new(
+                ErrorKind::Closed,
+                "the relay has already stopped; start a new one",
+            ));
         }
         self.request(Mode::UntilEmpty);
         self.stopped().await
@@ -143,14 +145,18 @@ impl Relay {
     /// outbox, or if the last outcomes could not be recorded.
     pub async fn stopped(&self) -> Result<RelayCounts, Error> {
         let mut status = self.status.clone();
+        // The worker drops its sender when it has ended.
         while status.changed().await.is_ok() {}
         self.has_ended.store(true, Ordering::Relaxed);
         let status = status.borrow();
-        let aborted = || Err(Error::new(ErrorKind::Closed, "the relay's task panicked"));
-        let end = status.end.clone().unwrap_or_else(aborted);
-        end.map(|()| status.counts)
+        match &status.end {
+            Some(Ok(())) => Ok(status.counts),
+            Some(Err(error)) => Err(error.clone()),
+            None => Err(Error::new(ErrorKind::Closed, "the relay's task panicked")),
+        }
     }
 
+    /// Changes the worker's mode. A stop cannot be withdrawn, and its earliest deadline applies.
     fn request(&self, wanted: Mode) {
         self.mode.send_modify(|mode| {
             *mode = match (*mode, wanted) {

@@ -43,7 +43,7 @@ pub(super) struct Stored {
     pub(super) body: Bytes,
 }
 
-/// What reports say about a row.
+/// The fields that identify a row in reports.
 #[derive(Clone)]
 pub(super) struct Label {
     pub(super) row_id: i64,
@@ -72,13 +72,13 @@ impl Stored {
     }
 
     pub(super) fn decode(self) -> Result<Message, Error> {
-        let properties = Properties::decode(&self.properties);
+        let properties = Properties::decode(&self.properties)
+            .map_err(|_| Error::invalid("the row's properties are corrupt"))?;
         Ok(Message {
             exchange: self.exchange.as_slice().into(),
             routing_key: self.routing_key.as_slice().into(),
             mandatory: self.mandatory,
-            properties: properties
-                .map_err(|_| Error::invalid("the row's properties are corrupt"))?,
+            properties,
             body: self.body,
         })
     }
@@ -96,7 +96,7 @@ impl Label {
     }
 }
 
-/// An ID for a text column. The properties keep its exact bytes.
+/// Converts a message ID for a text column. The stored properties keep its exact bytes.
 pub(super) fn readable(message_id: &ShortString) -> String {
     String::from_utf8_lossy(message_id.as_bytes()).replace(char::is_control, "\u{fffd}")
 }

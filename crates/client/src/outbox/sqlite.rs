@@ -101,8 +101,8 @@ impl SqliteOutbox {
     /// It fails if the file is in use, is not an outbox, or has an unknown format version.
     pub async fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path: Arc<Path> = path.as_ref().into();
-        let copy = Arc::clone(&path);
-        let connection = blocking(&path, move || file::open(&copy)).await?;
+        let file_path = Arc::clone(&path);
+        let connection = blocking(&path, move || file::open(&file_path)).await?;
         Ok(Self(Arc::new(Shared {
             path,
             connection: Arc::new(Mutex::new(connection)),
@@ -116,7 +116,8 @@ impl SqliteOutbox {
     pub async fn add(&self, message: Message) -> Result<ShortString, Error> {
         let row = NewRow::new(message)?;
         let message_id = row.message_id.clone();
-        self.add_batch(vec![row]).await.map(|_| message_id)
+        self.add_batch(vec![row]).await?;
+        Ok(message_id)
     }
 
     /// Adds all rows or none, with one sync, and returns their row IDs when they are on the disk.
@@ -215,6 +216,7 @@ impl SqliteOutbox {
         Ok(Relay::spawn(reader, publisher, options, report))
     }
 
+    /// Runs `work` with the connection on a blocking thread.
     async fn call<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Connection) -> rusqlite::Result<T> + Send + 'static,

@@ -67,7 +67,8 @@ pub(super) struct Worker<S> {
     pub(super) options: RelayOptions,
     pub(super) report: Box<dyn FnMut(RelayEvent) + Send>,
     pub(super) mode: watch::Receiver<Mode>,
-    /// Dropping it tells the handle that the store is closed, so it is the last field.
+    /// Dropping this sender tells the handle that the store is closed, so it must be the last
+    /// field.
     pub(super) status: watch::Sender<Status>,
 }
 
@@ -102,7 +103,8 @@ impl<S: Store> Worker<S> {
         }
     }
 
-    /// Returns the delay before the next batch.
+    /// Publishes a batch and records the outcomes, or waits for rows if the batch is empty. Returns
+    /// the delay before the next batch.
     async fn process(&mut self, batch: Batch) -> Result<Duration, Error> {
         if batch.rows.is_empty() {
             tokio::select! {
@@ -126,6 +128,7 @@ impl<S: Store> Worker<S> {
         Ok(delay)
     }
 
+    /// Records the outcomes, and retries after each database error until the relay must stop.
     async fn settle(&mut self, outcomes: &Outcomes) -> Result<(), Error> {
         while let Err(error) = self.store.settle(outcomes).await {
             let delay = self.report_error(error.clone())?;
@@ -167,6 +170,7 @@ impl<S: Store> Worker<S> {
     }
 }
 
+/// Publishes the rows, and waits for their outcomes or for the deadline of a stop.
 async fn publish(
     publisher: &Publisher,
     batch: Batch,
@@ -174,8 +178,11 @@ async fn publish(
     mode: &watch::Receiver<Mode>,
 ) -> Outcomes {
     // With one deadline for all, a message cannot outlive an earlier one and then overtake it.
-    let deadline = publisher.deadline();
-    let deadline = batch.deadline.map_or(deadline, |end| end.min(deadline));
+    let mut deadline = publisher.deadline();
+    if let Some(batch_deadline) = batch.deadline {
+        deadline = deadline.min(batch_deadline);
+    }
+
     let mut outcomes = Outcomes::default();
     let mut sent = Vec::with_capacity(batch.rows.len());
     let send_and_wait = async {
@@ -186,8 +193,8 @@ async fn publish(
             }
             match stored.decode() {
                 Ok(message) => {
-                    let confirmation = publisher.send_until(message, deadline, retries_nacks);
-                    sent.push((label, maybe_done(confirmation.await)));
+                    let confirmation = publisher.send_until(message, deadline, retries_nacks).await;
+                    sent.push((label, maybe_done(confirmation)));
                 }
                 Err(error) => outcomes.failed.push(label.failed(error.text)),
             }
@@ -200,7 +207,10 @@ async fn publish(
         () = send_and_wait => {}
         () = stop_due(mode) => {}
     }
+
     for (label, mut confirmation) in sent {
+        // After a stop, poll once more to collect an outcome that has already arrived. Tokio's
+        // cooperative budget must not hide it.
         tokio::task::coop::unconstrained(&mut confirmation).now_or_never();
         match std::pin::Pin::new(&mut confirmation).take_output() {
             Some(Ok(_)) => outcomes.confirmed.push(label.row_id),
@@ -218,7 +228,9 @@ impl Outcomes {
                 self.failed.push(label.failed(error.to_string()));
             }
             Failure::Rejected | Failure::Expired | Failure::Closed => {
-                self.is_incomplete |= error.failure != Failure::Rejected;
+                if error.failure != Failure::Rejected {
+                    self.is_incomplete = true;
+                }
                 self.postponed.push((label, error));
             }
         }

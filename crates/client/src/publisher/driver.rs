@@ -1,6 +1,7 @@
 //! The publisher's task: it connects, sends the window's messages and applies the answers.
 //!
-//! Invariant: when the task ends, also with its runtime, every open message gets an outcome.
+//! Invariant: when the task ends, every open message gets an outcome, even if the runtime shuts
+//! down.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,15 +20,20 @@ use crate::{Error, ErrorKind, Event, Failure, OpenMessage, PublisherOptions, Sna
 const TICK: Duration = Duration::from_millis(50);
 /// The reply code of an import that found no room (ADR 0044).
 const NO_ROOM: u16 = 405;
-/// How that reply starts for a stream, whose consumers make no room.
+/// The start of that reply for a stream. Waiting does not help, because consumers free no space
+/// there.
 const STREAM_FULL: &str = "405 RESOURCE_LOCKED - stream ";
 const NO_ROOM_DELAY: Duration = Duration::from_millis(250);
+/// The connection errors that a message can cause: frame error, syntax error, unexpected frame, not
+/// implemented and internal error.
+const REFUSAL_CODES: [u16; 5] = [501, 502, 505, 540, 541];
 const CONFIRM_MODE: [Method<'_>; 1] = [Method::ConfirmSelect(ConfirmSelect { nowait: false })];
 
 pub(super) struct Shared {
     pub(super) options: PublisherOptions,
     pub(super) state: Mutex<State>,
-    /// The window's free bytes. A message takes at least `permits_min`, which limits their number.
+    /// One permit for each free byte of the window. A message takes at least `permits_min`, which
+    /// limits the number of messages.
     room: Semaphore,
     permits_min: u32,
     permits_max: u32,
@@ -54,15 +60,16 @@ pub(super) enum Phase {
     Stopped,
 }
 
-/// The task's reference, which stops the publisher when it is dropped.
-struct Driver(Arc<Shared>);
+/// The publisher's task. Dropping it stops the publisher.
+struct Driver {
+    shared: Arc<Shared>,
+}
 
 pub(super) fn spawn(connector: Connector, options: PublisherOptions) -> Arc<Shared> {
-    let limit = |value: usize| u32::try_from(value.clamp(1, Semaphore::MAX_PERMITS));
-    let bytes = limit(options.window_bytes).unwrap_or(u32::MAX);
-    let messages = limit(options.window_messages).map_or(bytes, |count| count.min(bytes));
+    let bytes = to_permits(options.window_bytes);
+    let messages = to_permits(options.window_messages).min(bytes);
     let permits_min = bytes / messages;
-    let permits_max = bytes / messages * messages;
+    let permits_max = permits_min * messages;
     let shared = Arc::new(Shared {
         state: Mutex::new(State {
             window: Window::new(&options),
@@ -80,25 +87,37 @@ pub(super) fn spawn(connector: Connector, options: PublisherOptions) -> Arc<Shar
         wake_timer: Notify::new(),
         phase: watch::Sender::new(Phase::Connecting),
     });
-    tokio::spawn(Driver(Arc::clone(&shared)).run(connector));
+    let driver = Driver {
+        shared: Arc::clone(&shared),
+    };
+    tokio::spawn(driver.run(connector));
     shared
 }
 
+/// Clamps a limit to the number of permits that a semaphore can grant at once.
+fn to_permits(limit: usize) -> u32 {
+    u32::try_from(limit.clamp(1, Semaphore::MAX_PERMITS)).unwrap_or(u32::MAX)
+}
+
 impl Shared {
-    /// Waits for room, and puts an entry into the window or ends it.
+    /// Waits for room, and puts an entry into the window. The entry fails if it expires or the
+    /// publisher closes first.
     pub(super) async fn admit(&self, mut entry: Entry) {
         let bytes = u32::try_from(entry.bytes()).unwrap_or(u32::MAX);
         let permits = bytes.clamp(self.permits_min, self.permits_max);
         let mut permit = self.room.try_acquire_many(permits).ok();
         if permit.is_none() {
-            let room = self.room.acquire_many(permits);
-            let room = tokio::time::timeout_at(entry.deadline.into(), room).await;
+            let acquired =
+                tokio::time::timeout_at(entry.deadline.into(), self.room.acquire_many(permits))
+                    .await;
             // The room may come from earlier messages that expired at the same time.
-            permit = room
-                .ok()
-                .and_then(Result::ok)
-                .filter(|_| Instant::now() < entry.deadline);
+            if let Ok(Ok(acquired)) = acquired
+                && Instant::now() < entry.deadline
+            {
+                permit = Some(acquired);
+            }
         }
+
         let mut state = self.state.lock();
         if state.close_at.is_some() || self.room.is_closed() {
             let reason = state.stop_reason().text;
@@ -108,6 +127,8 @@ impl Shared {
             let reason = expiry_reason(state.blocked.as_deref(), state.error.as_ref());
             return state.window.fail(entry, Failure::Expired, None, reason);
         };
+
+        // `update` returns the permits after the entry has ended.
         permit.forget();
         entry.permits = permits;
         let was_empty = state.window.is_empty();
@@ -129,10 +150,12 @@ impl Shared {
         self.wake_timer.notify_one();
     }
 
-    pub(super) async fn phase(&self, is_wanted: impl Fn(Phase) -> bool) -> Phase {
+    pub(super) async fn wait_for_phase(&self, is_wanted: impl Fn(Phase) -> bool) -> Phase {
         let mut phases = self.phase.subscribe();
-        let phase = phases.wait_for(|phase| is_wanted(*phase)).await;
-        phase.map_or(Phase::Stopped, |phase| *phase)
+        match phases.wait_for(|phase| is_wanted(*phase)).await {
+            Ok(phase) => *phase,
+            Err(_) => Phase::Stopped,
+        }
     }
 
     pub(super) fn snapshot(&self) -> Snapshot {
@@ -146,7 +169,7 @@ impl Shared {
         }
     }
 
-    /// Changes the state, and then passes on the room that this has made.
+    /// Changes the state, and then releases the permits of the entries that have ended.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
         let result = change(&mut state);
@@ -162,22 +185,26 @@ impl Shared {
 
 impl State {
     pub(super) fn stop_reason(&self) -> Error {
-        let closed = || Error::new(ErrorKind::Closed, "the publisher is closed");
-        self.stop_reason.clone().unwrap_or_else(closed)
+        match &self.stop_reason {
+            Some(reason) => reason.clone(),
+            None => Error::new(ErrorKind::Closed, "the publisher is closed"),
+        }
     }
 
     fn set_blocked(&mut self, blocked: Option<&String>) {
         if self.blocked.as_ref() != blocked {
             self.blocked = blocked.cloned();
-            let event = |reason| Event::Blocked { reason };
-            self.window
-                .events
-                .emit(|| blocked.cloned().map_or(Event::Unblocked, event));
+            self.window.events.emit(|| match blocked {
+                Some(reason) => Event::Blocked {
+                    reason: reason.clone(),
+                },
+                None => Event::Unblocked,
+            });
         }
     }
 
     /// Applies the broker's input, and queues what can be sent.
-    fn exchange(&mut self, connection: &mut Connection) -> Result<(), Error> {
+    fn receive_and_send(&mut self, connection: &mut Connection) -> Result<(), Error> {
         let now = Instant::now();
         while let Some(incoming) = connection.receive()? {
             match incoming {
@@ -202,13 +229,17 @@ impl State {
                 }
             }
         }
+
         self.set_blocked(connection.blocked.as_ref());
         while self.blocked.is_none()
             && !connection.is_full()
             && let Some(entry) = self.window.next_to_send(connection.properties_bytes_max())
         {
-            let (method, properties) = entry.parts();
-            connection.send_content(method, properties, &entry.body);
+            connection.send_content(
+                entry.encoded_method(),
+                entry.encoded_properties(),
+                &entry.body,
+            );
         }
         Ok(())
     }
@@ -223,12 +254,15 @@ impl Driver {
         };
         // A broker that is blocked, or owes confirms, would not answer a close soon.
         let is_responsive = self.stop(failure);
-        if let Some(connection) = connection.filter(|_| is_responsive) {
+        if let Some(connection) = connection
+            && is_responsive
+        {
             let _ = connection.close().await;
         }
     }
 
-    /// Returns only if the first connection fails, or if an import must stop.
+    /// Serves one connection after another, and keeps the current one in `slot`. Returns only if
+    /// the first connection fails, or if an import must stop.
     async fn stay_connected(
         &self,
         connector: &mut Connector,
@@ -258,11 +292,12 @@ impl Driver {
         }
     }
 
-    /// Returns when the next channel may be opened. Fails if the publisher must stop.
+    /// Handles a channel that the broker has closed, and returns when the next one may be opened.
+    /// Fails if the publisher must stop.
     async fn lose_channel(&self, error: Error) -> Result<(), Error> {
-        let lacks_room =
-            error.reply_code == Some(NO_ROOM) && self.0.state.lock().window.has_pending_import();
-        let unknown = self.0.update(|state| {
+        let lacks_room = error.reply_code == Some(NO_ROOM)
+            && self.shared.state.lock().window.has_pending_import();
+        let unknown = self.shared.update(|state| {
             let unknown = if lacks_room {
                 state.error = Some(error.clone());
                 state.window.postpone()
@@ -277,7 +312,7 @@ impl Driver {
         });
         if lacks_room {
             // The deadline of a close could interrupt another attempt and leave its outcome unknown.
-            let is_closing = self.0.state.lock().close_at.is_some();
+            let is_closing = self.shared.state.lock().close_at.is_some();
             if (is_closing || error.text.starts_with(STREAM_FULL)) && unknown == 0 {
                 return Err(error);
             }
@@ -288,7 +323,10 @@ impl Driver {
 
     async fn serve(&self, connection: &mut Connection) -> Error {
         loop {
-            if let Err(error) = self.0.update(|state| state.exchange(connection)) {
+            if let Err(error) = self
+                .shared
+                .update(|state| state.receive_and_send(connection))
+            {
                 return error;
             }
             tokio::select! {
@@ -296,28 +334,29 @@ impl Driver {
                 result = connection.transfer() => if let Err(error) = result {
                     return error;
                 },
-                () = self.0.wake_sender.notified() => {}
+                () = self.shared.wake_sender.notified() => {}
             }
         }
     }
 
     fn report(&self, event: &Event) {
-        let mut state = self.0.state.lock();
+        let mut state = self.shared.state.lock();
         if let Event::ConnectFailed { error } = event {
             state.error = Some(error.clone());
         } else {
             state.error = None;
-            self.0.phase.send_replace(Phase::Connected);
+            self.shared.phase.send_replace(Phase::Connected);
         }
         state.window.events.emit(|| event.clone());
     }
 
     fn lose_connection(&self, error: &Error) {
-        // Frame, syntax, unexpected frame, not implemented and internal error.
-        let is_refusal = matches!(error.reply_code, Some(501 | 502 | 505 | 540 | 541));
-        self.0.update(|state| {
+        let is_refusal = error
+            .reply_code
+            .is_some_and(|code| REFUSAL_CODES.contains(&code));
+        self.shared.update(|state| {
             let unknown = state.window.lose_channel(is_refusal.then_some(error));
-            self.0.phase.send_replace(Phase::Connecting);
+            self.shared.phase.send_replace(Phase::Connecting);
             state.blocked = None;
             state.error = Some(error.clone().context("the connection was lost"));
             state.window.events.emit(|| Event::ConnectionLost {
@@ -327,15 +366,16 @@ impl Driver {
         });
     }
 
-    /// Returns when the publisher is closed and has nothing more to wait for.
+    /// Expires and retries messages, until the publisher is closed and has nothing more to wait
+    /// for.
     async fn run_timers(&self) {
         loop {
             let now = Instant::now();
-            let (is_empty, close_at) = self.0.update(|state| {
+            let (is_empty, close_at) = self.shared.update(|state| {
                 let reason = || expiry_reason(state.blocked.as_deref(), state.error.as_ref());
                 state.window.tick(now, reason);
                 if state.window.has_queued() {
-                    self.0.wake_sender.notify_one();
+                    self.shared.wake_sender.notify_one();
                 }
                 (state.window.is_empty(), state.close_at)
             });
@@ -343,7 +383,7 @@ impl Driver {
                 return;
             }
             tokio::select! {
-                () = self.0.wake_timer.notified() => {}
+                () = self.shared.wake_timer.notified() => {}
                 () = tokio::time::sleep(TICK), if !is_empty => {}
             }
         }
@@ -351,8 +391,8 @@ impl Driver {
 
     /// Ends the open messages. Returns whether there were none, and the connection is not blocked.
     fn stop(&self, failure: Option<Error>) -> bool {
-        let mut state = self.0.state.lock();
-        self.0.room.close();
+        let mut state = self.shared.state.lock();
+        self.shared.room.close();
         if state.stop_reason.is_none() {
             let reason = failure.unwrap_or_else(|| state.stop_reason());
             state.abandoned = state.window.open_messages();
@@ -366,7 +406,7 @@ impl Driver {
 impl Drop for Driver {
     fn drop(&mut self) {
         self.stop(None);
-        self.0.phase.send_replace(Phase::Stopped);
+        self.shared.phase.send_replace(Phase::Stopped);
     }
 }
 

@@ -16,32 +16,36 @@ use crate::{
     Error, Failure, Message, MessageState, OpenMessage, Properties, PublishError, ShortString,
 };
 
-/// Usually inline: memory that one thread allocates and another frees is slow.
+/// The encoded method and properties of a message. They are usually stored inline, because it is
+/// slow to allocate memory on one thread and free it on another.
 type Head = SmallVec<[u8; 128]>;
+
+/// The capacity that the encoding buffer keeps between messages.
+const SCRATCH_BYTES_MAX: usize = 4096;
 
 thread_local! {
     static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
 pub(super) struct Entry {
-    /// Its place in the order of publishing.
+    /// The message's place in the order of publishing.
     pub(super) number: u64,
-    /// Its sequence number in the last attempt.
+    /// The sequence number of the last attempt.
     pub(super) sequence: u64,
     pub(super) state: MessageState,
     pub(super) attempts: u32,
     pub(super) nacks: u32,
-    /// How often the broker closed a channel on which it was pending, for a cause still unknown.
+    /// How often the broker closed a channel, for an unknown cause, while the message was pending.
     pub(super) refusals: u8,
-    /// Whether it is sent alone, to find out if it is that cause.
+    /// Whether the message is sent alone, to find out whether it causes the refusals.
     pub(super) is_suspect: bool,
     pub(super) may_be_stored: bool,
-    /// Whether it is mandatory and has a BCC header.
+    /// Whether the message is mandatory and has a BCC header.
     pub(super) has_bcc: bool,
-    /// Whether it is a line of an export that `menzil publish` restores.
+    /// Whether the message is a line of an export that `menzil publish` restores.
     pub(super) is_import: bool,
     pub(super) deadline: Instant,
-    /// Its share of the window.
+    /// The message's share of the window.
     pub(super) permits: u32,
     /// The payload of `basic.publish`, followed by the properties.
     head: Head,
@@ -51,51 +55,58 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Takes the body of a valid message.
+    /// Encodes a message, and takes its body. If the message is invalid, it is left unchanged, and
+    /// `outcome` is returned with the error.
     pub(super) fn new(
         message: &mut Message,
         deadline: Instant,
         outcome: oneshot::Sender<Outcome>,
     ) -> Result<Self, (oneshot::Sender<Outcome>, Error)> {
-        match SCRATCH.with_borrow_mut(|scratch| encode(message, scratch)) {
-            Err(error) => Err((outcome, error)),
-            Ok((head, method_bytes)) => Ok(Self {
-                number: 0,
-                sequence: 0,
-                state: MessageState::Waiting,
-                attempts: 0,
-                nacks: 0,
-                refusals: 0,
-                is_suspect: false,
-                may_be_stored: false,
-                has_bcc: message.mandatory
-                    && message
-                        .properties
-                        .headers
-                        .as_ref()
-                        .is_some_and(|all| all.get("BCC").is_some()),
-                is_import: message.exchange == "amq.menzil.import",
-                deadline,
-                permits: 0,
-                head,
-                method_bytes,
-                body: std::mem::take(&mut message.body),
-                outcome,
-            }),
-        }
+        let (head, method_bytes) = match SCRATCH.with_borrow_mut(|scratch| encode(message, scratch))
+        {
+            Ok(encoded) => encoded,
+            Err(error) => return Err((outcome, error)),
+        };
+        Ok(Self {
+            number: 0,
+            sequence: 0,
+            state: MessageState::Waiting,
+            attempts: 0,
+            nacks: 0,
+            refusals: 0,
+            is_suspect: false,
+            may_be_stored: false,
+            has_bcc: message.mandatory
+                && message
+                    .properties
+                    .headers
+                    .as_ref()
+                    .is_some_and(|headers| headers.get("BCC").is_some()),
+            is_import: message.exchange == "amq.menzil.import",
+            deadline,
+            permits: 0,
+            head,
+            method_bytes,
+            body: std::mem::take(&mut message.body),
+            outcome,
+        })
     }
 
     pub(super) fn bytes(&self) -> usize {
         self.head.len() + self.body.len()
     }
 
-    /// The payload of the method, and the properties.
-    pub(super) fn parts(&self) -> (&[u8], &[u8]) {
-        self.head.split_at(self.method_bytes)
+    /// Returns the payload of the `basic.publish` frame.
+    pub(super) fn encoded_method(&self) -> &[u8] {
+        self.head.get(..self.method_bytes).unwrap_or_default()
+    }
+
+    pub(super) fn encoded_properties(&self) -> &[u8] {
+        self.head.get(self.method_bytes..).unwrap_or_default()
     }
 
     pub(super) fn method(&self) -> Option<BasicPublish<'_>> {
-        match Incoming::method(self.parts().0) {
+        match Incoming::method(self.encoded_method()) {
             Ok(Method::BasicPublish(method)) => Some(method),
             _ => None,
         }
@@ -124,7 +135,8 @@ impl Entry {
 
     /// Where the value of the import header is in `head`. The range is empty if there is none.
     fn import_header(&self) -> Range<usize> {
-        let properties = menzil_model::Properties::parse(self.parts().1).unwrap_or_default();
+        let properties =
+            menzil_model::Properties::parse(self.encoded_properties()).unwrap_or_default();
         let header = properties
             .header_fields()
             .find(|(name, _)| *name == b"x-menzil-import");
@@ -136,12 +148,12 @@ impl Entry {
     }
 
     pub(super) fn message_id(&self) -> Option<ShortString> {
-        let properties = menzil_model::Properties::parse(self.parts().1).ok()?;
+        let properties = menzil_model::Properties::parse(self.encoded_properties()).ok()?;
         properties.message_id.map(ShortString::from)
     }
 
     pub(super) fn properties(&self) -> Properties {
-        Properties::decode(&Bytes::copy_from_slice(self.parts().1)).unwrap_or_default()
+        Properties::decode(&Bytes::copy_from_slice(self.encoded_properties())).unwrap_or_default()
     }
 
     /// Whether a returned message can be this one, whatever its properties other than the ID.
@@ -155,24 +167,34 @@ impl Entry {
             && self.message_id() == returned.properties.message_id
     }
 
-    /// Whether a returned message has its properties. A broker removes the BCC header, and may
-    /// sort the headers, add some, and add a timestamp.
+    /// Whether a returned message has this entry's properties. A broker removes the BCC header, and
+    /// may sort the headers, add some, and add a timestamp.
     pub(super) fn has_properties(&self, returned: &Properties) -> bool {
         let mut sent = self.properties();
-        let headers =
-            std::mem::replace(&mut sent.headers, returned.headers.clone()).unwrap_or_default();
-        let found = returned.headers.clone().unwrap_or_default();
+        let sent_headers = sent.headers.take().unwrap_or_default();
+
+        // Compare the properties other than the headers and an added timestamp.
+        sent.headers.clone_from(&returned.headers);
         sent.timestamp = sent.timestamp.or(returned.timestamp);
-        let is_kept =
-            |field: (ShortString, _)| field.0 == "BCC" || found.fields().any(|one| one == field);
-        sent == *returned && (headers == found || headers.fields().all(is_kept))
+        if sent != *returned {
+            return false;
+        }
+
+        let returned_headers = returned.headers.clone().unwrap_or_default();
+        if sent_headers == returned_headers {
+            return true;
+        }
+        sent_headers
+            .fields()
+            .filter(|(name, _)| *name != "BCC")
+            .all(|field| returned_headers.fields().any(|other| other == field))
     }
 
-    /// Whether a BCC header may be all that tells the two apart.
-    pub(super) fn is_bcc_twin(&self, other: &Self) -> bool {
+    /// Whether the two entries may differ only in a BCC header.
+    pub(super) fn may_differ_only_in_bcc(&self, other: &Self) -> bool {
         (self.has_bcc || other.has_bcc)
             && self.body == other.body
-            && self.parts().0 == other.parts().0
+            && self.encoded_method() == other.encoded_method()
             && self.message_id() == other.message_id()
     }
 
@@ -205,10 +227,10 @@ impl Entry {
     }
 }
 
-/// Also returns the length of the method.
+/// Encodes the method and the properties. Returns them with the length of the method.
 fn encode(message: &Message, out: &mut Vec<u8>) -> Result<(Head, usize), Error> {
     out.clear();
-    out.shrink_to(4096);
+    out.shrink_to(SCRATCH_BYTES_MAX);
     let method = BasicPublish {
         ticket: 0,
         exchange: message.exchange.checked("the exchange name")?,

@@ -1,4 +1,4 @@
-//! How a publish ends.
+//! The outcome of a publish, and the future that yields it.
 
 use std::fmt;
 use std::pin::Pin;
@@ -33,7 +33,7 @@ pub struct Confirmed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PublishError {
-    /// How it ended.
+    /// The kind of failure.
     pub failure: Failure,
     /// The broker's reply code for a returned or refused message.
     pub reply_code: Option<u16>,
@@ -84,9 +84,9 @@ impl Future for Confirmation {
     type Output = Result<Confirmed, PublishError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let outcome = ready!(Pin::new(&mut self.receiver).poll(context));
+        let received = ready!(Pin::new(&mut self.receiver).poll(context));
         let message_id = self.message_id.take();
-        let outcome = outcome.unwrap_or_else(|_| {
+        let outcome = received.unwrap_or_else(|_| {
             let mut message = Message::new("", "", "");
             message.properties.message_id.clone_from(&message_id);
             let reason = "the publisher's task panicked".to_owned();

@@ -1,4 +1,4 @@
-//! What a publisher shows of its state.
+//! Snapshots and counters of a publisher's state.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use crate::{Error, ShortString};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Snapshot {
-    /// Whether it has a connection.
+    /// Whether the publisher has a connection.
     pub is_connected: bool,
     /// The broker's reason, while it blocks the connection.
     pub blocked: Option<String>,
@@ -52,9 +52,9 @@ pub struct Counts {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OpenMessage {
-    /// Its ID.
+    /// The message's ID.
     pub message_id: Option<ShortString>,
-    /// Its state.
+    /// The message's state.
     pub state: MessageState,
     /// The sequence number of its last attempt, if it has been sent.
     pub sequence: Option<u64>,
@@ -94,8 +94,8 @@ impl Snapshot {
     pub fn ids(&self, state: MessageState) -> impl Iterator<Item = &ShortString> {
         self.open
             .iter()
-            .filter(move |one| one.state == state)
-            .filter_map(|one| one.message_id.as_ref())
+            .filter(move |message| message.state == state)
+            .filter_map(|message| message.message_id.as_ref())
     }
 }
 

@@ -13,9 +13,9 @@
 //!
 //! A broker refuses a message by closing the channel, and does not say which message it was. The
 //! pending ones then become suspects, which are sent one at a time until one is refused again.
-//! To save round trips, suspects like one that was accepted are sent together: all of them after
-//! their first refusal, and in small groups after their second. So a refusal causes at most four
-//! copies of a good message.
+//! To save round trips, suspects that resemble an accepted message are sent together: all of them
+//! after their first refusal, and in small groups after their second. A refusal therefore causes at
+//! most four copies of a good message.
 //!
 //! A return has no sequence number, and is matched by its content. It lacks the BCC header, so two
 //! messages that may differ only in that header are never pending together.
@@ -39,7 +39,7 @@ const INTERNAL_ERROR: u16 = 541;
 pub(super) struct Window {
     /// The entries to send, by number.
     queued: VecDeque<Entry>,
-    /// By sequence number.
+    /// The entries that await a confirm, ordered by sequence number.
     pending: VecDeque<Entry>,
     /// Entries that got a nack, by the time of their retry.
     delayed: VecDeque<(Instant, Entry)>,
@@ -48,8 +48,8 @@ pub(super) struct Window {
     last_returned: u64,
     /// No suspect has a higher number.
     last_suspect: u64,
-    /// It restarts at 1 after a refusal and grows with every ack, so that a series of bad messages
-    /// does not resend the whole window for each.
+    /// The limit on pending entries. It restarts at 1 after a refusal and grows with every ack, so
+    /// that a series of bad messages does not resend the whole window for each.
     pending_max: usize,
     /// Whether an expired message may still cause a refusal on this channel.
     has_expired_pending: bool,
@@ -59,7 +59,7 @@ pub(super) struct Window {
     /// counts for each connection how much of a stream they fill.
     import_bytes_sent: u64,
     import_bytes_confirmed: u64,
-    /// No entry expires before it.
+    /// No entry expires before this time.
     next_deadline: Option<Instant>,
     retries: u32,
     retry_delay: Duration,
@@ -112,18 +112,11 @@ impl Window {
     /// Makes the next entry pending, if it may be sent now. The caller must send it.
     pub(super) fn next_to_send(&mut self, properties_bytes_max: usize) -> Option<&Entry> {
         loop {
-            let is_testing = self.pending.back().is_some_and(|one| one.is_suspect);
-            let mut entry = self.queued.pop_front_if(|next| {
-                let limit = match next.refusals {
-                    _ if is_testing || next.is_suspect => 1,
-                    0 | 1 => self.pending_max,
-                    _ => GROUP_MESSAGES,
-                };
-                let may_have_twin = next.has_bcc || self.has_bcc_pending;
-                self.pending.len() < limit
-                    && !(may_have_twin && self.pending.iter().any(|one| one.is_bcc_twin(next)))
-            })?;
-            if entry.parts().1.len() > properties_bytes_max {
+            if !self.may_send(self.queued.front()?) {
+                return None;
+            }
+            let mut entry = self.queued.pop_front()?;
+            if entry.encoded_properties().len() > properties_bytes_max {
                 let reason = format!(
                     "the properties have more than the {properties_bytes_max} bytes that fit into \
                      a frame: shorten the headers, or raise the broker's frame_max"
@@ -131,6 +124,7 @@ impl Window {
                 self.fail(entry, Failure::Refused, None, reason);
                 continue;
             }
+
             self.last_sequence += 1;
             if entry.attempts > 0 {
                 self.counts.republished += 1;
@@ -146,12 +140,35 @@ impl Window {
                 self.import_bytes_sent += entry.import_bytes();
             }
             self.has_bcc_pending =
-                entry.has_bcc || self.has_bcc_pending && !self.pending.is_empty();
+                entry.has_bcc || (self.has_bcc_pending && !self.pending.is_empty());
             entry.state = MessageState::Pending;
             entry.sequence = self.last_sequence;
             self.pending.push_back(entry);
             return self.pending.back();
         }
+    }
+
+    /// Whether `next` may be sent while the current entries are pending.
+    #[inline]
+    fn may_send(&self, next: &Entry) -> bool {
+        let is_suspect_pending = self.pending.back().is_some_and(|entry| entry.is_suspect);
+        let limit = if is_suspect_pending || next.is_suspect {
+            1
+        } else if next.refusals <= 1 {
+            self.pending_max
+        } else {
+            GROUP_MESSAGES
+        };
+        if self.pending.len() >= limit {
+            return false;
+        }
+        if !next.has_bcc && !self.has_bcc_pending {
+            return true;
+        }
+        !self
+            .pending
+            .iter()
+            .any(|entry| entry.may_differ_only_in_bcc(next))
     }
 
     /// Applies an ack or a nack. One for an entry that has ended is ignored.
@@ -166,13 +183,13 @@ impl Window {
             return Err(Error::protocol("a confirm names an unsent message"));
         }
         if multiple {
-            let is_covered = |one: &mut Entry| one.sequence <= sequence || sequence == 0;
+            let is_covered = |entry: &mut Entry| entry.sequence <= sequence || sequence == 0;
             while let Some(entry) = self.pending.pop_front_if(is_covered) {
                 self.answer(entry, is_ack, now);
             }
         } else if let Ok(index) = self
             .pending
-            .binary_search_by_key(&sequence, |one| one.sequence)
+            .binary_search_by_key(&sequence, |entry| entry.sequence)
             && let Some(entry) = self.pending.remove(index)
         {
             self.answer(entry, is_ack, now);
@@ -182,7 +199,7 @@ impl Window {
 
     fn answer(&mut self, mut entry: Entry, is_ack: bool, now: Instant) {
         self.pending_max = self.pending_max.saturating_add(1);
-        self.accept(&mut entry);
+        self.clear_suspicion(&mut entry);
         if is_ack {
             self.counts.confirmed += 1;
             if entry.is_import {
@@ -202,16 +219,20 @@ impl Window {
         }
     }
 
-    /// The broker has answered for an entry, so it is not the cause of a refusal. Nor, probably,
-    /// are messages to the same exchange that are no larger: they get another try in a batch.
-    fn accept(&mut self, entry: &mut Entry) {
+    /// Records that an entry is not the cause of a refusal, because the broker has answered for it.
+    /// Messages to the same exchange that are no larger are probably not the cause either, so they
+    /// get another try in a batch.
+    fn clear_suspicion(&mut self, entry: &mut Entry) {
         if entry.is_suspect && entry.refusals < REFUSALS_ALONE {
             let exchange = entry.exchange();
             for other in &mut self.queued {
-                other.is_suspect = other.is_suspect
-                    && (other.refusals >= REFUSALS_ALONE
-                        || other.body.len() > entry.body.len()
-                        || other.exchange() != exchange);
+                if other.is_suspect
+                    && other.refusals < REFUSALS_ALONE
+                    && other.body.len() <= entry.body.len()
+                    && other.exchange() == exchange
+                {
+                    other.is_suspect = false;
+                }
             }
         }
         entry.state = MessageState::Waiting;
@@ -219,42 +240,52 @@ impl Window {
         entry.refusals = 0;
     }
 
-    /// Applies `basic.return`, which has no sequence number. Returns come in the order of
-    /// publishing and before their confirms, so it is the first match after the last return.
+    /// Returns the indexes and entries of the pending messages that resemble a returned message.
+    /// Returns come in the order of publishing and before their confirms, so the search starts
+    /// after the last return.
+    fn return_candidates(&self, message: &Message) -> impl Iterator<Item = (usize, &Entry)> {
+        let start = self
+            .pending
+            .partition_point(|entry| entry.sequence <= self.last_returned);
+        let later = self.pending.iter().enumerate().skip(start);
+        let earlier = self.pending.iter().enumerate().take(start);
+        later
+            .chain(earlier)
+            .filter(move |(_, entry)| entry.resembles(message))
+    }
+
+    /// Applies `basic.return`, which has no sequence number, to the first entry that matches.
     pub(super) fn returned(
         &mut self,
         reply_code: u16,
         text: &[u8],
         message: &Message,
     ) -> Result<(), Error> {
-        let start = self
-            .pending
-            .partition_point(|one| one.sequence <= self.last_returned);
-        let candidates = || {
-            (start..)
-                .zip(self.pending.range(start..))
-                .chain((0..).zip(self.pending.range(..start)))
-                .filter(|(_, one)| one.resembles(message))
-        };
-        let exact = candidates().find(|(_, one)| one.has_properties(&message.properties));
+        let exact = self
+            .return_candidates(message)
+            .find(|(_, entry)| entry.has_properties(&message.properties));
         let is_doubtful = exact.is_none() && self.has_expired_pending;
         let index = exact
-            .or_else(|| candidates().next())
+            .or_else(|| self.return_candidates(message).next())
             .map(|(index, _)| index);
         let Some(mut entry) = index.and_then(|index| self.pending.remove(index)) else {
-            // If it were ignored, the ack that follows would report the message as routed.
-            let unmatched = || Error::protocol("a return matches no pending message");
-            return self.has_expired_pending.then_some(()).ok_or_else(unmatched);
+            if self.has_expired_pending {
+                return Ok(());
+            }
+            // If the return were ignored, the ack that follows would report the message as routed.
+            return Err(Error::protocol("a return matches no pending message"));
         };
+
         // The return may be that of a similar message that has expired.
         entry.may_be_stored |= is_doubtful;
         self.last_returned = entry.sequence;
         self.pending_max = self.pending_max.saturating_add(1);
-        self.accept(&mut entry);
+        self.clear_suspicion(&mut entry);
         self.events.emit(|| Event::Returned {
             message_id: entry.message_id(),
             reply_code,
         });
+
         let exchange = &message.exchange;
         let key = &message.routing_key;
         let reply = reply_text(reply_code, text);
@@ -267,14 +298,14 @@ impl Window {
         Ok(())
     }
 
-    /// The channel is gone. `refusal` is the broker's error if a message can have caused it.
-    /// Returns the number of entries that became unknown.
+    /// Requeues the pending entries after the loss of their channel, and returns how many of them
+    /// became unknown. `refusal` is the broker's error if a message can have caused it.
     pub(super) fn lose_channel(&mut self, refusal: Option<&Error>) -> usize {
-        let is_cause_known = refusal.is_some() && self.pending.len() == 1;
-        let is_cause_known = is_cause_known && !self.has_expired_pending;
+        let is_cause_known =
+            refusal.is_some() && self.pending.len() == 1 && !self.has_expired_pending;
         // An internal error can come after the message was stored.
         let is_dropped =
-            is_cause_known && refusal.is_some_and(|one| one.reply_code != Some(INTERNAL_ERROR));
+            is_cause_known && refusal.is_some_and(|error| error.reply_code != Some(INTERNAL_ERROR));
         let mut unknown = 0;
         while let Some(mut entry) = self.pending.pop_back() {
             if is_dropped {
@@ -307,11 +338,11 @@ impl Window {
     }
 
     pub(super) fn has_pending_import(&self) -> bool {
-        self.pending.iter().any(|one| one.is_import)
+        self.pending.iter().any(|entry| entry.is_import)
     }
 
-    /// The channel was closed because an import found no room. All entries keep their order, and the
-    /// first is sent alone next. Returns the number of entries that became unknown.
+    /// Handles a channel that was closed because an import found no room. All entries keep their
+    /// order, and the first is sent alone next. Returns the number of entries that became unknown.
     pub(super) fn postpone(&mut self) -> usize {
         let is_first_refused = self.pending.len() == 1 && !self.has_expired_pending;
         let unknown = self.lose_channel(None);
@@ -327,26 +358,33 @@ impl Window {
         if is_first_refused { 0 } else { unknown }
     }
 
-    /// Ends the entry that caused a refusal, which clears the other suspects. If its exchange is
-    /// missing, so is that of all entries that name the same one.
+    /// Fails the entry that caused a refusal, and clears the other suspects. If the exchange is
+    /// missing, all other entries for that exchange fail too.
     fn refuse(&mut self, entry: Entry, error: &Error) {
         let mut others = Vec::new();
         if error.reply_code == Some(NOT_FOUND) {
-            others = self.extract(|one| one.exchange() == entry.exchange());
+            others = self.extract(|other| other.exchange() == entry.exchange());
         }
-        for one in [entry].into_iter().chain(others) {
-            self.fail(one, Failure::Refused, error.reply_code, error.to_string());
+        self.fail(entry, Failure::Refused, error.reply_code, error.to_string());
+        for other in others {
+            self.fail(other, Failure::Refused, error.reply_code, error.to_string());
         }
         self.pending_max = 1;
         let last = std::mem::take(&mut self.last_suspect);
-        for other in self.queued.iter_mut().take_while(|one| one.number <= last) {
+        for other in self
+            .queued
+            .iter_mut()
+            .take_while(|other| other.number <= last)
+        {
             other.is_suspect = false;
             other.refusals = 0;
         }
     }
 
     fn requeue(&mut self, entry: Entry) {
-        let index = self.queued.partition_point(|one| one.number < entry.number);
+        let index = self
+            .queued
+            .partition_point(|other| other.number < entry.number);
         self.queued.insert(index, entry);
     }
 
@@ -356,11 +394,11 @@ impl Window {
             self.requeue(entry);
         }
         if self.next_deadline.is_some_and(|next| next <= now) {
-            for entry in self.extract(|one| one.deadline <= now) {
+            for entry in self.extract(|entry| entry.deadline <= now) {
                 self.has_expired_pending |= entry.state == MessageState::Pending;
                 self.fail(entry, Failure::Expired, None, reason());
             }
-            self.next_deadline = self.entries().map(|one| one.deadline).min();
+            self.next_deadline = self.entries().map(|entry| entry.deadline).min();
         }
     }
 
@@ -372,21 +410,30 @@ impl Window {
         self.events.close();
     }
 
-    pub(super) fn fail(&mut self, entry: Entry, failure: Failure, code: Option<u16>, why: String) {
-        *match failure {
-            Failure::Returned => &mut self.counts.returned,
-            Failure::Rejected => &mut self.counts.rejected,
-            Failure::Refused => &mut self.counts.refused,
-            Failure::Expired => &mut self.counts.expired,
-            Failure::Closed => &mut self.counts.closed,
-        } += 1;
+    pub(super) fn fail(
+        &mut self,
+        entry: Entry,
+        failure: Failure,
+        code: Option<u16>,
+        reason: String,
+    ) {
+        match failure {
+            Failure::Returned => self.counts.returned += 1,
+            Failure::Rejected => self.counts.rejected += 1,
+            Failure::Refused => self.counts.refused += 1,
+            Failure::Expired => self.counts.expired += 1,
+            Failure::Closed => self.counts.closed += 1,
+        }
         self.freed += entry.permits as usize;
-        entry.fail(failure, code, why);
+        entry.fail(failure, code, reason);
     }
 
     pub(super) fn counts(&self) -> Counts {
-        let is_unknown = |one: &&Entry| one.state == MessageState::Unknown;
-        let unknown = self.queued.iter().filter(is_unknown).count();
+        let unknown = self
+            .queued
+            .iter()
+            .filter(|entry| entry.state == MessageState::Unknown)
+            .count();
         Counts {
             waiting: (self.queued.len() - unknown + self.delayed.len()) as u64,
             pending: self.pending.len() as u64,
@@ -397,7 +444,7 @@ impl Window {
 
     pub(super) fn open_messages(&self) -> Vec<OpenMessage> {
         let mut entries: Vec<_> = self.entries().collect();
-        entries.sort_by_key(|one| one.number);
+        entries.sort_by_key(|entry| entry.number);
         entries.into_iter().map(Entry::describe).collect()
     }
 
@@ -406,11 +453,14 @@ impl Window {
         self.pending.iter().chain(delayed).chain(&self.queued)
     }
 
+    /// Removes the wanted entries from all lists, and returns them.
     fn extract(&mut self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<Entry> {
-        let (delayed, kept): (VecDeque<_>, _) =
-            self.delayed.drain(..).partition(|(_, one)| is_wanted(one));
+        let (delayed, kept): (VecDeque<_>, _) = self
+            .delayed
+            .drain(..)
+            .partition(|(_, entry)| is_wanted(entry));
         self.delayed = kept;
-        let mut found: Vec<_> = delayed.into_iter().map(|(_, one)| one).collect();
+        let mut found: Vec<_> = delayed.into_iter().map(|(_, entry)| entry).collect();
         for list in [&mut self.pending, &mut self.queued] {
             let (wanted, kept): (VecDeque<_>, _) = list.drain(..).partition(&is_wanted);
             *list = kept;

@@ -55,8 +55,8 @@ impl Delivery {
         self.acknowledger.is_stale()
     }
 
-    /// Without a decision, the message then returns when the channel ends instead of when it is
-    /// dropped, which would count toward a delivery limit.
+    /// Keeps the message unacknowledged if the delivery is dropped, so that it returns to its queue
+    /// when the channel ends. Requeueing it at once would count toward a delivery limit.
     #[doc(hidden)]
     pub fn hold_until_close(&mut self) {
         self.acknowledger.requeues_on_drop = false;
@@ -92,7 +92,9 @@ impl Acknowledger {
     /// Waits until the delivery is stale.
     pub async fn stale(&self) {
         let mut generations = self.shared.generations.subscribe();
-        let _ = generations.wait_for(|now| *now != self.generation).await;
+        let _ = generations
+            .wait_for(|current| *current != self.generation)
+            .await;
     }
 
     fn settle(&mut self, settlement: Settlement) -> Result<(), Error> {
@@ -111,7 +113,8 @@ impl Drop for Acknowledger {
 
 impl fmt::Debug for Acknowledger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut fields = f.debug_struct("Acknowledger");
-        fields.field("tag", &self.tag).finish_non_exhaustive()
+        f.debug_struct("Acknowledger")
+            .field("tag", &self.tag)
+            .finish_non_exhaustive()
     }
 }

@@ -19,7 +19,8 @@ use crate::connector::Connector;
 use crate::event::Subscribers;
 use crate::{Acknowledger, Delivery, Error, ErrorKind, Event, Message, SubscriptionOptions};
 
-/// A channel that is closed sooner is replaced together with its connection, which has a backoff.
+/// If a channel is closed within this time, its connection is replaced too, so that the reconnect
+/// backoff applies.
 const CHANNEL_LIFE_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -66,8 +67,17 @@ struct Buffered {
     message: Box<Message>,
 }
 
-/// The task's reference, which stops the subscription when it is dropped.
-struct Driver(Arc<Shared>);
+/// The subscription's task. Dropping it stops the subscription.
+struct Driver {
+    shared: Arc<Shared>,
+}
+
+/// A connection on which the consumer has started.
+struct Subscribed<'a> {
+    connection: Connection,
+    flow: Flow<'a>,
+    is_stream: bool,
+}
 
 pub(super) fn spawn(connector: Connector, options: SubscriptionOptions) -> Arc<Shared> {
     let shared = Arc::new(Shared::default());
@@ -75,7 +85,10 @@ pub(super) fn spawn(connector: Connector, options: SubscriptionOptions) -> Arc<S
     shared.state.lock().position = options
         .on_stream_gap
         .map(|on_gap| Position::new(options.arguments.get(OFFSET), on_gap));
-    tokio::spawn(Driver(Arc::clone(&shared)).run(connector, options));
+    let driver = Driver {
+        shared: Arc::clone(&shared),
+    };
+    tokio::spawn(driver.run(connector, options));
     shared
 }
 
@@ -91,9 +104,14 @@ impl Shared {
         }
     }
 
-    pub(super) fn settle(&self, generation: u64, tag: u64, how: Settlement) -> Result<(), Error> {
+    pub(super) fn settle(
+        &self,
+        generation: u64,
+        tag: u64,
+        settlement: Settlement,
+    ) -> Result<(), Error> {
         let mut state = self.state.lock();
-        if how != Settlement::Requeue {
+        if settlement != Settlement::Requeue {
             state.unverified = state.unverified.max(Some(generation));
         }
         if generation != state.generation {
@@ -101,7 +119,7 @@ impl Shared {
             return Err(Error::new(ErrorKind::Stale, text));
         }
         state.unsettled -= 1;
-        state.settlements.push_back((tag, how));
+        state.settlements.push_back((tag, settlement));
         let is_first = state.settlements.len() == 1;
         drop(state);
         if is_first {
@@ -121,6 +139,7 @@ impl Shared {
 }
 
 impl State {
+    /// Takes the next buffered delivery for the application, unless the limit is reached.
     pub(super) fn take(&mut self, shared: &Arc<Shared>) -> Option<Delivery> {
         if self.remaining == Some(0) {
             return None;
@@ -133,7 +152,8 @@ impl State {
         self.unsettled += 1;
         if let Some(position) = &mut self.position {
             // RabbitMQ also gives offsets to records that are not messages.
-            position.on_taken(&next.message, self.is_menzil);
+            let has_consecutive_offsets = self.is_menzil;
+            position.on_taken(&next.message, has_consecutive_offsets);
         }
         Some(Delivery {
             message: *next.message,
@@ -175,8 +195,10 @@ impl State {
     }
 
     pub(super) fn stop_reason(&self) -> Error {
-        let closed = || Error::new(ErrorKind::Closed, "the subscription is closed");
-        self.failure.clone().unwrap_or_else(closed)
+        match &self.failure {
+            Some(error) => error.clone(),
+            None => Error::new(ErrorKind::Closed, "the subscription is closed"),
+        }
     }
 
     pub(super) fn close_result(&self) -> Result<(), Error> {
@@ -193,11 +215,11 @@ impl Driver {
         let mut slot = None;
         tokio::select! {
             Err(error) = self.stay_connected(&mut connector, &options, &mut slot) => {
-                self.0.state.lock().failure = Some(error);
+                self.shared.state.lock().failure = Some(error);
             }
-            () = self.0.close.notified() => {}
+            () = self.shared.close.notified() => {}
         }
-        if let Some(position) = &mut self.0.state.lock().position {
+        if let Some(position) = &mut self.shared.state.lock().position {
             position.on_close();
         }
         if let Some((connection, flow)) = slot {
@@ -205,7 +227,8 @@ impl Driver {
         }
     }
 
-    /// Returns only if the first connection fails. `slot` holds the connection while it is served.
+    /// Subscribes again after each loss, and keeps the connection that is being served in `slot`.
+    /// Returns only if the first connection fails.
     async fn stay_connected<'a>(
         &self,
         connector: &mut Connector,
@@ -214,63 +237,104 @@ impl Driver {
     ) -> Result<(), Error> {
         let mut reusable: Option<Connection> = None;
         loop {
-            let remaining = self.0.state.lock().remaining;
-            let start = self.0.state.lock().position.as_ref().map(Position::start);
-            let must_be_stream = start.is_some() && options.arguments.get(OFFSET).is_some();
-            let may_be_stream = start.is_some() && remaining != Some(0);
-            let mut resumed = options.clone();
-            if let Some(start) = start {
-                resumed.arguments.insert(OFFSET, start);
-                resumed.arguments.insert(STREAM_ID, true);
-            }
-            let for_stream = Flow::for_stream(&resumed, b"")?.requests();
-            let for_queue = Flow::new(options, remaining)?.requests();
-            let requests = if must_be_stream {
-                &for_stream
-            } else {
-                &for_queue
+            let Some(Subscribed {
+                connection,
+                flow,
+                is_stream,
+            }) = self.subscribe(connector, options, reusable.take()).await?
+            else {
+                continue;
             };
-            let probe = (may_be_stream && !must_be_stream).then_some(for_stream.as_slice());
-            let (connection, is_accepted) = if let Some(mut connection) = reusable.take() {
-                let topology = &connector.options.topology;
-                match connection
-                    .open_channel_with_probe(topology, probe, requests)
-                    .await
-                {
-                    Ok(is_accepted) => (connection, is_accepted),
-                    Err(error) => {
-                        self.report(&Event::ConnectFailed { error });
-                        continue;
-                    }
-                }
-            } else {
-                let report = |event| self.report(&event);
-                connector
-                    .connect_with_probe(probe, requests, report)
-                    .await?
-            };
-            let is_stream = must_be_stream || is_accepted;
-            let flow = if is_stream {
-                Flow::for_stream(options, &connection.consumer_tag)?
-            } else {
-                Flow::new(options, remaining)?
-            };
-            let subscribed = self.0.state.lock().on_subscribed(&connection, is_stream);
-            self.0.wake_application.notify_waiters();
+            let checked = self
+                .shared
+                .state
+                .lock()
+                .on_subscribed(&connection, is_stream);
+            self.shared.wake_application.notify_waiters();
+
             let opened_at = Instant::now();
             let (connection, flow) = slot.insert((connection, flow));
-            let error = match subscribed {
+            let error = match checked {
                 Ok(()) => self.serve(connection, flow).await,
                 Err(error) => error,
             };
             self.lose_channel(&error);
-            // An exclusive queue lives only as long as its connection.
-            let is_reusable =
-                error.kind == ErrorKind::ChannelClosed && opened_at.elapsed() > CHANNEL_LIFE_MIN;
-            reusable = slot.take().filter(|_| is_reusable).map(|both| both.0);
+
+            // Keep the connection if possible, because its exclusive queues end with it.
+            if error.kind == ErrorKind::ChannelClosed && opened_at.elapsed() > CHANNEL_LIFE_MIN {
+                reusable = slot.take().map(|(connection, _)| connection);
+            } else {
+                *slot = None;
+            }
         }
     }
 
+    /// Starts the consumer on the `reusable` connection, or on a new one if there is none. Returns
+    /// `None` if the reusable connection fails.
+    async fn subscribe<'a>(
+        &self,
+        connector: &mut Connector,
+        options: &'a SubscriptionOptions,
+        reusable: Option<Connection>,
+    ) -> Result<Option<Subscribed<'a>>, Error> {
+        let remaining = self.shared.state.lock().remaining;
+        let start = self
+            .shared
+            .state
+            .lock()
+            .position
+            .as_ref()
+            .map(Position::start);
+        let must_be_stream = start.is_some() && options.arguments.get(OFFSET).is_some();
+        let may_be_stream = start.is_some() && remaining != Some(0);
+        let mut stream_options = options.clone();
+        if let Some(start) = start {
+            stream_options.arguments.insert(OFFSET, start);
+            stream_options.arguments.insert(STREAM_ID, true);
+        }
+
+        let for_stream = Flow::for_stream(&stream_options, b"")?.requests();
+        let for_queue = Flow::new(options, remaining)?.requests();
+        let requests = if must_be_stream {
+            &for_stream
+        } else {
+            &for_queue
+        };
+        // If the type of the queue is unknown, first try the requests that only a stream accepts.
+        let probe = (may_be_stream && !must_be_stream).then_some(for_stream.as_slice());
+        let (connection, is_accepted) = if let Some(mut connection) = reusable {
+            let topology = &connector.options.topology;
+            match connection
+                .open_channel_with_probe(topology, probe, requests)
+                .await
+            {
+                Ok(is_accepted) => (connection, is_accepted),
+                Err(error) => {
+                    self.report(&Event::ConnectFailed { error });
+                    return Ok(None);
+                }
+            }
+        } else {
+            let report = |event| self.report(&event);
+            connector
+                .connect_with_probe(probe, requests, report)
+                .await?
+        };
+
+        let is_stream = must_be_stream || is_accepted;
+        let flow = if is_stream {
+            Flow::for_stream(options, &connection.consumer_tag)?
+        } else {
+            Flow::new(options, remaining)?
+        };
+        Ok(Some(Subscribed {
+            connection,
+            flow,
+            is_stream,
+        }))
+    }
+
+    /// Buffers deliveries and sends settlements until the channel ends. Returns the cause.
     async fn serve(&self, connection: &mut Connection, flow: &mut Flow<'_>) -> Error {
         let mut arrived = VecDeque::new();
         loop {
@@ -279,7 +343,7 @@ impl Driver {
             }
             let has_arrived = !arrived.is_empty();
             {
-                let mut state = self.0.state.lock();
+                let mut state = self.shared.state.lock();
                 if let Err(error) = state.skip_repeat(&mut arrived) {
                     return error;
                 }
@@ -287,31 +351,34 @@ impl Driver {
                 flow.send(&mut state.settlements, connection);
             }
             if has_arrived {
-                self.0.wake_application.notify_waiters();
+                self.shared.wake_application.notify_waiters();
             }
+
             let deadline = flow.deadline();
             let timer = async {
-                tokio::time::sleep_until(deadline?).await;
-                Some(())
+                match deadline {
+                    Some(deadline) => tokio::time::sleep_until(deadline).await,
+                    None => std::future::pending().await,
+                }
             };
             tokio::select! {
                 biased;
                 result = connection.transfer() => if let Err(error) = result {
                     return error;
                 },
-                () = self.0.wake_driver.notified() => {}
-                Some(()) = timer => {}
+                () = self.shared.wake_driver.notified() => {}
+                () = timer => {}
             }
         }
     }
 
     fn report(&self, event: &Event) {
-        self.0.state.lock().events.emit(|| event.clone());
+        self.shared.state.lock().events.emit(|| event.clone());
     }
 
     fn lose_channel(&self, error: &Error) {
-        let mut state = self.0.state.lock();
-        let unknown = self.0.end_channel(&mut state);
+        let mut state = self.shared.state.lock();
+        let unknown = self.shared.end_channel(&mut state);
         state.phase = Phase::Connecting;
         state.last_loss = Some(error.clone());
         state.events.emit(|| {
@@ -326,14 +393,15 @@ impl Driver {
 
     async fn disconnect(&self, mut connection: Connection, mut flow: Flow<'_>) {
         let (generation, mut settlements) = {
-            let mut state = self.0.state.lock();
-            let taken = (state.generation, std::mem::take(&mut state.settlements));
-            self.0.end_channel(&mut state);
-            taken
+            let mut state = self.shared.state.lock();
+            let generation = state.generation;
+            let settlements = std::mem::take(&mut state.settlements);
+            self.shared.end_channel(&mut state);
+            (generation, settlements)
         };
         let close = async {
             flow.send(&mut settlements, &mut connection);
-            // Some wait while the consumer is replaced. They too must precede the cancellation.
+            // Settlements wait while the consumer is replaced, but must precede the cancellation.
             while !settlements.is_empty() {
                 flush(&mut connection, &mut flow).await?;
                 flow.send(&mut settlements, &mut connection);
@@ -346,7 +414,7 @@ impl Driver {
             connection.close().await
         };
         let result = within(CLOSE_TIMEOUT, close).await;
-        let mut state = self.0.state.lock();
+        let mut state = self.shared.state.lock();
         match result {
             Ok(()) if state.unverified == Some(generation) => state.unverified = None,
             Ok(()) => {}
@@ -357,11 +425,11 @@ impl Driver {
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        let mut state = self.0.state.lock();
-        self.0.end_channel(&mut state);
+        let mut state = self.shared.state.lock();
+        self.shared.end_channel(&mut state);
         state.phase = Phase::Stopped;
         state.events.close();
-        self.0.wake_application.notify_waiters();
+        self.shared.wake_application.notify_waiters();
     }
 }
 

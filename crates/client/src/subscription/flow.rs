@@ -1,4 +1,4 @@
-//! The consumers of one channel, and when settlements may be sent.
+//! Flow control for a subscription: the consumers of one channel, and when settlements may be sent.
 //!
 //! Every settlement lets the broker send another message, and a consumer's prefetch cannot change.
 //! To stop at an exact number, the `bulk` consumer gets credit for all messages but the last. It is
@@ -36,6 +36,7 @@ pub(super) struct Flow<'a> {
     arguments: &'a [u8],
     stage: Stage,
     prefetch: u16,
+    /// The maximum number of messages to receive on this channel.
     quota: u64,
     /// How many messages `bulk` may have been sent.
     credit: u64,
@@ -82,8 +83,8 @@ impl<'a> Flow<'a> {
         })
     }
 
-    /// Deliveries beyond a limit do not change a stream, so it needs no quota. The tag is empty
-    /// until the broker has generated it.
+    /// Creates the flow control for a stream, which needs no quota, because extra deliveries do not
+    /// change a stream. The consumer tag is empty until the broker has generated it.
     pub(super) fn for_stream(options: &'a SubscriptionOptions, tag: &[u8]) -> Result<Self, Error> {
         Ok(Self {
             stream_tag: Some(tag.to_vec()),
@@ -162,14 +163,17 @@ impl<'a> Flow<'a> {
         }
     }
 
-    /// Returns whether one more settlement may be sent now.
+    /// Replaces or cancels the consumer if the quota requires it. Returns whether one more
+    /// settlement may be sent now.
     fn prepare_settlement(&mut self, tag: u64, connection: &mut Connection) -> bool {
         if self.stage == Stage::Bulk && self.credit + 1 >= self.quota {
             self.stage = Stage::Draining(Instant::now() + DRAIN_TIMEOUT);
         }
         match self.stage {
             Stage::Bulk => self.credit += 1,
-            Stage::Draining(at) if self.received >= self.credit || at <= Instant::now() => {
+            Stage::Draining(deadline)
+                if self.received >= self.credit || deadline <= Instant::now() =>
+            {
                 self.stage = Stage::Switching;
                 for request in self.requests() {
                     connection.send(&request);
@@ -189,11 +193,12 @@ impl<'a> Flow<'a> {
 
     /// Stops deliveries.
     pub(super) fn cancel(&mut self, connection: &mut Connection) {
-        let tag = match std::mem::replace(&mut self.stage, Stage::Cancelled) {
+        let tag = match self.stage {
             Stage::Bulk | Stage::Draining(_) => BULK,
             Stage::Switching | Stage::Tail => TAIL,
             Stage::Cancelled => return,
         };
+        self.stage = Stage::Cancelled;
         connection.send(&cancel(self.stream_tag.as_deref().unwrap_or(tag)));
     }
 }

@@ -1,10 +1,11 @@
 //! The position of a subscription in a stream.
 //!
 //! Menzil states the stream's identity, the consumer's start and the stream's end in the consumer
-//! tag. A new consumer also starts at the last message that the application took, not after it.
-//! Comparing that message detects a restored stream, and is the only check on other brokers.
+//! tag. A new consumer starts at the last message that the application took, not after it, so that
+//! message arrives again as the *repeat*. Comparing the repeat with the original detects a restored
+//! stream, and is the only check on other brokers.
 //!
-//! Invariant: the only message that is withheld from the application is that repeat.
+//! Invariant: the repeat is the only message that is withheld from the application.
 
 use std::fmt;
 
@@ -24,7 +25,7 @@ pub(super) struct Position {
     on_gap: fn(&dyn fmt::Display),
 }
 
-/// What is known of one stream.
+/// The subscription's progress in one stream.
 #[derive(Default)]
 struct Progress {
     stream_id: Option<u64>,
@@ -33,12 +34,14 @@ struct Progress {
     /// The offset that the application must take next.
     next_offset: Option<i64>,
     last: Option<Taken>,
-    /// Set from a reconnect until a message arrives.
+    /// Whether the next message may be the repeat. This is set from a reconnect until a message
+    /// arrives.
     awaits_repeat: bool,
     /// Whether only the repeat can show that the stream is the same.
     needs_repeat: bool,
 }
 
+/// A message that the application has taken.
 struct Taken {
     offset: i64,
     message: Message,
@@ -52,6 +55,7 @@ struct PositionTag {
     end: i64,
 }
 
+/// A reason why the application may have missed messages.
 #[derive(Clone, Copy)]
 enum Gap {
     Offsets { first: i64, last: i64 },
@@ -79,7 +83,8 @@ impl Position {
         }
     }
 
-    /// The consumer reads a queue. A stream that replaces the queue is read from its start.
+    /// Records that the consumer reads a queue. A stream that later replaces the queue is read from
+    /// its start.
     pub(super) fn on_queue_consumer(&mut self) {
         if self.is_stream {
             self.report(Gap::Replaced);
@@ -87,9 +92,11 @@ impl Position {
         self.rewind();
     }
 
-    /// The consumer reads a stream. An error ends it.
+    /// Records that the consumer reads a stream. Fails if the stream was replaced or restored, and
+    /// the consumer must then start again.
     pub(super) fn on_stream_consumer(&mut self, consumer_tag: &[u8]) -> Result<(), Error> {
-        let is_resumed = std::mem::replace(&mut self.is_stream, true);
+        let is_resumed = self.is_stream;
+        self.is_stream = true;
         let mut is_identified = false;
         if let Some(tag) = PositionTag::parse(consumer_tag) {
             let known = self.progress.stream_id.replace(tag.stream_id);
@@ -100,6 +107,7 @@ impl Position {
             self.progress.end = tag.end;
             self.skip_to(tag.start);
         }
+
         self.progress.awaits_repeat = self.progress.last.is_some();
         if is_resumed && !is_identified {
             if self.progress.awaits_repeat {
@@ -115,7 +123,10 @@ impl Position {
     pub(super) fn is_repeat(&mut self, message: &Message) -> Result<bool, Error> {
         let awaits_repeat = std::mem::take(&mut self.progress.awaits_repeat);
         let needs_repeat = std::mem::take(&mut self.progress.needs_repeat);
-        let (true, Some(last)) = (awaits_repeat, &self.progress.last) else {
+        if !awaits_repeat {
+            return Ok(false);
+        }
+        let Some(last) = &self.progress.last else {
             return Ok(false);
         };
         match offset_of(message) {
@@ -137,9 +148,11 @@ impl Position {
             if has_consecutive_offsets {
                 self.skip_to(offset);
             }
-            let message = message.clone();
             let next = offset.saturating_add(1);
-            self.progress.last = Some(Taken { offset, message });
+            self.progress.last = Some(Taken {
+                offset,
+                message: message.clone(),
+            });
             self.progress.next_offset = Some(next);
             self.progress.end = self.progress.end.max(next);
         }
@@ -156,11 +169,14 @@ impl Position {
         let first = *self.progress.next_offset.get_or_insert(offset);
         if first < offset {
             self.progress.next_offset = Some(offset);
-            let last = offset - 1;
-            self.report(Gap::Offsets { first, last });
+            self.report(Gap::Offsets {
+                first,
+                last: offset - 1,
+            });
         }
     }
 
+    /// Reports a replaced stream, and returns the error that ends the current consumer.
     fn restart(&mut self) -> Error {
         self.report(Gap::Replaced);
         self.rewind();
@@ -213,11 +229,12 @@ impl fmt::Display for Gap {
     }
 }
 
-/// Headers are left out, because the broker adds some, which an upgrade can change.
-fn is_same(one: &Message, other: &Message) -> bool {
-    one.body == other.body
-        && one.properties.message_id == other.properties.message_id
-        && one.properties.timestamp == other.properties.timestamp
+/// Whether two deliveries are the same message. Headers are not compared, because the broker adds
+/// some, which an upgrade can change.
+fn is_same(message: &Message, other: &Message) -> bool {
+    message.body == other.body
+        && message.properties.message_id == other.properties.message_id
+        && message.properties.timestamp == other.properties.timestamp
 }
 
 fn offset_of(message: &Message) -> Option<i64> {

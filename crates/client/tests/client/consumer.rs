@@ -230,7 +230,7 @@ async fn stop_waits_for_handlers_and_returns_the_rest() {
     soon(running[0].1.closed()).await;
     let subscription = subscribe(&options, "q").await;
     let both = [next(&subscription).await, next(&subscription).await];
-    assert!(both.iter().all(|one| one.redelivered));
+    assert!(both.iter().all(|delivery| delivery.redelivered));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -246,7 +246,10 @@ async fn a_reconnect_keeps_the_concurrency_limit_and_ends_stale_retries() {
     let second = calls.any().await.1;
     broker.kill();
     broker.start();
-    event(&mut events, |one| matches!(one, Event::Connected { .. })).await;
+    event(&mut events, |event| {
+        matches!(event, Event::Connected { .. })
+    })
+    .await;
     publish(&options, numbered("q", 2..20)).await;
     assert!(calls.0.is_empty());
     // Neither is retried or dead-lettered: the broker has delivered them again.

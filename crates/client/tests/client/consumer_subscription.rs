@@ -201,7 +201,10 @@ async fn a_deleted_queue_is_declared_again() {
     broker.api("DELETE", "queues/%2F/q", &Value::Null);
     let lost = soon(events.recv()).await.unwrap();
     assert!(matches!(lost, Event::ChannelLost { error, .. } if error.kind == ErrorKind::Cancelled));
-    event(&mut events, |one| matches!(one, Event::Connected { .. })).await;
+    event(&mut events, |event| {
+        matches!(event, Event::Connected { .. })
+    })
+    .await;
     publish(&broker.options(), numbered("q", 0..1)).await;
     ack_new(&subscription, 0..1).await;
 }

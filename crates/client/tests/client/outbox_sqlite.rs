@@ -70,7 +70,7 @@ async fn rows_survive_a_crash_with_their_ids_and_order() {
     let messages = broker.drain("orders");
     let found = messages
         .iter()
-        .map(|one| one["properties"]["message_id"].as_str().unwrap());
+        .map(|message| message["properties"]["message_id"].as_str().unwrap());
     assert_eq!(found.collect::<Vec<_>>(), ids);
     assert_eq!(outbox.counts().await.unwrap().waiting, 0);
 }

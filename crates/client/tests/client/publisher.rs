@@ -66,7 +66,7 @@ async fn attempts(sent: Vec<Confirmation>) -> Vec<u32> {
     let outcomes = soon(join_all(sent)).await;
     outcomes
         .into_iter()
-        .map(|one| one.unwrap().attempts)
+        .map(|outcome| outcome.unwrap().attempts)
         .collect()
 }
 

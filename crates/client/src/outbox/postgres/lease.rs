@@ -1,4 +1,4 @@
-//! How relays share a PostgreSQL outbox.
+//! Leases, through which several relays share a PostgreSQL outbox.
 //!
 //! The head of a key is its lowest row that has not failed. A relay leases heads, and rows without
 //! a key, by moving their `available_at` into the future. It stops sending them halfway through
@@ -45,6 +45,7 @@ pub(super) struct Leases {
     round_end: Option<String>,
 }
 
+/// The result of leasing a batch.
 #[derive(Default)]
 struct Claim {
     row_ids: Vec<i64>,
@@ -73,7 +74,8 @@ impl Leases {
         }
     }
 
-    /// Connects if necessary. The connection is kept only after a success.
+    /// Runs a statement, after connecting if necessary. The connection is kept only after a
+    /// success.
     async fn query<T: Send>(
         &mut self,
         sql: &str,
@@ -91,11 +93,12 @@ impl Leases {
             self.connection = Some(connection);
             Ok(rows)
         };
-        let result = tokio::time::timeout(limit, attempt).await;
-        result.unwrap_or_else(|_| {
-            let text = format!("PostgreSQL did not answer within {limit:?}");
-            Err(self.outbox.error(ErrorKind::Database, &text))
-        })
+        tokio::time::timeout(limit, attempt)
+            .await
+            .unwrap_or_else(|_| {
+                let text = format!("PostgreSQL did not answer within {limit:?}");
+                Err(self.outbox.error(ErrorKind::Database, &text))
+            })
     }
 
     async fn lease_rows(&mut self) -> Result<Claim, Error> {
@@ -104,19 +107,21 @@ impl Leases {
         let lease = self.lease;
         let key = self.next_key.clone();
         let parameters: &Parameters<'_> = &[(&key, Type::TEXT), (&lease, Type::INT8)];
-        let claims = self.query(&sql, parameters, |row| {
-            Ok(Claim {
-                row_ids: row.try_get(0)?,
-                page_end: row.try_get(1)?,
-                highest_key: row.try_get(2)?,
-                has_keyless_rows: row.try_get(3)?,
+        let mut claims = self
+            .query(&sql, parameters, |row| {
+                Ok(Claim {
+                    row_ids: row.try_get(0)?,
+                    page_end: row.try_get(1)?,
+                    highest_key: row.try_get(2)?,
+                    has_keyless_rows: row.try_get(3)?,
+                })
             })
-        });
-        Ok(claims.await?.pop().unwrap_or_default())
+            .await?;
+        Ok(claims.pop().unwrap_or_default())
     }
 
-    /// It is a statement of its own, so that a relay that freezes while it receives the bodies
-    /// holds no row locks.
+    /// Reads the leased rows. This is a separate statement, so that a relay that freezes while it
+    /// receives the bodies holds no row locks.
     async fn read_rows(&mut self, row_ids: &[i64]) -> Result<Vec<(Label, Stored)>, Error> {
         if row_ids.is_empty() {
             return Ok(Vec::new());
@@ -127,7 +132,7 @@ impl Leases {
             self.outbox.table
         );
         let parameters: &Parameters<'_> = &[(&row_ids, Type::INT8_ARRAY)];
-        let rows = self.query(&sql, parameters, |row| {
+        self.query(&sql, parameters, |row| {
             let stored = Stored {
                 exchange: row.try_get(3)?,
                 routing_key: row.try_get(4)?,
@@ -136,20 +141,23 @@ impl Leases {
                 body: row.try_get::<_, Vec<u8>>(7)?.into(),
             };
             Ok((label(row)?, stored))
-        });
-        rows.await
+        })
+        .await
     }
 
-    fn turn_page(&mut self, page_end: Option<String>, highest_key: Option<String>) {
+    /// Advances to the next page of keys, or starts a new round after the last page.
+    fn advance_page(&mut self, page_end: Option<String>, highest_key: Option<String>) {
         let round_end = self.round_end.take().or(highest_key);
-        self.next_key = match page_end {
-            // Keys have no NUL, so this is the next possible one.
-            Some(key) if Some(&key) < round_end.as_ref() => {
-                self.round_end = round_end;
-                key + "\u{1}"
-            }
-            _ => String::new(),
-        };
+        if let Some(page_end) = page_end
+            && let Some(round_end) = round_end
+            && page_end < round_end
+        {
+            // Keys contain no NUL, so this is the next possible key.
+            self.next_key = page_end + "\u{1}";
+            self.round_end = Some(round_end);
+        } else {
+            self.next_key = String::new();
+        }
     }
 }
 
@@ -160,7 +168,7 @@ impl Store for Leases {
         let deadline = Instant::now() + self.options.lease / 2;
         let claim = self.lease_rows().await?;
         let is_outbox_empty = claim.highest_key.is_none() && !claim.has_keyless_rows;
-        self.turn_page(claim.page_end, claim.highest_key);
+        self.advance_page(claim.page_end, claim.highest_key);
         Ok(Batch {
             rows: self.read_rows(&claim.row_ids).await?,
             is_outbox_empty,
@@ -168,7 +176,8 @@ impl Store for Leases {
         })
     }
 
-    /// A row without an outcome keeps its lease, because the publisher may still send it.
+    /// Deletes the confirmed rows, and ends the leases of the failed and postponed ones. A row
+    /// without an outcome keeps its lease, because the publisher may still send it.
     async fn settle(&mut self, outcomes: &Outcomes) -> Result<(), Error> {
         let sql = format!(
             "WITH deleted AS (DELETE FROM {table} WHERE id = ANY($1))
@@ -192,12 +201,13 @@ impl Store for Leases {
             (&failures, Type::TEXT_ARRAY),
             (&lease, Type::INT8),
         ];
-        self.query(&sql, parameters, |_| Ok(())).await.map(drop)
+        self.query(&sql, parameters, |_| Ok(())).await?;
+        Ok(())
     }
 }
 
-/// Leases a batch under the mark `$2`, from the keys that start at `$1`. Heads and rows without a
-/// key take turns in it, each with the oldest first.
+/// Builds the statement that leases a batch with the lease ID `$2`, from the keys that start at
+/// `$1`. The batch alternates between heads and rows without a key, each with the oldest first.
 fn claim_sql(table: &str, options: &RelayOptions) -> String {
     let rows = options.batch_rows.max(1);
     let bytes = options.batch_bytes.max(1);

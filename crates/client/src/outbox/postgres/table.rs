@@ -26,7 +26,8 @@ pub(super) async fn create(
     transaction.commit().await.map_err(explain)
 }
 
-/// A missing table is a database error, so a relay waits until it is created.
+/// Checks that the table is an outbox. A missing table is a database error, so a relay waits until
+/// the table is created.
 pub(super) async fn check(
     outbox: &PostgresOutbox,
     client: &impl GenericClient,
@@ -38,16 +39,15 @@ pub(super) async fn check(
     Err(outbox.error(ErrorKind::Database, text))
 }
 
-/// Fails if the table exists, but is not an outbox of this format.
+/// Whether the table exists. Fails if it exists but is not an outbox of this format.
 async fn exists(outbox: &PostgresOutbox, client: &impl GenericClient) -> Result<bool, Error> {
     let sql = "SELECT coalesce(obj_description(oid, 'pg_class'), '')
                FROM to_regclass($1) AS oid WHERE oid IS NOT NULL";
     let parameters: &Parameters<'_> = &[(&outbox.table, Type::TEXT)];
-    let Some(comment) = outbox
-        .query(client, sql, parameters, |row| row.try_get::<_, String>(0))
-        .await?
-        .pop()
-    else {
+    let mut comments: Vec<String> = outbox
+        .query(client, sql, parameters, |row| row.try_get(0))
+        .await?;
+    let Some(comment) = comments.pop() else {
         return Ok(false);
     };
     let text = match comment.strip_prefix(COMMENT).map(str::parse::<i32>) {
@@ -61,8 +61,10 @@ async fn exists(outbox: &PostgresOutbox, client: &impl GenericClient) -> Result<
     Err(outbox.error(ErrorKind::Invalid, &text))
 }
 
-/// A session must not cache row IDs, or those of a key would not ascend. Polls step over deleted
-/// rows until a vacuum, so its threshold does not grow with the backlog.
+/// Returns the statements that create the table and its indexes.
+///
+/// `CACHE 1` keeps sessions from caching row IDs, so that the IDs of a key ascend. The vacuum
+/// threshold does not grow with the backlog, because polls must skip deleted rows until a vacuum.
 fn schema(table: &str) -> String {
     format!(
         r#"CREATE TABLE {table} (

@@ -16,7 +16,7 @@ use crate::outbox::{FORMAT, FailedRow, OutboxCounts, RelayOptions};
 use crate::{Error, ErrorKind};
 
 const APPLICATION_ID: i32 = i32::from_be_bytes(*b"MzOb");
-const FOREIGN: &str = "the file is not a Menzil outbox; choose another path";
+const NOT_AN_OUTBOX: &str = "the file is not a Menzil outbox; choose another path";
 /// A file with fewer free pages, of 4 KiB each, is not worth shrinking.
 const FREE_PAGES_MIN: i64 = 1024;
 
@@ -48,11 +48,13 @@ pub(super) struct Page {
 
 pub(super) fn open(path: &Path) -> Result<Connection, Error> {
     // SQLite gives relative names such as `:memory:` and `file:x` a special meaning.
-    let path = std::path::absolute(path)
-        .and_then(|path| create(&path).map(|()| path))
-        .map_err(|error| Error::new(ErrorKind::Database, error))?;
+    let database_error = |error| Error::new(ErrorKind::Database, error);
+    let path = std::path::absolute(path).map_err(database_error)?;
+    create(&path).map_err(database_error)?;
+
     let file = Connection::open(path).map_err(|error| explain(&error))?;
-    let is_new = match lock(&file).map_err(|error| explain(&error))? {
+    let (application_id, format) = lock(&file).map_err(|error| explain(&error))?;
+    let is_new = match (application_id, format) {
         (APPLICATION_ID, FORMAT) => false,
         (APPLICATION_ID, format) => {
             return Err(Error::invalid(format!(
@@ -61,31 +63,35 @@ pub(super) fn open(path: &Path) -> Result<Connection, Error> {
             )));
         }
         (0, 0) if is_blank(&file).map_err(|error| explain(&error))? => true,
-        _ => return Err(Error::invalid(FOREIGN)),
+        _ => return Err(Error::invalid(NOT_AN_OUTBOX)),
     };
     prepare(&file, is_new).map_err(|error| explain(&error))?;
     Ok(file)
 }
 
-/// Never opens an existing file: closing it would release this process's locks on it.
+/// Creates the file unless it exists. An existing file is never opened, because closing it would
+/// release this process's locks on it.
 fn create(path: &Path) -> io::Result<()> {
     let mut options = OpenOptions::new();
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    match (
-        options.write(true).create_new(true).open(path),
-        path.parent(),
-    ) {
-        (Err(error), _) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        (Ok(_), Some(directory)) if cfg!(unix) => File::open(directory)?.sync_all(),
-        _ => Ok(()),
+    let _file = match options.write(true).create_new(true).open(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    if cfg!(unix)
+        && let Some(directory) = path.parent()
+    {
+        File::open(directory)?.sync_all()?;
     }
+    Ok(())
 }
 
 /// Locks the file until it is closed, and returns its application ID and format version.
 fn lock(file: &Connection) -> Result<(i32, i32)> {
     file.busy_timeout(Duration::ZERO)?;
-    // Before the first write. On macOS, only this flushes the drive's cache.
+    // On macOS, only `fullfsync` flushes the drive's cache, so set it before the first write.
     file.pragma_update(None, "fullfsync", true)?;
     file.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")?;
     let read = |name| file.pragma_query_value(None, name, |row| row.get(0));
@@ -121,7 +127,7 @@ pub(super) fn explain(error: &rusqlite::Error) -> Error {
         Some(ErrorCode::DiskFull) => {
             Error::new(ErrorKind::Database, "the disk is full; free some space")
         }
-        Some(ErrorCode::NotADatabase) => Error::invalid(FOREIGN),
+        Some(ErrorCode::NotADatabase) => Error::invalid(NOT_AN_OUTBOX),
         _ => Error::new(ErrorKind::Database, error),
     }
 }
@@ -143,7 +149,8 @@ pub(super) fn insert(file: &mut Connection, rows: &[NewRow]) -> Result<Range<i64
             &*row.stored.properties,
             &*row.stored.body,
         ])?;
-        row_ids.get_or_insert(row_id..row_id).end = row_id + 1;
+        let range = row_ids.get_or_insert(row_id..row_id);
+        range.end = row_id + 1;
     }
     drop(insert);
     if let Some(number) = rows.iter().rev().find_map(|row| row.number) {
@@ -161,9 +168,11 @@ pub(super) fn last_number(file: &Connection) -> Result<Option<u64>> {
 
 pub(super) fn set_last_number(file: &Connection, number: Option<u64>) -> Result<()> {
     let mut update = file.prepare_cached("UPDATE progress SET last_number = ?")?;
-    update.execute([number.map(u64::cast_signed)]).map(drop)
+    update.execute([number.map(u64::cast_signed)])?;
+    Ok(())
 }
 
+/// Reads the next batch of waiting rows, whose row IDs are above `after`.
 pub(super) fn read(file: &Connection, after: i64, options: &RelayOptions) -> Result<Page> {
     let mut select = file.prepare_cached(
         "SELECT id, number, message_id, exchange, routing_key, mandatory, properties, body
@@ -192,7 +201,7 @@ pub(super) fn read(file: &Connection, after: i64, options: &RelayOptions) -> Res
     }
     drop(found);
     if rows.is_empty() {
-        // It can fail on a full disk. The free pages are then reused.
+        // Shrinking can fail on a full disk. The free pages are then reused.
         let _ = shrink(file);
     }
     let mut last = file.prepare_cached("SELECT coalesce(max(id), 0) FROM outbox")?;
@@ -213,9 +222,10 @@ fn shrink(file: &Connection) -> Result<()> {
     Ok(())
 }
 
+/// Deletes the confirmed rows and marks the failed ones, in one transaction.
 pub(super) fn settle(file: &mut Connection, confirmed: &[i64], failed: &[FailedRow]) -> Result<()> {
     let transaction = file.transaction()?;
-    for run in confirmed.chunk_by(|one, next| one + 1 == *next) {
+    for run in confirmed.chunk_by(|row_id, next| row_id + 1 == *next) {
         transaction
             .prepare_cached("DELETE FROM outbox WHERE id BETWEEN ? AND ?")?
             .execute([run.first(), run.last()])?;
@@ -228,13 +238,15 @@ pub(super) fn settle(file: &mut Connection, confirmed: &[i64], failed: &[FailedR
     transaction.commit()
 }
 
+/// Runs a statement for each row ID in one transaction. Returns the number of rows changed.
 pub(super) fn change_each(file: &mut Connection, sql: &str, row_ids: &[i64]) -> Result<u64> {
     let transaction = file.transaction()?;
     let mut count = 0;
     for row_id in row_ids {
         count += transaction.prepare_cached(sql)?.execute([row_id])? as u64;
     }
-    transaction.commit().map(|()| count)
+    transaction.commit()?;
+    Ok(count)
 }
 
 pub(super) fn counts(file: &Connection) -> Result<OutboxCounts> {

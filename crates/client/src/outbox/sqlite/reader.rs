@@ -48,16 +48,17 @@ impl Store for Reader {
 
     async fn claim(&mut self) -> Result<Batch, Error> {
         let is_due = self.is_at_end && self.retry_at.is_some_and(|at| at <= Instant::now());
-        if self.outbox.0.has_retried.swap(false, Ordering::SeqCst) || is_due {
+        let has_retried = self.outbox.0.has_retried.swap(false, Ordering::SeqCst);
+        if has_retried || is_due {
             self.position = 0;
             self.retry_at = None;
         }
         let position = self.position;
         let options = self.options.clone();
-        let read = self
+        let page = self
             .outbox
-            .call(move |file| file::read(file, position, &options));
-        let page = read.await?;
+            .call(move |file| file::read(file, position, &options))
+            .await?;
         self.position = page.position;
         self.is_at_end = page.is_last;
         Ok(Batch {

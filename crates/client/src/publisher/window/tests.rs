@@ -22,7 +22,7 @@ struct Item {
     receiver: oneshot::Receiver<Outcome>,
     permits: u32,
     deadline: Instant,
-    /// `None` after its outcome.
+    /// The state, or `None` once the message has its outcome.
     state: Option<MessageState>,
     sequence: u64,
     attempts: u32,
@@ -110,14 +110,17 @@ impl Model {
 
     fn send(&mut self) {
         let first = self.items.iter().position(|item| {
-            item.retry_at.is_none() && item.state.is_some_and(|one| one != MessageState::Pending)
+            item.retry_at.is_none()
+                && item
+                    .state
+                    .is_some_and(|state| state != MessageState::Pending)
         });
         let Some(entry) = self.window.next_to_send(usize::MAX) else {
             assert!(first.is_none() || !self.pending().is_empty(), "stalled");
             return;
         };
         let index = first.unwrap();
-        let item = &mut self.items[first.unwrap()];
+        let item = &mut self.items[index];
         assert_eq!(entry.properties(), item.message.properties, "order");
         self.sequence += 1;
         item.attempts += 1;
@@ -154,17 +157,18 @@ impl Model {
         self.window
             .confirm(last, multiple, is_ack, self.now)
             .unwrap();
-        let is_covered = |one: &mut (u64, usize)| one.0 == last || multiple && one.0 < last;
-        for (_, index) in self
+        let covered: Vec<_> = self
             .unconfirmed
-            .extract_if(.., is_covered)
-            .collect::<Vec<_>>()
-        {
+            .extract_if(.., |(sequence, _)| {
+                *sequence == last || (multiple && *sequence < last)
+            })
+            .collect();
+        for (_, index) in covered {
             let item = &mut self.items[index];
             if is_ack {
                 self.end(index, None);
             } else if item.state.is_some() {
-                item.nacks = item.nacks + 1;
+                item.nacks += 1;
                 item.is_stored = false;
                 item.state = Some(MessageState::Waiting);
                 item.retry_at = Some(self.now + RETRY_DELAY);
@@ -234,7 +238,7 @@ impl Model {
 
     fn check(&mut self) {
         let (open, ended): (Vec<_>, Vec<_>) =
-            self.items.iter().partition(|one| one.state.is_some());
+            self.items.iter().partition(|item| item.state.is_some());
         let describe = |item: &&Item| OpenMessage {
             message_id: item.message.properties.message_id.clone(),
             state: item.state.unwrap(),
@@ -247,9 +251,12 @@ impl Model {
         );
         assert_eq!(
             self.window.freed,
-            ended.iter().map(|one| one.permits as usize).sum::<usize>()
+            ended
+                .iter()
+                .map(|item| item.permits as usize)
+                .sum::<usize>()
         );
-        let count = |state| open.iter().filter(|one| one.state == Some(state)).count() as u64;
+        let count = |state| open.iter().filter(|item| item.state == Some(state)).count() as u64;
         let counts = self.window.counts();
         assert_eq!(
             [counts.waiting, counts.pending, counts.unknown],
@@ -261,7 +268,11 @@ impl Model {
             .map(count)
         );
         assert_eq!(counts.confirmed + counts.failed(), ended.len() as u64);
-        assert!((self.window.confirm(self.sequence + 1, true, true, self.now)).is_err());
+        assert!(
+            self.window
+                .confirm(self.sequence + 1, true, true, self.now)
+                .is_err()
+        );
     }
 
     fn step(&mut self) {
@@ -322,7 +333,7 @@ fn a_refusal_costs_few_copies_and_round_trips() {
     let mut copies = std::collections::HashMap::<u64, u32>::new();
     let mut round_trips = 0;
     while !window.is_empty() {
-        let next = || window.next_to_send(usize::MAX).map(|one| one.number);
+        let next = || window.next_to_send(usize::MAX).map(|entry| entry.number);
         let batch: Vec<_> = std::iter::from_fn(next).collect();
         for number in batch.iter().take_while(|number| **number != bad) {
             *copies.entry(*number).or_default() += 1;

@@ -201,7 +201,7 @@ async fn close_names_the_open_messages_in_every_state() {
         let found: Vec<_> = errors(sent)
             .await
             .iter()
-            .map(|one| (one.failure, one.may_be_stored))
+            .map(|error| (error.failure, error.may_be_stored))
             .collect();
         assert_eq!(
             found,
@@ -258,7 +258,7 @@ fn a_dropped_runtime_ends_every_message() {
         let found: Vec<_> = errors(sent)
             .await
             .iter()
-            .map(|one| (one.failure, one.may_be_stored))
+            .map(|error| (error.failure, error.may_be_stored))
             .collect();
         assert_eq!(found, [(Failure::Closed, true), (Failure::Closed, false)]);
         assert_eq!(

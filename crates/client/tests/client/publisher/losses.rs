@@ -191,7 +191,7 @@ async fn a_close_by_the_operator_is_reported_with_its_code_and_cause() {
         publisher
             .snapshot()
             .error
-            .is_some_and(|one| one.reply_code == Some(530))
+            .is_some_and(|error| error.reply_code == Some(530))
     })
     .await;
     broker.api("PUT", "vhosts/closing", &json!({}));

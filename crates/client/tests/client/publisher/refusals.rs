@@ -71,7 +71,8 @@ async fn an_unroutable_message_is_returned_alone() {
     let events = publisher.events();
     let mut messages = ["a", "b", "c", "d"].map(|id| message(name, id));
     messages[1].routing_key = "other".into();
-    (messages[2].routing_key, messages[2].mandatory) = ("other".into(), false);
+    messages[2].routing_key = "other".into();
+    messages[2].mandatory = false;
     let mut sent = send_all(&publisher, messages.clone()).await;
     let error = soon(sent.remove(1)).await.unwrap_err();
     assert_eq!(
@@ -123,7 +124,7 @@ async fn a_return_finds_its_message_among_identical_bodies() {
         let outcomes = soon(join_all(send_all(&publisher, keys.map(way)).await)).await;
         let failures: Vec<_> = outcomes
             .into_iter()
-            .map(|one| one.err().map(|error| error.failure))
+            .map(|outcome| outcome.err().map(|error| error.failure))
             .collect();
         let expected = keys.map(|key| (key != "key").then_some(Failure::Returned));
         assert_eq!(failures, expected, "case {index}");
@@ -206,25 +207,31 @@ async fn a_deleted_exchange_is_declared_again_only_if_it_is_in_the_topology() {
 type Fault = (fn(&mut Message), Option<u16>);
 
 const FAULTS: [Fault; 9] = [
-    (|one| one.body = vec![b'x'; (1 << 20) + 1].into(), Some(406)),
-    (|one| one.exchange = "bad-missing".into(), Some(404)),
-    (|one| one.exchange = "amq.direct".into(), Some(403)),
     (
-        |one| one.properties.expiration = Some("soon".into()),
+        |message| message.body = vec![b'x'; (1 << 20) + 1].into(),
+        Some(406),
+    ),
+    (|message| message.exchange = "bad-missing".into(), Some(404)),
+    (|message| message.exchange = "amq.direct".into(), Some(403)),
+    (
+        |message| message.properties.expiration = Some("soon".into()),
         Some(406),
     ),
     (
-        |one| one.properties.user_id = Some("guest".into()),
+        |message| message.properties.user_id = Some("guest".into()),
         Some(406),
     ),
-    (|one| *one = one.clone().with_header("CC", 1), Some(406)),
     (
-        |one| *one = one.clone().with_header("large", "x".repeat(1 << 17)),
+        |message| *message = message.clone().with_header("CC", 1),
+        Some(406),
+    ),
+    (
+        |message| *message = message.clone().with_header("large", "x".repeat(1 << 17)),
         None,
     ),
-    (|one| one.routing_key = "x".repeat(256).into(), None),
+    (|message| message.routing_key = "x".repeat(256).into(), None),
     (
-        |one| one.properties.app_id = Some("x".repeat(256).into()),
+        |message| message.properties.app_id = Some("x".repeat(256).into()),
         None,
     ),
 ];
@@ -258,14 +265,14 @@ async fn publish_with_faults(name: &str, fault_of: impl Fn(usize) -> Option<Faul
             found,
             expected,
             "{name} {index}: {:?}",
-            outcome.map_err(|one| one.reason)
+            outcome.map_err(|error| error.reason)
         );
         good.extend(found.is_none().then(|| format!("{index:03}")));
     }
     let all = assert_stored(&broker, name, &good);
     for body in good {
         assert!(
-            all.iter().filter(|one| **one == body).count() <= 4,
+            all.iter().filter(|received| **received == body).count() <= 4,
             "{name}: {all:?}"
         );
     }
@@ -311,7 +318,7 @@ async fn a_missing_exchange_is_not_tried_again_for_each_open_message() {
     let errors = errors(missing).await;
     let found: Vec<_> = errors
         .iter()
-        .map(|one| (one.reply_code, one.may_be_stored))
+        .map(|error| (error.reply_code, error.may_be_stored))
         .collect();
     assert_eq!(found, [(Some(404), false); 3]);
 }

@@ -99,7 +99,7 @@ impl Link {
             assert_eq!(frame[7..11], ACK);
             let tag = frame[18];
             let multiple = frame[19] == 1;
-            open.retain(|one| *one > tag || *one < tag && !multiple);
+            open.retain(|sequence| *sequence > tag || *sequence < tag && !multiple);
         }
     }
 
@@ -184,7 +184,8 @@ pub(crate) async fn get(port: u16, queue: &str) -> (Vec<u8>, Vec<u8>) {
         peer.write(&request).await;
         peer.read().await;
     }
-    let (header, mut body) = (peer.read().await, Vec::new());
+    let header = peer.read().await;
+    let mut body = Vec::new();
     let (size, properties) = payload(&header)[4..].split_first_chunk().unwrap();
     while (body.len() as u64) < u64::from_be_bytes(*size) {
         body.extend(payload(&peer.read().await));

@@ -117,7 +117,10 @@ async fn a_consumer_outlasts_postgres_and_acknowledges_duplicates() {
         "routing_key": "q", "properties": {}, "payload": "no ID", "payload_encoding": "string",
     });
     broker.api("POST", "exchanges/%2F/amq.default/publish", &no_id);
-    event(&mut events, |one| matches!(one, Event::DeadLettered { .. })).await;
+    event(&mut events, |event| {
+        matches!(event, Event::DeadLettered { .. })
+    })
+    .await;
     consumer.stop(TIMEOUT).await.unwrap();
     assert_eq!(count(&connect(port).await.unwrap(), "effects").await, 4);
     assert_eq!(broker.drain_bodies("q.dead"), ["no ID"]);
