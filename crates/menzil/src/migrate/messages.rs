@@ -173,6 +173,8 @@ impl Migration<'_> {
         }
     }
 
+    /// Records the outcome and deletes the shovel. Possible losses are printed first, because the
+    /// shovel is their only evidence, and the command may be killed before its report.
     fn finish(&mut self, moving: &Moving<'_>, outcome: Outcome) {
         let must_stay = moving.must_stay(&outcome, self.target);
         let is_unbroken = moving.has_stayed_connected(must_stay, self.target);
@@ -180,7 +182,6 @@ impl Migration<'_> {
         if moving.is_quorum && !is_unbroken {
             let queue = (moving.vhost, moving.queue);
             self.attempts.record_possible_loss(queue);
-            // The evidence is deleted with the shovel, and the command may be killed before its report.
             let condition = if moving.had_limit {
                 ""
             } else {
@@ -194,6 +195,12 @@ impl Migration<'_> {
         }
         if moving.is_transient && (moving.moved > 0 || !is_unbroken) {
             self.attempts.record_transient_queue(moving);
+            let notice = format!(
+                "The {} is not durable, so any restart or failover of the target since its move \
+                 began loses the moved messages.\n",
+                describe((moving.vhost, moving.queue))
+            );
+            self.bar.suspend(|| print(&notice));
         }
         let shovel_notice = moving.finish(must_stay, self.target);
         self.attempts.record(moving, outcome, shovel_notice);

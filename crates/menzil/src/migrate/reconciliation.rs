@@ -84,7 +84,8 @@ impl Attempts {
             {
                 attempt.may_have_lost_messages = false;
                 print(&format!(
-                    "No delivery limit applies to {}, so it has discarded no returned message.\n",
+                    "No delivery limit is listed for {}. Check for missing messages only if it \
+                     had one while its shovel ran.\n",
                     describe(key(queue.listed))
                 ));
             }

@@ -130,7 +130,7 @@ pub(super) struct Moving<'a> {
     pub(super) is_quorum: bool,
     /// Whether a delivery limit was listed when the shovel was created or taken over.
     pub(super) had_limit: bool,
-    /// Whether the messages enter a queue that is not durable.
+    /// Whether the shovel may have filled a queue that is not durable.
     pub(super) is_transient: bool,
     /// The target's leadership when the shovel was created. A new leadership resets its counts.
     pub(super) leadership: String,
@@ -391,7 +391,8 @@ impl<'a> Moving<'a> {
             shovel,
             is_quorum,
             had_limit,
-            is_transient: allows_transient && !flag(&imported, "durable"),
+            // The queue that an earlier shovel filled may have been lost and declared again.
+            is_transient: allows_transient && (stored.is_some() || !flag(&imported, "durable")),
             leadership,
             expected: match number(source.listed, "consumers") {
                 Some(0) | None if had_limit => number(source.listed, "messages").unwrap_or(0),

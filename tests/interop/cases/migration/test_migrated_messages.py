@@ -241,7 +241,8 @@ def test_a_restart_of_the_target_is_reported_only_for_queues_that_are_not_durabl
     assert kept["properties"]["delivery_mode"] == 1
 
 
-def test_a_restart_after_a_killed_run_is_reported_for_a_queue_that_is_not_durable(brokers, until):
+@pytest.mark.parametrize("is_durable_now", [False, True])
+def test_a_restart_after_a_killed_run_is_reported_for_a_queue_that_is_not_durable(brokers, until, is_durable_now):
     source, target, words = brokers
     source.queue("q", *numbers(5), is_durable=False)
     migrate(*words, "--apply")
@@ -252,8 +253,10 @@ def test_a_restart_after_a_killed_run_is_reported_for_a_queue_that_is_not_durabl
     target.node.stop()
     target.node.start()
     target.api.delete("policies/%2F/limit")
-    migrate(*words, "--apply")
-    assert "not durable" in migrate(*words, "--messages", code=1).stderr
+    target.queue("q", is_durable=is_durable_now)
+    result = migrate(*words, "--messages", code=1)
+    assert "not durable" in result.stderr
+    assert "loses the moved messages" in result.stdout
 
 
 @pytest.mark.parametrize("later_limit, code", [(-1, 0), (5, 1)])
