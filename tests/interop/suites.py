@@ -15,6 +15,7 @@ import time
 import broker as brokers
 import client_tls
 import install
+import subjects
 import tiers
 
 HERE = pathlib.Path(__file__).resolve().parent
@@ -218,7 +219,7 @@ def all_suites(with_rust=False, whole=False):
                          needs=needs_of(path))
              for path in sorted((HERE / "cases").rglob("test_*.py"))]
     for suite in found:
-        suite.subject = f"{suite.arguments[0].parent.name}/"
+        suite.subject = subjects.of(suite.arguments[0])
     found += [ScriptSuite(path, [], 180, ["python"]) for path in sorted(scripts.glob("demo_*.py"))]
     php = (("php", "php-cli"), ("/usr/share/php/PhpAmqpLib/autoload.php", "php-amqplib"))
     bunny = (("ruby", "ruby"), ("/usr/lib/ruby/vendor_ruby/bunny.rb", "ruby-bunny"))

@@ -68,3 +68,10 @@ def test_all_stages_run_and_any_failure_fails_the_whole(tmp_path, failing):
     done = subprocess.run([stages, "first", "+", "beside", "then", "last"], capture_output=True, text=True)
     assert (done.returncode == 0) == (failing == "none")
     assert done.stdout.endswith("Wire tests: 6 passed, 0 failed, 3 skipped\n")
+
+
+def test_the_subjects_select_every_file_of_cases():
+    subjects = {f"{path.parent.name}/" for path in (install.HERE / "cases").glob("*/test_*.py")}
+    selected = run("interop/run", "--list", "--only", *subjects).stdout.split()
+    assert selected == run("interop/run", "--list", "--only", "cases-").stdout.split()
+    assert "cases-mqtt_paho" in run("interop/run", "--list", "--only", "mqtt/").stdout.split()
