@@ -190,7 +190,9 @@ def debian_source(suite, package, version):
 
 
 def mqtt_sequences():
-    """The directory with Eclipse Mosquitto's packet sequences, taken from Debian's source package."""
+    """The directory with Eclipse Mosquitto's packet sequences: a local copy, or that of Debian's source package."""
+    if local := os.environ.get("MENZIL_TEST_SEQUENCES"):
+        return pathlib.Path(local)
     folder = STORE / "mqtt-sequences"
     if not folder.exists():
         source = debian_source("trixie", "mosquitto", "2.0.21")  # A stable release, whose version stays.

@@ -1,5 +1,5 @@
 //! Runs Eclipse Mosquitto's packet sequences against the codec alone. The files belong to that
-//! project and are not in this repository: `MENZIL_MQTT_SEQUENCES` names their directory, which
+//! project and are not in this repository: `MENZIL_TEST_SEQUENCES` names their directory, which
 //! defaults to where `tests/interop/install.py mqtt-sequences` installs them.
 //!
 //! If a sequence leaves the connection open, all its packets must decode. Otherwise the codec must

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 /// The files in name order. Fails the test if there are none.
 pub(crate) fn all() -> Vec<PathBuf> {
-    let directory = std::env::var("MENZIL_MQTT_SEQUENCES")
+    let directory = std::env::var("MENZIL_TEST_SEQUENCES")
         .unwrap_or_else(|_| "../../target/interop/mqtt-sequences".to_owned());
     let entries = std::fs::read_dir(&directory).into_iter().flatten();
     let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
@@ -13,7 +13,7 @@ pub(crate) fn all() -> Vec<PathBuf> {
     assert!(
         !files.is_empty(),
         "no packet sequences in {directory}: run `python3 tests/interop/install.py mqtt-sequences`, \
-         or set MENZIL_MQTT_SEQUENCES"
+         or set MENZIL_TEST_SEQUENCES"
     );
     files
 }

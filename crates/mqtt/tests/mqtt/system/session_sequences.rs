@@ -1,6 +1,6 @@
 //! Runs Eclipse Mosquitto's packet sequences against the protocol session, checking the replies and
 //! whether the connection stays open. The files belong to that project and are not in this
-//! repository: `MENZIL_MQTT_SEQUENCES` names their directory (see `sequence_files`).
+//! repository: `MENZIL_TEST_SEQUENCES` names their directory (see `sequence_files`).
 
 use std::sync::Arc;
 
