@@ -67,14 +67,24 @@ class _Lock:
         self.file.close()
 
 
+def _is_usable(venv):
+    """False if the venv was removed or moved, or if its version of Python is gone."""
+    try:
+        return (f"{venv.resolve()}/bin/" in (venv / "bin" / "pip").read_text()
+                and subprocess.run([venv / "bin" / "python", "-c", "import pip"], capture_output=True).returncode == 0)
+    except OSError:
+        return False
+
+
 def python(name="venv", requirements=HERE / "requirements.txt"):
     """The interpreter of a venv with pinned packages; by default the Python clients and pytest."""
     venv = STORE / name
     with _Lock():
         stamp, digest, needed = _once(name, requirements)
-        if needed:
+        if needed or not _is_usable(venv):
+            stamp.unlink(missing_ok=True)
             shutil.rmtree(venv, ignore_errors=True)
-            _quiet([sys.executable, "-m", "venv", venv], "a Python venv")
+            _quiet([sys.executable, "-m", "venv", venv.resolve()], "a Python venv")
             _quiet([venv / "bin" / "pip", "install", "-q", "--disable-pip-version-check", "--no-cache-dir",
                     "--no-compile", "-r", requirements],
                    f"the Python packages of {requirements.name}")
