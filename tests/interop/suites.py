@@ -1,10 +1,12 @@
 """The suites that `run` knows: other people's tests, our cases, our scripts, and how each is started."""
 
+import contextlib
 import dataclasses
 import json
 import os
 import pathlib
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -71,8 +73,10 @@ class Suite:
         return environment
 
     def execute(self, command, environment, folder):
-        """(exit code, output); None as the code when the time was up. Leaves no process behind."""
-        with tempfile.TemporaryFile() as output:
+        """(exit code, output); None as the code when the time was up. Leaves no process or file behind."""
+        with tempfile.TemporaryFile() as output, suite_directory() as scratch:
+            options = f"{environment.get('PYTEST_ADDOPTS', '')} --basetemp={shlex.quote(scratch)}/pytest"
+            environment = environment | {"TMPDIR": scratch, "PYTEST_ADDOPTS": options}
             process = subprocess.Popen([str(word) for word in command], stdin=subprocess.DEVNULL, stdout=output,
                                        stderr=subprocess.STDOUT, cwd=folder, env=environment, start_new_session=True)
             deadline = time.monotonic() + self.seconds
@@ -80,9 +84,31 @@ class Suite:
                 while (code := process.poll()) is None and time.monotonic() < deadline and not INTERRUPTED.wait(0.05):
                     self.cpu_seconds = tiers.cpu_seconds(process.pid)
             finally:
+                if process.poll() is None:  # On SIGINT, pytest ends its fixtures, which also unmount file systems.
+                    brokers.end_group(process, signal.SIGINT, 20)
+                    kill_processes_in(scratch)
                 brokers.end_group(process, signal.SIGKILL, 10)
             output.seek(0)
             return code, output.read().decode(errors="replace")
+
+
+@contextlib.contextmanager
+def suite_directory():
+    """A suite's TMPDIR. Its name is short, because the path of a Unix socket is limited to about 100 bytes."""
+    directory = tempfile.mkdtemp(prefix="")
+    os.chmod(directory, 0o1777)  # Some servers run as another user.
+    try:
+        yield directory
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+def kill_processes_in(directory):
+    """Kills the processes with an argument in a suite's TMPDIR, such as a broker whose fixture was still starting."""
+    for process in pathlib.Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if os.fsencode(f"{directory}/") in (process / "cmdline").read_bytes():
+                os.kill(int(process.name), signal.SIGKILL)
 
 
 class PytestSuite(Suite):
