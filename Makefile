@@ -47,10 +47,12 @@ lto: ## Build target/lto/menzil, for benchmarks and profiling
 # PGO= leaves out profile-guided optimisation, which compiles this machine's platform twice.
 PGO ?= --pgo
 dist: ## Build every package of a release in target/dist
+	@scripts/prerequisites test
 	packaging/compile $(PGO) $(PLATFORMS)
 	packaging/pack $(PLATFORMS)
 
 deb: ## Build this machine's Debian package in target/debian
+	@scripts/prerequisites test
 	packaging/compile host
 	packaging/pack host --format deb --output $(TARGET)/debian
 
@@ -75,24 +77,31 @@ check: ## Run the linters and the Rust tests
 	@scripts/prerequisites check
 	@scripts/stages lint-python lint unit
 
-wire: debug ## Rebuild, and run one wire suite (ONLY=cases-NAME) or one subject (ONLY=mqtt/)
-	$(SHORT_WIRE) --binary $(DEBUG) --only $(or $(ONLY),$(error name a suite with ONLY=cases-NAME; `tests/interop/run --list` shows them))
+ifneq ($(filter wire,$(MAKECMDGOALS)),)
+$(if $(ONLY),,$(error name a suite with ONLY=cases-NAME; `tests/interop/run --list` shows them))
+endif
+wire: test-clients debug ## Rebuild, and run one wire suite (ONLY=cases-NAME) or one subject (ONLY=mqtt/)
+	$(SHORT_WIRE) --binary $(DEBUG) --only $(ONLY)
 
 debug: ## Build target/debug/menzil, which the tests use
+	@scripts/prerequisites build
 	$(TEST) --test explain --no-run
-
-test-build:
-	$(TEST) --no-run
-
-test-clients:
-	python3 tests/interop/install.py python
 
 ## Stages of `make test`
 
+test-build: ## The build of the broker and the Rust tests
+	@scripts/prerequisites build
+	$(TEST) --no-run
+
+test-clients: ## The installation of the Python clients
+	@scripts/prerequisites python
+	python3 tests/interop/install.py python
+
 unit: ## The Rust tests
+	@scripts/prerequisites build
 	$(TEST) --no-fail-fast --quiet
 
-wire-ordinary: debug ## The wire suites in tests/interop/suites/ordinary
+wire-ordinary: test-clients debug ## The wire suites in tests/interop/suites/ordinary
 	$(SHORT_WIRE) --binary $(DEBUG) --tier ordinary --skips none
 
 ## Further stages of `make test-all`
@@ -107,14 +116,14 @@ unit-system: ## The Rust tests that need PostgreSQL or downloaded data
 	python3 tests/interop/install.py mqtt-sequences
 	$(TEST) --no-fail-fast --quiet --tests -- --ignored system::
 
-wire-system: quick ## All other wire suites
+wire-system: test-clients quick ## All other wire suites
 	$(SHORT_WIRE) --binary $(QUICK) --tier system
 
 interop: wire-ordinary wire-system
 
 # Only the debug binary has the optional features. `make soak` runs the test that takes minutes.
 LONG_BACKEND_TEST := test_a_stop_waits_as_long_as_virtual_hosts_move
-backends: debug ## LDAP and HTTP authentication, and OTLP
+backends: test-clients debug ## LDAP and HTTP authentication, and OTLP
 	PYTEST_ADDOPTS="-k 'not $(LONG_BACKEND_TEST)'" \
 	  $(WIRE) --binary $(DEBUG) --skips none --only cases-auth_backends cases-log cases-expired_cas \
 	  cases-backend_waits cases-shared_queue_access cases-trace_owners
@@ -144,7 +153,7 @@ soak: ## Run the six stages below, as root
 soak-random: ## Random seeds, fuzzing and long kill loops
 	scripts/soak
 
-soak-tiny: build ## The wire suites with tiny storage settings
+soak-tiny: test-clients build ## The wire suites with tiny storage settings
 	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" $(TEST) --test process
 	$(WIRE) --binary $(BIN) $(TINY)
 
@@ -158,7 +167,7 @@ soak-console: build ## The console's long tests
 soak-client: debug ## The client library against RabbitMQ
 	CLIENT_BROKER=rabbitmq $(TEST) --test client -- --include-ignored --test-threads=2
 
-soak-backends: debug ## A stop that moves many virtual hosts
+soak-backends: test-clients debug ## A stop that moves many virtual hosts
 	$(WIRE) --binary $(DEBUG) --skips none --only cases-backend_waits --test $(LONG_BACKEND_TEST)
 
 differential: build ## Compare the answers with those of RabbitMQ and mosquitto
@@ -186,6 +195,7 @@ bench-failover: lto ## Changes of leader
 	scripts/bench failover
 
 bench-documents: ## Collections
+	@scripts/prerequisites test
 	cargo build --profile lto --locked -p menzil -p menzil-documents --bins --example bare_insert
 	scripts/bench documents --build lto --write
 

@@ -75,3 +75,13 @@ def test_the_subjects_select_every_file_of_cases():
     selected = run("interop/run", "--list", "--only", *subjects).stdout.split()
     assert selected == run("interop/run", "--list", "--only", "cases-").stdout.split()
     assert "cases-mqtt_paho" in run("interop/run", "--list", "--only", "mqtt/").stdout.split()
+
+
+def test_a_stage_names_its_failed_rust_tests_and_ignores_the_jobs_of_make(tmp_path):
+    (tmp_path / "scripts").mkdir()
+    shutil.copy(install.ROOT / "scripts/stages", tmp_path / "scripts")
+    (tmp_path / "Makefile").write_text(
+        "all:\n\t@scripts/stages unit\nunit:\n\t@printf 'failures:\\n    $(NAME)\\n\\n'; seq 50; false\n")
+    done = subprocess.run(["make", "-j4", "NAME=queue::order"], cwd=tmp_path, capture_output=True, text=True)
+    assert "failed: queue::order\n=== summary" in done.stdout
+    assert "jobserver" not in done.stdout
