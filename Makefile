@@ -1,8 +1,11 @@
 # `make help` lists the targets that have a description after ##.
-TARGET := $(or $(CARGO_TARGET_DIR),target)
-DEBUG := $(TARGET)/debug/menzil
-QUICK := $(TARGET)/quick/menzil
-BIN := $(TARGET)/release/menzil
+
+# Exported, so that cargo and the scripts agree on where the binaries are.
+export CARGO_TARGET_DIR := $(or $(CARGO_TARGET_DIR),$(CARGO_BUILD_TARGET_DIR),target)
+DEBUG := "$(CARGO_TARGET_DIR)/debug/menzil"
+QUICK := "$(CARGO_TARGET_DIR)/quick/menzil"
+BIN := "$(CARGO_TARGET_DIR)/release/menzil"
+LTO := "$(CARGO_TARGET_DIR)/lto/menzil"
 
 # Nothing stays in memory and everything on disk is small, so that small tests reach the code for large backlogs.
 TINY_SETTINGS := body_cache_bytes=0;index_page_entries=4;index_bytes_max=0;segment_bytes=65536
@@ -54,7 +57,7 @@ dist: ## Build every package of a release in target/dist
 deb: ## Build this machine's Debian package in target/debian
 	@scripts/prerequisites test
 	packaging/compile host
-	packaging/pack host --format deb --output $(TARGET)/debian
+	packaging/pack host --format deb --output "$(CARGO_TARGET_DIR)/debian"
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^## / { print gap substr($$0, 4); gap = "\n" } /^[a-z].*:.*## / { printf "  %-16s %s\n", $$1, $$2 }' Makefile
@@ -157,9 +160,9 @@ soak-tiny: test-clients build ## The wire suites with tiny storage settings
 	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" $(TEST) --test process
 	$(WIRE) --binary $(BIN) $(TINY)
 
-soak-tests: build ## The full-size tests in tests/soak
+soak-tests: build lto ## The full-size tests in tests/soak
 	scripts/checks/instructions --build release --binary $(BIN)
-	scripts/soak-tests $(BIN)
+	BENCH_BINARY=$(LTO) scripts/soak-tests $(BIN)
 
 soak-console: build ## The console's long tests
 	scripts/console test $(BIN) --grep @soak
@@ -171,7 +174,7 @@ soak-backends: test-clients debug ## A stop that moves many virtual hosts
 	$(WIRE) --binary $(DEBUG) --skips none --only cases-backend_waits --test $(LONG_BACKEND_TEST)
 
 differential: build ## Compare the answers with those of RabbitMQ and mosquitto
-	scripts/differential
+	BIN=$(BIN) scripts/differential
 	tests/differential/mqtt/differential --binary $(BIN)
 	tests/differential/stomp/differential --binary $(BIN)
 

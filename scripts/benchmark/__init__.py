@@ -1,11 +1,13 @@
 """The code of scripts/bench. Importing it puts the test harness on the module path."""
 
 import argparse
+import os
 import signal
 import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+TARGET = ROOT / (os.environ.get("CARGO_TARGET_DIR") or "target")
 sys.path[:0] = [str(ROOT / "tests" / "interop"), str(ROOT / "tests" / "power_cut")]
 
 
@@ -14,7 +16,7 @@ def argument_parser(description: str, build: str = "lto", write: bool = True) ->
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     if build:
         parser.add_argument("--binary", type=lambda text: Path(text).resolve(), help="the Menzil to measure",
-                            default=str(ROOT / "target" / build / "menzil"))
+                            default=str(TARGET / build / "menzil"))
     if write:
         parser.add_argument("--write", action="store_true", help="rewrite the table in the benchmark pages")
     return parser

@@ -20,7 +20,7 @@ import install
 import rawmqtt
 from postgres import Postgres
 
-from . import ROOT, argument_parser, page
+from . import TARGET, argument_parser, page
 
 FIRST_SERIAL = 100_000_000  # All serial numbers have the same length.
 DOCUMENT = (b'{"serial":%d,"device":"probe-17","temperature":4.25,"humidity":61,"battery":3.61,"door":"closed",'
@@ -42,7 +42,7 @@ def main() -> None:
     if arguments.write and any(vars(arguments)[name] != parser.get_default(name)
                                for name in ("sinks", "documents", "rounds")):
         parser.error("--write needs a full run: no --sinks, --documents or --rounds")
-    build = ROOT / "target" / arguments.build
+    build = TARGET / arguments.build
     columns = [measure(build, sink, arguments.documents, arguments.rounds) for sink in arguments.sinks]
     table = page.markdown(["Figure", *arguments.sinks],
                           [[figure, *(column[figure] for column in columns)] for figure in columns[0]])

@@ -20,6 +20,7 @@ import tempfile
 
 HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
+TARGET = ROOT / (os.environ.get("CARGO_TARGET_DIR") or "target")  # where cargo puts the binaries
 STORE = ROOT / "target" / "interop"
 STEP_SECONDS = 900
 DEBIAN_KEYS = "/usr/share/keyrings/debian-archive-keyring.gpg"

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import broker
+import install
 import serve
 from postgres import Postgres
 from support.polling import until
@@ -44,7 +45,7 @@ class Service:
 def order_service():
     build = ["cargo", "build", "--locked", "-p", "menzil-client", "--all-features", "--example", "order_service"]
     subprocess.run(build, cwd=ROOT, check=True)
-    return ROOT / "target" / "debug" / "examples" / "order_service"
+    return install.TARGET / "debug" / "examples" / "order_service"
 
 
 @pytest.mark.parametrize("kind, seconds", [("menzil", 600), ("rabbitmq", 180)])

@@ -1,5 +1,9 @@
-"""Every case of scripts/bench cluster meets its targets. This needs an otherwise idle machine."""
+"""Every case of scripts/bench cluster meets its targets. This needs an otherwise idle machine.
 
+The targets apply to the `lto` build, which `make soak` names in BENCH_BINARY.
+"""
+
+import os
 import subprocess
 
 import install
@@ -7,4 +11,5 @@ from command_line import binary
 
 
 def test_a_cluster_meets_its_targets():
-    assert subprocess.run([install.ROOT / "scripts" / "bench", "cluster", "--binary", binary()]).returncode == 0
+    measured = os.environ.get("BENCH_BINARY") or binary()
+    assert subprocess.run([install.ROOT / "scripts" / "bench", "cluster", "--binary", measured]).returncode == 0

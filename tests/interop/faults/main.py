@@ -47,7 +47,7 @@ def main() -> int:
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="tests/interop/faults/run", description=__doc__)
     add = parser.add_argument
-    add("--binary", type=Path, default=install.ROOT / "target" / "debug" / "menzil", help="the Menzil to test")
+    add("--binary", type=Path, default=install.TARGET / "debug" / "menzil", help="the Menzil to test")
     add("--seconds", type=int, default=30, help="inject faults for this long, but each at least once (default: 30)")
     add("--seed", type=int, default=random.randrange(10**9), help="chooses the faults (default: random)")
     add("--nodes", type=int, default=3, choices=(1, 3), help="a single node is only paused and killed (default: 3)")

@@ -58,7 +58,7 @@ def main() -> int:
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="tests/interop/product/run", description=__doc__)
     add = parser.add_argument
-    add("--binary", type=Path, default=install.ROOT / "target" / "debug" / "menzil", help="the Menzil to test")
+    add("--binary", type=Path, default=install.TARGET / "debug" / "menzil", help="the Menzil to test")
     add("--seed", type=int, default=random.randrange(10**9), help="the first seed (default: random)")
     add("--seconds", type=int, default=0, help="run consecutive seeds for this long (default: one seed)")
     add("--nodes", type=int, choices=(1, 3), help="size of the main site (default: 1 for odd seeds, 3 for even ones)")
