@@ -193,11 +193,12 @@ impl Migration<'_> {
             );
             self.bar.suspend(|| print(&notice));
         }
-        if moving.is_transient && (moving.moved > 0 || !is_unbroken) {
+        let was_empty = outcome == Outcome::Drained && is_unbroken && moving.moved == 0;
+        if moving.is_transient && !was_empty {
             self.attempts.record_transient_queue(moving);
             let notice = format!(
-                "The {} is not durable, so any restart or failover of the target since its move \
-                 began loses the moved messages.\n",
+                "The {} was not durable when its move began, so any later restart or failover of \
+                 the target loses the moved messages.\n",
                 describe((moving.vhost, moving.queue))
             );
             self.bar.suspend(|| print(&notice));

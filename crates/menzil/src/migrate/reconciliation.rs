@@ -19,7 +19,7 @@ const RUN_AGAIN: &str = "run the command again for the messages that are still i
 const CONNECTION_LOST: &str = "its shovel is not known to have stayed connected, so the source may \
     have discarded messages in transit that had reached its delivery limit; check for missing \
     messages, and look for them in its dead-letter queue if it has one";
-const TARGET_RESTARTED: &str = "it is not durable, and the target may have restarted or changed \
+const TARGET_RESTARTED: &str = "it was not durable, and the target may have restarted or changed \
     its leader, which can lose the messages that were already moved; check for missing messages";
 const NO_COUNT: &str = "the source does not report its length; check that it is running";
 

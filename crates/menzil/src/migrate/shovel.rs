@@ -21,6 +21,8 @@ const LEADERSHIP_KEY: &str = "internal_owner";
 const CONSUMER_WAIT_KEY: &str = "src-consumer-wait";
 /// The key that only the shovel of a queue with a delivery limit has.
 const DISCONNECTS_KEY: &str = "src-disconnects-max";
+/// The key without which a shovel refuses to fill a queue that is not durable.
+const TRANSIENT_KEY: &str = "dest-allow-transient";
 /// The default heartbeat timeout of a link.
 const HEARTBEAT_SECONDS: u16 = 15;
 const STOP_POLL: Duration = Duration::from_millis(10);
@@ -335,7 +337,11 @@ impl<'a> Moving<'a> {
             Some(_) | None => is_enforced,
         };
         let had_limit = was_enforced || is_enforced;
-        let allows_transient = !flag(source.definition, "durable");
+        // An earlier shovel keeps the key, because its queues may have been declared again since.
+        let is_transient = stored
+            .as_ref()
+            .is_some_and(|stored| flag(stored, TRANSIENT_KEY))
+            || (!flag(source.definition, "durable") && !flag(&imported, "durable"));
         // Another count would restart the shovel, and reset its count of disconnects.
         let prefetch = match &stored {
             Some(stored) => number(stored, "src-prefetch-count"),
@@ -356,7 +362,7 @@ impl<'a> Moving<'a> {
             "dest-queue": queue,
             "dest-predeclared": true,
             "dest-import": true,
-            "dest-allow-transient": allows_transient,
+            TRANSIENT_KEY: is_transient,
             DISCONNECTS_KEY: was_enforced.then_some(DISCONNECTS_MAX),
             // A deletion returns the messages in transit, and leaves a later run nothing to check.
             "internal": is_quorum,
@@ -391,8 +397,7 @@ impl<'a> Moving<'a> {
             shovel,
             is_quorum,
             had_limit,
-            // The queue that an earlier shovel filled may have been lost and declared again.
-            is_transient: allows_transient && (stored.is_some() || !flag(&imported, "durable")),
+            is_transient,
             leadership,
             expected: match number(source.listed, "consumers") {
                 Some(0) | None if had_limit => number(source.listed, "messages").unwrap_or(0),

@@ -253,10 +253,25 @@ def test_a_restart_after_a_killed_run_is_reported_for_a_queue_that_is_not_durabl
     target.node.stop()
     target.node.start()
     target.api.delete("policies/%2F/limit")
-    target.queue("q", is_durable=is_durable_now)
+    source.api.delete("queues/%2F/q")
+    for broker in source, target:
+        broker.queue("q", is_durable=is_durable_now)
     result = migrate(*words, "--messages", code=1)
     assert "not durable" in result.stderr
     assert "loses the moved messages" in result.stdout
+
+
+def test_a_shovel_into_a_durable_queue_never_allows_transient_storage(brokers, until):
+    source, target, words = brokers
+    source.queue("q", *numbers(5), is_durable=False)
+    target.queue("q")
+    limit(target, {"max-length": 1})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(lambda: target.bodies("q"))
+        command.kill()
+    assert [one["value"]["dest-allow-transient"] for one in target.api.get("parameters/shovel")] == [False]
+    target.api.delete("policies/%2F/limit")
+    assert "not durable" not in migrate(*words, "--messages").stdout
 
 
 @pytest.mark.parametrize("later_limit, code", [(-1, 0), (5, 1)])
