@@ -10,6 +10,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::Arguments;
 use super::limits::{DISCONNECTS_MAX, DeliveryLimit, prefetch_count, room_of};
+use super::reconciliation::movable_queues;
 use super::source::{Source, describe, flag, items, key, number, text};
 use crate::{Failure, print};
 
@@ -199,21 +200,23 @@ fn check_imports(stored: &Value, shovel: &str) -> Result<(), Outcome> {
     )))
 }
 
-/// Names the shovels of earlier runs whose queues the source does not list. They are not deleted,
+/// Names the shovels of earlier runs whose queues are gone or cannot be moved. They stay,
 /// because they may belong to the migration of another broker.
 pub(super) fn print_leftover_shovels(source: &Source, target: &Client) {
     let parameters = target.get(&["parameters", "shovel"]).unwrap_or_default();
+    let movable = movable_queues(source);
     for parameter in parameters.as_array().into_iter().flatten() {
         let (vhost, name) = key(parameter);
         let queue = parameter
             .get("value")
             .map_or("", |value| text(value, "src-queue"));
-        if name == shovel_name(queue) && !source.queues.iter().any(|one| key(one) == (vhost, queue))
+        if name == shovel_name(queue)
+            && !movable.iter().any(|one| key(one.listed) == (vhost, queue))
         {
             print(&format!(
                 "Shovel {name:?} in vhost {vhost:?} remains, but the source does not list its \
-                 queue. It contains a password, so delete it with `menzil ctl delete_shovel \
-                 --force` unless another migration needs it.\n"
+                 queue as one that can be moved. It contains a password, so delete it with \
+                 `menzil ctl delete_shovel --force` unless another migration needs it.\n"
             ));
         }
     }
@@ -295,6 +298,33 @@ fn check_quorum_queue(
     }
 }
 
+/// Whether a shovel may fill, or may have filled, a queue that is not durable. The `stored`
+/// definition of an earlier run counts, because its queues may have been declared again since.
+fn allows_transient(
+    source: &Value,
+    target: &Value,
+    stored: Option<&Value>,
+) -> Result<bool, Outcome> {
+    let is_source_durable = flag(source, "durable");
+    let is_target_durable = flag(target, "durable");
+    match stored {
+        Some(stored) if flag(stored, TRANSIENT_KEY) => {
+            if is_source_durable && !is_target_durable {
+                return Err(Outcome::Failed(
+                    "it is durable by now, but the shovel of an earlier run still moves its \
+                     messages to a queue that is not; consume and delete that queue on the \
+                     target, import the definitions with --apply, and check for missing messages"
+                        .to_owned(),
+                ));
+            }
+            Ok(true)
+        }
+        // A shovel of 0.3.0 filled any queue.
+        Some(stored) if !flag(stored, "dest-import") => Ok(!is_source_durable),
+        Some(_) | None => Ok(!is_source_durable && !is_target_durable),
+    }
+}
+
 /// What the shovel cannot learn over AMQP. It decides how the shovel returns messages in order.
 fn source_arguments(kind: &str, is_limit_enforced: bool) -> Value {
     match kind {
@@ -318,6 +348,16 @@ impl<'a> Moving<'a> {
         let kind = text(source.listed, "type");
         let shovel = shovel_name(queue);
         let stored = earlier_definition(target, vhost, &shovel)?;
+        if stored
+            .as_ref()
+            .is_some_and(|stored| !flag(stored, "dest-import"))
+        {
+            print(&format!(
+                "An earlier release began to move {}. The upgrade may have lost the moved \
+                 messages that were transient or in a queue that was not durable.\n",
+                describe((vhost, queue))
+            ));
+        }
         // A missing queue is reported by the request for its leadership, or by the shovel.
         let imported = target.get(&["queues", vhost, queue]).unwrap_or_default();
         let is_quorum = kind == "quorum";
@@ -337,11 +377,7 @@ impl<'a> Moving<'a> {
             Some(_) | None => is_enforced,
         };
         let had_limit = was_enforced || is_enforced;
-        // An earlier shovel keeps the key, because its queues may have been declared again since.
-        let is_transient = stored
-            .as_ref()
-            .is_some_and(|stored| flag(stored, TRANSIENT_KEY))
-            || (!flag(source.definition, "durable") && !flag(&imported, "durable"));
+        let is_transient = allows_transient(source.definition, &imported, stored.as_ref())?;
         // Another count would restart the shovel, and reset its count of disconnects.
         let prefetch = match &stored {
             Some(stored) => number(stored, "src-prefetch-count"),

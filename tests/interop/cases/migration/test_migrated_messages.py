@@ -254,8 +254,10 @@ def test_a_restart_after_a_killed_run_is_reported_for_a_queue_that_is_not_durabl
     target.node.start()
     target.api.delete("policies/%2F/limit")
     source.api.delete("queues/%2F/q")
-    for broker in source, target:
-        broker.queue("q", is_durable=is_durable_now)
+    source.queue("q", is_durable=is_durable_now)
+    if is_durable_now:
+        assert "it is durable by now" in migrate(*words, "--messages", code=1).stderr
+    target.queue("q", is_durable=is_durable_now)
     result = migrate(*words, "--messages", code=1)
     assert "not durable" in result.stderr
     assert "loses the moved messages" in result.stdout
