@@ -10,6 +10,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::Arguments;
 use super::limits::{DISCONNECTS_MAX, DeliveryLimit, prefetch_count, room_of};
+use super::reconciliation::movable_queues;
 use super::source::{Source, describe, flag, items, key, number, text};
 use crate::{Failure, print};
 
@@ -21,6 +22,8 @@ const LEADERSHIP_KEY: &str = "internal_owner";
 const CONSUMER_WAIT_KEY: &str = "src-consumer-wait";
 /// The key that only the shovel of a queue with a delivery limit has.
 const DISCONNECTS_KEY: &str = "src-disconnects-max";
+/// The key without which a shovel refuses to fill a queue that is not durable.
+const TRANSIENT_KEY: &str = "dest-allow-transient";
 /// The default heartbeat timeout of a link.
 const HEARTBEAT_SECONDS: u16 = 15;
 const STOP_POLL: Duration = Duration::from_millis(10);
@@ -130,7 +133,7 @@ pub(super) struct Moving<'a> {
     pub(super) is_quorum: bool,
     /// Whether a delivery limit was listed when the shovel was created or taken over.
     pub(super) had_limit: bool,
-    /// Whether the messages enter a queue that is not durable.
+    /// Whether the shovel may have filled a queue that is not durable.
     pub(super) is_transient: bool,
     /// The target's leadership when the shovel was created. A new leadership resets its counts.
     pub(super) leadership: String,
@@ -197,21 +200,23 @@ fn check_imports(stored: &Value, shovel: &str) -> Result<(), Outcome> {
     )))
 }
 
-/// Names the shovels of earlier runs whose queues the source does not list. They are not deleted,
+/// Names the shovels of earlier runs whose queues are gone or cannot be moved. They stay,
 /// because they may belong to the migration of another broker.
 pub(super) fn print_leftover_shovels(source: &Source, target: &Client) {
     let parameters = target.get(&["parameters", "shovel"]).unwrap_or_default();
+    let movable = movable_queues(source);
     for parameter in parameters.as_array().into_iter().flatten() {
         let (vhost, name) = key(parameter);
         let queue = parameter
             .get("value")
             .map_or("", |value| text(value, "src-queue"));
-        if name == shovel_name(queue) && !source.queues.iter().any(|one| key(one) == (vhost, queue))
+        if name == shovel_name(queue)
+            && !movable.iter().any(|one| key(one.listed) == (vhost, queue))
         {
             print(&format!(
                 "Shovel {name:?} in vhost {vhost:?} remains, but the source does not list its \
-                 queue. It contains a password, so delete it with `menzil ctl delete_shovel \
-                 --force` unless another migration needs it.\n"
+                 queue as one that can be moved. It contains a password, so delete it with \
+                 `menzil ctl delete_shovel --force` unless another migration needs it.\n"
             ));
         }
     }
@@ -293,6 +298,33 @@ fn check_quorum_queue(
     }
 }
 
+/// Whether a shovel may fill, or may have filled, a queue that is not durable. The `stored`
+/// definition of an earlier run counts, because its queues may have been declared again since.
+fn allows_transient(
+    source: &Value,
+    target: &Value,
+    stored: Option<&Value>,
+) -> Result<bool, Outcome> {
+    let is_source_durable = flag(source, "durable");
+    let is_target_durable = flag(target, "durable");
+    match stored {
+        Some(stored) if flag(stored, TRANSIENT_KEY) => {
+            if is_source_durable && !is_target_durable {
+                return Err(Outcome::Failed(
+                    "it is durable by now, but the shovel of an earlier run still moves its \
+                     messages to a queue that is not; consume and delete that queue on the \
+                     target, import the definitions with --apply, and check for missing messages"
+                        .to_owned(),
+                ));
+            }
+            Ok(true)
+        }
+        // A shovel of 0.3.0 filled any queue.
+        Some(stored) if !flag(stored, "dest-import") => Ok(!is_source_durable),
+        Some(_) | None => Ok(!is_source_durable && !is_target_durable),
+    }
+}
+
 /// What the shovel cannot learn over AMQP. It decides how the shovel returns messages in order.
 fn source_arguments(kind: &str, is_limit_enforced: bool) -> Value {
     match kind {
@@ -316,6 +348,16 @@ impl<'a> Moving<'a> {
         let kind = text(source.listed, "type");
         let shovel = shovel_name(queue);
         let stored = earlier_definition(target, vhost, &shovel)?;
+        if stored
+            .as_ref()
+            .is_some_and(|stored| !flag(stored, "dest-import"))
+        {
+            print(&format!(
+                "An earlier release began to move {}. The upgrade may have lost the moved \
+                 messages that were transient or in a queue that was not durable.\n",
+                describe((vhost, queue))
+            ));
+        }
         // A missing queue is reported by the request for its leadership, or by the shovel.
         let imported = target.get(&["queues", vhost, queue]).unwrap_or_default();
         let is_quorum = kind == "quorum";
@@ -335,7 +377,7 @@ impl<'a> Moving<'a> {
             Some(_) | None => is_enforced,
         };
         let had_limit = was_enforced || is_enforced;
-        let allows_transient = !flag(source.definition, "durable");
+        let is_transient = allows_transient(source.definition, &imported, stored.as_ref())?;
         // Another count would restart the shovel, and reset its count of disconnects.
         let prefetch = match &stored {
             Some(stored) => number(stored, "src-prefetch-count"),
@@ -356,7 +398,7 @@ impl<'a> Moving<'a> {
             "dest-queue": queue,
             "dest-predeclared": true,
             "dest-import": true,
-            "dest-allow-transient": allows_transient,
+            TRANSIENT_KEY: is_transient,
             DISCONNECTS_KEY: was_enforced.then_some(DISCONNECTS_MAX),
             // A deletion returns the messages in transit, and leaves a later run nothing to check.
             "internal": is_quorum,
@@ -391,7 +433,7 @@ impl<'a> Moving<'a> {
             shovel,
             is_quorum,
             had_limit,
-            is_transient: allows_transient && !flag(&imported, "durable"),
+            is_transient,
             leadership,
             expected: match number(source.listed, "consumers") {
                 Some(0) | None if had_limit => number(source.listed, "messages").unwrap_or(0),
