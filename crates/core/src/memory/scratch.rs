@@ -46,8 +46,8 @@ pub(crate) struct IndexMemoryBudget {
     bytes_max: u64,
     memory_bytes: AtomicU64,
     scratch_bytes: AtomicU64,
-    stored: AtomicU64,
-    loaded: AtomicU64,
+    pages_written: AtomicU64,
+    pages_read: AtomicU64,
     has_paged_out: AtomicBool,
 }
 
@@ -87,35 +87,42 @@ impl IndexMemoryBudget {
     /// because they are at the end of their queue and are needed last.
     pub(crate) fn store_index_page(self: &Arc<Self>, packed: Packed) -> StoredIndexPage {
         let bytes = packed.as_bytes().len() as u64;
-        let is_over = self.memory_bytes.load(Ordering::Relaxed) + bytes > self.bytes_max;
-        let is_worth_it = bytes >= SPILL_BYTES_MIN || self.bytes_max == 0;
-        let scratch = self.scratch.as_ref().filter(|_| is_over && is_worth_it);
-        let spilled = scratch.and_then(|scratch| {
-            let address = scratch.store(packed.as_bytes())?;
-            self.stored.fetch_add(1, Ordering::Relaxed);
-            let scratch = Arc::clone(scratch);
-            Some(IndexPageLocation::Spilled {
-                scratch,
-                address,
-                bytes,
-            })
-        });
-        let (sum, at) = match spilled {
+        let is_over_budget = self.memory_bytes.load(Ordering::Relaxed) + bytes > self.bytes_max;
+        let is_large_enough = bytes >= SPILL_BYTES_MIN || self.bytes_max == 0;
+        let spilled = if is_over_budget && is_large_enough {
+            self.spill(&packed)
+        } else {
+            None
+        };
+
+        let (total, location) = match spilled {
             Some(spilled) => (&self.scratch_bytes, spilled),
             None => (&self.memory_bytes, IndexPageLocation::Memory(packed)),
         };
-        sum.fetch_add(bytes, Ordering::Relaxed);
+        total.fetch_add(bytes, Ordering::Relaxed);
         StoredIndexPage(Arc::new(IndexPageAllocation {
             budget: Arc::clone(self),
-            location: at,
+            location,
         }))
+    }
+
+    /// Writes a page to scratch space. Returns `None` if there is no scratch space or it is full.
+    fn spill(&self, packed: &Packed) -> Option<IndexPageLocation> {
+        let scratch = self.scratch.as_ref()?;
+        let address = scratch.store(packed.as_bytes())?;
+        self.pages_written.fetch_add(1, Ordering::Relaxed);
+        Some(IndexPageLocation::Spilled {
+            scratch: Arc::clone(scratch),
+            address,
+            bytes: packed.as_bytes().len() as u64,
+        })
     }
 
     /// Returns the number of index pages written to and read from temporary disk space.
     pub(crate) fn disk_write_and_read_counts(&self) -> (u64, u64) {
         (
-            self.stored.load(Ordering::Relaxed),
-            self.loaded.load(Ordering::Relaxed),
+            self.pages_written.load(Ordering::Relaxed),
+            self.pages_read.load(Ordering::Relaxed),
         )
     }
 
@@ -160,7 +167,7 @@ impl StoredIndexPage {
                 address,
                 bytes,
             } => {
-                self.0.budget.loaded.fetch_add(1, Ordering::Relaxed);
+                self.0.budget.pages_read.fetch_add(1, Ordering::Relaxed);
                 scratch.load(*address, *bytes)
             }
         }

@@ -17,6 +17,7 @@ impl SlotIndex {
         Self(u32::try_from(position).unwrap_or(u32::MAX))
     }
 
+    #[inline]
     pub(crate) fn position(self) -> usize {
         self.0 as usize
     }
@@ -43,9 +44,10 @@ struct ChangeTracker {
 impl ChangeTracker {
     #[cold]
     fn record_change(&mut self, index: SlotIndex) {
-        if let Some(is_copied) = self.is_copied.get_mut(index.0 as usize)
-            && std::mem::take(is_copied)
+        if let Some(is_copied) = self.is_copied.get_mut(index.position())
+            && *is_copied
         {
+            *is_copied = false;
             self.changed.push(index);
         }
     }
@@ -70,7 +72,7 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     /// Returns the item in this slot if it has this key.
     #[inline]
     pub(crate) fn get_by_slot(&self, index: SlotIndex, key: K) -> Option<&V> {
-        match self.items.get(index.0 as usize) {
+        match self.items.get(index.position()) {
             Some(Some((found, item))) if *found == key => Some(item),
             _ => None,
         }
@@ -80,7 +82,7 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     #[inline]
     pub(crate) fn get_by_slot_mut(&mut self, index: SlotIndex, key: K) -> Option<&mut V> {
         self.record_change(index);
-        match self.items.get_mut(index.0 as usize) {
+        match self.items.get_mut(index.position()) {
             Some(Some((found, item))) if *found == key => Some(item),
             _ => None,
         }
@@ -88,8 +90,8 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
 
     #[inline]
     fn record_change(&mut self, index: SlotIndex) {
-        if let Some(watch) = &mut self.tracker {
-            watch.record_change(index);
+        if let Some(tracker) = &mut self.tracker {
+            tracker.record_change(index);
         }
     }
 
@@ -100,7 +102,7 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     /// Returns the item with this key, and its slot index.
     pub(crate) fn get_with_slot(&self, key: &K) -> Option<(usize, &V)> {
         let index = self.slot_of(key)?;
-        Some((index.0 as usize, self.get_by_slot(index, *key)?))
+        Some((index.position(), self.get_by_slot(index, *key)?))
     }
 
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
@@ -113,13 +115,8 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
 
     /// Inserts an item, replacing any item with the same key.
     pub(crate) fn insert(&mut self, key: K, item: V) -> SlotIndex {
-        let index = self.indexes.get(&key).copied().unwrap_or_else(|| {
-            self.free.pop().unwrap_or_else(|| {
-                self.items.push(None);
-                SlotIndex(u32::try_from(self.items.len() - 1).unwrap_or(u32::MAX))
-            })
-        });
-        if let Some(slot) = self.items.get_mut(index.0 as usize) {
+        let index = self.slot_of(&key).unwrap_or_else(|| self.allocate_slot());
+        if let Some(slot) = self.items.get_mut(index.position()) {
             *slot = Some((key, Box::new(item)));
             self.indexes.insert(key, index);
         }
@@ -127,9 +124,17 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
         index
     }
 
+    fn allocate_slot(&mut self) -> SlotIndex {
+        if let Some(index) = self.free.pop() {
+            return index;
+        }
+        self.items.push(None);
+        SlotIndex::at(self.items.len() - 1)
+    }
+
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         let index = self.indexes.remove(key)?;
-        let (_, item) = self.items.get_mut(index.0 as usize)?.take()?;
+        let (_, item) = self.items.get_mut(index.position())?.take()?;
         self.free.push(index);
         self.record_change(index);
         Some(*item)
@@ -138,7 +143,8 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     /// Takes the item out of a slot, which stays reserved for its key. This does not count as a
     /// change. [`SlotMap::restore_item`] must be called before the key is removed.
     pub(crate) fn take_item(&mut self, index: SlotIndex) -> Option<Box<V>> {
-        Some(self.items.get_mut(index.position())?.take()?.1)
+        let (_, item) = self.items.get_mut(index.position())?.take()?;
+        Some(item)
     }
 
     /// Reverses [`SlotMap::take_item`].
@@ -194,13 +200,13 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
 
     /// Returns the next slot to copy, with its item if any, and marks the slot as copied.
     pub(crate) fn next_slot_to_copy(&mut self) -> Option<(usize, Option<&V>)> {
-        let watch = self.tracker.as_mut()?;
-        let at = if watch.is_copied.len() < self.items.len() {
-            watch.is_copied.push(true);
-            watch.is_copied.len() - 1
+        let tracker = self.tracker.as_mut()?;
+        let at = if tracker.is_copied.len() < self.items.len() {
+            tracker.is_copied.push(true);
+            tracker.is_copied.len() - 1
         } else {
-            let at = watch.changed.pop()?.0 as usize;
-            *watch.is_copied.get_mut(at)? = true;
+            let at = tracker.changed.pop()?.position();
+            *tracker.is_copied.get_mut(at)? = true;
             at
         };
         let item = self.items.get(at)?.as_ref();
@@ -209,8 +215,8 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
 
     /// Returns the number of slots that the incremental copy has yet to visit.
     pub(crate) fn slots_left_to_copy(&self) -> usize {
-        self.tracker.as_ref().map_or(0, |watch| {
-            self.items.len() - watch.is_copied.len() + watch.changed.len()
+        self.tracker.as_ref().map_or(0, |tracker| {
+            self.items.len() - tracker.is_copied.len() + tracker.changed.len()
         })
     }
 
@@ -251,8 +257,9 @@ mod tests {
         fn incremental_copy_matches_the_map(
             steps in prop::collection::vec((0..4_u8, 0..12_u64, any::<u16>()), 0..99),
         ) {
-            let (mut slots, mut copy) = (SlotMap::default(), Vec::new());
-            let take = |slots: &mut SlotMap<u64, u16>, copy: &mut Vec<Option<u16>>| {
+            let mut slots = SlotMap::default();
+            let mut copy = Vec::new();
+            let copy_next = |slots: &mut SlotMap<u64, u16>, copy: &mut Vec<Option<u16>>| {
                 let left = slots.slots_left_to_copy();
                 let Some((at, item)) = slots.next_slot_to_copy() else {
                     return false;
@@ -265,20 +272,31 @@ mod tests {
             slots.track_changes();
             for (step, key, value) in steps {
                 match step {
-                    0 => drop(slots.remove(&key)),
-                    1 => drop(slots.insert(key, value)),
-                    2 => drop(slots.get_mut(&key).map(|item| *item = value)),
-                    _ => drop(take(&mut slots, &mut copy)),
+                    0 => {
+                        slots.remove(&key);
+                    }
+                    1 => {
+                        slots.insert(key, value);
+                    }
+                    2 => {
+                        if let Some(item) = slots.get_mut(&key) {
+                            *item = value;
+                        }
+                    }
+                    _ => {
+                        copy_next(&mut slots, &mut copy);
+                    }
                 }
             }
-            while take(&mut slots, &mut copy) {}
+            while copy_next(&mut slots, &mut copy) {}
             prop_assert!(slots.values().eq(copy.iter().flatten()));
             prop_assert_eq!(slots.slot_count(), copy.len());
         }
 
         #[test]
         fn behaves_as_a_map(steps in prop::collection::vec((0..3_u8, 0..12_u64, any::<u16>()), 0..99)) {
-            let (mut slots, mut map) = (SlotMap::default(), std::collections::BTreeMap::new());
+            let mut slots = SlotMap::default();
+            let mut map = std::collections::BTreeMap::new();
             for (step, key, value) in steps {
                 if step == 0 {
                     prop_assert_eq!(slots.remove(&key), map.remove(&key));

@@ -17,11 +17,12 @@ const SPARSE_BYTES_PER_ENTRY: u64 = 32;
 pub struct Oldest {
     /// `None` if no entry is ready.
     pub ready: Option<Arrival>,
-    /// This includes entries that wait for a retry or to be dead-lettered.
+    /// `None` if no entry is unacknowledged. This includes entries that wait for a retry or to be
+    /// dead-lettered.
     pub unacknowledged: Option<Arrival>,
 }
 
-/// What [`Oldest`] is computed from, after the shard is unlocked.
+/// A snapshot from which [`Oldest`] is computed after the shard is unlocked.
 #[derive(Clone, Debug)]
 pub(crate) struct OldestEntries {
     arrivals: Arrivals,
@@ -29,12 +30,13 @@ pub(crate) struct OldestEntries {
     unsettled: Option<u64>,
 }
 
-// It is never changed, and the public types that hold it have these traits.
+// The public types that contain a snapshot must be unwind safe. A snapshot is never changed, so a
+// panic cannot leave it inconsistent.
 impl UnwindSafe for OldestEntries {}
 impl RefUnwindSafe for OldestEntries {}
 
 impl OldestEntries {
-    /// It may read index pages from disk.
+    /// Looks up the arrival times of the oldest entries. This may read index pages from disk.
     pub(crate) fn resolve(&self) -> Oldest {
         let arrival = |counter| self.arrivals.of(counter);
         Oldest {
@@ -67,7 +69,8 @@ impl Queue {
         }
     }
 
-    /// The other queues have times in their entries.
+    /// Whether the queue records arrival marks. The other kinds of queue keep times in their
+    /// entries.
     fn has_ages(&self) -> bool {
         matches!(
             self.role,
@@ -83,19 +86,22 @@ impl Queue {
         }
     }
 
+    /// Drops the arrival marks that no entry needs any more.
     #[cold]
     fn trim_arrivals(&mut self) {
         let order = self.order;
         let entries = self.index.len();
         let ready = self.index.oldest_ready(order).counter();
-        let oldest = ready.into_iter().chain(self.index.oldest_unsettled(order));
-        self.arrivals
-            .trim(oldest.min().unwrap_or(u64::MAX), entries);
+        let unsettled = self.index.oldest_unsettled(order);
+        let oldest = ready.into_iter().chain(unsettled).min();
+        self.arrivals.trim(oldest.unwrap_or(u64::MAX), entries);
+
         if entries <= SPARSE_ENTRIES_MAX
             && self.arrivals.bytes() > SPARSE_BYTES_MIN + entries * SPARSE_BYTES_PER_ENTRY
         {
-            let all = self.index.all_items();
-            let mut counters: Vec<_> = all
+            let mut counters: Vec<_> = self
+                .index
+                .all_items()
                 .map(|item| order.arrival_counter_of(item.sequence))
                 .collect();
             counters.sort_unstable();
@@ -133,15 +139,17 @@ impl Queue {
         }
     }
 
-    /// Returns `None` for an empty queue or a stream.
+    /// Takes a snapshot for finding the oldest entries. Returns `None` if the queue is empty or
+    /// records no arrival marks.
     pub(crate) fn oldest_entries(&self) -> Option<Box<OldestEntries>> {
-        (self.has_ages() && self.index.len() > 0).then(|| {
-            Box::new(OldestEntries {
-                arrivals: self.arrivals.clone(),
-                ready: self.index.oldest_ready(self.order),
-                unsettled: self.index.oldest_unsettled(self.order),
-            })
-        })
+        if !self.has_ages() || self.index.len() == 0 {
+            return None;
+        }
+        Some(Box::new(OldestEntries {
+            arrivals: self.arrivals.clone(),
+            ready: self.index.oldest_ready(self.order),
+            unsettled: self.index.oldest_unsettled(self.order),
+        }))
     }
 
     /// Checks the search for the oldest entries against all entries; for tests.

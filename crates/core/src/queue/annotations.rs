@@ -32,34 +32,38 @@ impl Queue {
     }
 
     pub(crate) fn annotation_bytes(&self) -> u64 {
-        self.annotations.as_ref().map_or(0, |all| all.bytes)
+        self.annotations
+            .as_ref()
+            .map_or(0, |annotations| annotations.bytes)
     }
 
+    /// Sets the added headers of an entry, replacing earlier ones.
     pub(crate) fn add_message_annotations(&mut self, sequence: Sequence, headers: Table) {
-        if self
-            .annotations
-            .as_ref()
-            .is_some_and(|all| all.bytes > SWEEP_BYTES_MIN.max(2 * all.swept_bytes))
+        if let Some(annotations) = &self.annotations
+            && annotations.bytes > SWEEP_BYTES_MIN.max(2 * annotations.swept_bytes)
         {
             self.remove_stale_annotations();
         }
-        let all = self.annotations.get_or_insert_default();
-        all.bytes += annotation_memory_bytes(&headers);
-        all.bytes -= all
-            .by_entry
-            .insert(sequence, headers)
-            .as_ref()
-            .map_or(0, annotation_memory_bytes);
+
+        let annotations = self.annotations.get_or_insert_default();
+        annotations.bytes += annotation_memory_bytes(&headers);
+        if let Some(replaced) = annotations.by_entry.insert(sequence, headers) {
+            annotations.bytes -= annotation_memory_bytes(&replaced);
+        }
     }
 
     /// Removes the headers of entries that are no longer in the queue.
     pub(crate) fn remove_stale_annotations(&mut self) {
-        if let Some(all) = &mut self.annotations {
-            all.by_entry.retain(|sequence, _| {
+        if let Some(annotations) = &mut self.annotations {
+            annotations.by_entry.retain(|sequence, _| {
                 self.index.has_ready_or_unacked(*sequence) || self.index.is_delayed(*sequence)
             });
-            all.bytes = all.by_entry.values().map(annotation_memory_bytes).sum();
-            all.swept_bytes = all.bytes;
+            annotations.bytes = annotations
+                .by_entry
+                .values()
+                .map(annotation_memory_bytes)
+                .sum();
+            annotations.swept_bytes = annotations.bytes;
         }
     }
 }

@@ -10,7 +10,7 @@
 //!
 //! Invariants: the counters of the marks never decrease, and the last mark is always kept.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, vec_deque};
 use std::sync::Arc;
 
 use menzil_model::wire::{Reader, Writer as _};
@@ -20,6 +20,9 @@ const BLOCK_BYTES: usize = 2048;
 
 /// The most bytes of one delta.
 const DELTA_BYTES_MAX: usize = 15;
+
+/// The bit in the first number of a delta that says that a count follows.
+const HAS_COUNT: u64 = 1;
 
 /// A queue may have this many blocks, and one more for every [`ENTRIES_PER_BLOCK`] entries.
 const BLOCKS_MIN: u64 = 512;
@@ -55,7 +58,7 @@ impl Arrival {
 pub(crate) struct Arrivals {
     last: Mark,
     /// All marks, if there is more than one.
-    all: Option<Arc<Marks>>,
+    history: Option<Arc<Marks>>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,6 +70,7 @@ struct Mark {
 #[derive(Clone, Debug)]
 struct Marks {
     blocks: VecDeque<Block>,
+    /// The number of marks that were added since a trim was last due.
     untrimmed: u8,
 }
 
@@ -81,7 +85,7 @@ impl Arrivals {
     pub(super) fn starting_at(counter: u64, second: u32) -> Self {
         Self {
             last: Mark { counter, second },
-            all: None,
+            history: None,
         }
     }
 
@@ -95,64 +99,77 @@ impl Arrivals {
         let previous = self.last;
         let counter = counter.max(previous.counter);
         self.last = Mark { counter, second };
-        if self.all.is_none() && previous.second == 0 {
+        if self.history.is_none() && previous.second == 0 {
             return false;
         }
-        let all = Arc::make_mut(self.all.get_or_insert_with(|| {
+
+        let history = Arc::make_mut(self.history.get_or_insert_with(|| {
             Arc::new(Marks {
                 blocks: [Block::new(previous)].into(),
                 untrimmed: 0,
             })
         }));
-        let has_room = |block: &&mut Block| block.deltas.len() + DELTA_BYTES_MAX <= BLOCK_BYTES;
-        let open = all.blocks.back_mut().filter(has_room);
-        match open.zip(second.checked_sub(previous.second)) {
-            Some((block, seconds)) => block.push(seconds, counter - previous.counter),
-            None => all.blocks.push_back(Block::new(self.last)),
+        // A delta cannot be negative, so an earlier time starts a new block.
+        if let Some(block) = history.blocks.back_mut()
+            && block.deltas.len() + DELTA_BYTES_MAX <= BLOCK_BYTES
+            && let Some(seconds) = second.checked_sub(previous.second)
+        {
+            block.push(seconds, counter - previous.counter);
+        } else {
+            history.blocks.push_back(Block::new(self.last));
         }
-        all.untrimmed = (all.untrimmed + 1) % MARKS_PER_TRIM;
-        all.untrimmed == 0
+
+        history.untrimmed = (history.untrimmed + 1) % MARKS_PER_TRIM;
+        history.untrimmed == 0
     }
 
     /// Returns when the entry with this arrival counter arrived. The entry must be in the queue.
     pub(crate) fn of(&self, counter: u64) -> Option<Arrival> {
-        let (own, next) = self.marks_around(counter);
-        let mark = own.or(next)?;
-        Some(Arrival {
-            at: u64::from(mark.second) * 1000,
-            is_exact: own.is_some(),
-        })
-    }
-
-    /// Returns the mark of an entry if its time is known, and otherwise the next one that has a
-    /// time.
-    fn marks_around(&self, counter: u64) -> (Option<Mark>, Option<Mark>) {
-        let all = self.all.as_deref().filter(|_| counter < self.last.counter);
-        let blocks = all.into_iter().flat_map(|all| {
-            let behind = all
-                .blocks
-                .partition_point(|block| block.first.counter <= counter);
-            all.blocks.range(behind.saturating_sub(1)..)
-        });
-        let mut own = None;
-        for mark in blocks.flat_map(Block::marks).chain([self.last]) {
+        let mut exact = None;
+        for mark in self
+            .blocks_from(counter)
+            .flat_map(Block::marks)
+            .chain([self.last])
+        {
             if mark.counter <= counter {
-                own = (mark.second != 0).then_some(mark);
-            } else if own.is_some() {
+                exact = mark.time_ms();
+            } else if exact.is_some() {
                 break;
-            } else if mark.second != 0 {
-                return (None, Some(mark));
+            } else if let Some(at) = mark.time_ms() {
+                // The entry's own time is unknown, but it arrived before this mark.
+                return Some(Arrival {
+                    at,
+                    is_exact: false,
+                });
             }
         }
-        (own, None)
+        exact.map(|at| Arrival { at, is_exact: true })
+    }
+
+    /// Iterates over the blocks, starting with the one that covers `counter`. Yields nothing if the
+    /// last mark covers it.
+    fn blocks_from(&self, counter: u64) -> vec_deque::Iter<'_, Block> {
+        match &self.history {
+            Some(history) if counter < self.last.counter => {
+                let next = history
+                    .blocks
+                    .partition_point(|block| block.first.counter <= counter);
+                history.blocks.range(next.saturating_sub(1)..)
+            }
+            _ => vec_deque::Iter::default(),
+        }
     }
 
     /// Drops the marks that only entries before the counter `oldest` had. If the rest is too much
     /// for this number of entries, the oldest of them lose their exact times.
     pub(super) fn trim(&mut self, oldest: u64, entries: u64) {
-        self.all.take_if(|_| oldest >= self.last.counter);
-        let Some(all) = &mut self.all else { return };
-        let blocks = &mut Arc::make_mut(all).blocks;
+        if oldest >= self.last.counter {
+            self.history = None;
+        }
+        let Some(history) = &mut self.history else {
+            return;
+        };
+        let blocks = &mut Arc::make_mut(history).blocks;
         while blocks
             .get(1)
             .is_some_and(|next| next.first.counter <= oldest)
@@ -168,22 +185,28 @@ impl Arrivals {
 
     /// Keeps only the marks that the entries with these ascending counters need.
     pub(super) fn retain(&mut self, counters: &[u64]) {
-        let Some(all) = self.all.take() else { return };
+        let Some(history) = self.history.take() else {
+            return;
+        };
         self.last = Mark::default();
-        let mut marks = all.blocks.iter().flat_map(Block::marks).peekable();
-        // Entries without a time need the next mark that has one.
+        let mut marks = history.blocks.iter().flat_map(Block::marks).peekable();
         let mut rest = counters;
-        let mut is_bound = true;
+        // Entries without a time need the next mark that has one.
+        let mut follows_unknown_time = true;
         while let Some(mark) = marks.next() {
-            let end = marks.peek().map(|next| next.counter);
-            let is_used = rest.first().is_some_and(|first| Some(*first) < end);
-            if is_used {
-                let own = rest.partition_point(|counter| Some(*counter) < end);
-                rest = rest.get(own..).unwrap_or_default();
+            // The last mark is always kept.
+            let mut is_needed = true;
+            if let Some(next) = marks.peek() {
+                let covered = rest
+                    .iter()
+                    .take_while(|counter| **counter < next.counter)
+                    .count();
+                rest = rest.get(covered..).unwrap_or_default();
+                is_needed = covered > 0 || follows_unknown_time;
             }
-            if is_used || is_bound || end.is_none() {
+            if is_needed {
                 self.push(mark.counter, mark.second);
-                is_bound = mark.second == 0;
+                follows_unknown_time = mark.second == 0;
             }
         }
     }
@@ -191,28 +214,33 @@ impl Arrivals {
     /// Whether the marks take more than one block.
     #[inline]
     pub(super) fn is_large(&self) -> bool {
-        self.all.as_ref().is_some_and(|all| all.blocks.len() > 1)
+        self.history
+            .as_ref()
+            .is_some_and(|history| history.blocks.len() > 1)
     }
 
     /// Returns an upper bound on the allocated memory, and on the size in a checkpoint.
     pub(crate) fn bytes(&self) -> u64 {
-        self.all.as_deref().map_or(0, |all| {
-            let open = all.blocks.back().map_or(0, |last| last.deltas.capacity());
-            let full = all.blocks.len().saturating_sub(1) * BLOCK_BYTES;
-            (size_of::<Marks>() + all.blocks.capacity() * size_of::<Block>() + full + open) as u64
-        })
+        let Some(history) = &self.history else {
+            return 0;
+        };
+        let blocks = &history.blocks;
+        let last_bytes = blocks.back().map_or(0, |last| last.deltas.capacity());
+        let full_bytes = blocks.len().saturating_sub(1) * BLOCK_BYTES;
+        let list_bytes = size_of::<Marks>() + blocks.capacity() * size_of::<Block>();
+        (list_bytes + full_bytes + last_bytes) as u64
     }
 
     /// Returns the encoded blocks, in order.
     pub(crate) fn encode(&self) -> Vec<Vec<u8>> {
-        match &self.all {
-            Some(all) => all.blocks.iter().map(Block::encode).collect(),
+        match &self.history {
+            Some(history) => history.blocks.iter().map(Block::encode).collect(),
             None if self.last.second == 0 => Vec::new(),
             None => vec![Block::new(self.last).encode()],
         }
     }
 
-    /// Adds the marks of an encoded block.
+    /// Adds the marks of an encoded block. Returns `None` if its first mark is malformed.
     pub(super) fn extend(&mut self, block: &[u8]) -> Option<()> {
         let mut reader = Reader::new(block);
         let first = Mark {
@@ -227,10 +255,16 @@ impl Arrivals {
 }
 
 impl Mark {
+    /// Returns the start of the mark's second in milliseconds, or `None` if the time is unknown.
+    fn time_ms(self) -> Option<u64> {
+        (self.second != 0).then_some(u64::from(self.second) * 1000)
+    }
+
+    /// Decodes one delta and returns the mark that follows this one, or `None` at the end.
     #[inline]
     fn read_next(self, deltas: &mut Reader<'_>) -> Option<Self> {
         let head = deltas.varint().ok()?;
-        let count = if head & 1 == 0 {
+        let count = if head & HAS_COUNT == 0 {
             1
         } else {
             deltas.varint().ok()?
@@ -255,9 +289,11 @@ impl Block {
         // A power of two, so that the capacity never exceeds the size of a block.
         self.deltas
             .reserve_exact(needed.next_power_of_two() - self.deltas.len());
-        self.deltas
-            .put_varint(u64::from(seconds) << 1 | u64::from(count != 1));
-        if count != 1 {
+        let head = u64::from(seconds) << 1;
+        if count == 1 {
+            self.deltas.put_varint(head);
+        } else {
+            self.deltas.put_varint(head | HAS_COUNT);
             self.deltas.put_varint(count);
         }
     }
@@ -312,7 +348,11 @@ mod tests {
             }
             assert!(arrivals.bytes() <= 1 << 20, "{}", arrivals.bytes());
             let at = |second: u32| Some((u64::from(second) * 1000, true));
-            let of = |counter| arrivals.of(counter).map(|one| (one.at, one.is_exact));
+            let of = |counter| {
+                arrivals
+                    .of(counter)
+                    .map(|arrival| (arrival.at, arrival.is_exact))
+            };
             assert_eq!((of(1), of(1_000_000)), (at(START + 1), at(second)));
         }
     }
@@ -337,8 +377,10 @@ mod tests {
         fn entries_keep_their_times(
             steps in prop::collection::vec((-2..200_i32, 0..300_u64, 0..8_u8), 1..1500),
         ) {
-            let (mut arrivals, mut model) = (Arrivals::default(), BTreeMap::new());
-            let (mut counter, mut clock) = (1, START);
+            let mut arrivals = Arrivals::default();
+            let mut model = BTreeMap::new();
+            let mut counter = 1;
+            let mut clock = START;
             for (change, count, action) in steps {
                 clock = clock.saturating_add_signed(change);
                 let second = if change == -2 { 0 } else { clock };

@@ -31,15 +31,16 @@ impl ConsumeArguments {
     ) -> Result<Self, Refusal> {
         let arguments = ArgumentParser::new(Object::Queue(queue.clone()), table);
         let priority = arguments.read_integer("x-priority")?.unwrap_or_default();
-        let most = if priority < 0 { i64::MIN } else { i64::MAX };
+        let saturated_priority = if priority < 0 { i64::MIN } else { i64::MAX };
         let timeout = arguments.read_unsigned("x-consumer-timeout", 0)?;
-        let of_streams = |name: &[u8]| {
+
+        let is_stream_argument = |name: &[u8]| {
             STREAM_ARGUMENTS
                 .iter()
                 .any(|other| other.as_bytes() == name)
         };
         if queue_type != "stream"
-            && let Some((argument, _)) = table.fields().find(|(name, _)| of_streams(name))
+            && let Some((argument, _)) = table.fields().find(|(name, _)| is_stream_argument(name))
         {
             return Err(Refusal::ArgumentOfOtherType {
                 object: Object::Queue(queue.clone()),
@@ -47,13 +48,14 @@ impl ConsumeArguments {
                 kind: queue_type,
             });
         }
+
         check_extension_arguments(
             ArgumentTarget::Consumer,
             table,
             &Object::Queue(queue.clone()),
         )?;
         Ok(Self {
-            priority: i64::try_from(priority).unwrap_or(most),
+            priority: i64::try_from(priority).unwrap_or(saturated_priority),
             timeout,
         })
     }

@@ -11,7 +11,7 @@
 //!
 //! Invariant: `eligible` contains only consumers that may receive an entry now.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, vec_deque};
 
 use super::{ConsumerId, ConsumerRef};
 
@@ -28,6 +28,7 @@ struct DispatchRules {
     /// The priority levels of the eligible consumers, highest first. No level is empty.
     levels: Vec<PriorityLevel>,
     single: Option<SingleActiveConsumers>,
+    /// Whether the queue has message groups.
     groups: bool,
 }
 
@@ -57,16 +58,17 @@ impl ConsumerList {
     /// `groups` says that the queue has message groups, in which case
     /// [`ConsumerList::needs_special_dispatch`] is always true.
     pub(crate) fn new(single_active: bool, groups: bool) -> Self {
-        let special = (single_active || groups).then(|| {
-            Box::new(DispatchRules {
-                levels: Vec::new(),
-                single: single_active.then(SingleActiveConsumers::default),
-                groups,
-            })
-        });
+        if !single_active && !groups {
+            return Self::default();
+        }
+        let rules = DispatchRules {
+            levels: Vec::new(),
+            single: single_active.then(SingleActiveConsumers::default),
+            groups,
+        };
         Self {
             eligible: VecDeque::new(),
-            rules: special,
+            rules: Some(Box::new(rules)),
         }
     }
 
@@ -100,28 +102,27 @@ impl ConsumerList {
 
     pub(crate) fn add(&mut self, added: ConsumerRef, priority: i64) {
         if priority != 0 && self.rules.is_none() {
-            let ranks = PriorityLevel::default_priority_levels(self.eligible.len());
             self.rules = Some(Box::new(DispatchRules {
-                levels: ranks,
+                levels: PriorityLevel::default_priority_levels(self.eligible.len()),
                 ..DispatchRules::default()
             }));
         }
         match &mut self.rules {
             None => self.eligible.push_back(added),
-            Some(special) => match &mut special.single {
+            Some(rules) => match &mut rules.single {
                 Some(single) => single.add_waiting_consumer(ConsumerWithPriority {
                     priority,
                     recipient: added,
                 }),
                 None => self
                     .eligible
-                    .insert(special.add_to_priority_level(priority), added),
+                    .insert(rules.add_to_priority_level(priority), added),
             },
         }
     }
 
     pub(crate) fn remove(&mut self, consumer: ConsumerId) {
-        if let Some(single) = self.rules.as_mut().and_then(|s| s.single.as_mut()) {
+        if let Some(single) = self.rules.as_mut().and_then(|rules| rules.single.as_mut()) {
             single.remove(consumer);
         }
         let Some(at) = self
@@ -132,38 +133,38 @@ impl ConsumerList {
             return;
         };
         self.eligible.remove(at);
-        let Some(special) = self.rules.as_mut().filter(|s| s.single.is_none()) else {
+
+        let Some(rules) = self.rules.as_mut().filter(|rules| rules.single.is_none()) else {
             return;
         };
-        special.remove_at(at);
-        if !special.groups && special.levels.iter().all(|rank| rank.priority == 0) {
+        rules.remove_at(at);
+        if !rules.groups && rules.levels.iter().all(|level| level.priority == 0) {
             self.rules = None;
         }
     }
 
     pub(crate) fn take_all(&mut self) -> Vec<ConsumerRef> {
-        let all = self.iter_all().collect();
-        let groups = self.rules.as_ref().is_some_and(|special| special.groups);
+        let consumers = self.iter_all().collect();
+        let groups = self.rules.as_ref().is_some_and(|rules| rules.groups);
         *self = Self::new(self.is_single_active_consumer(), groups);
-        all
+        consumers
     }
 
     /// Iterates over all consumers, active ones first.
     pub(crate) fn iter_all(&self) -> impl Iterator<Item = ConsumerRef> + '_ {
-        let single = self.single_active_state();
-        let open = self
-            .eligible
-            .iter()
-            .copied()
-            .filter(move |_| single.is_none());
-        let candidates = single.into_iter().flat_map(|single| {
-            single
-                .active
-                .iter()
-                .chain(&single.waiting)
-                .map(|candidate| candidate.recipient)
-        });
-        open.chain(candidates)
+        let (listed, active, waiting) = match self.single_active_state() {
+            Some(single) => (
+                vec_deque::Iter::default(),
+                single.active.as_ref(),
+                single.waiting.as_slice(),
+            ),
+            None => (self.eligible.iter(), None, [].as_slice()),
+        };
+        let candidates = active
+            .into_iter()
+            .chain(waiting)
+            .map(|candidate| candidate.recipient);
+        listed.copied().chain(candidates)
     }
 
     /// Moves the consumer at `at`, which was just served, to the end of its priority level,
@@ -185,7 +186,7 @@ impl ConsumerList {
     fn rotate_round_robin(&mut self, at: usize, past: usize) {
         match &self.rules {
             None => self.eligible.rotate_left(at + past),
-            Some(special) => special.rotate_priority_level(&mut self.eligible, at, past),
+            Some(rules) => rules.rotate_priority_level(&mut self.eligible, at, past),
         }
     }
 
@@ -196,15 +197,15 @@ impl ConsumerList {
         self.rules.is_some()
     }
 
-    /// Selects the single active consumer, if the queue has one. `holds` tells whether a consumer
-    /// has unacknowledged deliveries.
+    /// Selects the single active consumer, if the queue has one. `has_unacked` tells whether a
+    /// consumer has unacknowledged deliveries.
     #[cold]
-    pub(crate) fn elect_active_consumer(&mut self, holds: impl Fn(ConsumerRef) -> bool) {
-        let Some(single) = self.rules.as_mut().and_then(|s| s.single.as_mut()) else {
+    pub(crate) fn elect_active_consumer(&mut self, has_unacked: impl Fn(ConsumerRef) -> bool) {
+        let Some(single) = self.rules.as_mut().and_then(|rules| rules.single.as_mut()) else {
             return;
         };
         let active = single
-            .elect_active_consumer(holds)
+            .elect_active_consumer(has_unacked)
             .map(|candidate| candidate.recipient);
         if self.eligible.front().copied() != active {
             self.eligible.clear();
@@ -214,7 +215,7 @@ impl ConsumerList {
 
     /// Checks the order; for tests. `priority` returns each consumer's priority.
     pub(crate) fn check_invariants(&self, priority: impl Fn(ConsumerRef) -> i64) {
-        let Some(special) = &self.rules else {
+        let Some(rules) = &self.rules else {
             assert!(
                 self.eligible
                     .iter()
@@ -222,9 +223,10 @@ impl ConsumerList {
             );
             return;
         };
-        if let Some(single) = &special.single {
-            let key =
-                |one: &ConsumerWithPriority| (-i128::from(one.priority), one.recipient.consumer);
+        if let Some(single) = &rules.single {
+            let key = |waiting: &ConsumerWithPriority| {
+                (-i128::from(waiting.priority), waiting.recipient.consumer)
+            };
             assert!(single.waiting.is_sorted_by_key(key));
             assert!(self.eligible.len() <= 1);
             let active = single.active.map(|active| active.recipient);
@@ -235,21 +237,24 @@ impl ConsumerList {
             );
             return;
         }
-        let named = special
+
+        let priorities = rules
             .levels
             .iter()
-            .flat_map(|rank| std::iter::repeat_n(rank.priority, rank.count));
-        assert!(named.eq(self.eligible.iter().map(|recipient| priority(*recipient))));
-        assert!((special.levels).is_sorted_by(|a, b| a.priority > b.priority));
-        assert!(special.levels.iter().all(|rank| rank.count > 0));
+            .flat_map(|level| std::iter::repeat_n(level.priority, level.count));
+        assert!(priorities.eq(self.eligible.iter().map(|recipient| priority(*recipient))));
+        assert!(rules.levels.is_sorted_by(|a, b| a.priority > b.priority));
+        assert!(rules.levels.iter().all(|level| level.count > 0));
     }
 }
 
 impl PriorityLevel {
     /// Returns a single priority level for `count` consumers with the default priority.
     fn default_priority_levels(count: usize) -> Vec<Self> {
-        let all = Self { priority: 0, count };
-        (count > 0).then_some(all).into_iter().collect()
+        if count == 0 {
+            return Vec::new();
+        }
+        vec![Self { priority: 0, count }]
     }
 }
 
@@ -257,12 +262,14 @@ impl DispatchRules {
     /// Counts a new consumer at the end of its priority level, and returns its position in the
     /// list.
     fn add_to_priority_level(&mut self, priority: i64) -> usize {
-        let at = self.levels.partition_point(|rank| rank.priority > priority);
-        let before: usize = self.levels.iter().take(at).map(|rank| rank.count).sum();
+        let at = self
+            .levels
+            .partition_point(|level| level.priority > priority);
+        let before: usize = self.levels.iter().take(at).map(|level| level.count).sum();
         match self.levels.get_mut(at) {
-            Some(rank) if rank.priority == priority => {
-                rank.count += 1;
-                before + rank.count - 1
+            Some(level) if level.priority == priority => {
+                level.count += 1;
+                before + level.count - 1
             }
             _ => {
                 self.levels.insert(at, PriorityLevel { priority, count: 1 });
@@ -274,30 +281,30 @@ impl DispatchRules {
     /// Records the removal of the consumer at `at`.
     fn remove_at(&mut self, at: usize) {
         let mut end = 0;
-        let rank = self.levels.iter_mut().find(|rank| {
-            end += rank.count;
-            at < end
-        });
-        if let Some(rank) = rank {
-            rank.count -= 1;
+        for level in &mut self.levels {
+            end += level.count;
+            if at < end {
+                level.count -= 1;
+                break;
+            }
         }
-        self.levels.retain(|rank| rank.count > 0);
+        self.levels.retain(|level| level.count > 0);
     }
 
     /// Rotates the priority level of the consumer at `at` so that it is first (`past` = 0) or last
     /// (`past` = 1).
-    fn rotate_priority_level(&self, open: &mut VecDeque<ConsumerRef>, at: usize, past: usize) {
+    fn rotate_priority_level(&self, eligible: &mut VecDeque<ConsumerRef>, at: usize, past: usize) {
         if self.levels.len() <= 1 {
-            open.rotate_left(at + past);
+            eligible.rotate_left(at + past);
             return;
         }
         let mut end = 0;
-        for rank in &self.levels {
+        for level in &self.levels {
             let first = end;
-            end += rank.count;
+            end += level.count;
             if at < end {
-                if let Some(equals) = open.make_contiguous().get_mut(first..end) {
-                    equals.rotate_left(at + past - first);
+                if let Some(level_consumers) = eligible.make_contiguous().get_mut(first..end) {
+                    level_consumers.rotate_left(at + past - first);
                 }
                 return;
             }
@@ -308,10 +315,9 @@ impl DispatchRules {
 impl SingleActiveConsumers {
     fn add_waiting_consumer(&mut self, candidate: ConsumerWithPriority) {
         let position = self.waiting.partition_point(|other| {
-            let theirs = other.recipient.consumer;
-            let own = candidate.recipient.consumer;
+            let is_older = other.recipient.consumer < candidate.recipient.consumer;
             other.priority > candidate.priority
-                || other.priority == candidate.priority && theirs < own
+                || (other.priority == candidate.priority && is_older)
         });
         self.waiting.insert(position, candidate);
     }
@@ -326,12 +332,12 @@ impl SingleActiveConsumers {
     /// Returns the consumer that may receive entries now, if any.
     fn elect_active_consumer(
         &mut self,
-        holds: impl Fn(ConsumerRef) -> bool,
+        has_unacked: impl Fn(ConsumerRef) -> bool,
     ) -> Option<ConsumerWithPriority> {
         let next = self.waiting.first().copied();
         match (self.active, next) {
             (Some(active), Some(next)) if next.priority > active.priority => {
-                if holds(active.recipient) {
+                if has_unacked(active.recipient) {
                     return None;
                 }
                 self.waiting.remove(0);
@@ -361,65 +367,65 @@ mod tests {
         }
     }
 
-    fn eligible_consumer_ids(line: &ConsumerList) -> Vec<u64> {
-        line.eligible_consumers()
+    fn eligible_consumer_ids(list: &ConsumerList) -> Vec<u64> {
+        list.eligible_consumers()
             .iter()
-            .map(|t| t.consumer.0)
+            .map(|recipient| recipient.consumer.0)
             .collect()
     }
 
     #[test]
     fn higher_priorities_come_first_and_equal_ones_rotate() {
-        let mut line = ConsumerList::default();
+        let mut list = ConsumerList::default();
         for (number, priority) in [(1, 0), (2, 0), (3, 5), (4, -1), (5, 5)] {
-            line.add(consumer_ref(number), priority);
+            list.add(consumer_ref(number), priority);
         }
-        assert_eq!(eligible_consumer_ids(&line), [3, 5, 1, 2, 4]);
-        line.advance_round_robin_past(0);
-        assert_eq!(eligible_consumer_ids(&line), [5, 3, 1, 2, 4]);
-        line.advance_round_robin_past(2);
-        assert_eq!(eligible_consumer_ids(&line), [5, 3, 2, 1, 4]);
-        line.advance_round_robin_to(3);
-        assert_eq!(eligible_consumer_ids(&line), [5, 3, 1, 2, 4]);
+        assert_eq!(eligible_consumer_ids(&list), [3, 5, 1, 2, 4]);
+        list.advance_round_robin_past(0);
+        assert_eq!(eligible_consumer_ids(&list), [5, 3, 1, 2, 4]);
+        list.advance_round_robin_past(2);
+        assert_eq!(eligible_consumer_ids(&list), [5, 3, 2, 1, 4]);
+        list.advance_round_robin_to(3);
+        assert_eq!(eligible_consumer_ids(&list), [5, 3, 1, 2, 4]);
         for number in [3, 5, 4] {
-            line.remove(ConsumerId(number));
+            list.remove(ConsumerId(number));
         }
-        assert!(line.rules.is_none(), "all are equal again");
+        assert!(list.rules.is_none(), "all are equal again");
     }
 
     #[test]
     fn higher_priority_takes_over_once_deliveries_are_settled() {
-        let mut line = ConsumerList::new(true, false);
-        line.add(consumer_ref(1), 0);
-        line.add(consumer_ref(2), 0);
-        line.elect_active_consumer(|_| false);
-        assert_eq!(eligible_consumer_ids(&line), [1]);
-        line.add(consumer_ref(3), 9);
-        line.elect_active_consumer(|_| true);
+        let mut list = ConsumerList::new(true, false);
+        list.add(consumer_ref(1), 0);
+        list.add(consumer_ref(2), 0);
+        list.elect_active_consumer(|_| false);
+        assert_eq!(eligible_consumer_ids(&list), [1]);
+        list.add(consumer_ref(3), 9);
+        list.elect_active_consumer(|_| true);
         assert_eq!(
-            eligible_consumer_ids(&line),
+            eligible_consumer_ids(&list),
             [0; 0],
             "nobody gets more meanwhile"
         );
-        line.elect_active_consumer(|_| false);
-        assert_eq!(eligible_consumer_ids(&line), [3]);
-        line.remove(ConsumerId(3));
-        line.elect_active_consumer(|_| false);
-        assert_eq!(eligible_consumer_ids(&line), [1], "then by age");
-        assert_eq!(line.count(), 2);
+        list.elect_active_consumer(|_| false);
+        assert_eq!(eligible_consumer_ids(&list), [3]);
+        list.remove(ConsumerId(3));
+        list.elect_active_consumer(|_| false);
+        assert_eq!(eligible_consumer_ids(&list), [1], "then by age");
+        assert_eq!(list.count(), 2);
     }
 
     #[test]
     fn active_consumer_resumes_if_the_higher_priority_one_cancels() {
-        let mut line = ConsumerList::new(true, false);
-        line.add(consumer_ref(1), 0);
-        line.elect_active_consumer(|_| false);
-        line.add(consumer_ref(2), 1);
-        line.elect_active_consumer(|_| true);
-        assert_eq!(eligible_consumer_ids(&line), [0; 0]);
-        line.remove(ConsumerId(2));
-        line.elect_active_consumer(|_| true);
-        assert_eq!(eligible_consumer_ids(&line), [1]);
+        let mut list = ConsumerList::new(true, false);
+        list.add(consumer_ref(1), 0);
+        list.elect_active_consumer(|_| false);
+        list.add(consumer_ref(2), 1);
+        list.elect_active_consumer(|_| true);
+        assert_eq!(eligible_consumer_ids(&list), [0; 0]);
+        list.remove(ConsumerId(2));
+        list.elect_active_consumer(|_| true);
+        assert_eq!(eligible_consumer_ids(&list), [1]);
     }
 
     proptest! {
@@ -428,36 +434,40 @@ mod tests {
         fn behaves_as_a_list_sorted_by_priority_and_turn(
             steps in prop::collection::vec((0..4_u8, 0..8_usize, -1..2_i64), 0..120)
         ) {
-            let mut line = ConsumerList::default();
+            let mut list = ConsumerList::default();
+            // Each consumer's negated priority, its turn and its ID.
             let mut model: Vec<(i64, u64, u64)> = Vec::new();
-            let (mut next, mut turns) = (0, 0);
+            let mut next = 0;
+            let mut turns = 0;
             for (step, at, priority) in steps {
                 let at = if model.is_empty() { 0 } else { at % model.len() };
                 turns += 1;
                 match step {
                     0 => {
                         next += 1;
-                        line.add(consumer_ref(next), priority);
+                        list.add(consumer_ref(next), priority);
                         model.push((-priority, turns * 100, next));
                     }
                     1 if !model.is_empty() => {
-                        let (_, _, gone) = model.remove(at);
-                        line.remove(ConsumerId(gone));
+                        let (_, _, removed) = model.remove(at);
+                        list.remove(ConsumerId(removed));
                     }
                     _ if !model.is_empty() => {
-                        line.advance_round_robin_past(at);
-                        let rank = model[at].0;
-                        for (past, one) in (0..).zip(model[..=at].iter_mut().filter(|o| o.0 == rank)) {
-                            one.1 = turns * 100 + past;
+                        list.advance_round_robin_past(at);
+                        let (level, ..) = model[at];
+                        let served = model[..=at].iter_mut().filter(|(other, ..)| *other == level);
+                        for (past, (_, turn, _)) in (0..).zip(served) {
+                            *turn = turns * 100 + past;
                         }
                     }
                     _ => {}
                 }
                 model.sort_unstable();
-                let expected: Vec<u64> = model.iter().map(|one| one.2).collect();
-                prop_assert_eq!(eligible_consumer_ids(&line), expected);
-                line.check_invariants(|recipient| {
-                    model.iter().find(|one| one.2 == recipient.consumer.0).map_or(0, |one| -one.0)
+                let expected: Vec<u64> = model.iter().map(|(.., id)| *id).collect();
+                prop_assert_eq!(eligible_consumer_ids(&list), expected);
+                list.check_invariants(|recipient| {
+                    let found = model.iter().find(|(.., id)| *id == recipient.consumer.0);
+                    found.map_or(0, |(level, ..)| -level)
                 });
             }
         }

@@ -21,6 +21,7 @@ pub(crate) struct QueueMemory {
     bytes: u64,
     /// Bytes of messages that exist only in memory and could not be paged out to disk.
     pinned: u64,
+    /// Whether the queue is in the eviction list.
     is_listed: bool,
     /// Whether the queue delivered since it was last considered for evicting messages from memory.
     is_recently_used: bool,
@@ -73,7 +74,7 @@ pub(crate) struct MessageMemory {
     /// The number of deleted queues still in the list of queues to evict messages from.
     deleted_count: usize,
     /// Queues whose messages could not be paged out for lack of disk space. They are retried at
-    /// `page_out_retry_at`.
+    /// `retry_at`.
     refused: BTreeSet<QueueId>,
     retry_at: Option<u64>,
 }
@@ -88,7 +89,9 @@ impl MessageMemory {
 
     /// Sets the limit. Returns whether it changed.
     pub(crate) fn set_bytes_max(&mut self, bytes_max: u64) -> bool {
-        std::mem::replace(&mut self.bytes_max, bytes_max) != bytes_max
+        let has_changed = self.bytes_max != bytes_max;
+        self.bytes_max = bytes_max;
+        has_changed
     }
 
     /// Returns the limit on the entries that the readers of streams share.
@@ -155,33 +158,31 @@ impl MessageMemory {
     /// Returns how many bytes a queue may read from disk at once.
     pub(crate) fn disk_read_batch_bytes(&self) -> u64 {
         let half = self.bytes_max / 2;
-        let others = self.eviction_list.len().max(1) as u64;
-        (half / others).clamp(half.min(READ_BATCH_BYTES_MIN), READ_BATCH_BYTES_MAX)
+        let queue_count = self.eviction_list.len().max(1) as u64;
+        (half / queue_count).clamp(half.min(READ_BATCH_BYTES_MIN), READ_BATCH_BYTES_MAX)
     }
 
     /// Records a queue's current memory use.
-    pub(crate) fn record_usage(&mut self, queue: QueueId, holding: &mut QueueMemory, bytes: u64) {
-        self.bytes = self.bytes - holding.bytes + bytes;
-        holding.bytes = bytes;
-        if bytes > 0 && !holding.is_listed {
-            holding.is_listed = true;
+    pub(crate) fn record_usage(&mut self, queue: QueueId, usage: &mut QueueMemory, bytes: u64) {
+        self.bytes = self.bytes - usage.bytes + bytes;
+        usage.bytes = bytes;
+        if bytes > 0 && !usage.is_listed {
+            usage.is_listed = true;
             self.eviction_list.push_back(queue);
         }
     }
 
-    /// Subtracts a deleted queue from the total message memory; `is_there` tells whether a queue
+    /// Subtracts a deleted queue from the total message memory; `exists` tells whether a queue
     /// still exists. Deleted queues stay in the eviction list until they outnumber the others.
-    pub(crate) fn remove_queue(
-        &mut self,
-        holding: QueueMemory,
-        is_there: impl Fn(&QueueId) -> bool,
-    ) {
-        self.bytes -= holding.bytes;
-        self.deleted_count += usize::from(holding.is_listed);
+    pub(crate) fn remove_queue(&mut self, usage: QueueMemory, exists: impl Fn(&QueueId) -> bool) {
+        self.bytes -= usage.bytes;
+        if usage.is_listed {
+            self.deleted_count += 1;
+        }
         if self.deleted_count > DELETED_QUEUES_MAX
             && 2 * self.deleted_count > self.eviction_list.len()
         {
-            self.eviction_list.retain(is_there);
+            self.eviction_list.retain(exists);
             self.deleted_count = 0;
         }
     }
@@ -206,9 +207,10 @@ impl MessageMemory {
     pub(crate) fn skip_if_recently_used(
         &mut self,
         queue: QueueId,
-        holding: &mut QueueMemory,
+        usage: &mut QueueMemory,
     ) -> bool {
-        if std::mem::take(&mut holding.is_recently_used) {
+        if usage.is_recently_used {
+            usage.is_recently_used = false;
             self.eviction_list.push_back(queue);
             return true;
         }
@@ -216,14 +218,9 @@ impl MessageMemory {
     }
 
     /// Records that a queue evicted all the messages it could and still uses `bytes` of memory.
-    pub(crate) fn record_eviction(
-        &mut self,
-        queue: QueueId,
-        holding: &mut QueueMemory,
-        bytes: u64,
-    ) {
-        holding.is_listed = false;
-        self.record_usage(queue, holding, bytes);
+    pub(crate) fn record_eviction(&mut self, queue: QueueId, usage: &mut QueueMemory, bytes: u64) {
+        usage.is_listed = false;
+        self.record_usage(queue, usage, bytes);
     }
 
     /// Moves a queue to the end of the eviction list without evicting from it.
@@ -232,11 +229,11 @@ impl MessageMemory {
     }
 
     /// Checks that the total equals the sum over all queues; for tests.
-    pub(crate) fn check_invariants(&self, holdings: impl Iterator<Item = QueueMemory>) {
+    pub(crate) fn check_invariants(&self, usages: impl Iterator<Item = QueueMemory>) {
         let mut bytes = 0;
-        for holding in holdings {
-            bytes += holding.bytes;
-            assert!(holding.bytes == 0 || holding.is_listed);
+        for usage in usages {
+            bytes += usage.bytes;
+            assert!(usage.bytes == 0 || usage.is_listed);
         }
         assert_eq!(self.bytes, bytes, "content bytes are off");
     }
@@ -263,9 +260,9 @@ mod tests {
     fn deleted_queues_do_not_fill_the_eviction_list() {
         let mut memory = MessageMemory::new(1 << 20);
         for id in 0..10_000 {
-            let mut holding = QueueMemory::default();
-            memory.record_usage(QueueId(id), &mut holding, 100);
-            memory.remove_queue(holding, |_| false);
+            let mut usage = QueueMemory::default();
+            memory.record_usage(QueueId(id), &mut usage, 100);
+            memory.remove_queue(usage, |_| false);
         }
         assert_eq!(memory.used_bytes(), 0);
         assert!(memory.eviction_list_len() <= 2 * DELETED_QUEUES_MAX);

@@ -30,7 +30,7 @@ pub(crate) struct PendingDeadLetters {
     /// Entries that a target queue refused, keyed by their insertion number.
     refused: BTreeMap<Sequence, (Sequence, DeadLetterReason)>,
     /// For each target queue, the insertion numbers of the dead letters that it refused.
-    overdue: RefusedMessageLists,
+    wait_lists: RefusedMessageLists,
 }
 
 /// The next entry to dead-letter.
@@ -38,6 +38,7 @@ pub(crate) struct PendingDeadLetters {
 pub(crate) struct DeadLetterAttempt {
     pub(crate) sequence: Sequence,
     pub(crate) reason: DeadLetterReason,
+    /// The entry's insertion number, which orders the wait lists.
     number: Sequence,
     /// For an entry that was refused before, the target queue for which it is being retried.
     waits_for: Option<QueueId>,
@@ -54,7 +55,7 @@ impl PendingDeadLetters {
 
     /// Returns how many more messages may wait to be dead-lettered.
     pub(crate) fn remaining_capacity(&self) -> usize {
-        self.overdue
+        self.wait_lists
             .remaining_capacity()
             .min(Self::MAX)
             .saturating_sub(self.untried.len())
@@ -63,7 +64,7 @@ impl PendingDeadLetters {
     /// Whether no dead letter can be added until a target queue accepts one that it refused
     /// earlier.
     pub(crate) fn is_blocked_by_full_targets(&self) -> bool {
-        self.overdue.is_full()
+        self.wait_lists.is_full()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -75,7 +76,7 @@ impl PendingDeadLetters {
         self.unrecorded += 1;
         // Retry the dead letters that wait for a route or for disk space: no event signals either,
         // and they must go before this one.
-        self.overdue.retry_target_queue_now(NO_QUEUE);
+        self.wait_lists.retry_target_queue_now(NO_QUEUE);
     }
 
     /// Adds an entry that the journal already records as waiting to be dead-lettered.
@@ -89,12 +90,12 @@ impl PendingDeadLetters {
     pub(crate) fn take_unjournaled_if_refused(
         &mut self,
     ) -> impl Iterator<Item = (Sequence, DeadLetterReason)> + '_ {
-        let noted = if self.refused.is_empty() {
+        let journaled = if self.refused.is_empty() {
             self.untried.len()
         } else {
             self.mark_all_journaled()
         };
-        self.untried.range(noted..).copied()
+        self.untried.range(journaled..).copied()
     }
 
     /// Returns the pending dead letters that are not yet in the journal. The caller must write them
@@ -102,30 +103,36 @@ impl PendingDeadLetters {
     pub(crate) fn take_entries_to_journal(
         &mut self,
     ) -> impl Iterator<Item = (Sequence, DeadLetterReason)> + '_ {
-        let noted = self.mark_all_journaled();
-        self.untried.range(noted..).copied()
+        let journaled = self.mark_all_journaled();
+        self.untried.range(journaled..).copied()
     }
 
+    /// Marks all entries as journaled. Returns how many of `untried` already were.
     fn mark_all_journaled(&mut self) -> usize {
-        let noted = self.untried.len().saturating_sub(self.unrecorded);
+        let journaled = self.journaled_count();
         self.unrecorded = 0;
-        noted
+        journaled
+    }
+
+    /// Returns how many entries at the front of `untried` are recorded in the journal.
+    fn journaled_count(&self) -> usize {
+        self.untried.len().saturating_sub(self.unrecorded)
     }
 
     /// After recovery, forgets the pending dead letters whose entries are no longer in the queue.
     /// All of them are in the journal at that point.
-    pub(crate) fn retain(&mut self, is_here: impl Fn(Sequence) -> bool) {
-        self.untried.retain(|(sequence, _)| is_here(*sequence));
+    pub(crate) fn retain(&mut self, is_in_queue: impl Fn(Sequence) -> bool) {
+        self.untried.retain(|(sequence, _)| is_in_queue(*sequence));
     }
 
     /// Iterates in order over the entries that the journal records as waiting to be dead-lettered.
     pub(crate) fn journaled_entries(
         &self,
     ) -> impl Iterator<Item = (Sequence, DeadLetterReason)> + '_ {
-        let noted = self.untried.len().saturating_sub(self.unrecorded);
+        let journaled = self.journaled_count();
         self.refused
             .values()
-            .chain(self.untried.range(..noted))
+            .chain(self.untried.range(..journaled))
             .copied()
     }
 
@@ -133,23 +140,23 @@ impl PendingDeadLetters {
     pub(crate) fn unjournaled_entries(
         &self,
     ) -> impl Iterator<Item = (Sequence, DeadLetterReason)> + '_ {
-        let noted = self.untried.len().saturating_sub(self.unrecorded);
-        self.untried.range(noted..).copied()
+        let journaled = self.journaled_count();
+        self.untried.range(journaled..).copied()
     }
 
     /// Returns the next entry to dead-letter. Entries that a target queue refused earlier come
     /// first.
     pub(crate) fn next_attempt(&self, now: u64) -> Option<DeadLetterAttempt> {
-        let (line, number, entry) = match self.overdue.next_due_retry(now) {
-            Some((by, number)) => (Some(by), number, self.refused.get(&number)),
-            None if self.overdue.is_reading_from_disk() => return None,
+        let (waits_for, number, entry) = match self.wait_lists.next_due_retry(now) {
+            Some((target, number)) => (Some(target), number, self.refused.get(&number)),
+            None if self.wait_lists.is_reading_from_disk() => return None,
             None => (None, Sequence(self.next_number), self.untried.front()),
         };
         entry.map(|&(sequence, reason)| DeadLetterAttempt {
             sequence,
             reason,
             number,
-            waits_for: line,
+            waits_for,
         })
     }
 
@@ -160,13 +167,15 @@ impl PendingDeadLetters {
         attempt: DeadLetterAttempt,
         targets: &[QueueId],
     ) -> Vec<QueueId> {
-        self.overdue.blocking_target_queues(attempt.number, targets)
+        self.wait_lists
+            .blocking_target_queues(attempt.number, targets)
     }
 
     pub(crate) fn remove(&mut self, attempt: DeadLetterAttempt) {
         if attempt.waits_for.is_some() {
             self.refused.remove(&attempt.number);
-            self.overdue.set_queues_to_wait_for(attempt.number, &[], 0);
+            self.wait_lists
+                .set_queues_to_wait_for(attempt.number, &[], 0);
         } else {
             self.pop_unattempted_entry();
         }
@@ -183,20 +192,25 @@ impl PendingDeadLetters {
         attempt.waits_for.is_none() && self.unrecorded == self.untried.len()
     }
 
-    /// Makes a dead letter wait for the target queues `by`, or for a route or disk space if `by` is
-    /// empty, with a retry at time `at`. Returns the entries whose messages need not stay in
-    /// memory.
+    /// Makes a dead letter wait for `targets`, or for a route or disk space if
+    /// `targets` is empty, with a retry at time `retry_at`. Returns the entries whose messages need
+    /// not stay in memory.
     pub(crate) fn postpone_attempt(
         &mut self,
         attempt: DeadLetterAttempt,
-        by: &[QueueId],
-        at: u64,
+        targets: &[QueueId],
+        retry_at: u64,
     ) -> Vec<Sequence> {
-        let by = if by.is_empty() { &[NO_QUEUE] } else { by };
-        self.overdue.set_queues_to_wait_for(attempt.number, by, at);
+        let targets = if targets.is_empty() {
+            &[NO_QUEUE]
+        } else {
+            targets
+        };
+        self.wait_lists
+            .set_queues_to_wait_for(attempt.number, targets, retry_at);
         match attempt.waits_for {
-            Some(line) if by.contains(&line) => {
-                let numbers = self.overdue.postpone_retry(line, at);
+            Some(target) if targets.contains(&target) => {
+                let numbers = self.wait_lists.postpone_retry(target, retry_at);
                 return self.sequences_of_refused(&numbers);
             }
             Some(_) => {}
@@ -213,12 +227,14 @@ impl PendingDeadLetters {
     /// it.
     pub(crate) fn entries_to_read_from_disk(&self, attempt: DeadLetterAttempt) -> Vec<Sequence> {
         match attempt.waits_for {
-            Some(by) => self.sequences_of_refused(&self.overdue.entries_to_read_from_disk(by)),
+            Some(target) => {
+                self.sequences_of_refused(&self.wait_lists.entries_to_read_from_disk(target))
+            }
             None => self
                 .untried
                 .iter()
                 .take(Self::MAX)
-                .map(|entry| entry.0)
+                .map(|(sequence, _)| *sequence)
                 .collect(),
         }
     }
@@ -233,27 +249,31 @@ impl PendingDeadLetters {
 
     /// Records that the dead letter's message is being read from disk. Returns true if the dead
     /// letters for another target queue may be retried meanwhile.
-    pub(crate) fn record_disk_read_started(&mut self, attempt: DeadLetterAttempt, at: u64) -> bool {
-        if let Some(by) = attempt.waits_for {
-            self.overdue.record_disk_read_started(by, at);
+    pub(crate) fn record_disk_read_started(
+        &mut self,
+        attempt: DeadLetterAttempt,
+        retry_at: u64,
+    ) -> bool {
+        if let Some(target) = attempt.waits_for {
+            self.wait_lists.record_disk_read_started(target, retry_at);
         }
         attempt.waits_for.is_some()
     }
 
     /// Schedules an immediate retry of the refused dead letters that waited for a disk read.
     pub(crate) fn record_disk_read_completed(&mut self) {
-        self.overdue.record_disk_read_completed();
+        self.wait_lists.record_disk_read_completed();
     }
 
     /// Returns when refused dead letters are next retried, in milliseconds since 1970.
     pub(crate) fn next_retry_at(&self) -> Option<u64> {
-        self.overdue.next_retry_at()
+        self.wait_lists.next_retry_at()
     }
 
-    /// Schedules an immediate retry of the dead letters for target queue `by`, because it has room
-    /// again.
-    pub(crate) fn retry_target_queue_now(&mut self, by: QueueId) {
-        self.overdue.retry_target_queue_now(by);
+    /// Schedules an immediate retry of the dead letters for `target`, because it has
+    /// room again.
+    pub(crate) fn retry_target_queue_now(&mut self, target: QueueId) {
+        self.wait_lists.retry_target_queue_now(target);
     }
 }
 
@@ -298,10 +318,10 @@ mod tests {
             for round in 0..rounds {
                 assert!(attempt_all_dead_letters(&mut pending, round * 10, |_| false).is_empty());
             }
-            let all: Vec<u64> = (0..100).collect();
+            let expected: Vec<u64> = (0..100).collect();
             assert_eq!(
                 attempt_all_dead_letters(&mut pending, rounds * 10, |_| true),
-                all
+                expected
             );
             assert_eq!(pending.len(), 0);
         }

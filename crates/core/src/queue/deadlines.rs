@@ -12,8 +12,8 @@ impl Queue {
             return Some(now);
         }
         let ttl = match (ttl, self.settings.message_ttl) {
-            (Some(own), Some(of_queue)) => own.min(of_queue),
-            (own, of_queue) => own.or(of_queue)?,
+            (Some(message_ttl), Some(queue_ttl)) => message_ttl.min(queue_ttl),
+            (message_ttl, queue_ttl) => message_ttl.or(queue_ttl)?,
         };
         Some(now.saturating_add(ttl))
     }
@@ -46,10 +46,13 @@ impl Queue {
         if store.is_some_and(|store| store.retention.is_history || store.readers > 0) {
             return None;
         }
+        let expires_at = self.index.next_expiry()?;
         // In a stream and in a database ingest queue, `expires_at` holds the arrival time (in the
         // latter as an encoded `Receipt`), not an expiry.
-        let is_expiry = || !self.role.is_database_ingest_queue() && !self.role.is_stream();
-        self.index.next_expiry().filter(|_| is_expiry())
+        if self.role.is_database_ingest_queue() || self.role.is_stream() {
+            return None;
+        }
+        Some(expires_at)
     }
 
     /// Whether a new binding is replaying the retained messages in this queue.
@@ -72,17 +75,18 @@ impl Queue {
                 .checked_add(stream.age_max?)?;
             return at.checked_next_multiple_of(1000);
         }
+
         let store = self
             .role
             .retention_state()
             .filter(|store| store.readers == 0)?;
-        let came_at = time_of_sequence(self.index.head()?.sequence);
-        Some(came_at.saturating_add(store.retention.age_max?))
+        let arrived_at = time_of_sequence(self.index.head()?.sequence);
+        Some(arrived_at.saturating_add(store.retention.age_max?))
     }
 
     /// Returns when the queue's next timer is due.
     pub(crate) fn next_timer_deadline(&self) -> Option<u64> {
-        let lease = match self.settings.expires {
+        let queue_expiry = match self.settings.expires {
             Some(time)
                 if self.consumers.has_no_consumers()
                     && self.role.shared_subscription_filter().is_none() =>
@@ -93,12 +97,13 @@ impl Queue {
         };
         let (expiry, retry) = match self.pending_dead_letters.as_deref() {
             // Nothing expires until there is room for more pending dead letters.
-            Some(dying) if dying.remaining_capacity() == 0 => (None, dying.next_retry_at()),
-            Some(dying) => (self.next_expiry(), dying.next_retry_at()),
+            Some(pending) if pending.remaining_capacity() == 0 => (None, pending.next_retry_at()),
+            Some(pending) => (self.next_expiry(), pending.next_retry_at()),
             None => (self.next_expiry(), None),
         };
+
         let times = [
-            lease,
+            queue_expiry,
             expiry,
             retry,
             self.retention_deadline(),

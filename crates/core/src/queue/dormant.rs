@@ -41,6 +41,7 @@ impl DormantSession {
         if !queue.is_idle_session() {
             return None;
         }
+
         let mut numbers = Vec::with_capacity(128);
         let mut position = 0;
         queue.visit_numbers(&mut |number| {
@@ -50,6 +51,7 @@ impl DormantSession {
             }
             position += 1;
         });
+
         let session = queue.role.session_mut()?;
         Some(Self {
             id: queue.definition.id,
@@ -74,6 +76,7 @@ impl DormantSession {
         session.state.exchange.clone_from(&self.exchange);
         session.connection = self.connection;
         session.subscriptions = self.subscriptions.clone();
+
         let definition = QueueDefinition {
             id: self.id,
             name: Name::empty(),
@@ -85,6 +88,7 @@ impl DormantSession {
         let settings = Arc::clone(&self.settings);
         let mut queue =
             Queue::for_mqtt_session(definition, settings, session, page_entries, budget);
+
         let mut numbers = Reader::new(&self.numbers);
         let mut position = 0;
         let mut next = numbers.varint().ok();
@@ -144,9 +148,12 @@ impl Queue {
             exclusive_consumer: _,
             lag: _,
         } = self;
-        role.session().is_some_and(|session| {
-            session.is_idle() && session.subscriptions.iter().count() <= SUBSCRIPTIONS_MAX
-        }) && index.len() == 0
+        let Some(session) = role.session() else {
+            return false;
+        };
+        session.is_idle()
+            && session.subscriptions.iter().count() <= SUBSCRIPTIONS_MAX
+            && index.len() == 0
             && !index.is_reading_from_disk()
             && consumers.has_no_consumers()
             && groups.is_none()
@@ -185,14 +192,15 @@ impl Queue {
     }
 }
 
-/// Passes `None` as 0, and a time as one more than it is.
+/// Passes an optional time to `visit` as a number: 0 for `None`, and otherwise the time plus 1.
 fn visit_time(time: &mut Option<u64>, visit: &mut impl FnMut(&mut u64)) {
     let mut number = time.map_or(0, |at| at.saturating_add(1));
     visit(&mut number);
     *time = number.checked_sub(1);
 }
 
-/// A session with more stays as it is, because rebuilding one copies its subscriptions.
+/// A session with more subscriptions than this never becomes dormant, because rebuilding a session
+/// copies them.
 const SUBSCRIPTIONS_MAX: usize = 32;
 
 #[cfg(test)]
@@ -234,7 +242,11 @@ mod tests {
             let mut position = 0_u64;
             queue.visit_numbers(&mut |number| {
                 position += 1;
-                *number = position.pow(5) * u64::from(position % 3 != round);
+                *number = if position % 3 == round {
+                    0
+                } else {
+                    position.pow(5)
+                };
             });
             let expected = format!("{queue:?}");
             let dormant = DormantSession::take_from(&mut queue).unwrap();

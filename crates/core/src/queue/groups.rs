@@ -54,6 +54,7 @@ pub(crate) struct MessageGroups {
     /// Entries inserted behind the scan position `seen_below`, whose message group header has not
     /// been read yet.
     unseen: BTreeSet<Sequence>,
+    /// The scan position: entries at or above this sequence have not been scanned yet.
     seen_below: u64,
     /// The total number of sequence ranges of waiting entries (`skipped`) in all message groups.
     range_count: usize,
@@ -90,6 +91,14 @@ struct MessageGroupState {
 struct NextGroupMessage {
     first: Sequence,
     /// The consumer that holds the message group; `None` if any consumer may take it.
+    holder: Option<ConsumerId>,
+}
+
+/// The first waiting entry of a group that may deliver. Candidates sort by sequence.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    sequence: Sequence,
+    group: MessageGroupKey,
     holder: Option<ConsumerId>,
 }
 
@@ -152,17 +161,18 @@ impl MessageGroups {
         &self,
         can_take: impl Fn(ConsumerId) -> bool,
     ) -> GroupDispatchStep {
-        let free = self
-            .free
-            .first()
-            .map(|(sequence, group)| (*sequence, *group, None));
+        let free = self.first_free_candidate();
         let assigned = self
             .assigned
             .iter()
             .filter(|(consumer, _)| can_take(**consumer))
-            .filter_map(|(consumer, firsts)| {
-                let (sequence, group) = firsts.first()?;
-                Some((*sequence, *group, Some(*consumer)))
+            .filter_map(|(consumer, first_entries)| {
+                let &(sequence, group) = first_entries.first()?;
+                Some(Candidate {
+                    sequence,
+                    group,
+                    holder: Some(*consumer),
+                })
             });
         self.dispatch_step_for_entry(assigned.chain(free).min())
     }
@@ -170,19 +180,29 @@ impl MessageGroups {
     /// Like [`MessageGroups::next_dispatch_step`], but considers only message groups that no
     /// consumer holds.
     pub(crate) fn next_unassigned_group_step(&self) -> GroupDispatchStep {
-        let free = self.free.first();
-        self.dispatch_step_for_entry(free.map(|(sequence, group)| (*sequence, *group, None)))
+        self.dispatch_step_for_entry(self.first_free_candidate())
+    }
+
+    fn first_free_candidate(&self) -> Option<Candidate> {
+        let &(sequence, group) = self.free.first()?;
+        Some(Candidate {
+            sequence,
+            group,
+            holder: None,
+        })
     }
 
     /// Returns the dispatch step for a candidate entry. An earlier entry whose message group is not
     /// known yet may belong to the same group, so it is scanned first.
-    fn dispatch_step_for_entry(
-        &self,
-        ready: Option<(Sequence, MessageGroupKey, Option<ConsumerId>)>,
-    ) -> GroupDispatchStep {
+    fn dispatch_step_for_entry(&self, ready: Option<Candidate>) -> GroupDispatchStep {
         let unseen = self.unseen.first().copied();
-        let ready = ready.filter(|(sequence, ..)| unseen.is_none_or(|unseen| *sequence <= unseen));
-        let Some((sequence, group, holder)) = ready else {
+        let ready = ready.filter(|ready| unseen.is_none_or(|unseen| ready.sequence <= unseen));
+        let Some(Candidate {
+            sequence,
+            group,
+            holder,
+        }) = ready
+        else {
             return GroupDispatchStep::Scan(Range {
                 first: unseen.unwrap_or(Sequence(self.seen_below)),
                 last: Sequence(u64::MAX),
@@ -206,18 +226,22 @@ impl MessageGroups {
         }
     }
 
-    /// Returns up to `most` waiting entries of the group, starting at `sequence`.
+    /// Returns up to `count_max` waiting entries of the group, starting at `sequence`.
     pub(crate) fn waiting_entries_from(
         &self,
         sequence: Sequence,
         group: MessageGroupKey,
-        most: usize,
+        count_max: usize,
     ) -> Vec<Sequence> {
-        let waiting = self.states.get(&group).map(|state| &state.waiting);
-        let run = waiting
-            .into_iter()
-            .flat_map(|waiting| waiting.range(sequence..));
-        run.take(most).copied().collect()
+        let Some(state) = self.states.get(&group) else {
+            return Vec::new();
+        };
+        state
+            .waiting
+            .range(sequence..)
+            .take(count_max)
+            .copied()
+            .collect()
     }
 
     /// Records a new entry. In a priority queue it may precede entries whose message groups were
@@ -254,13 +278,17 @@ impl MessageGroups {
         };
         // A message group's first waiting entry may be deliverable at once, so it is tracked
         // individually up to a higher limit.
-        let is_first = state.waiting.is_empty();
-        let waiting_max = WAITING_MAX + usize::from(is_first) * WAITING_MAX / 2;
+        let waiting_max = if state.waiting.is_empty() {
+            WAITING_MAX + WAITING_MAX / 2
+        } else {
+            WAITING_MAX
+        };
         if state.skipped.is_empty() && self.waiting.len() < waiting_max {
             return false;
         }
-        let before = self.last_skipped.replace((sequence, group));
-        let follows = before.is_some_and(|(_, before)| before == group);
+
+        let previous = self.last_skipped.replace((sequence, group));
+        let follows = previous.is_some_and(|(_, previous)| previous == group);
         match state.skipped.back_mut() {
             Some(range) if follows || self.range_count >= RANGES_MAX => range.last = sequence,
             Some(_) | None => {
@@ -272,23 +300,22 @@ impl MessageGroups {
         true
     }
 
-    /// Returns up to `most` of the sequence ranges that contain the group's further waiting
+    /// Returns up to `count_max` of the sequence ranges that contain the group's further waiting
     /// entries, in order.
     pub(crate) fn waiting_ranges_of_group(
         &self,
         group: MessageGroupKey,
-        most: usize,
+        count_max: usize,
     ) -> Vec<Range> {
-        let ranges = self
-            .states
-            .get(&group)
-            .into_iter()
-            .flat_map(|state| state.skipped.iter().copied());
-        ranges.take(most).collect()
+        let Some(state) = self.states.get(&group) else {
+            return Vec::new();
+        };
+        state.skipped.iter().take(count_max).copied().collect()
     }
 
-    /// Records the search of the oldest queue range that was skipped while `group` was busy. `found`
-    /// is the range's first ready entry, with its group: other groups' entries lie in between.
+    /// Records the search of the oldest queue range that was skipped while `group` was busy.
+    /// `found` is the range's first ready entry, with its group: other groups' entries lie in
+    /// between.
     pub(crate) fn record_waiting_range_scan(
         &mut self,
         group: MessageGroupKey,
@@ -310,7 +337,8 @@ impl MessageGroups {
                 }
             }
         }
-        match found.filter(|(_, own)| *own == group) {
+
+        match found.filter(|(_, found_group)| *found_group == group) {
             Some((sequence, _)) => {
                 self.unseen.remove(&sequence);
                 self.add_waiting_entry(sequence, group);
@@ -319,6 +347,7 @@ impl MessageGroups {
         }
     }
 
+    /// Lists a waiting entry individually. Returns true if it must wait for others of its group.
     fn add_waiting_entry(&mut self, sequence: Sequence, group: MessageGroupKey) -> bool {
         self.waiting.insert(sequence, group);
         let state = self.states.entry(group).or_default();
@@ -426,8 +455,8 @@ impl MessageGroups {
             for sequence in unseen.copied().collect::<Vec<_>>() {
                 self.unseen.remove(&sequence);
             }
-            let out = self.unacked.range(*first..=*last);
-            for sequence in out.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
+            let unacked = self.unacked.range(*first..=*last);
+            for sequence in unacked.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
                 self.record_settlement(sequence);
             }
             let delayed = self.delayed.range(*first..=*last);
@@ -468,49 +497,54 @@ impl MessageGroups {
         let skipped = state.skipped.front().map(|range| &range.first);
         let first = state.waiting.first().into_iter().chain(skipped).min();
         let is_idle = state.unacked == 0 && first.is_none() && delayed.is_none();
-        let first = first.filter(|first| delayed.is_none_or(|delayed| **first < delayed));
-        let listed = match (first, state.unacked, state.holder) {
-            (None, ..) | (Some(_), 1.., None) => None,
-            (Some(first), 0, _) => Some(NextGroupMessage {
-                first: *first,
+
+        // An entry that waits for a retry blocks the later entries of its group.
+        let deliverable = first.filter(|first| delayed.is_none_or(|delayed| **first < delayed));
+        let listed = match deliverable {
+            Some(&first) if state.unacked == 0 => Some(NextGroupMessage {
+                first,
                 holder: None,
             }),
-            (Some(first), 1.., holder) => Some(NextGroupMessage {
-                first: *first,
-                holder,
+            Some(&first) if state.holder.is_some() => Some(NextGroupMessage {
+                first,
+                holder: state.holder,
             }),
+            // Unacknowledged entries without a holder block the group until they are settled.
+            Some(_) | None => None,
         };
-        let before = std::mem::replace(&mut state.listed, listed);
+
+        let previous = std::mem::replace(&mut state.listed, listed);
         if is_idle {
             self.states.remove(&group);
         }
-        if before == listed {
+        if previous == listed {
             return;
         }
-        match before.map(|before| (before.first, before.holder)) {
-            None => {}
-            Some((first, None)) => {
-                self.free.remove(&(first, group));
-            }
-            Some((first, Some(holder))) => {
-                if let Some(firsts) = self.assigned.get_mut(&holder) {
-                    firsts.remove(&(first, group));
-                    if firsts.is_empty() {
-                        self.assigned.remove(&holder);
-                    }
-                }
-            }
+        if let Some(previous) = previous {
+            self.unlist_group(group, previous);
         }
-        match listed.map(|listed| (listed.first, listed.holder)) {
-            None => {}
-            Some((first, None)) => {
-                self.free.insert((first, group));
-            }
-            Some((first, Some(holder))) => {
-                self.assigned
-                    .entry(holder)
-                    .or_default()
-                    .insert((first, group));
+        if let Some(listed) = listed {
+            self.list_group(group, listed);
+        }
+    }
+
+    fn list_group(&mut self, group: MessageGroupKey, next: NextGroupMessage) {
+        let first_entries = match next.holder {
+            None => &mut self.free,
+            Some(holder) => self.assigned.entry(holder).or_default(),
+        };
+        first_entries.insert((next.first, group));
+    }
+
+    fn unlist_group(&mut self, group: MessageGroupKey, next: NextGroupMessage) {
+        let Some(holder) = next.holder else {
+            self.free.remove(&(next.first, group));
+            return;
+        };
+        if let Some(first_entries) = self.assigned.get_mut(&holder) {
+            first_entries.remove(&(next.first, group));
+            if first_entries.is_empty() {
+                self.assigned.remove(&holder);
             }
         }
     }
@@ -530,6 +564,7 @@ impl MessageGroups {
         }
     }
 
+    /// Removes the sequences at or above `from` from the `skipped` ranges of all groups.
     fn truncate_waiting_ranges(&mut self, from: Sequence) {
         if self.last_skipped.is_none_or(|(last, _)| last < from) {
             return;
@@ -558,7 +593,7 @@ impl MessageGroups {
     pub(crate) fn check_invariants(
         &self,
         ready: impl Iterator<Item = Sequence>,
-        is_out: impl Fn(Sequence) -> bool,
+        is_unacked: impl Fn(Sequence) -> bool,
         is_delayed: impl Fn(Sequence) -> bool,
     ) {
         let seen = ready.take_while(|sequence| sequence.0 < self.seen_below);
@@ -572,6 +607,7 @@ impl MessageGroups {
         assert_eq!(ranges.len(), self.range_count);
         assert!(ranges.iter().all(|range| range.last.0 < self.seen_below));
         ranges.sort_unstable_by_key(|range| range.first);
+
         let mut known = known.into_iter().peekable();
         let mut ranges = ranges.into_iter().peekable();
         for sequence in seen {
@@ -581,17 +617,19 @@ impl MessageGroups {
             assert!(is_known || is_skipped, "a ready entry is forgotten");
         }
         assert_eq!(known.next(), None, "an entry that waits is not ready");
-        assert!(self.unacked.keys().all(|sequence| is_out(*sequence)));
+
+        assert!(self.unacked.keys().all(|sequence| is_unacked(*sequence)));
         assert!(self.delayed.keys().all(|sequence| is_delayed(*sequence)));
         let delayed: usize = self.states.values().map(|state| state.delayed.len()).sum();
         assert_eq!(delayed, self.delayed.len());
         assert!(self.waiting.len() + self.unseen.len() <= 2 * WAITING_MAX + self.states.len());
         let waiting: usize = self.states.values().map(|state| state.waiting.len()).sum();
-        let out: u64 = self.states.values().map(|state| state.unacked).sum();
+        let unacked: u64 = self.states.values().map(|state| state.unacked).sum();
         assert_eq!(
-            (waiting, out),
+            (waiting, unacked),
             (self.waiting.len(), self.unacked.len() as u64)
         );
+
         let assigned: usize = self.assigned.values().map(BTreeSet::len).sum();
         let listed = self.states.values().filter(|state| state.listed.is_some());
         assert_eq!(listed.count(), assigned + self.free.len());

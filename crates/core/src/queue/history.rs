@@ -6,7 +6,10 @@ use super::item::QueueItem;
 /// The run-length encoded redelivered flags and delivery counts of a page of entries. Invariant:
 /// the runs cover the page's entries, in order.
 #[derive(Debug)]
-pub(crate) struct DeliveryHistory(Vec<(u32, EntryDeliveryCounts)>);
+pub(crate) struct DeliveryHistory {
+    /// The length of each run, and the values that its entries share.
+    runs: Vec<(u32, EntryDeliveryCounts)>,
+}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct EntryDeliveryCounts {
@@ -38,17 +41,17 @@ impl DeliveryHistory {
         let is_empty = runs
             .iter()
             .all(|(_, run)| *run == EntryDeliveryCounts::default());
-        (!is_empty).then_some(Self(runs))
+        (!is_empty).then_some(Self { runs })
     }
 
     /// Returns a function that sets the redelivered flag and delivery counts of each entry in turn.
     pub(crate) fn delivery_count_restorer(&self) -> impl FnMut(QueueItem) -> QueueItem {
-        let mut each = self
-            .0
+        let mut entry_counts = self
+            .runs
             .iter()
             .flat_map(|(count, run)| (0..*count).map(move |_| *run));
         move |item| {
-            let run = each.next().unwrap_or_default();
+            let run = entry_counts.next().unwrap_or_default();
             QueueItem {
                 redelivered: run.redelivered,
                 failed: run.failed,
@@ -60,7 +63,7 @@ impl DeliveryHistory {
 
     /// Returns the number of entries with a nonzero delivery count.
     pub(crate) fn entries_with_delivery_count(&self) -> u64 {
-        self.0
+        self.runs
             .iter()
             .filter(|(_, run)| run.acquired > 0)
             .map(|(count, _)| u64::from(*count))

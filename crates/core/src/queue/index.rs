@@ -94,9 +94,10 @@ pub(crate) struct QueueIndex {
     unsettled: UnackedEntries,
     /// The entries that may have been delivered before a crash.
     recovered: DeliveredBeforeCrash,
-    fetching: fetch::ReadAhead,
+    read_ahead: fetch::ReadAhead,
     page_budget: Arc<IndexMemoryBudget>,
-    opened: Option<Box<insertion::DecodedIndexPages>>,
+    /// The pages that stay decoded for insertions in the middle.
+    decoded_pages: Option<Box<insertion::DecodedIndexPages>>,
     /// Requeued entries that wait for a delayed retry.
     delayed: Option<Box<delayed::DelayedRetries>>,
 }
@@ -119,8 +120,8 @@ struct DeliveredBeforeCrash {
 impl DeliveredBeforeCrash {
     #[inline]
     fn was_delivered(&self, sequence: Sequence) -> bool {
-        sequence.0 < self.below && self.was_delivered_at_its_priority(sequence)
-            || sequence.0 & self.sent_bits != 0 && sequence.0 < self.end
+        (sequence.0 < self.below && self.was_delivered_at_its_priority(sequence))
+            || (sequence.0 & self.sent_bits != 0 && sequence.0 < self.end)
     }
 
     #[cold]
@@ -161,8 +162,8 @@ impl QueueIndex {
             transient_bytes: 0,
             recovered: DeliveredBeforeCrash::default(),
             expiry: expiry::EarliestExpiry::default(),
-            fetching: fetch::ReadAhead::default(),
-            opened: None,
+            read_ahead: fetch::ReadAhead::default(),
+            decoded_pages: None,
             delayed: None,
         }
     }
@@ -185,8 +186,11 @@ impl QueueIndex {
 
     /// Returns when the entry expires.
     pub(crate) fn expiry_of(&self, item: &QueueItem) -> Option<u64> {
-        item.expires_at
-            .filter(|_| !self.is_exempt_from_expiry(item))
+        let expires_at = item.expires_at?;
+        if self.is_exempt_from_expiry(item) {
+            return None;
+        }
+        Some(expires_at)
     }
 
     /// Loads the fields that an insertion needs into the CPU cache; see
@@ -244,23 +248,29 @@ impl QueueIndex {
             }
             IndexPageContent::Plain(entries) => entries.len() as u64 * ENTRY_PACKED_BYTES,
         });
-        let plain = self.head.len() + self.tail.len() + self.requeued.len();
-        let plain = plain as u64 + self.unsettled.len() + 2 * self.delayed_count();
+        let listed = self.head.len() + self.tail.len() + self.requeued.len();
+        let plain = listed as u64 + self.unsettled.len() + 2 * self.delayed_count();
         let tail = if self.packed_tail.is_empty() {
             0
         } else {
             self.packed_tail.bytes() + TAIL_OVERHEAD_BYTES
         };
         // A requeued entry counts twice, because the checkpoint also has its delivery counts.
-        let returned = self.requeued.len() as u64;
-        pages.sum::<u64>() + tail + (plain + returned) * ENTRY_PACKED_BYTES
+        let requeued = self.requeued.len() as u64;
+        pages.sum::<u64>() + tail + (plain + requeued) * ENTRY_PACKED_BYTES
     }
 
     /// Inserts an entry in order, almost always at the end. Its message stays in memory if it is
-    /// the next to be delivered, or if the whole queue then uses at most `reach` bytes of memory.
-    /// Otherwise it is read back before delivery, and paged out now if it is not in the journal.
-    pub(crate) fn insert(&mut self, item: QueueItem, content: Option<Arc<Message>>, reach: u64) {
-        self.insert_with_lazy_message(item, reach, || content);
+    /// the next to be delivered, or if the whole queue then uses at most `memory_limit` bytes of
+    /// memory. Otherwise it is read back before delivery, and paged out now if it is not in the
+    /// journal.
+    pub(crate) fn insert(
+        &mut self,
+        item: QueueItem,
+        content: Option<Arc<Message>>,
+        memory_limit: u64,
+    ) {
+        self.insert_with_lazy_message(item, memory_limit, || content);
     }
 
     /// Like [`QueueIndex::insert`], but calls `content` to build the message only if it stays in
@@ -272,20 +282,21 @@ impl QueueIndex {
     pub(crate) fn insert_with_lazy_message(
         &mut self,
         item: QueueItem,
-        reach: u64,
+        memory_limit: u64,
         content: impl FnOnce() -> Option<Arc<Message>>,
     ) {
-        let content = if self.ready_count == 0 || self.memory_bytes_with_entry(&item) <= reach {
-            content()
-        } else if item.is_on_disk() {
-            None
-        } else {
-            return self.insert_and_page_out(item, content());
-        };
+        let content =
+            if self.ready_count == 0 || self.memory_bytes_with_entry(&item) <= memory_limit {
+                content()
+            } else if item.is_on_disk() {
+                None
+            } else {
+                return self.insert_and_page_out(item, content());
+            };
         self.insert_entry(item, content);
     }
 
-    #[expect(clippy::inline_always, reason = "see `insert_with`")]
+    #[expect(clippy::inline_always, reason = "see `insert_with_lazy_message`")]
     #[inline(always)]
     fn insert_entry(&mut self, item: QueueItem, content: Option<Arc<Message>>) {
         self.ready_count += 1;
@@ -297,6 +308,7 @@ impl QueueIndex {
         } else if content.is_some() {
             self.content_bytes += item.message_memory_bytes();
         }
+
         match self.last_ready_sequence() {
             Some(last) if last >= item.sequence => {
                 self.expiry.record_out_of_order_insert(item.expires_at);
@@ -323,11 +335,10 @@ impl QueueIndex {
     /// Returns the highest sequence among the ready entries, ignoring requeued ones.
     #[inline]
     fn last_ready_sequence(&self) -> Option<Sequence> {
-        let last = self
-            .packed_tail
+        self.packed_tail
             .last()
-            .or_else(|| self.tail.back().map(LoadedItem::sequence));
-        last.or_else(|| self.pages.back().map(|page| page.last))
+            .or_else(|| self.tail.back().map(LoadedItem::sequence))
+            .or_else(|| self.pages.back().map(|page| page.last))
             .or_else(|| self.head.back().map(LoadedItem::sequence))
     }
 
@@ -341,12 +352,17 @@ impl QueueIndex {
             }
             return;
         }
-        let room = if is_packable {
+
+        // An entry that can be encoded goes to the head only if the head is empty.
+        let head_entries_max = if is_packable {
             1
         } else {
             self.entries_per_index_page()
         };
-        if self.pages.is_empty() && self.tail_entry_count() == 0 && self.head.len() < room {
+        if self.pages.is_empty()
+            && self.tail_entry_count() == 0
+            && self.head.len() < head_entries_max
+        {
             self.head.push_back(LoadedItem::new(item, content));
         } else if is_packable && self.tail.is_empty() {
             self.packed_tail.add(&item.to_stored_entry());
@@ -356,6 +372,7 @@ impl QueueIndex {
             }
             self.tail.push_back(LoadedItem::new(item, content));
         }
+
         if self.tail_entry_count() >= self.entries_per_index_page() {
             self.move_tail_to_index_pages();
         }
@@ -402,7 +419,7 @@ impl QueueIndex {
         let mut entries = page.take_entries(self.durable);
         edit(&mut entries);
         match IndexPage::from_entries(entries, &self.page_budget) {
-            Some(sealed) => *page = sealed,
+            Some(rebuilt) => *page = rebuilt,
             None => {
                 self.pages.remove(at);
             }
@@ -455,7 +472,7 @@ impl QueueIndex {
         if self.pages.capacity() > 0 {
             self.pages = VecDeque::new();
         }
-        self.opened = None;
+        self.decoded_pages = None;
         if self.packed_tail.capacity() > IDLE_TAIL_BYTES {
             self.packed_tail = Packing::default();
         }
@@ -466,9 +483,9 @@ impl QueueIndex {
     fn next_entry(&self) -> Option<&LoadedItem> {
         let front = self.head.front();
         match (front, self.requeued.first_key_value()) {
-            (Some(front), Some((returned, loaded))) if *returned < front.sequence() => Some(loaded),
+            (Some(front), Some((requeued, loaded))) if *requeued < front.sequence() => Some(loaded),
             (Some(front), _) => Some(front),
-            (None, returned) => returned.map(|(_, loaded)| loaded),
+            (None, requeued) => requeued.map(|(_, loaded)| loaded),
         }
     }
 
@@ -536,20 +553,21 @@ impl QueueIndex {
 
     /// Iterates over the ready entries in delivery order.
     pub(crate) fn ready_items(&self) -> impl Iterator<Item = QueueItem> {
-        let pages = self.pages.iter();
         let mut front = self
             .head
             .iter()
             .map(|loaded| loaded.item)
-            .chain(pages.flat_map(|page| page.items(self.durable)))
+            .chain(self.pages.iter().flat_map(|page| page.items(self.durable)))
             .chain(self.decoded_tail_items())
             .chain(self.tail.iter().map(|loaded| loaded.item))
             .peekable();
-        let mut returned = self.requeued.values().map(|loaded| loaded.item).peekable();
-        std::iter::from_fn(move || match (front.peek(), returned.peek()) {
-            (Some(f), Some(r)) if r.sequence < f.sequence => returned.next(),
+        let mut requeued = self.requeued.values().map(|loaded| loaded.item).peekable();
+        std::iter::from_fn(move || match (front.peek(), requeued.peek()) {
+            (Some(listed), Some(returned)) if returned.sequence < listed.sequence => {
+                requeued.next()
+            }
             (Some(_), _) => front.next(),
-            (None, _) => returned.next(),
+            (None, _) => requeued.next(),
         })
     }
 
@@ -574,12 +592,13 @@ impl QueueIndex {
     /// cannot be read again from disk stays in the index for a possible requeue; see
     /// [`QueueIndex::unacked_message`].
     pub(crate) fn take_head(&mut self) -> Option<(QueueItem, Option<Arc<Message>>)> {
-        let is_returned = match (self.head.front(), self.requeued.first_key_value()) {
-            (Some(front), Some((returned, _))) => *returned < front.sequence(),
+        let is_requeued = match (self.head.front(), self.requeued.first_key_value()) {
+            (Some(front), Some((requeued, _))) => *requeued < front.sequence(),
             (front, _) => front.is_none(),
         };
-        let loaded = if is_returned {
-            self.requeued.pop_first()?.1
+        let loaded = if is_requeued {
+            let (_, loaded) = self.requeued.pop_first()?;
+            loaded
         } else {
             self.head.pop_front()?
         };
@@ -599,7 +618,7 @@ impl QueueIndex {
         loaded.item.redelivered |= self.recovered.was_delivered(loaded.item.sequence);
         let item = loaded.item;
         self.unsettled.insert(loaded);
-        self.fetching.record_delivery();
+        self.read_ahead.record_delivery();
         (item, content)
     }
 
@@ -627,7 +646,8 @@ impl QueueIndex {
         self.ready_total_bytes -= loaded.item.extent.total_bytes;
     }
 
-    /// Requeues an unacknowledged entry at its original position.
+    /// Requeues an unacknowledged entry at its original position. Returns false if there is no such
+    /// entry.
     pub(crate) fn requeue(&mut self, sequence: Sequence) -> bool {
         let Some(loaded) = self.unsettled.remove(sequence) else {
             return false;
@@ -679,21 +699,23 @@ impl QueueIndex {
         let Some(head) = self.head() else {
             return ranges;
         };
-        let returned = self.requeued.last_key_value().map(|(last, _)| *last);
-        let Some(last) = self.last_ready_sequence().max(returned) else {
+        let requeued = self.requeued.last_key_value().map(|(last, _)| *last);
+        let Some(last) = self.last_ready_sequence().max(requeued) else {
             return ranges;
         };
+
         let delayed = self.delayed.iter().flat_map(|delayed| delayed.iter());
-        let mut out: Vec<Sequence> = self
+        let mut excluded: Vec<Sequence> = self
             .unsettled
             .iter()
             .chain(delayed)
             .map(LoadedItem::sequence)
             .collect();
-        out.retain(|sequence| (head.sequence..=last).contains(sequence));
-        out.sort_unstable();
+        excluded.retain(|sequence| (head.sequence..=last).contains(sequence));
+        excluded.sort_unstable();
+
         let mut first = head.sequence.0;
-        for sequence in out {
+        for sequence in excluded {
             if first < sequence.0 {
                 ranges.push(Range {
                     first: Sequence(first),
@@ -728,9 +750,9 @@ impl QueueIndex {
         self.unsettled.get(sequence).is_some()
     }
 
-    pub(crate) fn is_unacked_and_durable(&self, unsettled: Sequence) -> bool {
+    pub(crate) fn is_unacked_and_durable(&self, sequence: Sequence) -> bool {
         self.unsettled
-            .get(unsettled)
+            .get(sequence)
             .is_some_and(|loaded| loaded.item.durable)
     }
 
@@ -745,6 +767,7 @@ impl QueueIndex {
             }
             return;
         }
+
         let page = IndexPage::from_encoded_entries(packed, summary, &self.page_budget);
         self.ready_count += page.count;
         self.ready_bytes += page.body_bytes;
@@ -786,26 +809,26 @@ impl QueueIndex {
             .chain(self.delayed.iter().flat_map(|delayed| delayed.iter()))
     }
 
-    /// Calls `each` with the first index and the count of each run of consecutive journal records
+    /// Calls `visit` with the first index and the count of each run of consecutive journal records
     /// that entries reference, once for each reference.
-    pub(crate) fn for_each_journal_reference(&self, each: &mut dyn FnMut(u64, u64)) {
+    pub(crate) fn for_each_journal_reference(&self, visit: &mut dyn FnMut(u64, u64)) {
         for page in &self.pages {
             match &page.form {
                 IndexPageContent::Packed(page) => {
-                    page.for_each_journal_reference(each);
+                    page.for_each_journal_reference(visit);
                 }
                 IndexPageContent::Plain(entries) => {
                     entries
                         .iter()
-                        .for_each(|loaded| for_each_journal_record_of(&loaded.item, each));
+                        .for_each(|loaded| for_each_journal_record_of(&loaded.item, visit));
                 }
             }
         }
         for item in self.decoded_tail_items() {
-            for_each_journal_record_of(&item, each);
+            for_each_journal_record_of(&item, visit);
         }
         for loaded in self.entries_held_in_memory() {
-            for_each_journal_record_of(&loaded.item, each);
+            for_each_journal_record_of(&loaded.item, visit);
         }
     }
 
@@ -818,6 +841,7 @@ impl QueueIndex {
         let bytes: u64 = ready.iter().map(|item| item.extent.total_bytes).sum();
         assert_eq!(self.ready_total_bytes, bytes);
         assert!(ready.is_sorted_by(|a, b| a.sequence < b.sequence));
+
         let expires_first = ready.iter().filter_map(|item| self.expiry_of(item)).min();
         assert!(
             expires_first.is_none_or(|at| self.next_expiry().is_some_and(|bound| bound <= at)),
@@ -825,6 +849,7 @@ impl QueueIndex {
         );
         assert!(!self.head.is_empty() || self.pages.is_empty() && self.tail_entry_count() == 0);
         assert!(self.tail.is_empty() || self.packed_tail.is_empty());
+
         let plain: u64 = self
             .entries_held_in_memory()
             .map(LoadedItem::evictable_bytes)
@@ -835,6 +860,7 @@ impl QueueIndex {
             plain + in_pages,
             "content bytes are off"
         );
+
         self.check_index_page_invariants();
         self.check_byte_totals();
         for page in &self.pages {
@@ -855,14 +881,14 @@ impl QueueIndex {
 /// The most bytes that are added when a queue's newest encoded entries become an index page.
 const TAIL_OVERHEAD_BYTES: u64 = 80;
 
-/// Calls `each` with the journal records that one entry references.
-pub(crate) fn for_each_journal_record_of(item: &QueueItem, each: &mut dyn FnMut(u64, u64)) {
+/// Calls `visit` with the journal records that one entry references.
+pub(crate) fn for_each_journal_record_of(item: &QueueItem, visit: &mut dyn FnMut(u64, u64)) {
     if !item.is_journaled() {
         return;
     }
-    each(item.origin.index, 1);
+    visit(item.origin.index, 1);
     let chunks = item.extent.chunks;
     if chunks.count > 0 {
-        each(chunks.first, chunks.count.into());
+        visit(chunks.first, chunks.count.into());
     }
 }

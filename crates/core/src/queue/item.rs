@@ -184,12 +184,13 @@ impl LoadedItem {
 
     /// Writes a memory-only message to temporary disk space. Returns the memory that this frees.
     pub(crate) fn page_out_message(&mut self, page_budget: &IndexMemoryBudget) -> u64 {
-        let Some(origin) = self
-            .content
-            .as_ref()
-            .filter(|_| !self.item.is_on_disk())
-            .and_then(|message| page_budget.page_out(message))
-        else {
+        let Some(message) = &self.content else {
+            return 0;
+        };
+        if self.item.is_on_disk() {
+            return 0;
+        }
+        let Some(origin) = page_budget.page_out(message) else {
             return 0;
         };
         self.item.origin = origin;
@@ -200,6 +201,10 @@ impl LoadedItem {
     /// Removes and returns the in-memory message, if it can be read again from disk.
     #[inline]
     pub(crate) fn take_evictable_message(&mut self) -> Option<Arc<Message>> {
-        self.content.take_if(|_| self.item.is_on_disk())
+        if self.item.is_on_disk() {
+            self.content.take()
+        } else {
+            None
+        }
     }
 }

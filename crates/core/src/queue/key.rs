@@ -99,10 +99,10 @@ mod tests {
             .iter()
             .map(|v| dedup_key_for(Some("id"), Some(*v)))
             .collect();
-        for (at, one) in keys.iter().enumerate() {
-            assert!(one.is_some(), "{:?}", values[at]);
-            assert_eq!(*one, dedup_key_for(Some("id"), Some(values[at])));
-            assert!(!keys[..at].contains(one), "{:?}", values[at]);
+        for (at, key) in keys.iter().enumerate() {
+            assert!(key.is_some(), "{:?}", values[at]);
+            assert_eq!(*key, dedup_key_for(Some("id"), Some(values[at])));
+            assert!(!keys[..at].contains(key), "{:?}", values[at]);
         }
     }
 

@@ -10,7 +10,7 @@ pub(crate) struct ConsumerLag {
     is_waiting: bool,
     since: u64,
     /// The fraction of time that messages waited for consumers, as of the time `since`.
-    share: f64,
+    fraction: f64,
 }
 
 impl ConsumerLag {
@@ -19,17 +19,18 @@ impl ConsumerLag {
     pub(crate) fn waiting_time_fraction_at(&self, now: u64) -> f64 {
         let elapsed = u32::try_from(now.saturating_sub(self.since)).unwrap_or(u32::MAX);
         if elapsed == 0 {
-            return self.share;
+            return self.fraction;
         }
-        let present = f64::from(self.is_waiting);
-        present + (self.share - present) * (-f64::from(elapsed) / HALF_LIFE_MS).exp2()
+        let current = if self.is_waiting { 1.0 } else { 0.0 };
+        let decay = (-f64::from(elapsed) / HALF_LIFE_MS).exp2();
+        current + (self.fraction - current) * decay
     }
 
     fn toggle_waiting_state(&mut self, now: u64) {
         *self = Self {
             is_waiting: !self.is_waiting,
             since: now,
-            share: self.waiting_time_fraction_at(now),
+            fraction: self.waiting_time_fraction_at(now),
         };
     }
 }
@@ -50,6 +51,7 @@ impl Queue {
     }
 }
 
+/// The time after which the past has half its weight in the average.
 const HALF_LIFE_MS: f64 = 5000.0;
 
 #[cfg(test)]

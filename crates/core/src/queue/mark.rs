@@ -18,8 +18,11 @@ const DELIVERING_AHEAD: u64 = 4096;
 /// journaled values, each with its journal index, and the position of the actual deliveries.
 #[derive(Clone, Copy, Debug, Default)]
 struct DeliveryWatermark {
+    /// The watermark that was journaled last.
     below: u64,
+    /// The journal index of the record that set `below`.
     index: u64,
+    /// The previous watermark. Deliveries below it wait only for the record at `earlier_index`.
     earlier_below: u64,
     earlier_index: u64,
     /// One past the highest durable sequence that was delivered.
@@ -61,6 +64,7 @@ impl DeliveryWatermark {
         self.index = index;
     }
 
+    /// Returns a new watermark once `sequence` has used up half of the last lookahead.
     #[inline]
     fn next_watermark_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
         (sequence.0 + self.ahead / 2 >= self.below)
@@ -77,6 +81,7 @@ impl DeliveryWatermark {
         (sequence.0 >= self.below).then_some(Sequence(sequence.0 + 1))
     }
 
+    /// Records a delivery, and returns the index of the journal record that covers it.
     #[inline]
     fn record_delivery(&mut self, sequence: Sequence) -> u64 {
         self.delivered_below = self.delivered_below.max(sequence.0 + 1);
@@ -106,7 +111,7 @@ impl DeliveryWatermark {
 pub(crate) struct DeliveryWatermarks {
     /// The only watermark, or that of the priority which was journaled last. So a queue whose
     /// messages all have one priority needs no lookup and no allocation.
-    one: DeliveryWatermark,
+    current: DeliveryWatermark,
     others: Option<Box<WatermarksByPriority>>,
     has_priorities: bool,
     /// The journal records only actual deliveries, and marks no entries as delivered in advance.
@@ -115,29 +120,35 @@ pub(crate) struct DeliveryWatermarks {
 
 /// The delivery watermarks of several priorities, in ascending order.
 #[derive(Debug, Default)]
-struct WatermarksByPriority(Vec<DeliveryWatermark>);
+struct WatermarksByPriority {
+    marks: Vec<DeliveryWatermark>,
+}
 
 impl WatermarksByPriority {
     fn position_of(&self, start: u64) -> Result<usize, usize> {
-        self.0
+        self.marks
             .binary_search_by_key(&start, DeliveryWatermark::start)
     }
 
     fn get(&self, start: u64) -> Option<&DeliveryWatermark> {
-        self.0.get(self.position_of(start).ok()?)
+        self.marks.get(self.position_of(start).ok()?)
     }
 
-    /// Adds the watermark unless its priority has one, and returns that one's position.
+    /// Adds the watermark unless its priority already has one. Returns the position of the
+    /// priority's watermark.
     fn insert(&mut self, mark: DeliveryWatermark) -> usize {
-        self.position_of(mark.start()).unwrap_or_else(|at| {
-            self.0.insert(at, mark);
-            at
-        })
+        match self.position_of(mark.start()) {
+            Ok(at) => at,
+            Err(at) => {
+                self.marks.insert(at, mark);
+                at
+            }
+        }
     }
 
     fn remove(&mut self, start: u64) -> Option<DeliveryWatermark> {
         let at = self.position_of(start).ok()?;
-        Some(self.0.remove(at))
+        Some(self.marks.remove(at))
     }
 }
 
@@ -159,7 +170,7 @@ impl DeliveryWatermarks {
             earlier_index,
             delivered_below,
             ahead,
-        } = &mut self.one;
+        } = &mut self.current;
         for number in [
             below,
             index,
@@ -176,22 +187,27 @@ impl DeliveryWatermarks {
     /// delivered.
     pub(crate) fn set_journaled_watermark(&mut self, below: Sequence, index: u64) {
         if let Some(start) = self.other_priority_of(below) {
-            let known = self.others.as_mut().and_then(|all| all.remove(start));
+            let known = self
+                .others
+                .as_mut()
+                .and_then(|by_priority| by_priority.remove(start));
             let mark = known.unwrap_or_else(|| DeliveryWatermark::starting_at(start));
-            let previous = std::mem::replace(&mut self.one, mark);
+            let previous = std::mem::replace(&mut self.current, mark);
             if !previous.is_unused() {
                 self.others.get_or_insert_default().insert(previous);
             }
-            self.others.take_if(|all| all.0.is_empty());
+            self.others
+                .take_if(|by_priority| by_priority.marks.is_empty());
         }
-        self.one.set_journaled_watermark(below.0, index);
+        self.current.set_journaled_watermark(below.0, index);
     }
 
-    /// Returns the lowest sequence of the entry's priority, unless `one` is the entry's watermark.
+    /// Returns the lowest sequence of the entry's priority, unless `current` is the entry's
+    /// watermark.
     #[inline]
     fn other_priority_of(&self, sequence: Sequence) -> Option<u64> {
         let start = first_sequence_of_priority(sequence);
-        (self.has_priorities && start != self.one.start()).then_some(start)
+        (self.has_priorities && start != self.current.start()).then_some(start)
     }
 
     /// Returns the new bound of possibly delivered entries to write to the journal, if `sequence`
@@ -199,9 +215,13 @@ impl DeliveryWatermarks {
     #[inline]
     pub(crate) fn next_watermark_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
         match self.other_priority_of(sequence) {
-            None if self.is_exact => self.one.exact_watermark_to_journal(sequence),
-            None => self.one.next_watermark_to_journal(sequence),
-            Some(start) => match self.others.as_ref().and_then(|all| all.get(start)) {
+            None if self.is_exact => self.current.exact_watermark_to_journal(sequence),
+            None => self.current.next_watermark_to_journal(sequence),
+            Some(start) => match self
+                .others
+                .as_ref()
+                .and_then(|by_priority| by_priority.get(start))
+            {
                 None => DeliveryWatermark::default().next_watermark_to_journal(sequence),
                 Some(mark) => mark.next_watermark_to_journal(sequence),
             },
@@ -235,7 +255,7 @@ impl DeliveryWatermarks {
     #[inline]
     fn watermark_for_sequence_mut(&mut self, sequence: Sequence) -> &mut DeliveryWatermark {
         match self.other_priority_of(sequence) {
-            None => &mut self.one,
+            None => &mut self.current,
             Some(start) => self.other_watermark_mut(start),
         }
     }
@@ -244,7 +264,7 @@ impl DeliveryWatermarks {
     fn other_watermark_mut(&mut self, start: u64) -> &mut DeliveryWatermark {
         let others = self.others.get_or_insert_default();
         let at = others.insert(DeliveryWatermark::starting_at(start));
-        others.0.get_mut(at).unwrap_or(&mut self.one)
+        others.marks.get_mut(at).unwrap_or(&mut self.current)
     }
 
     /// Returns, for each priority, the first sequence that was certainly not delivered.
@@ -261,19 +281,25 @@ impl DeliveryWatermarks {
 
     /// Iterates over the watermarks in ascending order.
     fn iter_watermarks(&self) -> impl Iterator<Item = &DeliveryWatermark> {
-        let others = self.others.as_ref().map_or(&[][..], |all| &all.0);
-        let at = others.partition_point(|mark| mark.below < self.one.below);
+        let others = self
+            .others
+            .as_ref()
+            .map_or(&[][..], |by_priority| &by_priority.marks);
+        let at = others.partition_point(|mark| mark.below < self.current.below);
         let (before, after) = others.split_at(at);
-        let one = (!self.has_priorities || !self.one.is_unused()).then_some(&self.one);
-        before.iter().chain(one).chain(after)
+        let current = (!self.has_priorities || !self.current.is_unused()).then_some(&self.current);
+        before.iter().chain(current).chain(after)
     }
 
     /// After recovery, counts as delivered every entry that the journal marks as possibly
     /// delivered, except new entries from `next` onward. Returns the exclusive upper bound for each
     /// priority, in ascending order.
     pub(crate) fn finish_recovery(&mut self, next: u64) -> Vec<u64> {
-        let others = self.others.iter_mut().flat_map(|all| &mut all.0);
-        for mark in others.chain([&mut self.one]) {
+        let others = self
+            .others
+            .iter_mut()
+            .flat_map(|by_priority| &mut by_priority.marks);
+        for mark in others.chain([&mut self.current]) {
             let start = if self.has_priorities { mark.start() } else { 0 };
             mark.finish_recovery(start + next);
         }

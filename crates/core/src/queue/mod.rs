@@ -50,7 +50,6 @@ use mark::DeliveryWatermarks;
 use moved::DeliveryCommitWait;
 use role::RetentionState;
 use settle_batch::append_to_ranges_by_key;
-use stream::Stream;
 
 pub use age::Oldest;
 pub(crate) use age::OldestEntries;
@@ -89,6 +88,13 @@ pub(crate) use settle_batch::{SettleBatch, sequences_to_ranges, single_range};
 pub(crate) use settlement::{SettleContext, sequence_range_ignoring_flags};
 pub(crate) use table::QueueTable;
 pub(crate) use window::{DeduplicationEntry, DeduplicationSnapshot, DeduplicationWindows};
+
+/// 2^64 divided by the golden ratio, the factor of Fibonacci hashing.
+const FIBONACCI_HASH_FACTOR: u64 = 0x9E37_79B9_7F4A_7C15;
+
+/// The width of [`Queue::delay_counter_offset`]. It is less than that of the counter, because a
+/// step of half the counter's range would be read as a wrap.
+const DELAY_OFFSET_BITS: u32 = 20;
 
 /// A queue with its entries, consumers and settings.
 ///
@@ -269,7 +275,7 @@ impl Queue {
     }
 
     /// Records the deduplication key of a stored message.
-    pub(crate) fn record_deduplication_key(&mut self, seen: DeduplicationEntry, durable: bool) {
+    pub(crate) fn record_deduplication_key(&mut self, entry: DeduplicationEntry, durable: bool) {
         let Some(rule) = self.settings.deduplication.as_deref() else {
             return;
         };
@@ -281,7 +287,7 @@ impl Queue {
         } else {
             &mut windows.transient
         };
-        window.add(seen, rule);
+        window.add(entry, rule);
     }
 
     /// Returns the durable deduplication keys, for a checkpoint.
@@ -298,8 +304,10 @@ impl Queue {
 
     /// Returns the approximate memory used by the queue with its entries, messages and keys.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        let windows = self.windows.as_deref();
-        let keys = windows.map_or(0, |both| both.durable.len() + both.transient.len());
+        let keys = self
+            .windows
+            .as_deref()
+            .map_or(0, |windows| windows.durable.len() + windows.transient.len());
         size_of::<Self>() as u64
             + self.index.memory_bytes()
             + self.arrivals.bytes()
@@ -374,12 +382,11 @@ impl Queue {
         }
     }
 
-    /// How many counter values an exchange skips before its first delayed message. It is a hash of
-    /// the time, so that a recreated exchange is unlikely to repeat an ID. It has 20 bits, because
-    /// a step of half the counter's range would be read as a wrap.
+    /// Returns how many counter values an exchange skips before its first delayed message. The
+    /// number is a hash of the time, so that a recreated exchange is unlikely to repeat an ID.
     pub(crate) fn delay_counter_offset(&self, now: u64) -> u64 {
         if self.next_sequence == 1 {
-            now.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 44
+            now.wrapping_mul(FIBONACCI_HASH_FACTOR) >> (u64::BITS - DELAY_OFFSET_BITS)
         } else {
             0
         }
@@ -431,6 +438,7 @@ impl Queue {
         if let Some(first) = self.role.stream().map(|stream| stream.first) {
             self.advance_sequence_past(Sequence(first));
         }
+
         let next = self.order.first_sequence_for_counter(self.next_sequence);
         let below = self.mark.finish_recovery(next);
         self.index
@@ -439,12 +447,14 @@ impl Queue {
         if let Some(stream) = self.role.stream_mut() {
             stream.forwarded_below = end;
         }
-        if let Some(dying) = &mut self.pending_dead_letters {
+
+        if let Some(pending) = &mut self.pending_dead_letters {
             // Later journal facts may have settled entries that were recorded as pending dead
             // letters.
-            dying.retain(|sequence| self.index.is_unacked(sequence));
+            pending.retain(|sequence| self.index.is_unacked(sequence));
         }
-        self.pending_dead_letters.take_if(|dying| dying.len() == 0);
+        self.pending_dead_letters
+            .take_if(|pending| pending.len() == 0);
     }
 
     /// Whether the queue has a consumer, or is an MQTT session whose client is connected.
@@ -472,10 +482,10 @@ impl Queue {
 
     /// Messages that wait for a consumer, or that a stream retains.
     pub(crate) fn ready_count(&self) -> u64 {
-        let retained = |stream: &Stream| self.stream_end_offset().saturating_sub(stream.first);
-        self.role
-            .stream()
-            .map_or_else(|| self.index.ready_count(), retained)
+        match self.role.stream() {
+            Some(stream) => self.stream_end_offset().saturating_sub(stream.first),
+            None => self.index.ready_count(),
+        }
     }
 
     /// Whether this is a quorum queue with a single active consumer. As in RabbitMQ, such a queue
@@ -494,9 +504,9 @@ impl Queue {
     /// Removes settled entries from the pending dead letters, once they are the majority.
     pub(crate) fn prune_settled_dead_letters(&mut self) {
         if self.pending_dead_letter_count() > 2 * self.index.unsettled_count()
-            && let Some(dying) = &mut self.pending_dead_letters
+            && let Some(pending) = &mut self.pending_dead_letters
         {
-            dying.retain(|sequence| self.index.is_unacked(sequence));
+            pending.retain(|sequence| self.index.is_unacked(sequence));
         }
     }
 
@@ -519,18 +529,18 @@ impl Queue {
     pub(crate) fn pending_dead_letter_count(&self) -> u64 {
         self.pending_dead_letters
             .as_deref()
-            .map_or(0, |dying| dying.len() as u64)
+            .map_or(0, |pending| pending.len() as u64)
     }
 
     /// Returns the pending dead letters in order, for a checkpoint.
     pub(crate) fn snapshot_pending_dead_letters(&self) -> Vec<(Why, Ranges)> {
         let mut runs = Vec::new();
-        let noted = self
+        let journaled = self
             .pending_dead_letters
             .as_deref()
             .into_iter()
             .flat_map(PendingDeadLetters::journaled_entries);
-        for (sequence, reason) in noted {
+        for (sequence, reason) in journaled {
             if self.index.is_unacked_and_durable(sequence) {
                 append_to_ranges_by_key(&mut runs, reason.to_removal_reason(), sequence);
             }

@@ -8,12 +8,15 @@
 
 use super::item::QueueItem;
 
+/// The value of `durable` with which every delivery waits for the record of its message.
+const ALL_RECORDS: u64 = u64::MAX;
+
 /// The journal indexes that must be committed before messages moved here from other queues, as by
 /// dead-lettering, are delivered. Entries from earlier records may also wait, each for its own.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DeliveryCommitWait {
-    /// The journal index of the last record that moved a message, such as a dead letter, here as a
-    /// durable entry; it is its `origin`. `u64::MAX` in a replicated shard, where all entries wait.
+    /// The journal index of the last record that moved a message here as a durable entry. That
+    /// record is the entry's `origin`. In a replicated shard, the value is `ALL_RECORDS`.
     durable: u64,
     /// The journal index of the last record that moved a durable message from another queue to a
     /// transient entry here. In a replicated shard this also covers entries that refer to existing
@@ -31,7 +34,7 @@ impl DeliveryCommitWait {
 
     /// Makes every later delivery wait until the journal record of its message is committed.
     pub(crate) fn hold_deliveries_until_commit(&mut self) {
-        self.durable = u64::MAX;
+        self.durable = ALL_RECORDS;
     }
 
     /// Makes deliveries wait for the journal record at `index`, with which a replicated shard added
@@ -59,7 +62,7 @@ impl DeliveryCommitWait {
     /// Returns the journal index that must be committed before this entry is delivered.
     #[inline]
     pub(crate) fn commit_index_for_delivery(&self, item: &QueueItem) -> u64 {
-        if self.durable == u64::MAX && item.is_journaled() {
+        if self.durable == ALL_RECORDS && item.is_journaled() {
             item.origin.index.max(self.transient)
         } else if !item.durable {
             self.transient

@@ -11,7 +11,7 @@
 //! The lowest sequence is delivered first. Entries with the same priority or time in the upper bits
 //! are in arrival order. The upper bits of a quorum queue's entry are 0 if it was stored without a
 //! priority, by a release before 0.3.0 or below feature level 2. Such entries are the oldest, and
-//! are delivered first.
+//! are delivered first. The upper bits that encode a priority are called the entry's class.
 
 use menzil_model::Sequence;
 
@@ -178,7 +178,8 @@ impl DeliveryOrder {
 
 /// Returns the sequence of an MQTT session entry with this counter and these flags.
 pub(crate) fn mqtt_session_sequence(counter: u64, flags: u8) -> Sequence {
-    Sequence(counter << SESSION_FLAG_BITS | u64::from(flags) & ((1 << SESSION_FLAG_BITS) - 1))
+    let flag_mask = (1 << SESSION_FLAG_BITS) - 1;
+    Sequence((counter << SESSION_FLAG_BITS) | (u64::from(flags) & flag_mask))
 }
 
 /// Returns candidate sequences for a message due at `time`. The first is almost always free, but
@@ -187,10 +188,11 @@ pub(crate) fn candidate_sequences_for_time(
     time: u64,
     counter: u64,
 ) -> impl Iterator<Item = Sequence> {
-    (0..).flat_map(move |later: u64| {
-        let first = first_sequence_at_time(time.saturating_add(later)).0;
+    (0..).flat_map(move |delay_ms: u64| {
+        let first = first_sequence_at_time(time.saturating_add(delay_ms)).0;
         (0..CANDIDATES_PER_MILLISECOND).map(move |nth| {
-            Sequence(first | counter.wrapping_add(nth * CANDIDATE_STEP) & TIME_COUNTER_MASK)
+            let low_bits = counter.wrapping_add(nth * CANDIDATE_STEP) & TIME_COUNTER_MASK;
+            Sequence(first | low_bits)
         })
     })
 }

@@ -22,13 +22,13 @@ pub(crate) struct RefusedMessageLists {
     times: BTreeSet<(u64, QueueId)>,
     waits: BTreeSet<(Sequence, QueueId)>,
     /// The target queues whose waiting messages are being read from disk.
-    read: Vec<QueueId>,
+    loading: Vec<QueueId>,
 }
 
 #[derive(Debug)]
 struct RefusedMessageList {
     entries: BTreeSet<Sequence>,
-    try_at: u64,
+    retry_at: u64,
     /// The number of waiting messages to read from disk at once.
     read_batch_size: usize,
 }
@@ -60,74 +60,82 @@ impl RefusedMessageLists {
     ) -> Vec<QueueId> {
         if !targets
             .iter()
-            .any(|by| self.has_earlier_waiting_message(*by, sequence))
+            .any(|target| self.has_earlier_waiting_message(*target, sequence))
         {
             return Vec::new();
         }
         targets
             .iter()
-            .filter(|by| self.lists.contains_key(by))
+            .filter(|target| self.lists.contains_key(target))
             .copied()
             .collect()
     }
 
-    /// Whether a message before `sequence` is waiting for room in target queue `by`.
-    pub(crate) fn has_earlier_waiting_message(&self, by: QueueId, sequence: Sequence) -> bool {
-        let first = self.lists.get(&by).and_then(|line| line.entries.first());
+    /// Whether a message before `sequence` is waiting for room in `target`.
+    pub(crate) fn has_earlier_waiting_message(&self, target: QueueId, sequence: Sequence) -> bool {
+        let first = self
+            .lists
+            .get(&target)
+            .and_then(|list| list.entries.first());
         first.is_some_and(|first| *first < sequence)
     }
 
     /// Makes the message wait for exactly these target queues; an empty slice removes it. A queue
-    /// that had no waiting messages is retried at `next_retry_at`.
+    /// that had no waiting messages is retried at `retry_at`.
     pub(crate) fn set_queues_to_wait_for(
         &mut self,
         sequence: Sequence,
         queues: &[QueueId],
-        try_at: u64,
+        retry_at: u64,
     ) {
-        let all = (sequence, QueueId(0))..=(sequence, QueueId(u64::MAX));
-        let before = self.waits.range(all).map(|(_, by)| *by);
-        let left: Vec<QueueId> = before.filter(|by| !queues.contains(by)).collect();
-        for by in left {
-            self.remove(by, sequence);
+        let message_waits = (sequence, QueueId(0))..=(sequence, QueueId(u64::MAX));
+        let obsolete: Vec<QueueId> = self
+            .waits
+            .range(message_waits)
+            .map(|(_, target)| *target)
+            .filter(|target| !queues.contains(target))
+            .collect();
+        for target in obsolete {
+            self.remove(target, sequence);
         }
-        for by in queues {
-            let line = self.lists.entry(*by).or_insert_with(|| {
-                self.times.insert((try_at, *by));
+
+        for target in queues {
+            let list = self.lists.entry(*target).or_insert_with(|| {
+                self.times.insert((retry_at, *target));
                 RefusedMessageList {
                     entries: BTreeSet::new(),
-                    try_at,
+                    retry_at,
                     read_batch_size: 1,
                 }
             });
-            line.entries.insert(sequence);
-            self.waits.insert((sequence, *by));
+            list.entries.insert(sequence);
+            self.waits.insert((sequence, *target));
         }
     }
 
-    fn remove(&mut self, by: QueueId, sequence: Sequence) {
-        self.waits.remove(&(sequence, by));
-        let Some(line) = self.lists.get_mut(&by) else {
+    fn remove(&mut self, target: QueueId, sequence: Sequence) {
+        self.waits.remove(&(sequence, target));
+        let Some(list) = self.lists.get_mut(&target) else {
             return;
         };
-        line.entries.remove(&sequence);
-        line.read_batch_size = (2 * line.read_batch_size).min(READ_BATCH_MAX);
-        if line.entries.is_empty() {
-            self.times.remove(&(line.try_at, by));
-            self.lists.remove(&by);
+        list.entries.remove(&sequence);
+        list.read_batch_size = (2 * list.read_batch_size).min(READ_BATCH_MAX);
+        if list.entries.is_empty() {
+            self.times.remove(&(list.retry_at, target));
+            self.lists.remove(&target);
         } else {
             // Retry this target queue now: its next waiting message may have been blocked only by
             // the removed one.
-            self.retry_target_queue_now(by);
+            self.retry_target_queue_now(target);
         }
     }
 
     /// Returns a target queue whose retry is due, with the first message that waits for it.
     pub(crate) fn next_due_retry(&self, now: u64) -> Option<(QueueId, Sequence)> {
-        let (at, by) = self.times.first().filter(|(at, _)| *at <= now)?;
-        let line = self.lists.get(by)?;
-        debug_assert_eq!(line.try_at, *at, "a line has another time");
-        Some((*by, *line.entries.first()?))
+        let (at, target) = self.times.first().filter(|(at, _)| *at <= now)?;
+        let list = self.lists.get(target)?;
+        debug_assert_eq!(list.retry_at, *at, "`times` disagrees with the wait list");
+        Some((*target, *list.entries.first()?))
     }
 
     /// Returns the earliest retry time.
@@ -135,57 +143,62 @@ impl RefusedMessageLists {
         self.times.first().map(|(at, _)| *at)
     }
 
-    /// Postpones the retry for target queue `by`, which refused its first waiting message again.
-    /// Returns the entries whose messages may have been read into memory.
-    pub(crate) fn postpone_retry(&mut self, by: QueueId, try_at: u64) -> Vec<Sequence> {
-        let read = self.entries_to_read_from_disk(by);
-        self.set_retry_time(by, try_at);
-        if let Some(line) = self.lists.get_mut(&by) {
-            line.read_batch_size = 1;
+    /// Postpones the retry for `target`, which refused its first waiting message
+    /// again. Returns the entries whose messages may have been read into memory.
+    pub(crate) fn postpone_retry(&mut self, target: QueueId, retry_at: u64) -> Vec<Sequence> {
+        let loaded = self.entries_to_read_from_disk(target);
+        self.set_retry_time(target, retry_at);
+        if let Some(list) = self.lists.get_mut(&target) {
+            list.read_batch_size = 1;
         }
-        read
+        loaded
     }
 
-    /// Returns the next batch of entries that wait for target queue `by`, to be read from disk.
-    pub(crate) fn entries_to_read_from_disk(&self, by: QueueId) -> Vec<Sequence> {
-        let line = self.lists.get(&by);
-        let run = line.map(|line| line.entries.iter().copied().take(line.read_batch_size));
-        run.into_iter().flatten().collect()
+    /// Returns the next batch of entries that wait for `target`, to be read from disk.
+    pub(crate) fn entries_to_read_from_disk(&self, target: QueueId) -> Vec<Sequence> {
+        let Some(list) = self.lists.get(&target) else {
+            return Vec::new();
+        };
+        list.entries
+            .iter()
+            .copied()
+            .take(list.read_batch_size)
+            .collect()
     }
 
-    /// Records that the first message waiting for target queue `by` is being read from disk. It is
-    /// retried when the read completes, or at `next_retry_at`.
-    pub(crate) fn record_disk_read_started(&mut self, by: QueueId, try_at: u64) {
-        self.set_retry_time(by, try_at);
-        if !self.read.contains(&by) {
-            self.read.push(by);
+    /// Records that the first message waiting for `target` is being read from disk. It
+    /// is retried when the read completes, or at `retry_at`.
+    pub(crate) fn record_disk_read_started(&mut self, target: QueueId, retry_at: u64) {
+        self.set_retry_time(target, retry_at);
+        if !self.loading.contains(&target) {
+            self.loading.push(target);
         }
     }
 
     /// Whether a refused message is being read from disk to be offered to its target queue again.
     pub(crate) fn is_reading_from_disk(&self) -> bool {
-        !self.read.is_empty()
+        !self.loading.is_empty()
     }
 
     /// Schedules an immediate retry for the target queues whose waiting messages were being read
     /// from disk.
     pub(crate) fn record_disk_read_completed(&mut self) {
-        for by in std::mem::take(&mut self.read) {
-            self.retry_target_queue_now(by);
+        for target in std::mem::take(&mut self.loading) {
+            self.retry_target_queue_now(target);
         }
     }
 
-    /// Schedules an immediate retry of the messages that wait for target queue `by`, because it has
-    /// room again.
-    pub(crate) fn retry_target_queue_now(&mut self, by: QueueId) {
-        self.set_retry_time(by, 0);
+    /// Schedules an immediate retry of the messages that wait for `target`, because it
+    /// has room again.
+    pub(crate) fn retry_target_queue_now(&mut self, target: QueueId) {
+        self.set_retry_time(target, 0);
     }
 
-    fn set_retry_time(&mut self, by: QueueId, try_at: u64) {
-        if let Some(line) = self.lists.get_mut(&by) {
-            self.times.remove(&(line.try_at, by));
-            self.times.insert((try_at, by));
-            line.try_at = try_at;
+    fn set_retry_time(&mut self, target: QueueId, retry_at: u64) {
+        if let Some(list) = self.lists.get_mut(&target) {
+            self.times.remove(&(list.retry_at, target));
+            self.times.insert((retry_at, target));
+            list.retry_at = retry_at;
         }
     }
 }
@@ -201,15 +214,15 @@ mod tests {
     fn retry_all_due_messages(
         overdue: &mut RefusedMessageLists,
         now: u64,
-        takes: impl Fn(QueueId, u64) -> bool,
+        accepts: impl Fn(QueueId, u64) -> bool,
     ) -> Vec<u64> {
         let mut taken = Vec::new();
-        while let Some((by, sequence)) = overdue.next_due_retry(now) {
-            if takes(by, sequence.0) {
+        while let Some((target, sequence)) = overdue.next_due_retry(now) {
+            if accepts(target, sequence.0) {
                 taken.push(sequence.0);
                 overdue.set_queues_to_wait_for(sequence, &[], 0);
             } else {
-                overdue.postpone_retry(by, now + 10);
+                overdue.postpone_retry(target, now + 10);
             }
         }
         taken
@@ -225,7 +238,7 @@ mod tests {
         assert_eq!(overdue.next_retry_at(), Some(10));
         assert!(retry_all_due_messages(&mut overdue, 9, |_, _| true).is_empty());
         assert_eq!(
-            retry_all_due_messages(&mut overdue, 10, |by, _| by == B),
+            retry_all_due_messages(&mut overdue, 10, |target, _| target == B),
             [2, 4, 6]
         );
         assert_eq!(overdue.next_retry_at(), Some(20));

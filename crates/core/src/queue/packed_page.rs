@@ -70,28 +70,29 @@ impl EncodedIndexPage {
         self.added.iter().flat_map(|added| added.entries())
     }
 
-    /// Calls `each` with all entries, in order.
-    pub(crate) fn for_each_entry(&self, mut each: impl FnMut(StoredEntry)) {
+    /// Calls `visit` with all entries, in order.
+    pub(crate) fn for_each_entry(&self, mut visit: impl FnMut(StoredEntry)) {
         let mut added: Vec<StoredEntry> = self.buffered_insertions().collect();
         added.sort_unstable_by_key(|entry| entry.sequence);
         let mut added = added.into_iter().peekable();
         for entry in self.page.load_encoded_entries().entries() {
             while let Some(before) = added.next_if(|added| added.sequence < entry.sequence) {
-                each(before);
+                visit(before);
             }
-            each(entry);
+            visit(entry);
         }
-        added.for_each(each);
+        added.for_each(visit);
     }
 
     /// Like [`EncodedIndexPage::for_each_entry`], with each entry's redelivered flag and delivery
     /// counts. `durable` says whether the queue is durable.
-    pub(crate) fn for_each_item(&self, durable: bool, mut each: impl FnMut(QueueItem)) {
+    pub(crate) fn for_each_item(&self, durable: bool, mut visit: impl FnMut(QueueItem)) {
         let Some(history) = &self.history else {
-            return self.for_each_entry(|entry| each(QueueItem::from_stored_entry(entry, durable)));
+            return self
+                .for_each_entry(|entry| visit(QueueItem::from_stored_entry(entry, durable)));
         };
         let mut restore = history.delivery_count_restorer();
-        self.for_each_entry(|entry| each(restore(QueueItem::from_stored_entry(entry, durable))));
+        self.for_each_entry(|entry| visit(restore(QueueItem::from_stored_entry(entry, durable))));
     }
 
     /// Appends all entries to `list`, without their messages.
@@ -117,20 +118,20 @@ impl EncodedIndexPage {
         Packed::pack(entries.into_iter())
     }
 
-    /// Calls `each` with the first index and the count of the journal records that the entries
+    /// Calls `visit` with the first index and the count of the journal records that the entries
     /// reference, in no particular order. Returns whether any entry's message is paged out instead.
-    pub(crate) fn for_each_journal_reference(&self, each: &mut dyn FnMut(u64, u64)) -> bool {
+    pub(crate) fn for_each_journal_reference(&self, visit: &mut dyn FnMut(u64, u64)) -> bool {
         let mut has_paged = false;
         self.page.load_encoded_entries().needs(&mut |first, count| {
             if is_paged(first) {
                 has_paged = true;
             } else {
-                each(first, count);
+                visit(first, count);
             }
         });
         for entry in self.buffered_insertions() {
             has_paged |= is_paged(entry.origin.index);
-            for_each_journal_record_of(&QueueItem::from_stored_entry(entry, true), each);
+            for_each_journal_record_of(&QueueItem::from_stored_entry(entry, true), visit);
         }
         has_paged
     }
@@ -144,12 +145,11 @@ impl EncodedIndexPage {
 
     /// Returns the approximate number of bytes in memory.
     pub(crate) fn bytes_in_memory(&self) -> u64 {
-        self.size_bytes()
-            - if self.page.is_in_memory() {
-                0
-            } else {
-                self.page.size_bytes()
-            }
+        if self.page.is_in_memory() {
+            self.size_bytes()
+        } else {
+            self.size_bytes() - self.page.size_bytes()
+        }
     }
 
     /// Starts reading the encoded entries from disk, because they will be needed soon.

@@ -23,6 +23,7 @@ pub(crate) struct IndexPage {
     pub(crate) count: u64,
     pub(crate) body_bytes: u64,
     pub(crate) total_bytes: u64,
+    /// The earliest expiry time of the entries.
     pub(crate) expires_first: Option<u64>,
     /// Memory used by loaded messages that can be read again from disk.
     pub(crate) content_bytes: u64,
@@ -44,7 +45,11 @@ impl IndexPageContent {
     /// The durable entries that have a delivery count, in order.
     pub(crate) fn items_with_delivery_count(&self) -> Vec<QueueItem> {
         let mut items = Vec::new();
-        let mut add = |item: QueueItem| items.extend(item.has_delivery_counts().then_some(item));
+        let mut add = |item: QueueItem| {
+            if item.has_delivery_counts() {
+                items.push(item);
+            }
+        };
         match self {
             Self::Packed(page) if page.entries_with_delivery_count() == 0 => {}
             Self::Packed(page) => page.for_each_item(true, add),
@@ -78,11 +83,23 @@ impl IndexPage {
             first: entries.first()?.sequence(),
             last: entries.last()?.sequence(),
             count: entries.len() as u64,
-            body_bytes: entries.iter().map(|e| e.item.extent.body_bytes).sum(),
-            total_bytes: entries.iter().map(|e| e.item.extent.total_bytes).sum(),
-            expires_first: entries.iter().filter_map(|e| e.item.expires_at).min(),
+            body_bytes: entries
+                .iter()
+                .map(|loaded| loaded.item.extent.body_bytes)
+                .sum(),
+            total_bytes: entries
+                .iter()
+                .map(|loaded| loaded.item.extent.total_bytes)
+                .sum(),
+            expires_first: entries
+                .iter()
+                .filter_map(|loaded| loaded.item.expires_at)
+                .min(),
             content_bytes: entries.iter().map(LoadedItem::evictable_bytes).sum(),
-            transient_bytes: entries.iter().map(|e| e.item.memory_only_bytes()).sum(),
+            transient_bytes: entries
+                .iter()
+                .map(|loaded| loaded.item.memory_only_bytes())
+                .sum(),
             form: IndexPageContent::Plain(Arc::new(entries)),
         })
     }

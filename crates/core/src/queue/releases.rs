@@ -47,7 +47,7 @@ impl JournalReferencesToRelease {
     #[inline]
     fn add_journal_record_range(&mut self, first: u64, count: u64) {
         match self.runs.last_mut() {
-            Some(last) if last.0 + last.1 == first => last.1 += count,
+            Some((run_first, run_count)) if *run_first + *run_count == first => *run_count += count,
             _ => self.runs.push((first, count)),
         }
     }
@@ -99,19 +99,24 @@ impl JournalReferencesToRelease {
         for (first, count) in self.runs.drain(..) {
             release(first, count);
         }
+
         for _ in 0..PAGES_AT_ONCE {
             let Some(page) = self.pages.pop_front() else {
                 break;
             };
-            if page.for_each_journal_reference(&mut release) {
+            let has_paged_out = page.for_each_journal_reference(&mut release);
+            if has_paged_out {
                 page.for_each_entry(|StoredEntry { origin, .. }| {
-                    self.paged.extend(is_paged(origin.index).then_some(origin));
+                    if is_paged(origin.index) {
+                        self.paged.push(origin);
+                    }
                 });
                 if self.paged.len() >= PAGED_AT_ONCE {
                     break;
                 }
             }
         }
+
         if !self.paged.is_empty()
             && let Some(pager) = page_budget.message_pager()
         {

@@ -21,33 +21,34 @@ pub(crate) struct DeferredRequeue {
 pub(crate) struct DeferredRequeues {
     requeues: VecDeque<DeferredRequeue>,
     /// When the last requeue was requested.
-    at: u64,
+    requested_at: u64,
 }
 
 impl Queue {
     /// Defers the requeue of a delivery.
-    pub(crate) fn defer_requeue(&mut self, one: DeferredRequeue, now: u64) {
-        let returning = self.requeuing.get_or_insert_default();
-        returning.requeues.push_back(one);
-        returning.at = now;
+    pub(crate) fn defer_requeue(&mut self, requeue: DeferredRequeue, now: u64) {
+        let deferred = self.requeuing.get_or_insert_default();
+        deferred.requeues.push_back(requeue);
+        deferred.requested_at = now;
     }
 
     /// Takes the next deferred requeue, with the time at which it was requested.
     pub(crate) fn take_next_deferred_requeue(&mut self) -> Option<(DeferredRequeue, u64)> {
-        let returning = self.requeuing.as_deref_mut()?;
-        let next = returning
+        let deferred = self.requeuing.as_deref_mut()?;
+        let next = deferred
             .requeues
             .pop_front()
-            .map(|one| (one, returning.at));
-        if returning.requeues.is_empty() {
+            .map(|requeue| (requeue, deferred.requested_at));
+        if deferred.requeues.is_empty() {
             self.requeuing = None;
         }
         next
     }
 
     pub(crate) fn deferred_requeue_count(&self) -> u64 {
-        let returning = self.requeuing.as_deref();
-        returning.map_or(0, |all| all.requeues.len() as u64)
+        self.requeuing
+            .as_deref()
+            .map_or(0, |deferred| deferred.requeues.len() as u64)
     }
 
     /// Whether a message waits for a consumer, a retry or a dead-letter target.

@@ -17,7 +17,7 @@ use crate::api::Log;
 pub(crate) struct SettleBatch {
     /// The journal index of the last record that this batch wrote.
     pub(crate) written: u64,
-    runs: Vec<(QueueId, Why, Ranges)>,
+    runs: Vec<Settlements>,
     /// Requeued entries, which are written to the journal before the settlements.
     requeued: Vec<(QueueId, Vec<Returned>)>,
     /// Entries that wait to be dead-lettered, in order.
@@ -25,6 +25,14 @@ pub(crate) struct SettleBatch {
     /// Whether the batch has a settlement or requeue that a client requested, and not only
     /// automatic acknowledgements.
     has_client_request: bool,
+}
+
+/// Entries of one queue that were settled for the same reason. They become one journal record.
+#[derive(Debug)]
+struct Settlements {
+    queue: QueueId,
+    reason: Why,
+    ranges: Ranges,
 }
 
 /// How many of the latest settlement ranges are searched for one with the same queue and outcome to
@@ -36,21 +44,26 @@ const RUNS_SEARCHED_MAX: usize = 8;
 const RANGES_MAX: usize = 1024;
 
 impl SettleBatch {
-    pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
+    pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, reason: Why) {
         self.has_client_request = true;
-        self.add_settlement(queue, single_range(sequence), why);
+        self.add_settlement(queue, single_range(sequence), reason);
     }
 
     /// Records that a client settled all entries in a range.
-    pub(crate) fn add_settled_range(&mut self, queue: QueueId, range: Range, why: Why) {
+    pub(crate) fn add_settled_range(&mut self, queue: QueueId, range: Range, reason: Why) {
         self.has_client_request = true;
-        if let Some((last_queue, last_why, ranges)) = self.runs.last_mut()
-            && (*last_queue, *last_why) == (queue, why)
-            && try_append_range(ranges, range)
+        if let Some(last) = self.runs.last_mut()
+            && last.queue == queue
+            && last.reason == reason
+            && try_append_range(&mut last.ranges, range)
         {
             return;
         }
-        self.runs.push((queue, why, Ranges::from_slice(&[range])));
+        self.runs.push(Settlements {
+            queue,
+            reason,
+            ranges: Ranges::from_slice(&[range]),
+        });
     }
 
     /// Records the automatic acknowledgement of a delivery to a `no-ack` consumer.
@@ -75,20 +88,24 @@ impl SettleBatch {
     }
 
     /// Records that an entry waits to be dead-lettered, after those recorded earlier.
-    pub(crate) fn add_dead_letter(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
+    pub(crate) fn add_dead_letter(&mut self, queue: QueueId, sequence: Sequence, reason: Why) {
         self.has_client_request = true;
-        append_to_ranges_by_key(&mut self.dead_letters, (queue, why), sequence);
+        append_to_ranges_by_key(&mut self.dead_letters, (queue, reason), sequence);
     }
 
-    fn add_settlement(&mut self, queue: QueueId, range: Range, why: Why) {
+    fn add_settlement(&mut self, queue: QueueId, range: Range, reason: Why) {
         let recent = self.runs.len().saturating_sub(RUNS_SEARCHED_MAX);
         let mut runs = self.runs.iter_mut().skip(recent);
-        if let Some((_, _, ranges)) = runs.find(|(q, w, _)| *q == queue && *w == why)
-            && try_append_range(ranges, range)
+        if let Some(run) = runs.find(|run| run.queue == queue && run.reason == reason)
+            && try_append_range(&mut run.ranges, range)
         {
             return;
         }
-        self.runs.push((queue, why, Ranges::from_slice(&[range])));
+        self.runs.push(Settlements {
+            queue,
+            reason,
+            ranges: Ranges::from_slice(&[range]),
+        });
     }
 
     /// Writes the batch if it contains a change that a client requested.
@@ -110,29 +127,42 @@ impl SettleBatch {
         for (queue, entries) in self.requeued.drain(..) {
             self.written = log.append_lazy(&Fact::Returned { queue, entries });
         }
-        for ((queue, why), ranges) in self.dead_letters.drain(..) {
-            self.written = log.append_lazy(&Fact::Dying { queue, why, ranges });
+        for ((queue, reason), ranges) in self.dead_letters.drain(..) {
+            self.written = log.append_lazy(&Fact::Dying {
+                queue,
+                why: reason,
+                ranges,
+            });
         }
-        for (queue, why, ranges) in self.runs.drain(..) {
-            self.written = log.append_lazy(&Fact::Settled { queue, ranges, why });
+        for Settlements {
+            queue,
+            reason,
+            ranges,
+        } in self.runs.drain(..)
+        {
+            self.written = log.append_lazy(&Fact::Settled {
+                queue,
+                ranges,
+                why: reason,
+            });
         }
     }
 }
 
-/// Appends `sequence` to the last element of `runs` if that has the key `of`, or else starts a new
+/// Appends `sequence` to the last element of `runs` if that has the key `key`, or else starts a new
 /// element. This preserves insertion order.
 pub(crate) fn append_to_ranges_by_key<T: PartialEq>(
     runs: &mut Vec<(T, Ranges)>,
-    of: T,
+    key: T,
     sequence: Sequence,
 ) {
-    if let Some((last_of, ranges)) = runs.last_mut()
-        && *last_of == of
+    if let Some((last_key, ranges)) = runs.last_mut()
+        && *last_key == key
         && try_append_sequence(ranges, sequence)
     {
         return;
     }
-    runs.push((of, Ranges::from_slice(&[single_range(sequence)])));
+    runs.push((key, Ranges::from_slice(&[single_range(sequence)])));
 }
 
 /// Appends `sequence` to ascending ranges. Returns false if it is out of order or the ranges are
@@ -144,13 +174,13 @@ fn try_append_sequence(ranges: &mut Ranges, sequence: Sequence) -> bool {
 
 #[inline]
 fn try_append_range(ranges: &mut Ranges, range: Range) -> bool {
-    let many = ranges.len() >= RANGES_MAX;
+    let is_full = ranges.len() >= RANGES_MAX;
     match ranges.last_mut() {
-        Some(last) if last.last.0 + 1 == range.first.0 => {
-            last.last = range.last;
+        Some(previous) if previous.last.0 + 1 == range.first.0 => {
+            previous.last = range.last;
             true
         }
-        Some(last) if last.last < range.first && !many => {
+        Some(previous) if previous.last < range.first && !is_full => {
             ranges.push(range);
             true
         }
@@ -194,7 +224,7 @@ mod tests {
         let runs: Vec<Vec<(u64, u64)>> = settle_batch
             .runs
             .iter()
-            .map(|(_, _, ranges)| ranges.iter().map(|r| (r.first.0, r.last.0)).collect())
+            .map(|run| run.ranges.iter().map(|r| (r.first.0, r.last.0)).collect())
             .collect();
         assert_eq!(runs, [vec![(1, 3), (7, 8)], vec![(5, 5)]]);
     }

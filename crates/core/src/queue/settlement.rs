@@ -22,12 +22,12 @@ impl Queue {
     pub(crate) fn acknowledge(
         &mut self,
         sequence: Sequence,
-        settled: &mut SettleContext<'_>,
+        context: &mut SettleContext<'_>,
     ) -> bool {
-        let durable = self.settle(sequence, settled);
+        let durable = self.settle(sequence, context);
         if durable == Some(true) {
             let id = self.definition.id;
-            settled.settle_batch.add(id, sequence, Why::Acknowledged);
+            context.settle_batch.add(id, sequence, Why::Acknowledged);
         }
         durable.is_some()
     }
@@ -37,12 +37,12 @@ impl Queue {
     pub(crate) fn acknowledge_in_mqtt_session(
         &mut self,
         sequence: Sequence,
-        settled: &mut SettleContext<'_>,
+        context: &mut SettleContext<'_>,
     ) -> bool {
-        let durable = self.settle(sequence, settled);
+        let durable = self.settle(sequence, context);
         if durable == Some(true) {
             let id = self.definition.id;
-            settled.settle_batch.add_settled_range(
+            context.settle_batch.add_settled_range(
                 id,
                 sequence_range_ignoring_flags(sequence),
                 Why::Acknowledged,
@@ -56,11 +56,11 @@ impl Queue {
     pub(crate) fn auto_acknowledge(
         &mut self,
         sequence: Sequence,
-        settled: &mut SettleContext<'_>,
+        context: &mut SettleContext<'_>,
     ) -> bool {
-        let durable = self.settle(sequence, settled);
+        let durable = self.settle(sequence, context);
         if durable == Some(true) {
-            settled
+            context
                 .settle_batch
                 .add_auto_ack(self.definition.id, sequence);
         }
@@ -71,43 +71,49 @@ impl Queue {
     /// `first` on. Returns the number of entries that existed.
     pub(crate) fn acknowledge_run(
         &mut self,
-        (first, count): (Sequence, u64),
+        first: Sequence,
+        count: u64,
         is_automatic: bool,
-        settled: &mut SettleContext<'_>,
+        context: &mut SettleContext<'_>,
     ) -> u64 {
-        let (mut done, durable) = match self.groups {
+        let (mut acknowledged, durable) = match self.groups {
             None => self
                 .index
-                .settle_run(first, count, settled.releases, settled.pool),
+                .settle_run(first, count, context.releases, context.pool),
             Some(_) => (0, false),
         };
-        self.counters.acknowledged += done;
-        if done > 0 && durable {
-            let last = Sequence(first.0 + done - 1);
+        self.counters.acknowledged += acknowledged;
+        if acknowledged > 0 && durable {
+            let last = Sequence(first.0 + acknowledged - 1);
             let id = self.definition.id;
             let run = Range { first, last };
-            settled
+            context
                 .settle_batch
                 .add_acknowledged_run(id, run, is_automatic);
         }
-        let rest = first.0 + done..first.0 + count;
+
+        // Entries that could not be settled as a run are settled one at a time.
+        let rest = first.0 + acknowledged..first.0 + count;
         for sequence in rest.map(Sequence) {
-            done += u64::from(if is_automatic {
-                self.auto_acknowledge(sequence, settled)
+            let existed = if is_automatic {
+                self.auto_acknowledge(sequence, context)
             } else {
-                self.acknowledge(sequence, settled)
-            });
+                self.acknowledge(sequence, context)
+            };
+            if existed {
+                acknowledged += 1;
+            }
         }
-        done
+        acknowledged
     }
 
     /// Removes an acknowledged entry. Returns whether it was durable, or `None` if it does not
     /// exist.
     #[inline]
-    fn settle(&mut self, sequence: Sequence, settled: &mut SettleContext<'_>) -> Option<bool> {
-        let releases = &mut *settled.releases;
-        let pool = &mut *settled.pool;
-        let durable = self.index.settle(sequence, releases, pool)?;
+    fn settle(&mut self, sequence: Sequence, context: &mut SettleContext<'_>) -> Option<bool> {
+        let durable = self
+            .index
+            .settle(sequence, context.releases, context.pool)?;
         self.settle_in_message_group(sequence);
         self.counters.acknowledged += 1;
         Some(durable)
@@ -121,31 +127,33 @@ impl Queue {
         }
     }
 
-    /// Requeues an unacknowledged entry at its original position.
+    /// Requeues an unacknowledged entry at its original position. Returns false if it does not
+    /// exist.
     pub(crate) fn requeue(&mut self, sequence: Sequence) -> bool {
-        let is_back = self.index.requeue(sequence);
-        if is_back && let Some(groups) = &mut self.groups {
+        let is_requeued = self.index.requeue(sequence);
+        if is_requeued && let Some(groups) = &mut self.groups {
             groups.record_requeue(sequence);
         }
-        is_back
+        is_requeued
     }
 
-    /// Requeues an entry with new delivery counts, and possibly a retry delay.
+    /// Requeues an entry with new delivery counts, and possibly a retry delay. Returns false if it
+    /// does not exist.
     pub(crate) fn apply_requeue(&mut self, returned: &Returned) -> bool {
-        let is_back = self.index.apply_requeue(returned);
-        if is_back && let Some(groups) = &mut self.groups {
+        let is_requeued = self.index.apply_requeue(returned);
+        if is_requeued && let Some(groups) = &mut self.groups {
             match returned.ready_at {
                 Some(_) => groups.record_retry_delay(returned.sequence, returned.group),
                 None => groups.record_requeue(returned.sequence),
             }
         }
-        is_back
+        is_requeued
     }
 
-    /// Makes up to `most` entries ready whose retry delay has ended.
-    pub(crate) fn end_due_retry_delays(&mut self, now: u64, most: usize) {
+    /// Makes up to `count_max` entries ready whose retry delay has ended.
+    pub(crate) fn end_due_retry_delays(&mut self, now: u64, count_max: usize) {
         let groups = &mut self.groups;
-        self.index.end_due_retry_delays(now, most, |sequence| {
+        self.index.end_due_retry_delays(now, count_max, |sequence| {
             if let Some(groups) = groups {
                 groups.record_requeue(sequence);
             }
@@ -154,15 +162,15 @@ impl Queue {
 
     /// Returns the delivery counts and retry delays of requeued entries, for a checkpoint.
     pub(crate) fn snapshot_delivery_counts(&self) -> Vec<Returned> {
-        let mut all = self.index.snapshot_delivery_counts();
+        let mut records = self.index.snapshot_delivery_counts();
         if let Some(groups) = &self.groups {
-            let delayed = all
-                .iter_mut()
-                .filter(|returned| returned.ready_at.is_some());
-            delayed
-                .for_each(|returned| returned.group = groups.group_of_delayed(returned.sequence));
+            for record in &mut records {
+                if record.ready_at.is_some() {
+                    record.group = groups.group_of_delayed(record.sequence);
+                }
+            }
         }
-        all
+        records
     }
 }
 

@@ -19,6 +19,9 @@ pub(crate) const BEFORE_FIRST: u64 = u64::MAX;
 /// version 0.2.0 preserves it too.
 const OWNER_PREFIX: &[u8] = b"\xff\xff";
 
+/// An upper bound on what a checkpoint stores for a publisher, consumer or owner besides its name.
+const NAME_OVERHEAD_BYTES: u64 = 48;
+
 /// A stream's offsets, named publishers and named consumers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stream {
@@ -66,8 +69,10 @@ impl Stream {
     /// Returns the changes that restore this state from a checkpoint. They are applied after the
     /// stream's entries.
     pub(crate) fn into_checkpoint_changes(self) -> impl Iterator<Item = StreamChange> {
-        let first = self.first;
-        let last_entry = self.last_entry;
+        let offsets = StreamChange::Offsets {
+            first: self.first,
+            last_entry: self.last_entry,
+        };
         let publishers = self
             .publishers
             .into_iter()
@@ -86,8 +91,7 @@ impl Stream {
             .owners
             .into_iter()
             .map(|(link, owner)| set_offset_owner_change(&link, Some(owner)));
-        [StreamChange::Offsets { first, last_entry }]
-            .into_iter()
+        std::iter::once(offsets)
             .chain(publishers)
             .chain(consumers)
             .chain(owners)
@@ -99,7 +103,7 @@ impl Stream {
             .keys()
             .chain(self.consumers.keys())
             .chain(self.owners.keys())
-            .map(|name| name.as_bytes().len() as u64 + 48)
+            .map(|name| name.as_bytes().len() as u64 + NAME_OVERHEAD_BYTES)
             .sum()
     }
 }

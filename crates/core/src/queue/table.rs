@@ -17,8 +17,9 @@ use crate::memory::{IndexMemoryBudget, SlotIndex, SlotMap};
 #[derive(Debug)]
 pub(crate) struct QueueTable {
     resident: SlotMap<QueueId, Queue>,
-    /// By slot; may be shorter than the table. The box stays while its session is resident: after a
-    /// message to all sessions, new ones would lie between their queues and fragment the heap.
+    /// The dormant sessions by slot; the list may be shorter than the table. A box is kept, empty,
+    /// while its session is resident. Otherwise, after a message to all sessions, new boxes would
+    /// be allocated between their queues and fragment the heap.
     dormant: Vec<Option<Box<Option<DormantSlot>>>>,
     page_entries: usize,
     page_budget: Arc<IndexMemoryBudget>,
@@ -29,6 +30,7 @@ pub(crate) struct QueueTable {
 #[derive(Debug)]
 struct DormantSlot {
     session: DormantSession,
+    /// The rebuilt queue to which shared references point. It is built on first use.
     copy: OnceLock<Box<Queue>>,
 }
 
@@ -52,9 +54,11 @@ impl QueueTable {
     pub(crate) fn compact(&mut self, index: SlotIndex) {
         let at = index.position();
         if let Some(Some(slot)) = self.dormant.get_mut(at).and_then(Option::as_deref_mut) {
+            // The session is already dormant, so only its copy is freed.
             slot.copy.take();
             return;
         }
+
         let Some(mut queue) = self.resident.take_item(index) else {
             return;
         };
@@ -63,6 +67,7 @@ impl QueueTable {
                 .resident
                 .restore_item(index, queue.definition.id, queue);
         };
+
         if self.dormant.len() <= at {
             self.dormant.resize_with(at + 1, || None);
         }
@@ -112,7 +117,7 @@ impl QueueTable {
             .into_inner()
             .unwrap_or_else(|| Box::new(self.rebuild(&session)));
         if let Some(resident) = queue.role.session_mut() {
-            // Like the box, the original list outlives the queue, so keep it rather than its copy.
+            // Keep the original list rather than its copy, to avoid fragmenting the heap.
             resident.subscriptions = session.subscriptions;
         }
         self.resident.restore_item(index, id, queue);
@@ -148,11 +153,13 @@ impl QueueTable {
 
     /// Inserts a queue, replacing any with the same ID.
     pub(crate) fn insert(&mut self, id: QueueId, queue: Queue) -> SlotIndex {
+        // A dormant session must be resident before it can be replaced.
         self.get_mut(&id);
         self.resident.insert(id, queue)
     }
 
     pub(crate) fn remove(&mut self, id: &QueueId) -> Option<Queue> {
+        // A dormant session must be resident before it can be removed.
         self.get_mut(id)?;
         let at = self.slot_of(id)?.position();
         if let Some(place) = self.dormant.get_mut(at) {

@@ -19,15 +19,19 @@ const SLACK: usize = 32;
 /// Unacknowledged entries, by sequence.
 #[derive(Debug, Default)]
 pub(crate) struct UnackedEntries {
+    /// The entries that were delivered in order. A settled entry leaves a gap, which keeps its
+    /// sequence.
     slots: VecDeque<(Sequence, Option<LoadedItem>)>,
-    live: usize,
+    /// The number of slots that hold an entry.
+    occupied: usize,
     body_bytes: u64,
-    late: BTreeMap<Sequence, LoadedItem>,
+    /// The entries that were redelivered after later ones.
+    out_of_order: BTreeMap<Sequence, LoadedItem>,
 }
 
 impl UnackedEntries {
     pub(crate) fn len(&self) -> u64 {
-        (self.live + self.late.len()) as u64
+        (self.occupied + self.out_of_order.len()) as u64
     }
 
     pub(crate) fn body_bytes(&self) -> u64 {
@@ -42,7 +46,7 @@ impl UnackedEntries {
             Some((last, _)) if *last >= sequence => self.insert_out_of_order(loaded),
             _ => {
                 self.slots.push_back((sequence, Some(loaded)));
-                self.live += 1;
+                self.occupied += 1;
             }
         }
     }
@@ -61,33 +65,36 @@ impl UnackedEntries {
         entries: impl ExactSizeIterator<Item = LoadedItem>,
         body_bytes: u64,
     ) {
-        self.live += entries.len();
+        self.occupied += entries.len();
         self.body_bytes += body_bytes;
         self.slots
             .extend(entries.map(|loaded| (loaded.sequence(), Some(loaded))));
     }
 
-    /// Removes entries from the front until `removes` returns false or there is a gap.
+    /// Removes entries from the front until `should_remove` returns false or there is a gap.
     #[inline]
-    pub(crate) fn remove_oldest_while(&mut self, mut removes: impl FnMut(&mut LoadedItem) -> bool) {
+    pub(crate) fn remove_oldest_while(
+        &mut self,
+        mut should_remove: impl FnMut(&mut LoadedItem) -> bool,
+    ) {
         let mut count = 0;
         let mut body_bytes = 0;
         for loaded in self.slots.iter_mut().map_while(|(_, slot)| slot.as_mut()) {
-            if !removes(loaded) {
+            if !should_remove(loaded) {
                 break;
             }
             count += 1;
             body_bytes += loaded.item.extent.body_bytes;
         }
         self.slots.drain(..count);
-        self.live -= count;
+        self.occupied -= count;
         self.body_bytes -= body_bytes;
         self.remove_empty_slots();
     }
 
     #[cold]
     fn insert_out_of_order(&mut self, loaded: LoadedItem) {
-        self.late.insert(loaded.sequence(), loaded);
+        self.out_of_order.insert(loaded.sequence(), loaded);
     }
 
     pub(crate) fn get(&self, sequence: Sequence) -> Option<&LoadedItem> {
@@ -96,7 +103,7 @@ impl UnackedEntries {
             .get(at)
             .filter(|(other, _)| *other == sequence)
             .and_then(|(_, loaded)| loaded.as_ref())
-            .or_else(|| self.late.get(&sequence))
+            .or_else(|| self.out_of_order.get(&sequence))
     }
 
     pub(crate) fn get_mut(&mut self, sequence: Sequence) -> Option<&mut LoadedItem> {
@@ -104,7 +111,7 @@ impl UnackedEntries {
         let slot = self.slots.get_mut(at);
         slot.filter(|(other, _)| *other == sequence)
             .and_then(|(_, loaded)| loaded.as_mut())
-            .or_else(|| self.late.get_mut(&sequence))
+            .or_else(|| self.out_of_order.get_mut(&sequence))
     }
 
     fn position_of(&self, sequence: Sequence) -> usize {
@@ -128,14 +135,14 @@ impl UnackedEntries {
             && *first == sequence
         {
             self.body_bytes -= loaded.item.extent.body_bytes;
-            let seen = visit(loaded);
+            let result = visit(loaded);
             self.slots.pop_front();
-            self.live -= 1;
-            let is_live = matches!(self.slots.front(), Some((_, Some(_))));
-            if !is_live || self.slots.len() > 2 * self.live + SLACK {
+            self.occupied -= 1;
+            let is_front_occupied = matches!(self.slots.front(), Some((_, Some(_))));
+            if !is_front_occupied || self.slots.len() > 2 * self.occupied + SLACK {
                 self.remove_empty_slots();
             }
-            return Some(seen);
+            return Some(result);
         }
         self.remove(sequence).map(|mut loaded| visit(&mut loaded))
     }
@@ -147,7 +154,7 @@ impl UnackedEntries {
             .get_mut(at)
             .filter(|(other, _)| *other == sequence);
         if let Some(loaded) = slot.and_then(|(_, loaded)| loaded.take()) {
-            self.live -= 1;
+            self.occupied -= 1;
             self.body_bytes -= loaded.item.extent.body_bytes;
             self.remove_empty_slots();
             return Some(loaded);
@@ -156,32 +163,40 @@ impl UnackedEntries {
     }
 
     fn remove_out_of_order_entry(&mut self, sequence: Sequence) -> Option<LoadedItem> {
-        let loaded = self.late.remove(&sequence)?;
+        let loaded = self.out_of_order.remove(&sequence)?;
         self.body_bytes -= loaded.item.extent.body_bytes;
         Some(loaded)
     }
 
     /// Removes the entries in the ascending ranges.
-    pub(crate) fn remove_ranges(&mut self, ranges: &[Range], mut removed: impl FnMut(LoadedItem)) {
+    pub(crate) fn remove_ranges(
+        &mut self,
+        ranges: &[Range],
+        mut on_removed: impl FnMut(LoadedItem),
+    ) {
         for range in ranges {
-            let from = self.slots.partition_point(|(s, _)| *s < range.first);
-            let to = self.slots.partition_point(|(s, _)| *s <= range.last);
+            let from = self
+                .slots
+                .partition_point(|(other, _)| *other < range.first);
+            let to = self
+                .slots
+                .partition_point(|(other, _)| *other <= range.last);
             for (_, loaded) in self.slots.range_mut(from..to) {
                 if let Some(loaded) = loaded.take() {
-                    self.live -= 1;
+                    self.occupied -= 1;
                     self.body_bytes -= loaded.item.extent.body_bytes;
-                    removed(loaded);
+                    on_removed(loaded);
                 }
             }
-            let late: Vec<Sequence> = self
-                .late
+            let out_of_order: Vec<Sequence> = self
+                .out_of_order
                 .range(range.first..=range.last)
                 .map(|(sequence, _)| *sequence)
                 .collect();
-            for sequence in late {
-                self.remove_out_of_order_entry(sequence)
-                    .into_iter()
-                    .for_each(&mut removed);
+            for sequence in out_of_order {
+                if let Some(loaded) = self.remove_out_of_order_entry(sequence) {
+                    on_removed(loaded);
+                }
             }
         }
         self.remove_empty_slots();
@@ -194,7 +209,7 @@ impl UnackedEntries {
         while matches!(self.slots.back(), Some((_, None))) {
             self.slots.pop_back();
         }
-        if self.slots.len() > 2 * self.live + SLACK {
+        if self.slots.len() > 2 * self.occupied + SLACK {
             self.slots.retain(|(_, loaded)| loaded.is_some());
         }
     }
@@ -216,12 +231,14 @@ impl UnackedEntries {
 
     /// Returns the first delivered entry, ignoring entries redelivered after later ones.
     pub(crate) fn first(&self) -> Option<&LoadedItem> {
-        self.slots.front()?.1.as_ref()
+        let (_, loaded) = self.slots.front()?;
+        loaded.as_ref()
     }
 
     /// Returns the last delivered entry, ignoring entries redelivered after later ones.
     pub(crate) fn last(&self) -> Option<&LoadedItem> {
-        self.slots.back()?.1.as_ref()
+        let (_, loaded) = self.slots.back()?;
+        loaded.as_ref()
     }
 
     /// Iterates over all entries, roughly from the most recently delivered to the oldest.
@@ -229,7 +246,7 @@ impl UnackedEntries {
         self.slots
             .iter_mut()
             .filter_map(|(_, loaded)| loaded.as_mut())
-            .chain(self.late.values_mut())
+            .chain(self.out_of_order.values_mut())
             .rev()
     }
 
@@ -243,8 +260,11 @@ impl UnackedEntries {
         impl Iterator<Item = &LoadedItem>,
     ) {
         let slots = self.slots.range(self.position_of(first)..);
-        let late = self.late.range(first..).map(|(_, loaded)| loaded);
-        (slots.filter_map(|(_, loaded)| loaded.as_ref()), late)
+        let out_of_order = self.out_of_order.range(first..).map(|(_, loaded)| loaded);
+        (
+            slots.filter_map(|(_, loaded)| loaded.as_ref()),
+            out_of_order,
+        )
     }
 
     /// Iterates over all entries, in no particular order.
@@ -252,6 +272,6 @@ impl UnackedEntries {
         self.slots
             .iter()
             .filter_map(|(_, loaded)| loaded.as_ref())
-            .chain(self.late.values())
+            .chain(self.out_of_order.values())
     }
 }

@@ -72,7 +72,8 @@ pub(crate) struct DeduplicationWindow {
 const BLOCK_KEYS: usize = 512;
 
 /// The intended number of keys in one partition of the hash table.
-const PART_KEYS: u64 = 4096;
+const PARTITION_KEYS: u64 = 4096;
+const PARTITIONS_MAX: u64 = 1 << 14;
 
 /// The maximum number of expired keys that are removed for each added key.
 const EXPIRED_PER_ADD_MAX: usize = 4;
@@ -80,13 +81,15 @@ const EXPIRED_PER_ADD_MAX: usize = 4;
 impl DeduplicationWindow {
     /// Creates an empty window for at most `size` keys.
     pub(crate) fn new(size: u64) -> Self {
-        let parts = (size / PART_KEYS).clamp(1, 1 << 14).next_power_of_two();
+        let partitions = (size / PARTITION_KEYS)
+            .clamp(1, PARTITIONS_MAX)
+            .next_power_of_two();
         Self {
             blocks: VecDeque::new(),
             tail: Vec::new(),
             start: 0,
             first: 0,
-            numbers: (0..parts).map(|_| HashTable::new()).collect(),
+            numbers: (0..partitions).map(|_| HashTable::new()).collect(),
         }
     }
 
@@ -99,25 +102,26 @@ impl DeduplicationWindow {
         rule: &Deduplication,
     ) -> Option<&DeduplicationEntry> {
         let number = self.latest_arrival_number(key)?;
-        let seen = self.entry_by_arrival_number(number)?;
+        let entry = self.entry_by_arrival_number(number)?;
         let is_among_last = self.next_arrival_number() - number + pending <= rule.size;
-        let is_young = now < seen.at.saturating_add(rule.age);
-        (is_among_last && is_young).then_some(seen)
+        let is_unexpired = now < entry.at.saturating_add(rule.age);
+        (is_among_last && is_unexpired).then_some(entry)
     }
 
     /// Adds a key, and removes keys that can no longer match.
-    pub(crate) fn add(&mut self, seen: DeduplicationEntry, rule: &Deduplication) {
+    pub(crate) fn add(&mut self, entry: DeduplicationEntry, rule: &Deduplication) {
         let number = self.next_arrival_number();
         if self.tail.len() == BLOCK_KEYS {
-            let piece = std::mem::take(&mut self.tail);
-            self.blocks.push_back(Arc::new(piece));
+            let block = std::mem::take(&mut self.tail);
+            self.blocks.push_back(Arc::new(block));
         }
         if self.tail.is_empty() && number > 0 {
             // The first block grows on demand; later ones usually fill up.
             self.tail.reserve_exact(BLOCK_KEYS);
         }
-        self.tail.push(seen);
-        self.add_to_hash_table(seen.key, number);
+        self.tail.push(entry);
+        self.add_to_hash_table(entry.key, number);
+
         while self.len() > rule.size {
             self.remove_oldest_key();
         }
@@ -125,7 +129,7 @@ impl DeduplicationWindow {
             let first = self
                 .entry_by_arrival_number(self.first)
                 .map(|first| first.at);
-            if first.is_none_or(|at| seen.at < at.saturating_add(rule.age)) {
+            if first.is_none_or(|at| entry.at < at.saturating_add(rule.age)) {
                 break;
             }
             self.remove_oldest_key();
@@ -153,24 +157,24 @@ impl DeduplicationWindow {
 
     fn entry_by_arrival_number(&self, number: u64) -> Option<&DeduplicationEntry> {
         let position = usize::try_from(number.checked_sub(self.start)?).ok()?;
-        let piece = position / BLOCK_KEYS;
-        let within = position % BLOCK_KEYS;
-        match self.blocks.get(piece) {
-            Some(piece) => piece.get(within),
-            None if piece == self.blocks.len() => self.tail.get(within),
+        let block_number = position / BLOCK_KEYS;
+        let offset = position % BLOCK_KEYS;
+        match self.blocks.get(block_number) {
+            Some(block) => block.get(offset),
+            None if block_number == self.blocks.len() => self.tail.get(offset),
             None => None,
         }
     }
 
     fn latest_arrival_number(&self, key: MessageKey) -> Option<u64> {
-        let (part, hash) = partition_and_hash(key, self.numbers.len());
-        let numbers = self.numbers.get(part)?;
-        let is_it = |low: &u32| {
+        let (partition, hash) = partition_and_hash(key, self.numbers.len());
+        let numbers = self.numbers.get(partition)?;
+        let has_key = |low: &u32| {
             self.entry_by_arrival_number(self.widen_arrival_number(*low))
-                .is_some_and(|seen| seen.key == key)
+                .is_some_and(|entry| entry.key == key)
         };
         numbers
-            .find(hash, is_it)
+            .find(hash, has_key)
             .map(|low| self.widen_arrival_number(*low))
     }
 
@@ -181,13 +185,14 @@ impl DeduplicationWindow {
     }
 
     fn add_to_hash_table(&mut self, key: MessageKey, number: u64) {
-        let (part, hash) = partition_and_hash(key, self.numbers.len());
-        let Some(mut numbers) = self.numbers.get_mut(part).map(std::mem::take) else {
+        let (partition, hash) = partition_and_hash(key, self.numbers.len());
+        // The partition is taken out while it changes, because its callbacks borrow `self`.
+        let Some(mut numbers) = self.numbers.get_mut(partition).map(std::mem::take) else {
             return;
         };
         let key_at = |low: &u32| {
             self.entry_by_arrival_number(self.widen_arrival_number(*low))
-                .map(|seen| seen.key)
+                .map(|entry| entry.key)
         };
         if let Some(low) = numbers.find_mut(hash, |low| key_at(low) == Some(key)) {
             *low = low_32_bits(number);
@@ -195,23 +200,24 @@ impl DeduplicationWindow {
             let hash_at = |low: &u32| key_at(low).map_or(0, hash_of);
             numbers.insert_unique(hash, low_32_bits(number), hash_at);
         }
-        if let Some(table) = self.numbers.get_mut(part) {
+        if let Some(table) = self.numbers.get_mut(partition) {
             *table = numbers;
         }
     }
 
     fn remove_oldest_key(&mut self) {
         let number = self.first;
-        let Some(key) = self.entry_by_arrival_number(number).map(|seen| seen.key) else {
+        let Some(key) = self.entry_by_arrival_number(number).map(|entry| entry.key) else {
             return;
         };
-        let (part, hash) = partition_and_hash(key, self.numbers.len());
-        if let Some(numbers) = self.numbers.get_mut(part)
+        let (partition, hash) = partition_and_hash(key, self.numbers.len());
+        if let Some(numbers) = self.numbers.get_mut(partition)
             // If the key arrived again later, the hash table must keep that occurrence.
             && let Ok(occupied) = numbers.find_entry(hash, |low| *low == low_32_bits(number))
         {
             occupied.remove();
         }
+
         self.first += 1;
         if self.first - self.start == BLOCK_KEYS as u64 {
             self.start = self.first;
@@ -223,14 +229,14 @@ impl DeduplicationWindow {
 
     /// Checks the hash table against the keys; for tests.
     pub(crate) fn check_invariants(&self) {
-        let noted: usize = self.numbers.iter().map(HashTable::len).sum();
-        assert!(noted as u64 <= self.len(), "keys are noted twice");
+        let indexed: usize = self.numbers.iter().map(HashTable::len).sum();
+        assert!(indexed as u64 <= self.len(), "keys are noted twice");
         assert!(self.first >= self.start && self.first <= self.next_arrival_number());
         for low in self.numbers.iter().flatten() {
             let number = self.widen_arrival_number(*low);
-            let seen = self.entry_by_arrival_number(number);
-            assert!(seen.is_some(), "key {number} is not there");
-            let key = seen.map(|seen| seen.key);
+            let entry = self.entry_by_arrival_number(number);
+            assert!(entry.is_some(), "key {number} is not there");
+            let key = entry.map(|entry| entry.key);
             assert_eq!(
                 key.and_then(|key| self.latest_arrival_number(key)),
                 Some(number)
@@ -240,10 +246,10 @@ impl DeduplicationWindow {
 }
 
 /// Returns a key's partition of the hash table, and its hash.
-fn partition_and_hash(key: MessageKey, parts: usize) -> (usize, u64) {
+fn partition_and_hash(key: MessageKey, partitions: usize) -> (usize, u64) {
     let low = u64::try_from(key.0 & u128::from(u64::MAX)).unwrap_or_default();
-    let part = usize::try_from(low & (parts as u64).wrapping_sub(1)).unwrap_or_default();
-    (part, hash_of(key))
+    let partition = usize::try_from(low & (partitions as u64).wrapping_sub(1)).unwrap_or_default();
+    (partition, hash_of(key))
 }
 
 fn hash_of(key: MessageKey) -> u64 {
@@ -259,6 +265,7 @@ fn low_32_bits(number: u64) -> u32 {
 pub(crate) struct DeduplicationSnapshot {
     age: u64,
     blocks: Vec<Arc<Vec<DeduplicationEntry>>>,
+    /// The number of keys at the start of the first block that have left the window.
     skipped: usize,
     tail: Vec<DeduplicationEntry>,
 }
@@ -268,17 +275,17 @@ impl DeduplicationSnapshot {
     /// arrived.
     pub(crate) fn for_each_key_batch(self, mut each: impl FnMut(Vec<SeenKey>)) {
         let mut skipped = self.skipped;
-        let last = self.tail.last().map_or(0, |seen| seen.at);
-        let is_young = |seen: &&DeduplicationEntry| last < seen.at.saturating_add(self.age);
+        let last = self.tail.last().map_or(0, |entry| entry.at);
+        let is_unexpired = |entry: &&DeduplicationEntry| last < entry.at.saturating_add(self.age);
         let tail = Arc::new(self.tail);
-        for piece in self.blocks.into_iter().chain([tail]) {
-            let keys: Vec<SeenKey> = piece
+        for block in self.blocks.into_iter().chain([tail]) {
+            let keys: Vec<SeenKey> = block
                 .iter()
                 .skip(skipped)
-                .filter(is_young)
-                .map(|seen| SeenKey {
-                    key: seen.key,
-                    at: seen.at,
+                .filter(is_unexpired)
+                .map(|entry| SeenKey {
+                    key: entry.key,
+                    at: entry.at,
                 })
                 .collect();
             if !keys.is_empty() {
@@ -325,14 +332,16 @@ mod tests {
             steps in prop::collection::vec((any::<u64>(), 0_u64..3, 0_u64..3), 1..2500),
         ) {
             let rule = deduplication_settings(size, age);
-            let (mut window, mut list, mut now) = (DeduplicationWindow::new(size), Vec::new(), 1000);
+            let mut window = DeduplicationWindow::new(size);
+            let mut list = Vec::new();
+            let mut now = 1000;
             for (at, (number, later, pending)) in steps.into_iter().enumerate() {
                 now += later;
                 let number = number % keys;
                 let found = window.find(key_from_number(number), pending, now, &rule).copied();
                 let among = list.iter().rev().take(usize::try_from(size - pending.min(size)).unwrap());
-                let last = among.copied().find(|one: &DeduplicationEntry| one.key == key_from_number(number));
-                prop_assert_eq!(found, last.filter(|one| now < one.at + age), "step {}", at);
+                let last = among.copied().find(|entry: &DeduplicationEntry| entry.key == key_from_number(number));
+                prop_assert_eq!(found, last.filter(|entry| now < entry.at + age), "step {}", at);
                 window.add(entry_from_number(number, now), &rule);
                 list.push(entry_from_number(number, now));
                 prop_assert!(window.len() <= size);
@@ -341,12 +350,12 @@ mod tests {
                 }
             }
             window.check_invariants();
-            let mut frozen = Vec::new();
-            window.snapshot(&rule).for_each_key_batch(|keys| frozen.extend(keys));
+            let mut snapshot = Vec::new();
+            window.snapshot(&rule).for_each_key_batch(|keys| snapshot.extend(keys));
             let kept = list.iter().rev().take(usize::try_from(size).unwrap()).rev();
-            let kept: Vec<_> = kept.filter(|one| now < one.at + age).map(|one| (one.key, one.at)).collect();
-            let frozen: Vec<_> = frozen.iter().map(|one| (one.key, one.at)).collect();
-            prop_assert_eq!(frozen, kept);
+            let kept: Vec<_> = kept.filter(|entry| now < entry.at + age).map(|entry| (entry.key, entry.at)).collect();
+            let snapshot: Vec<_> = snapshot.iter().map(|entry| (entry.key, entry.at)).collect();
+            prop_assert_eq!(snapshot, kept);
         }
     }
 
@@ -359,8 +368,8 @@ mod tests {
                 window.add(entry_from_number(number, number), &rule);
             }
             assert_eq!(window.len(), size);
-            let pieces = window.blocks.iter().map(|piece| piece.capacity());
-            let keys = pieces.sum::<usize>() + window.tail.capacity();
+            let blocks = window.blocks.iter().map(|block| block.capacity());
+            let keys = blocks.sum::<usize>() + window.tail.capacity();
             let table_bytes = window.numbers.iter().map(HashTable::allocation_size);
             let bytes = keys * size_of::<DeduplicationEntry>() + table_bytes.sum::<usize>();
             let fixed =

@@ -82,11 +82,15 @@ impl ReplayRequester {
 impl Replay {
     /// Sets the starting position of the scan.
     pub(crate) fn set_scan_start(&mut self, from: ReplayStart) {
-        (self.backward_scan, self.next) = match from {
-            ReplayStart::First => (None, self.first),
-            ReplayStart::Time(time) => (None, first_sequence_at_time(time).max(self.first)),
-            ReplayStart::Last(count) => (Some((self.end, count)), self.end),
-        };
+        self.backward_scan = None;
+        match from {
+            ReplayStart::First => self.next = self.first,
+            ReplayStart::Time(time) => self.next = first_sequence_at_time(time).max(self.first),
+            ReplayStart::Last(count) => {
+                self.backward_scan = Some((self.end, count));
+                self.next = self.end;
+            }
+        }
     }
 
     /// Advances the scan past these entries, forward or backward.

@@ -247,12 +247,12 @@ impl Route {
         self.is_durable = targets.writes_message_to_journal(self.persistent);
         self.has_ttl_or_order = self.ttl.is_some()
             || targets.has_ttl_or_order
-            || self.has_priority && targets.is_quorum;
+            || (self.has_priority && targets.is_quorum);
     }
 
     /// Prevents reuse of the route, because an identical publish may be routed differently.
     pub(crate) fn mark_uncacheable(&mut self) {
-        self.generation = NEVER;
+        self.generation = INVALID_GENERATION;
     }
 
     /// Whether the route is small and simple enough to keep until the next publish.
@@ -266,7 +266,7 @@ impl Route {
 }
 
 /// A version number that the topology never reaches, so a route with it is never valid.
-const NEVER: u64 = u64::MAX;
+const INVALID_GENERATION: u64 = u64::MAX;
 
 /// Stands for properties that were not copied. It equals no property list, which has two bytes of
 /// flags.
@@ -279,4 +279,6 @@ const CHANGES_PER_COPY: u8 = 32;
 /// The longest property list that is copied. It is short because every publishing channel keeps a
 /// route.
 const PROPERTIES_BYTES_MAX: usize = 1024;
+
+/// A route with room for more queues or sessions than this is not kept.
 const TARGETS_MAX: usize = 64;

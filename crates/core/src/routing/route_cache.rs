@@ -132,7 +132,11 @@ impl RouteCache {
             .iter()
             .zip(tags)
             .find(|(slot, other)| **other == tag && slot.has_key(key))?;
-        slot.cached.filter(|_| slot.generation == generation)
+        if slot.generation == generation {
+            slot.cached
+        } else {
+            None
+        }
     }
 
     /// Whether the table is probably too large for the processor's cache.
@@ -141,13 +145,13 @@ impl RouteCache {
         self.groups.len() >= GROUPS_LARGE
     }
 
-    /// Prefetches the slots of several keys into the processor's cache, and calls `each` with their
-    /// routes. Keys are not compared, so the routes are only hints for further prefetching.
+    /// Prefetches the slots of several keys into the processor's cache, and calls `visit` with
+    /// their routes. Keys are not compared, so the routes are only hints for further prefetching.
     #[inline]
     pub(crate) fn prefetch_into_cpu_cache(
         &self,
         keys: &[RouteCacheKey<'_>],
-        each: impl FnMut(CachedRoute),
+        visit: impl FnMut(CachedRoute),
     ) {
         let mut slots = [None; KEYS_AT_ONCE];
         for (found, key) in slots.iter_mut().zip(keys) {
@@ -158,7 +162,7 @@ impl RouteCache {
             });
         }
         let slots = slots.into_iter().flatten();
-        slots.filter_map(|slot| slot.cached).for_each(each);
+        slots.filter_map(|slot| slot.cached).for_each(visit);
     }
 
     /// Caches a route, unless its key is too long.
@@ -167,7 +171,7 @@ impl RouteCache {
             return;
         };
         let may_grow = self.groups.len() < GROUPS_MAX;
-        if self.groups.is_empty() || may_grow && self.evictions > self.groups.len() {
+        if self.groups.is_empty() || (may_grow && self.evictions > self.groups.len()) {
             self.grow();
         }
         let Some((at, tag)) = self.bucket_and_tag_of_key(key) else {
@@ -176,16 +180,20 @@ impl RouteCache {
         let (Some(group), Some(tags)) = (self.groups.get_mut(at), self.tags.get_mut(at)) else {
             return;
         };
-        let own = group.iter().position(|other| other.has_key(key));
-        let free = || {
-            group
-                .iter()
-                .position(|other| other.generation != generation)
-        };
-        let position = own.or_else(free).unwrap_or_else(|| {
+
+        // Prefer the key's own slot, then an outdated one. Otherwise evict the slots in turn.
+        let reusable = group
+            .iter()
+            .position(|other| other.has_key(key))
+            .or_else(|| {
+                group
+                    .iter()
+                    .position(|other| other.generation != generation)
+            });
+        if reusable.is_none() {
             self.evictions += 1;
-            self.evictions % GROUP_SLOTS
-        });
+        }
+        let position = reusable.unwrap_or(self.evictions % GROUP_SLOTS);
         if let (Some(old_slot), Some(old_tag)) = (group.get_mut(position), tags.get_mut(position)) {
             *old_slot = slot;
             *old_tag = tag;
@@ -210,9 +218,10 @@ impl RouteCache {
         let mut hasher = self.hasher.build_hasher();
         hasher.write(exchange);
         hasher.write(routing_key);
-        let [h0, h1, tag @ .., _, _, _, _] = hasher.finish().to_le_bytes();
+        // The two lowest bytes of the hash select the group, and the next two are the tag.
+        let [low, high, tag @ .., _, _, _, _] = hasher.finish().to_le_bytes();
         let mask = self.groups.len().checked_sub(1)?;
-        let at = usize::from(u16::from_le_bytes([h0, h1])) & mask;
+        let at = usize::from(u16::from_le_bytes([low, high])) & mask;
         Some((at, u16::from_le_bytes(tag)))
     }
 }
@@ -220,6 +229,7 @@ impl RouteCache {
 /// The maximum combined length of exchange and routing key. Longer ones are not cached.
 const TEXT_BYTES_MAX: usize = 94;
 
+/// The most keys that one call prefetches.
 const KEYS_AT_ONCE: usize = 16;
 const GROUP_SLOTS: usize = 8;
 const GROUPS_MIN: usize = 4;
@@ -299,14 +309,15 @@ mod tests {
         fn a_hit_is_the_last_inserted_route(
             steps in prop::collection::vec((0..3_u64, prop::collection::vec(0..3_u8, 0..4), 0..4_usize), 0..200)
         ) {
-            let (mut cache, mut kept) = (RouteCache::default(), std::collections::BTreeMap::new());
+            let mut cache = RouteCache::default();
+            let mut model = std::collections::BTreeMap::new();
             for (number, (generation, text, split)) in (0..).zip(steps) {
                 let key = text.split_at(split.min(text.len()));
                 if let Some(found) = cache.find(generation, key) {
-                    prop_assert_eq!(kept.get(&(key.0.to_vec(), key.1.to_vec())), Some(&(generation, found)));
+                    prop_assert_eq!(model.get(&(key.0.to_vec(), key.1.to_vec())), Some(&(generation, found)));
                 }
                 cache.insert(generation, key, route_to_queue(number));
-                kept.insert((key.0.to_vec(), key.1.to_vec()), (generation, route_to_queue(number)));
+                model.insert((key.0.to_vec(), key.1.to_vec()), (generation, route_to_queue(number)));
                 prop_assert_eq!(cache.find(generation, key), Some(route_to_queue(number)));
             }
         }
@@ -314,7 +325,8 @@ mod tests {
         #[test]
         fn a_long_key_is_not_cached(exchange in 0..256_usize, key in 0..256_usize) {
             let mut cache = RouteCache::default();
-            let (exchange, key) = (vec![b'x'; exchange], vec![b'k'; key]);
+            let exchange = vec![b'x'; exchange];
+            let key = vec![b'k'; key];
             cache.insert(1, (&exchange, &key), route_to_queue(1));
             let fits = exchange.len() + key.len() <= TEXT_BYTES_MAX;
             prop_assert_eq!(cache.find(1, (&exchange, &key)).is_some(), fits);

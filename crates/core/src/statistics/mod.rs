@@ -23,9 +23,9 @@ macro_rules! add_by_field {
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
-    /// Messages.
+    /// The number of messages.
     pub count: u64,
-    /// Bytes.
+    /// The total size of their bodies.
     pub bytes: u64,
 }
 

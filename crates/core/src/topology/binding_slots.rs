@@ -28,26 +28,28 @@ impl BindingSlots {
         binding: &Binding,
     ) -> Option<usize> {
         let hash = self.hasher.hash_one(binding);
-        let is_it = |(other, number): &(u64, usize)| {
-            bindings
-                .get(*number)
-                .filter(|_| *other == hash)
-                .is_some_and(|record| record.binding == *binding)
+        let is_same_binding = |(other, slot): &(u64, usize)| {
+            *other == hash
+                && bindings
+                    .get(*slot)
+                    .is_some_and(|record| record.binding == *binding)
         };
-        self.table.find(hash, is_it).map(|(_, number)| *number)
+        self.table
+            .find(hash, is_same_binding)
+            .map(|(_, slot)| *slot)
     }
 
     /// Inserts a binding that is not in the table yet.
-    pub(super) fn insert(&mut self, binding: &Binding, number: usize) {
+    pub(super) fn insert(&mut self, binding: &Binding, slot: usize) {
         let hash = self.hasher.hash_one(binding);
         self.table
-            .insert_unique(hash, (hash, number), |(hash, _)| *hash);
+            .insert_unique(hash, (hash, slot), |(hash, _)| *hash);
     }
 
     /// Removes the binding with this slot.
-    pub(super) fn remove(&mut self, binding: &Binding, number: usize) {
+    pub(super) fn remove(&mut self, binding: &Binding, slot: usize) {
         let hash = self.hasher.hash_one(binding);
-        let found = self.table.find_entry(hash, |(_, other)| *other == number);
+        let found = self.table.find_entry(hash, |(_, other)| *other == slot);
         if let Ok(entry) = found {
             entry.remove();
         }

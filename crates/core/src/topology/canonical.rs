@@ -22,10 +22,10 @@ pub(crate) enum ValueSource {
 
 /// Appends the canonical encoding of a value. Callers handle `Void` separately: in a binding it
 /// tests for presence, and in a message it equals nothing.
-pub(crate) fn put_canonical_value(out: &mut Vec<u8>, value: Value<'_>, side: ValueSource) {
+pub(crate) fn put_canonical_value(out: &mut Vec<u8>, value: Value<'_>, source: ValueSource) {
     match value {
         Value::Timestamp(seconds) => {
-            let scale = match side {
+            let scale = match source {
                 ValueSource::Binding => 1,
                 ValueSource::Message => 1000,
             };
@@ -62,9 +62,11 @@ fn put_nested_value(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
         Value::Array(items) => put_array(out, items, depth + 1),
         Value::Table(fields) => {
             let start = begin_length_prefixed_value(out, b'F');
-            for (name, value) in fields.take_while(|_| depth < NESTING_MAX) {
-                out.put_short_string(name);
-                put_nested_value(out, value, depth + 1);
+            if depth < NESTING_MAX {
+                for (name, value) in fields {
+                    out.put_short_string(name);
+                    put_nested_value(out, value, depth + 1);
+                }
             }
             end_length_prefixed_value(out, start);
         }
@@ -92,8 +94,10 @@ fn put_array(out: &mut Vec<u8>, items: Items<'_>, depth: usize) {
         return;
     }
     let start = begin_length_prefixed_value(out, b'A');
-    for item in items.take_while(|_| depth < NESTING_MAX) {
-        put_nested_value(out, item, depth + 1);
+    if depth < NESTING_MAX {
+        for item in items {
+            put_nested_value(out, item, depth + 1);
+        }
     }
     end_length_prefixed_value(out, start);
 }
@@ -107,8 +111,8 @@ fn begin_length_prefixed_value(out: &mut Vec<u8>, tag: u8) -> usize {
 
 fn end_length_prefixed_value(out: &mut [u8], start: usize) {
     let length = (out.len() - start) as u64;
-    if let Some(room) = out.get_mut(start - 8..start) {
-        room.copy_from_slice(&length.to_be_bytes());
+    if let Some(placeholder) = out.get_mut(start - size_of::<u64>()..start) {
+        placeholder.copy_from_slice(&length.to_be_bytes());
     }
 }
 

@@ -25,8 +25,8 @@ impl<'a> RoutingKeys<'a> {
     pub fn new(routing_key: &'a [u8], properties: &Properties<'a>) -> Result<Self, Refusal> {
         let mut keys = Self::one(routing_key);
         if let Some(headers) = properties.headers {
-            for (header, text) in [(CC, "CC"), (BCC, "BCC")] {
-                keys.add_keys_from_header(headers, header, text)?;
+            for (header, header_name) in [(CC, "CC"), (BCC, "BCC")] {
+                keys.add_keys_from_header(headers, header, header_name)?;
             }
         }
         Ok(keys)
@@ -36,7 +36,7 @@ impl<'a> RoutingKeys<'a> {
         &mut self,
         headers: &'a [u8],
         header: &[u8],
-        text: &'static str,
+        header_name: &'static str,
     ) -> Result<(), Refusal> {
         let found = Fields::of(headers).find(|(name, _)| *name == header);
         match found {
@@ -50,7 +50,7 @@ impl<'a> RoutingKeys<'a> {
                 Ok(())
             }
             Some((_, value)) => Err(Refusal::InvalidHeader {
-                header: text,
+                header: header_name,
                 kind: value.type_name(),
                 value: ErlangTerm(value).to_string(),
             }),
@@ -196,32 +196,33 @@ mod tests {
             twice: bool,
         ) {
             let bcc = encode_array(&[Value::LongString(b"secret")]);
-            let build = |with: bool| {
+            let build = |with_bcc: bool| {
                 let mut table = TableBuilder::new();
                 for (name, number) in &before {
                     table = table.field(name, Value::Timestamp(*number));
                 }
-                if with {
+                if with_bcc {
                     table = table.field("BCC", decode_value(&bcc));
                 }
                 for (name, number) in &after {
                     table = table.field(name, Value::I64(*number));
                 }
-                if with && twice {
+                if with_bcc && twice {
                     table = table.field("BCC", Value::Bool(true));
                 }
                 table.build()
             };
-            let (with, without) = (build(true), build(false));
+            let with_bcc = build(true);
+            let without_bcc = build(false);
             let mut properties = Properties {
                 content_type: content_type.as_deref().map(str::as_bytes),
                 content_encoding: content_encoding.as_deref().map(str::as_bytes),
                 message_id: message_id.as_deref().map(str::as_bytes),
-                headers: Some(with.as_bytes()),
+                headers: Some(with_bcc.as_bytes()),
                 ..Properties::default()
             };
             let stripped = strip_bcc(&encode_properties(&properties));
-            properties.headers = Some(without.as_bytes());
+            properties.headers = Some(without_bcc.as_bytes());
             prop_assert_eq!(stripped, Some(encode_properties(&properties)));
         }
 

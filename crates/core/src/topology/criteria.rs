@@ -80,9 +80,10 @@ pub fn check_exchange(
     if kind == ExchangeKind::ConsistentHash {
         check_hash_arguments(arguments, object)?;
     }
+
     let hops_max = arguments.find(super::federation::MAX_HOPS.as_bytes());
     if kind == ExchangeKind::FederationUpstream
-        && hops_max.and_then(|one| one.as_integer()).is_none()
+        && hops_max.and_then(|value| value.as_integer()).is_none()
     {
         return Err(Refusal::InvalidArgument {
             object: object.clone(),
@@ -90,6 +91,7 @@ pub fn check_exchange(
             reason: "must be set to an integer".to_owned(),
         });
     }
+
     match arguments.find(EMPTY_MATCHES_ANY.as_bytes()) {
         Some(Value::Bool(true)) if kind != ExchangeKind::Headers => Err(Refusal::InvalidArgument {
             object: object.clone(),

@@ -24,8 +24,11 @@ pub fn may_hop(properties: &Properties<'_>, hops_max: i128, to: [&[u8]; 2]) -> b
 pub fn has_visited<'a>(mut hops: impl Iterator<Item = Value<'a>>, broker: [&[u8]; 2]) -> bool {
     let [cluster, vhost] = broker;
     hops.any(|hop| {
-        matches!(hop, Value::Table(hop)
-            if find_string_field(hop, b"cluster-name") == Some(cluster) && find_string_field(hop, b"vhost") == Some(vhost))
+        let Value::Table(fields) = hop else {
+            return false;
+        };
+        find_string_field(fields, b"cluster-name") == Some(cluster)
+            && find_string_field(fields, b"vhost") == Some(vhost)
     })
 }
 
@@ -35,7 +38,7 @@ pub(super) fn may_forward_message(arguments: &Table, properties: &Properties<'_>
     let hops_max = arguments
         .find(MAX_HOPS.as_bytes())
         .and_then(|value| value.as_integer());
-    let to = [&b"x-downstream-name"[..], b"x-downstream-vhost"];
-    let to = to.map(|name| find_string_field(arguments.fields(), name).unwrap_or_default());
-    may_hop(properties, hops_max.unwrap_or(1), to)
+    let cluster = find_string_field(arguments.fields(), b"x-downstream-name").unwrap_or_default();
+    let vhost = find_string_field(arguments.fields(), b"x-downstream-vhost").unwrap_or_default();
+    may_hop(properties, hops_max.unwrap_or(1), [cluster, vhost])
 }

@@ -23,7 +23,8 @@ pub(crate) struct HeadersIndex {
     names: Map<Box<[u8]>, HeaderConditions>,
     names_created: u64,
     conditions: Slab<Condition>,
-    all: SubsetIndex<IndexedBinding>,
+    /// The `x-match=all` bindings, by their sets of conditions.
+    match_all: SubsetIndex<IndexedBinding>,
     empty_matches_any: bool,
 }
 
@@ -32,7 +33,9 @@ pub(crate) struct HeadersIndex {
 struct HeaderConditions {
     /// An id for the header name, used to detect a header that is repeated in a message.
     number: u64,
+    /// The condition that the header is present, if a binding has it.
     present: Option<usize>,
+    /// The conditions on the header's value, by canonical encoding.
     values: Map<Box<[u8]>, usize>,
 }
 
@@ -41,7 +44,7 @@ struct Condition {
     /// The number of bindings with this condition.
     uses: usize,
     /// The `any` bindings with this condition, keyed by binding slot.
-    any: Map<usize, IndexedBinding>,
+    match_any: Map<usize, IndexedBinding>,
 }
 
 /// Buffers for matching, reused between calls.
@@ -61,6 +64,7 @@ struct HeaderToMatch {
     header: u64,
     position: usize,
     present: Option<usize>,
+    /// The condition that the header's value satisfies, if any.
     equal: Option<usize>,
 }
 
@@ -73,7 +77,7 @@ impl HeadersIndex {
     }
 
     /// Adds a binding and returns its position in the index, which is needed to remove it.
-    pub(crate) fn insert(&mut self, arguments: &Table, end: IndexedBinding) -> usize {
+    pub(crate) fn insert(&mut self, arguments: &Table, entry: IndexedBinding) -> usize {
         let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
         let mut set = Vec::new();
         for (name, value) in criteria.conditions() {
@@ -81,16 +85,17 @@ impl HeadersIndex {
         }
         set.sort_unstable();
         set.dedup();
+
         for number in &set {
             if let Some(condition) = self.conditions.get_mut(*number) {
                 condition.uses += 1;
                 if criteria.mode == MatchMode::Any {
-                    condition.any.insert(end.binding, end);
+                    condition.match_any.insert(entry.binding, entry);
                 }
             }
         }
         match criteria.mode {
-            MatchMode::All => self.all.insert(&set, end),
+            MatchMode::All => self.match_all.insert(&set, entry),
             MatchMode::Any => 0,
         }
     }
@@ -105,18 +110,19 @@ impl HeadersIndex {
         let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
         let set = self.condition_ids_of_binding(&criteria);
         let moved = match criteria.mode {
-            MatchMode::All => self.all.remove(&set, position),
+            MatchMode::All => self.match_all.remove(&set, position),
             MatchMode::Any => None,
         };
-        let mut unused = false;
+
+        let mut has_unused = false;
         for number in set {
             if let Some(condition) = self.conditions.get_mut(number) {
-                condition.any.remove(&binding);
+                condition.match_any.remove(&binding);
                 condition.uses -= 1;
-                unused |= condition.uses == 0;
+                has_unused |= condition.uses == 0;
             }
         }
-        if unused {
+        if has_unused {
             for (name, value) in criteria.conditions() {
                 self.remove_condition_if_unused(name, value);
             }
@@ -135,11 +141,13 @@ impl HeadersIndex {
             self.names.insert(Box::from(name), header);
         }
         let conditions = &mut self.conditions;
-        let mut make = || conditions.insert(Condition::default());
+        let mut new_condition = || conditions.insert(Condition::default());
         match (self.names.get_mut(name), required_value(value)) {
-            (None, _) => make(),
-            (Some(header), None) => *header.present.get_or_insert_with(make),
-            (Some(header), Some(value)) => *header.values.entry(value).or_insert_with(make),
+            (None, _) => new_condition(),
+            (Some(header), None) => *header.present.get_or_insert_with(new_condition),
+            (Some(header), Some(value)) => {
+                *header.values.entry(value).or_insert_with(new_condition)
+            }
         }
     }
 
@@ -167,14 +175,20 @@ impl HeadersIndex {
         let Some(number) = self.find_condition(name, value) else {
             return;
         };
-        if self.conditions.get(number).is_some_and(|c| c.uses > 0) {
+        if self
+            .conditions
+            .get(number)
+            .is_some_and(|condition| condition.uses > 0)
+        {
             return;
         }
         self.conditions.remove(number);
         if let Some(header) = self.names.get_mut(name) {
             match required_value(value) {
                 None => header.present = None,
-                Some(value) => drop(header.values.remove(&value)),
+                Some(value) => {
+                    header.values.remove(&value);
+                }
             }
             if header.present.is_none() && header.values.is_empty() {
                 self.names.remove(name);
@@ -193,13 +207,13 @@ impl HeadersIndex {
         self.find_satisfied_conditions(headers, scratch);
         for number in &scratch.satisfied {
             if let Some(condition) = self.conditions.get(*number) {
-                scratch.visits += condition.any.len() as u64;
-                condition.any.values().copied().for_each(&mut found);
+                scratch.visits += condition.match_any.len() as u64;
+                condition.match_any.values().copied().for_each(&mut found);
             }
         }
-        scratch.visits += self
-            .all
-            .find_subsets(&scratch.satisfied, &mut scratch.subsets, found);
+        scratch.visits +=
+            self.match_all
+                .find_subsets(&scratch.satisfied, &mut scratch.subsets, found);
     }
 
     /// Fills `scratch.satisfied` with the numbers of the conditions that the headers satisfy, in
@@ -209,18 +223,22 @@ impl HeadersIndex {
         let HeadersMatchBuffers {
             value: canonical,
             fields,
-            satisfied: given,
+            satisfied,
             ..
         } = scratch;
         fields.clear();
-        given.clear();
+        satisfied.clear();
         if self.names.is_empty() {
             return;
         }
+
         for (position, (name, value)) in headers.enumerate() {
-            let Some(header) = self.names.get(name).filter(|_| name != BCC) else {
+            let Some(header) = self.names.get(name) else {
                 continue;
             };
+            if name == BCC {
+                continue;
+            }
             canonical.clear();
             let equal = if header.values.is_empty() || matches!(value, Value::Void) {
                 None
@@ -235,23 +253,31 @@ impl HeadersIndex {
                 equal,
             });
         }
+
         fields.sort_unstable_by_key(|field| (field.header, std::cmp::Reverse(field.position)));
         fields.dedup_by_key(|field| field.header);
         for field in fields {
-            given.extend(field.present.into_iter().chain(field.equal));
+            satisfied.extend(field.present.into_iter().chain(field.equal));
         }
-        given.sort_unstable();
+        satisfied.sort_unstable();
     }
 
     /// Whether the binding is indexed at the expected position.
-    pub(crate) fn contains(&self, arguments: &Table, end: IndexedBinding, position: usize) -> bool {
+    pub(crate) fn contains(
+        &self,
+        arguments: &Table,
+        entry: IndexedBinding,
+        position: usize,
+    ) -> bool {
         let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
         let set = self.condition_ids_of_binding(&criteria);
         match criteria.mode {
-            MatchMode::All => self.all.get(&set, position) == Some(end),
+            MatchMode::All => self.match_all.get(&set, position) == Some(entry),
             MatchMode::Any => set.iter().all(|number| {
                 let condition = self.conditions.get(*number);
-                condition.is_some_and(|c| c.any.get(&end.binding) == Some(&end))
+                condition.is_some_and(|condition| {
+                    condition.match_any.get(&entry.binding) == Some(&entry)
+                })
             }),
         }
     }
@@ -259,28 +285,33 @@ impl HeadersIndex {
     /// Panics unless the index holds exactly the conditions of `bindings`, the argument tables of
     /// the exchange's bindings.
     pub(crate) fn check_invariants<'a>(&self, bindings: impl Iterator<Item = &'a Table>) {
-        self.all.check_invariants();
+        self.match_all.check_invariants();
         let mut uses: Map<usize, usize> = Map::default();
-        let mut all = 0;
-        let mut any = 0;
+        let mut match_all = 0;
+        let mut match_any = 0;
         for arguments in bindings {
             let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
             let set = self.condition_ids_of_binding(&criteria);
             match criteria.mode {
-                MatchMode::All => all += 1,
-                MatchMode::Any => any += set.len(),
+                MatchMode::All => match_all += 1,
+                MatchMode::Any => match_any += set.len(),
             }
             for number in set {
                 *uses.entry(number).or_default() += 1;
             }
         }
-        assert_eq!(self.all.len(), all, "sets are bindings for all conditions");
+
+        assert_eq!(
+            self.match_all.len(),
+            match_all,
+            "sets are bindings for all conditions"
+        );
         assert_eq!(self.conditions.len(), uses.len(), "conditions are used");
         for (number, condition) in self.conditions.iter() {
             assert_eq!(uses.get(&number), Some(&condition.uses), "uses are counted");
-            any -= condition.any.len();
+            match_any -= condition.match_any.len();
         }
-        assert_eq!(any, 0, "lists hold bindings for any condition");
+        assert_eq!(match_any, 0, "lists hold bindings for any condition");
         let named: usize = self
             .names
             .values()

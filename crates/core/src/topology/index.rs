@@ -52,10 +52,8 @@ impl<'a> DestinationFilter<'a> {
     pub(crate) const EVERYTHING: Self = Self { nodes: None };
 
     /// Accepts only destinations that are currently declared.
-    pub(crate) fn declared_destinations_only(points: &'a Slab<TopologyNode>) -> Self {
-        Self {
-            nodes: Some(points),
-        }
+    pub(crate) fn declared_destinations_only(nodes: &'a Slab<TopologyNode>) -> Self {
+        Self { nodes: Some(nodes) }
     }
 
     pub(crate) fn accepts_all(self) -> bool {
@@ -63,9 +61,9 @@ impl<'a> DestinationFilter<'a> {
     }
 
     #[inline]
-    pub(crate) fn accepts_destination(self, point: usize) -> bool {
+    pub(crate) fn accepts_destination(self, slot: usize) -> bool {
         self.nodes
-            .is_none_or(|points| points.get(point).is_some_and(TopologyNode::is_declared))
+            .is_none_or(|nodes| nodes.get(slot).is_some_and(TopologyNode::is_declared))
     }
 }
 
@@ -125,20 +123,21 @@ impl BindingIndex {
     pub(crate) fn insert(
         &mut self,
         binding: &Binding,
-        end: IndexedBinding,
-        (name, age): (&Name, u64),
+        entry: IndexedBinding,
+        name: &Name,
+        creation_order: u64,
     ) -> usize {
         match self {
             Self::Default => 0,
-            Self::Direct(keys) => keys.entry(binding.key.clone()).or_default().push(end),
-            Self::Fanout(ends) => ends.push(end),
+            Self::Direct(keys) => keys.entry(binding.key.clone()).or_default().push(entry),
+            Self::Fanout(entries) => entries.push(entry),
             Self::Topic(trie) => trie
                 .get_or_insert_default(binding.key.as_bytes())
-                .map(|ends| ends.push(end))
+                .map(|entries| entries.push(entry))
                 .unwrap_or_default(),
-            Self::Headers(headers) => headers.insert(&binding.arguments, end),
+            Self::Headers(headers) => headers.insert(&binding.arguments, entry),
             Self::Single(single) => {
-                single.insert(binding, end, name, age);
+                single.insert(binding, entry, name, creation_order);
                 0
             }
         }
@@ -148,32 +147,32 @@ impl BindingIndex {
     pub(crate) fn remove(
         &mut self,
         binding: &Binding,
-        end: IndexedBinding,
+        entry: IndexedBinding,
         position: usize,
     ) -> Option<IndexedBinding> {
         match self {
             Self::Default => None,
             Self::Direct(keys) => {
-                let ends = keys.get_mut(&binding.key)?;
-                let moved = ends.remove(position);
-                if ends.is_empty() {
+                let entries = keys.get_mut(&binding.key)?;
+                let moved = entries.remove(position);
+                if entries.is_empty() {
                     keys.remove(&binding.key);
                 }
                 moved
             }
-            Self::Fanout(ends) => ends.remove(position),
+            Self::Fanout(entries) => entries.remove(position),
             Self::Topic(trie) => {
                 let pattern = binding.key.as_bytes();
-                let ends = trie.find_mut(pattern)?;
-                let moved = ends.remove(position);
-                if ends.is_empty() {
+                let entries = trie.find_mut(pattern)?;
+                let moved = entries.remove(position);
+                if entries.is_empty() {
                     trie.remove(pattern);
                 }
                 moved
             }
-            Self::Headers(headers) => headers.remove(&binding.arguments, end.binding, position),
+            Self::Headers(headers) => headers.remove(&binding.arguments, entry.binding, position),
             Self::Single(single) => {
-                single.remove(end.binding, end.node);
+                single.remove(entry.binding, entry.node);
                 None
             }
         }
@@ -185,29 +184,29 @@ impl BindingIndex {
         &self,
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
-        living: DestinationFilter<'_>,
+        filter: DestinationFilter<'_>,
         scratch: &mut BindingMatchBuffers,
         mut found: impl FnMut(IndexedBinding),
     ) {
-        let mut found = |end: IndexedBinding| {
-            if living.accepts_destination(end.node) {
-                found(end);
+        let mut found = |entry: IndexedBinding| {
+            if filter.accepts_destination(entry.node) {
+                found(entry);
             }
         };
         match self {
             Self::Default => {}
             Self::Direct(by_key) => {
                 for key in keys.iter() {
-                    if let Some(ends) = by_key.get(key) {
-                        ends.iter().for_each(&mut found);
+                    if let Some(entries) = by_key.get(key) {
+                        entries.iter().for_each(&mut found);
                     }
                 }
             }
-            Self::Fanout(ends) => ends.iter().for_each(found),
+            Self::Fanout(entries) => entries.iter().for_each(found),
             Self::Topic(trie) => {
                 for key in keys.iter() {
-                    trie.matches(key, &mut scratch.trie, |ends| {
-                        ends.iter().for_each(&mut found);
+                    trie.matches(key, &mut scratch.trie, |entries| {
+                        entries.iter().for_each(&mut found);
                     });
                 }
             }
@@ -216,23 +215,25 @@ impl BindingIndex {
                 index.for_each_match(headers, &mut scratch.headers, found);
             }
             Self::Single(single) => {
-                let chosen =
-                    single.choose_destination(keys, properties, living, &mut scratch.single);
-                chosen.into_iter().for_each(found);
+                if let Some(chosen) =
+                    single.choose_destination(keys, properties, filter, &mut scratch.single)
+                {
+                    found(chosen);
+                }
             }
         }
     }
 
     /// Panics unless the index holds exactly the given bindings, each at its recorded position.
     pub(crate) fn check_invariants(&self, bindings: &[(&Binding, IndexedBinding, usize)]) {
-        let count_entries = |ends: &DenseList<IndexedBinding>| {
-            assert!(!ends.is_empty(), "a key without bindings is forgotten");
-            ends.len()
+        let count_entries = |entries: &DenseList<IndexedBinding>| {
+            assert!(!entries.is_empty(), "a key without bindings is forgotten");
+            entries.len()
         };
         let indexed: usize = match self {
             Self::Default => bindings.len(),
             Self::Direct(keys) => keys.values().map(count_entries).sum(),
-            Self::Fanout(ends) => ends.len(),
+            Self::Fanout(entries) => entries.len(),
             Self::Topic(trie) => {
                 trie.check_invariants();
                 trie.values().map(count_entries).sum()
@@ -247,25 +248,26 @@ impl BindingIndex {
             }
         };
         assert_eq!(indexed, bindings.len(), "an index holds its bindings only");
-        for (binding, end, position) in bindings {
+        for (binding, entry, position) in bindings {
             assert!(
-                self.contains(binding, *end, *position),
+                self.contains(binding, *entry, *position),
                 "{binding:?} is lost"
             );
         }
     }
 
-    fn contains(&self, binding: &Binding, end: IndexedBinding, position: usize) -> bool {
-        let is_at_position = |ends: &DenseList<IndexedBinding>| ends.get(position) == Some(end);
+    fn contains(&self, binding: &Binding, entry: IndexedBinding, position: usize) -> bool {
+        let is_at_position =
+            |entries: &DenseList<IndexedBinding>| entries.get(position) == Some(entry);
         match self {
             Self::Default => true,
             Self::Direct(keys) => keys.get(&binding.key).is_some_and(is_at_position),
-            Self::Fanout(ends) => is_at_position(ends),
+            Self::Fanout(entries) => is_at_position(entries),
             Self::Topic(trie) => trie
                 .find(binding.key.as_bytes())
                 .is_some_and(is_at_position),
-            Self::Headers(headers) => headers.contains(&binding.arguments, end, position),
-            Self::Single(single) => single.contains(binding, end),
+            Self::Headers(headers) => headers.contains(&binding.arguments, entry, position),
+            Self::Single(single) => single.contains(binding, entry),
         }
     }
 }

@@ -16,78 +16,96 @@ impl Topology {
         assert_eq!(
             self.node_slots.len() + self.removal.deleted_nodes.len(),
             self.nodes.len(),
-            "each point has an id or is gone"
+            "each node has an id or is deleted"
         );
         assert_eq!(
             self.binding_slots.len(),
             self.bindings.len(),
             "each binding is found"
         );
-        let gone: Set<usize> = self.removal.deleted_nodes.iter().copied().collect();
+
+        self.check_nodes();
+        self.check_bindings();
+        self.check_names();
+    }
+
+    fn check_nodes(&self) {
+        let deleted: Set<usize> = self.removal.deleted_nodes.iter().copied().collect();
         let mut outgoing = 0;
         let mut incoming = 0;
         let mut exchanges = 0;
-        for (number, point) in self.nodes.iter() {
-            assert!(!point.is_unused(), "a point serves nothing");
-            assert_eq!(gone.contains(&number), point.is_deleted);
-            if !point.is_deleted {
-                assert_eq!(self.node_slots.get(&point.destination), Some(&number));
-                let dead = point.outgoing.iter().filter(|n| self.is_binding_dead(*n));
-                assert_eq!(dead.count(), point.dead_outgoing, "the dead are counted");
+        for (slot, node) in self.nodes.iter() {
+            assert!(!node.is_unused(), "an unused node was not removed");
+            assert_eq!(deleted.contains(&slot), node.is_deleted);
+            if !node.is_deleted {
+                assert_eq!(self.node_slots.get(&node.destination), Some(&slot));
+                let dead = node
+                    .outgoing
+                    .iter()
+                    .filter(|binding| self.is_binding_dead(*binding));
+                assert_eq!(
+                    dead.count(),
+                    node.dead_outgoing,
+                    "dead bindings are counted"
+                );
             }
-            outgoing += point.outgoing.len();
-            incoming += point.incoming.len();
-            if let Some(sources) = &point.sources {
-                assert_eq!(**sources, self.count_sources(point), "sources are counted");
+            outgoing += node.outgoing.len();
+            incoming += node.incoming.len();
+            if let Some(sources) = &node.sources {
+                assert_eq!(**sources, self.count_sources(node), "sources are counted");
             }
-            if let Some(exchange) = point.exchange() {
+            if let Some(exchange) = node.exchange() {
                 exchanges += 1;
                 let copy = self.definitions.get(exchange.definition_slot);
                 assert_eq!(copy, Some(&exchange.definition), "a definition has a copy");
-                exchange
-                    .index
-                    .check_invariants(&self.active_bindings(point));
+                exchange.index.check_invariants(&self.active_bindings(node));
             }
         }
         assert_eq!(exchanges, self.definitions.len(), "no copy is left over");
         assert_eq!(outgoing, self.bindings.len(), "each binding begins once");
         assert_eq!(incoming, self.bindings.len(), "each binding ends once");
+    }
+
+    fn check_bindings(&self) {
         let dead = self
             .bindings
             .iter()
-            .filter(|(n, _)| self.is_binding_dead(*n));
+            .filter(|(binding, _)| self.is_binding_dead(*binding));
         assert_eq!(
             dead.count(),
             self.removal.dead_bindings,
-            "the dead are counted"
+            "dead bindings are counted"
         );
-        for (number, record) in self.bindings.iter() {
-            self.check_binding_record(number, record);
+        for (slot, record) in self.bindings.iter() {
+            self.check_binding_record(slot, record);
         }
-        for (name, number) in &self.queue_names {
-            let role = self.nodes.get(*number).map(|point| &point.role);
-            assert!(matches!(role, Some(NodeRole::Queue(its)) if its == name));
+    }
+
+    fn check_names(&self) {
+        for (name, slot) in &self.queue_names {
+            let role = self.nodes.get(*slot).map(|node| &node.role);
+            assert!(matches!(role, Some(NodeRole::Queue(declared)) if declared == name));
         }
-        for (name, number) in &self.exchange_names {
-            let exchange = self.nodes.get(*number).and_then(TopologyNode::exchange);
+        for (name, slot) in &self.exchange_names {
+            let exchange = self.nodes.get(*slot).and_then(TopologyNode::exchange);
             assert!(exchange.is_some_and(|exchange| exchange.definition.name == *name));
         }
     }
 
-    fn active_bindings(&self, point: &TopologyNode) -> Vec<(&Binding, IndexedBinding, usize)> {
-        point
-            .outgoing
+    /// Returns a node's indexed bindings, each with its index entry and its position in the index.
+    fn active_bindings(&self, node: &TopologyNode) -> Vec<(&Binding, IndexedBinding, usize)> {
+        node.outgoing
             .iter()
-            .filter_map(|number| {
-                let record = self.bindings.get(number)?;
-                Some((&record.binding, record.index_entry(number), record.index?))
+            .filter_map(|slot| {
+                let record = self.bindings.get(slot)?;
+                Some((&record.binding, record.index_entry(slot), record.index?))
             })
             .collect()
     }
 
-    fn check_binding_record(&self, number: usize, record: &BindingRecord) {
+    fn check_binding_record(&self, slot: usize, record: &BindingRecord) {
         let found = self.binding_slots.find(&self.bindings, &record.binding);
-        assert_eq!(found, Some(number));
+        assert_eq!(found, Some(slot));
         let source = self.nodes.get(record.source);
         let target = self.nodes.get(record.target);
         let (Some(source), Some(target)) = (source, target) else {
@@ -98,10 +116,10 @@ impl Topology {
             Destination::Exchange(record.binding.source)
         );
         assert_eq!(target.destination, record.binding.destination);
-        assert_eq!(source.outgoing.get(record.outgoing), Some(number));
-        assert_eq!(target.incoming.get(record.incoming), Some(number));
+        assert_eq!(source.outgoing.get(record.outgoing), Some(slot));
+        assert_eq!(target.incoming.get(record.incoming), Some(slot));
         assert!(
-            self.is_binding_dead(number)
+            self.is_binding_dead(slot)
                 || record.index.is_some() == (source.is_declared() && target.is_declared()),
             "a binding acts once both ends are declared"
         );

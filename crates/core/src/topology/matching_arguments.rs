@@ -14,19 +14,20 @@ impl Exchange {
     pub(crate) fn definition_with_policies(&self) -> ExchangeDefinition {
         let mut definition = self.definition.clone();
         if !self.policy_arguments.is_empty() {
-            let both = [
+            let tables = [
                 definition.arguments.as_bytes(),
                 self.policy_arguments.as_bytes(),
             ];
-            definition.arguments = Table::new(both.concat().into()).unwrap_or_default();
+            definition.arguments = Table::new(tables.concat().into()).unwrap_or_default();
         }
         definition
     }
 }
 
 impl Topology {
-    /// Sets the matching arguments that policies give an exchange, and indexes its bindings again if
-    /// they changed. Other arguments in `given` are ignored, and the exchange's own take precedence.
+    /// Sets the matching arguments that policies give an exchange, and indexes its bindings again
+    /// if they changed. Other arguments in `given` are ignored, and the exchange's own take
+    /// precedence. Returns `None` if nothing changed.
     pub(crate) fn set_matching_arguments<'a>(
         &mut self,
         id: ExchangeId,
@@ -35,26 +36,34 @@ impl Topology {
         let slot = *self.node_slots.get(&Destination::Exchange(id))?;
         let exchange = self.nodes.get_mut(slot)?.exchange_mut()?;
         let kind = exchange.definition.routes_as();
-        let own = &exchange.definition.arguments;
+        let declared = &exchange.definition.arguments;
         let applies = |name: &str| {
-            let is_of_kind = name == EMPTY_MATCHES_ANY && kind == ExchangeKind::Headers
-                || name == MAX_WEIGHT_ARGUMENT && kind == ExchangeKind::ConsistentHash;
-            is_of_kind && own.find(name.as_bytes()).is_none()
+            let is_of_kind = (name == EMPTY_MATCHES_ANY && kind == ExchangeKind::Headers)
+                || (name == MAX_WEIGHT_ARGUMENT && kind == ExchangeKind::ConsistentHash);
+            is_of_kind && declared.find(name.as_bytes()).is_none()
         };
-        let arguments = given
-            .filter(|(name, _)| applies(name))
-            .fold(TableBuilder::new(), |table, (name, value)| {
-                table.field(name, value)
-            })
-            .build();
-        (arguments.as_bytes() != exchange.policy_arguments.as_bytes()).then_some(())?;
+        let mut table = TableBuilder::new();
+        for (name, value) in given {
+            if applies(name) {
+                table = table.field(name, value);
+            }
+        }
+        let arguments = table.build();
+        if arguments.as_bytes() == exchange.policy_arguments.as_bytes() {
+            return None;
+        }
         exchange.policy_arguments = arguments;
-        let mut index = BindingIndex::new(&exchange.definition_with_policies());
-        for number in self.nodes.get(slot)?.outgoing.iter() {
-            if let Some(record) = self
-                .bindings
-                .get_mut(number)
-                .filter(|one| one.index.is_some())
+
+        let index = BindingIndex::new(&exchange.definition_with_policies());
+        self.replace_index(slot, index)
+    }
+
+    /// Fills an empty index with the active bindings of the exchange in `slot`, and installs it.
+    /// Returns `None` if there is no such exchange.
+    fn replace_index(&mut self, slot: usize, mut index: BindingIndex) -> Option<()> {
+        for binding_slot in self.nodes.get(slot)?.outgoing.iter() {
+            if let Some(record) = self.bindings.get_mut(binding_slot)
+                && record.index.is_some()
             {
                 let name = self
                     .nodes
@@ -62,9 +71,9 @@ impl Topology {
                     .and_then(TopologyNode::name)
                     .cloned()
                     .unwrap_or_else(Name::empty);
-                let end = record.index_entry(number);
-                let age = record.creation_order;
-                record.index = Some(index.insert(&record.binding, end, (&name, age)));
+                let entry = record.index_entry(binding_slot);
+                record.index =
+                    Some(index.insert(&record.binding, entry, &name, record.creation_order));
             }
         }
         self.nodes.get_mut(slot)?.exchange_mut()?.index = index;

@@ -20,6 +20,7 @@ pub mod explain;
 pub mod federation;
 mod headers;
 mod index;
+mod ingest_rules;
 mod invariants;
 mod matching_arguments;
 mod node;
@@ -30,7 +31,6 @@ mod single;
 mod slab;
 mod sources;
 mod subset;
-mod taps;
 mod trie;
 mod view;
 mod visited;
@@ -44,8 +44,8 @@ pub(crate) use canonical::{ValueSource, put_canonical_value};
 pub use carbon_copy::{RoutingKeys, strip_bcc};
 pub(crate) use criteria::EMPTY_MATCHES_ANY;
 pub use criteria::{check_binding, check_exchange};
+pub(crate) use ingest_rules::{IngestRouteIndex, add_missing_ingest_queues};
 pub(crate) use node::only_broker_may_publish;
-pub(crate) use taps::{IngestRouteIndex, add_missing_ingest_queues};
 pub(crate) use trie::{TopicSyntax, Trie, TrieMatchBuffers as TrieScratch};
 pub(crate) use view::ExchangeSlot;
 pub use view::{BindingView, Bindings, ExchangeView, VIEW_PAGE_SLOTS};
@@ -83,7 +83,7 @@ pub struct Topology {
     /// The number of bindings ever created.
     bindings_created: u64,
     removal: PendingCleanup,
-    taps: IngestRouteIndex,
+    ingest_rules: IngestRouteIndex,
 }
 
 /// A snapshot of all exchanges.
@@ -134,9 +134,9 @@ struct BindingRecord {
 
 impl BindingRecord {
     /// Returns the index entry for this binding, given its slot.
-    fn index_entry(&self, number: usize) -> IndexedBinding {
+    fn index_entry(&self, slot: usize) -> IndexedBinding {
         IndexedBinding {
-            binding: number,
+            binding: slot,
             node: self.target,
             destination: self.binding.destination,
         }
@@ -160,14 +160,14 @@ impl Topology {
     /// Adds an exchange, unless it already exists. The exchange with the empty name is the default
     /// exchange, which routes to queues by name and has no bindings.
     pub fn declare_exchange(&mut self, definition: ExchangeDefinition) {
-        let number = self.node_slot_or_insert(Destination::Exchange(definition.id));
+        let slot = self.node_slot_or_insert(Destination::Exchange(definition.id));
         let name = definition.name.clone();
-        let slot = self.definitions.insert(definition.clone());
-        let role = NodeRole::Exchange(Box::new(Exchange::new(definition, slot)));
-        if self.declare_node(number, role) {
-            self.exchange_names.insert(name, number);
+        let definition_slot = self.definitions.insert(definition.clone());
+        let role = NodeRole::Exchange(Box::new(Exchange::new(definition, definition_slot)));
+        if self.declare_node(slot, role) {
+            self.exchange_names.insert(name, slot);
         } else {
-            self.definitions.remove(slot);
+            self.definitions.remove(definition_slot);
         }
     }
 
@@ -178,9 +178,7 @@ impl Topology {
 
     /// Sets the alternate exchange from a policy. The exchange's own argument takes precedence.
     pub(crate) fn set_alternate_exchange(&mut self, id: ExchangeId, alternate: Option<Name>) {
-        let number = self.node_slots.get(&Destination::Exchange(id)).copied();
-        let point = number.and_then(|number| self.nodes.get_mut(number));
-        if let Some(exchange) = point.and_then(TopologyNode::exchange_mut)
+        if let Some(exchange) = self.find_exchange_mut(id)
             && exchange.set_alternate_exchange(alternate)
         {
             self.invalidate_routes();
@@ -188,11 +186,9 @@ impl Topology {
     }
 
     /// Enables or disables message retention for an exchange.
-    pub(crate) fn set_retention(&mut self, id: ExchangeId, keeps: bool) {
-        let number = self.node_slots.get(&Destination::Exchange(id)).copied();
-        let point = number.and_then(|number| self.nodes.get_mut(number));
-        if let Some(exchange) = point.and_then(TopologyNode::exchange_mut)
-            && exchange.set_retention(keeps)
+    pub(crate) fn set_retention(&mut self, id: ExchangeId, is_enabled: bool) {
+        if let Some(exchange) = self.find_exchange_mut(id)
+            && exchange.set_retention(is_enabled)
         {
             self.invalidate_routes();
         }
@@ -200,27 +196,27 @@ impl Topology {
 
     /// Whether an exchange retains the messages that it routes.
     pub(crate) fn retains_messages(&self, id: ExchangeId) -> bool {
-        let point = self.find_node(Destination::Exchange(id));
-        let exchange = point.and_then(TopologyNode::exchange);
+        let node = self.find_node(Destination::Exchange(id));
+        let exchange = node.and_then(TopologyNode::exchange);
         exchange.is_some_and(|exchange| exchange.store.is_some())
     }
 
     /// Looks up an exchange by name.
     pub fn exchange(&self, name: &[u8]) -> Option<&ExchangeDefinition> {
-        let point = self.nodes.get(*self.exchange_names.get(name)?)?;
-        point.exchange().map(|exchange| &exchange.definition)
+        let node = self.nodes.get(*self.exchange_names.get(name)?)?;
+        node.exchange().map(|exchange| &exchange.definition)
     }
 
     /// Looks up an exchange by id.
     pub fn exchange_by_id(&self, id: ExchangeId) -> Option<&ExchangeDefinition> {
-        let point = self.find_node(Destination::Exchange(id))?;
-        point.exchange().map(|exchange| &exchange.definition)
+        let node = self.find_node(Destination::Exchange(id))?;
+        node.exchange().map(|exchange| &exchange.definition)
     }
 
     /// Returns the name of the alternate exchange, as set by an argument or a policy.
     pub fn alternate_of(&self, id: ExchangeId) -> Option<&Name> {
-        let point = self.find_node(Destination::Exchange(id))?;
-        point.exchange()?.alternate.as_ref()
+        let node = self.find_node(Destination::Exchange(id))?;
+        node.exchange()?.alternate.as_ref()
     }
 
     /// Returns the number of exchanges.
@@ -247,8 +243,8 @@ impl Topology {
 
     /// Returns the name and id of every queue.
     pub fn queues(&self) -> impl Iterator<Item = (&Name, QueueId)> {
-        self.queue_names.iter().filter_map(|(name, number)| {
-            match self.nodes.get(*number)?.destination {
+        self.queue_names.iter().filter_map(|(name, slot)| {
+            match self.nodes.get(*slot)?.destination {
                 Destination::Queue(id) => Some((name, id)),
                 Destination::Exchange(_) => None,
             }
@@ -257,9 +253,9 @@ impl Topology {
 
     /// Adds a queue, unless it already exists.
     pub fn declare_queue_name(&mut self, name: Name, id: QueueId) {
-        let number = self.node_slot_or_insert(Destination::Queue(id));
-        if self.declare_node(number, NodeRole::Queue(name.clone())) {
-            self.queue_names.insert(name, number);
+        let slot = self.node_slot_or_insert(Destination::Queue(id));
+        if self.declare_node(slot, NodeRole::Queue(name.clone())) {
+            self.queue_names.insert(name, slot);
         }
     }
 
@@ -284,16 +280,17 @@ impl Topology {
     pub fn bind(&mut self, binding: Binding) -> bool {
         let binding = sort_arguments(binding);
         match self.binding_slots.find(&self.bindings, &binding) {
-            Some(number) if self.is_binding_dead(number) => self.remove_binding(number),
+            Some(slot) if self.is_binding_dead(slot) => self.remove_binding(slot),
             Some(_) => return false,
             None => self.free_dead_binding(),
         }
         self.generation += 1;
         self.arguments_bytes += binding.arguments.as_bytes().len() as u64;
+
         let source = self.node_slot_or_insert(Destination::Exchange(binding.source));
         let target = self.node_slot_or_insert(binding.destination);
         let hashed = binding.clone();
-        let number = self.bindings.insert(BindingRecord {
+        let slot = self.bindings.insert(BindingRecord {
             binding,
             source,
             target,
@@ -303,37 +300,38 @@ impl Topology {
             creation_order: self.bindings_created,
         });
         self.bindings_created += 1;
-        self.binding_slots.insert(&hashed, number);
-        if let (Some(point), Some(record)) =
-            (self.nodes.get_mut(source), self.bindings.get_mut(number))
+        self.binding_slots.insert(&hashed, slot);
+
+        if let (Some(node), Some(record)) =
+            (self.nodes.get_mut(source), self.bindings.get_mut(slot))
         {
-            record.outgoing = point.outgoing.push(number);
+            record.outgoing = node.outgoing.push(slot);
         }
-        if let (Some(point), Some(record)) =
-            (self.nodes.get_mut(target), self.bindings.get_mut(number))
+        if let (Some(node), Some(record)) =
+            (self.nodes.get_mut(target), self.bindings.get_mut(slot))
         {
-            record.incoming = point.incoming.push(number);
+            record.incoming = node.incoming.push(slot);
         }
         self.count_source(source, target);
-        self.index_binding_if_declared(number);
+        self.index_binding_if_declared(slot);
         true
     }
 
     /// Removes a binding. Returns false if it did not exist.
     pub fn unbind(&mut self, binding: &Binding) -> bool {
-        let number = self.binding_slot(binding);
-        number.is_some_and(|number| {
-            self.remove_binding(number);
-            true
-        })
+        let Some(slot) = self.binding_slot(binding) else {
+            return false;
+        };
+        self.remove_binding(slot);
+        true
     }
 
     /// Returns the slot of a binding, if it exists and neither its source nor its destination is
     /// deleted.
     fn binding_slot(&self, binding: &Binding) -> Option<usize> {
         let binding = sort_arguments(binding.clone());
-        let number = self.binding_slots.find(&self.bindings, &binding)?;
-        Some(number).filter(|number| !self.is_binding_dead(*number))
+        let slot = self.binding_slots.find(&self.bindings, &binding)?;
+        (!self.is_binding_dead(slot)).then_some(slot)
     }
 
     /// Whether the binding exists.
@@ -349,16 +347,17 @@ impl Topology {
 
     /// Whether the exchange could route or retain any message.
     pub(crate) fn can_route(&self, id: ExchangeId) -> bool {
-        self.find_node(Destination::Exchange(id))
-            .is_some_and(|point| {
-                let exchange = point.exchange();
-                point.outgoing_binding_count() > 0
-                    || exchange.is_some_and(|one| {
-                        one.alternate.is_some()
-                            || one.store.is_some()
-                            || self.taps.has_rules_for_exchange(one)
-                    })
-            })
+        let Some(node) = self.find_node(Destination::Exchange(id)) else {
+            return false;
+        };
+        if node.outgoing_binding_count() > 0 {
+            return true;
+        }
+        node.exchange().is_some_and(|exchange| {
+            exchange.alternate.is_some()
+                || exchange.store.is_some()
+                || self.ingest_rules.has_rules_for_exchange(exchange)
+        })
     }
 
     /// Returns the total size of all binding arguments.
@@ -374,20 +373,17 @@ impl Topology {
     /// Returns the bindings from the exchange, each with a rank. For hash and random exchanges, the
     /// rank is the creation order, in which the bindings must be restored. Otherwise it is 0.
     pub fn ranked_bindings_from(&self, id: ExchangeId) -> impl Iterator<Item = (u64, &Binding)> {
-        let point = self.find_node(Destination::Exchange(id));
-        let exchange = point.and_then(TopologyNode::exchange);
+        let node = self.find_node(Destination::Exchange(id));
+        let exchange = node.and_then(TopologyNode::exchange);
         let is_ordered =
             exchange.is_some_and(|exchange| binding_order_matters(&exchange.definition));
-        point
-            .into_iter()
-            .flat_map(|point| point.outgoing.iter())
-            .filter_map(move |number| {
-                let record = self.bindings.get(number)?;
-                self.binding_at_slot(number)?;
-                Some((
-                    if is_ordered { record.creation_order } else { 0 },
-                    &record.binding,
-                ))
+        node.into_iter()
+            .flat_map(|node| node.outgoing.iter())
+            .filter_map(move |slot| {
+                let record = self.bindings.get(slot)?;
+                let binding = self.binding_at_slot(slot)?;
+                let rank = if is_ordered { record.creation_order } else { 0 };
+                Some((rank, binding))
             })
     }
 
@@ -403,23 +399,22 @@ impl Topology {
 
     /// Returns the bindings to a queue or exchange.
     pub fn bindings_to(&self, destination: Destination) -> impl Iterator<Item = &Binding> {
-        let point = self.find_node(destination);
-        point
-            .into_iter()
-            .flat_map(|point| point.incoming.iter())
-            .filter_map(|number| self.binding_at_slot(number))
+        let node = self.find_node(destination);
+        node.into_iter()
+            .flat_map(|node| node.incoming.iter())
+            .filter_map(|slot| self.binding_at_slot(slot))
     }
 
     /// Returns the binding in a slot, unless its source or destination is deleted.
-    fn binding_at_slot(&self, number: usize) -> Option<&Binding> {
-        let record = self.bindings.get(number)?;
-        (!self.is_binding_dead(number)).then_some(&record.binding)
+    fn binding_at_slot(&self, slot: usize) -> Option<&Binding> {
+        let record = self.bindings.get(slot)?;
+        (!self.is_binding_dead(slot)).then_some(&record.binding)
     }
 
     /// Adds a binding to its exchange's routing index if both its source and its destination are
     /// declared.
-    fn index_binding_if_declared(&mut self, number: usize) {
-        let Some(record) = self.bindings.get_mut(number) else {
+    fn index_binding_if_declared(&mut self, slot: usize) {
+        let Some(record) = self.bindings.get_mut(slot) else {
             return;
         };
         let Some(target) = self.nodes.get(record.target) else {
@@ -428,7 +423,7 @@ impl Topology {
         if record.index.is_some() || !target.is_declared() {
             return;
         }
-        let end = record.index_entry(number);
+        let entry = record.index_entry(slot);
         let Some(name) = target.name().cloned() else {
             return;
         };
@@ -436,8 +431,9 @@ impl Topology {
         if let Some(exchange) = source.and_then(TopologyNode::exchange_mut) {
             record.index = Some(exchange.index.insert(
                 &record.binding,
-                end,
-                (&name, record.creation_order),
+                entry,
+                &name,
+                record.creation_order,
             ));
         }
     }
@@ -449,39 +445,44 @@ impl Topology {
         self.nodes.get(*self.node_slots.get(&destination)?)
     }
 
+    fn find_exchange_mut(&mut self, id: ExchangeId) -> Option<&mut Exchange> {
+        let slot = *self.node_slots.get(&Destination::Exchange(id))?;
+        self.nodes.get_mut(slot)?.exchange_mut()
+    }
+
     /// Returns the slot of a queue's or exchange's node, creating an undeclared node if there is
     /// none.
     fn node_slot_or_insert(&mut self, destination: Destination) -> usize {
-        let points = &mut self.nodes;
+        let nodes = &mut self.nodes;
         *self
             .node_slots
             .entry(destination)
-            .or_insert_with(|| points.insert(TopologyNode::new(destination)))
+            .or_insert_with(|| nodes.insert(TopologyNode::new(destination)))
     }
 
     /// Declares a node as a queue or exchange, and indexes the bindings that were waiting for it.
     /// Returns false if it was already declared.
-    fn declare_node(&mut self, number: usize, role: NodeRole) -> bool {
-        let Some(point) = self.nodes.get_mut(number) else {
+    fn declare_node(&mut self, slot: usize, role: NodeRole) -> bool {
+        let Some(node) = self.nodes.get_mut(slot) else {
             return false;
         };
-        if point.is_declared() {
+        if node.is_declared() {
             return false;
         }
-        point.role = role;
+        node.role = role;
         self.generation += 1;
-        for binding in self.binding_slots_of_node(number) {
+        for binding in self.binding_slots_of_node(slot) {
             self.index_binding_if_declared(binding);
         }
         true
     }
 
     /// Returns the slots of the bindings from and to a node.
-    fn binding_slots_of_node(&self, number: usize) -> Vec<usize> {
+    fn binding_slots_of_node(&self, slot: usize) -> Vec<usize> {
         self.nodes
-            .get(number)
+            .get(slot)
             .into_iter()
-            .flat_map(|point| point.outgoing.iter().chain(point.incoming.iter()))
+            .flat_map(|node| node.outgoing.iter().chain(node.incoming.iter()))
             .collect()
     }
 }

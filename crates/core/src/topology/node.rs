@@ -82,8 +82,8 @@ impl TopologyNode {
 
     /// Whether the node is undeclared, has no bindings and is not awaiting cleanup.
     pub(crate) fn is_unused(&self) -> bool {
-        let is_free = self.outgoing.is_empty() && self.incoming.is_empty();
-        matches!(self.role, NodeRole::Undeclared) && !self.is_deleted && is_free
+        let has_no_bindings = self.outgoing.is_empty() && self.incoming.is_empty();
+        matches!(self.role, NodeRole::Undeclared) && !self.is_deleted && has_no_bindings
     }
 
     /// Returns the number of outgoing bindings whose destination is not deleted.
@@ -149,23 +149,23 @@ impl Exchange {
     }
 
     /// Enables or disables retention. Returns true if the setting changed.
-    pub(crate) fn set_retention(&mut self, keeps: bool) -> bool {
+    pub(crate) fn set_retention(&mut self, is_enabled: bool) -> bool {
         let id = self.definition.id;
-        let store = keeps.then(|| QueueId::store_of(id, StorePurpose::Retention));
-        let is_change = self.store != store;
+        let store = is_enabled.then(|| QueueId::store_of(id, StorePurpose::Retention));
+        let has_changed = self.store != store;
         self.store = store;
-        is_change
+        has_changed
     }
 
-    /// Sets the alternate exchange to the `alternate-exchange` argument, or else to `other`.
+    /// Sets the alternate exchange to the `alternate-exchange` argument, or else to `from_policy`.
     /// Returns true if it changed.
-    pub(crate) fn set_alternate_exchange(&mut self, other: Option<Name>) -> bool {
+    pub(crate) fn set_alternate_exchange(&mut self, from_policy: Option<Name>) -> bool {
         let alternate = match self.definition.arguments.find(b"alternate-exchange") {
             Some(Value::LongString(name)) => Name::new(name),
-            _ => other,
+            _ => from_policy,
         };
-        let is_change = self.alternate != alternate;
+        let has_changed = self.alternate != alternate;
         self.alternate = alternate;
-        is_change
+        has_changed
     }
 }

@@ -62,15 +62,15 @@ pub(crate) struct WeightedDestinations {
 
 impl WeightedDestinations {
     /// Adds a destination and returns its position among those with the same weight.
-    pub(crate) fn insert(&mut self, weight: u16, spot: WeightedDestination) -> usize {
-        self.by_weight.entry(weight).or_default().push(spot)
+    pub(crate) fn insert(&mut self, weight: u16, destination: WeightedDestination) -> usize {
+        self.by_weight.entry(weight).or_default().push(destination)
     }
 
     /// Removes the member at a position. Returns the member that moved there, if any.
     pub(crate) fn remove(&mut self, weight: u16, position: usize) -> Option<WeightedDestination> {
-        let spots = self.by_weight.get_mut(&weight)?;
-        let moved = spots.remove(position);
-        if spots.is_empty() {
+        let destinations = self.by_weight.get_mut(&weight)?;
+        let moved = destinations.remove(position);
+        if destinations.is_empty() {
             self.by_weight.remove(&weight);
         }
         moved
@@ -84,47 +84,54 @@ impl WeightedDestinations {
         self.by_weight.values().map(DenseList::len).sum()
     }
 
-    /// Selects the destination for a key's hash among those that the filter `there` accepts.
-    /// `names` compares two destinations to break a tie.
+    /// Selects the destination for a key's hash among those that the filter `is_live` accepts.
+    /// `compare_names` compares two destinations to break a tie.
     pub(crate) fn select_destination(
         &self,
         key: u64,
-        there: impl Fn(usize) -> bool,
-        names: impl Fn(usize, usize) -> Ordering,
+        is_live: impl Fn(usize) -> bool,
+        compare_names: impl Fn(usize, usize) -> Ordering,
     ) -> Option<usize> {
         let mut best: Option<RendezvousScore> = None;
-        for (weight, spots) in &self.by_weight {
-            let mut of_weight: Option<(u64, usize)> = None;
-            for spot in spots.iter().filter(|spot| there(spot.member)) {
-                let number = rendezvous_hash(key, spot.hash);
-                let is_better = of_weight.is_none_or(|(best, member)| {
-                    number > best || number == best && names(spot.member, member) == Ordering::Less
+        for (weight, destinations) in &self.by_weight {
+            // Find the highest draw of this weight, and the member that drew it.
+            let mut highest: Option<(u64, usize)> = None;
+            for WeightedDestination { hash, member } in destinations.iter() {
+                if !is_live(member) {
+                    continue;
+                }
+                let draw = rendezvous_hash(key, hash);
+                let is_better = highest.is_none_or(|(best_draw, best_member)| {
+                    draw > best_draw
+                        || (draw == best_draw && compare_names(member, best_member).is_lt())
                 });
                 if is_better {
-                    of_weight = Some((number, spot.member));
+                    highest = Some((draw, member));
                 }
             }
-            let Some((number, member)) = of_weight else {
+
+            // Compare that member with the winners of the other weights.
+            let Some((draw, member)) = highest else {
                 continue;
             };
-            let draw = RendezvousScore {
-                number,
+            let score = RendezvousScore {
+                draw,
                 member,
                 weight: *weight,
                 has_other_weights: self.by_weight.len() > 1,
             };
-            if best.is_none_or(|best| draw.scores_higher_than(&best, &names)) {
-                best = Some(draw);
+            if best.is_none_or(|best| score.scores_higher_than(&best, &compare_names)) {
+                best = Some(score);
             }
         }
-        best.map(|draw| draw.member)
+        best.map(|score| score.member)
     }
 }
 
 /// The destination with the highest rendezvous hash for a key, among those of one weight.
 #[derive(Clone, Copy, Debug)]
 struct RendezvousScore {
-    number: u64,
+    draw: u64,
     member: usize,
     weight: u16,
     /// Whether the exchange also has destinations with other weights.
@@ -132,23 +139,28 @@ struct RendezvousScore {
 }
 
 impl RendezvousScore {
-    /// Whether this destination scores higher than `other`. The lower `distance` per unit of weight
-    /// wins, so a destination of weight w wins as often as the best of w of weight 1 would.
-    fn scores_higher_than(&self, other: &Self, names: impl Fn(usize, usize) -> Ordering) -> bool {
+    /// Whether this destination scores higher than `other`. The lower [`negative_log2`] of the draw
+    /// per unit of weight wins, so a destination of weight w wins as often as the best of w of
+    /// weight 1 would.
+    fn scores_higher_than(
+        &self,
+        other: &Self,
+        compare_names: impl Fn(usize, usize) -> Ordering,
+    ) -> bool {
         if !self.has_other_weights {
             return true;
         }
-        let left = u128::from(negative_log2(self.number)) * u128::from(other.weight);
-        let right = u128::from(negative_log2(other.number)) * u128::from(self.weight);
+        let left = u128::from(negative_log2(self.draw)) * u128::from(other.weight);
+        let right = u128::from(negative_log2(other.draw)) * u128::from(self.weight);
         left.cmp(&right)
-            .then(other.number.cmp(&self.number))
-            .then_with(|| names(self.member, other.member))
+            .then(other.draw.cmp(&self.draw))
+            .then_with(|| compare_names(self.member, other.member))
             == Ordering::Less
     }
 }
 
 /// Mixes the hashes of a key and a destination into a pseudo-random number. Every input bit affects
-/// every output bit.
+/// every output bit. The constants are those of the `SplitMix64` finalizer.
 fn rendezvous_hash(key: u64, member: u64) -> u64 {
     let mixed = key ^ member;
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -156,20 +168,21 @@ fn rendezvous_hash(key: u64, member: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// `-log2(number / 2^64)`, as a fixed-point number with 48 bits below the point.
+/// Returns `-log2(number / 2^64)`, as a fixed-point number with 48 bits below the point.
 fn negative_log2(number: u64) -> u64 {
     let number = number.max(1);
     let zeros = number.leading_zeros();
-    let mut whole = u64::from(63 - zeros);
-    // Fixed point with 1 integer bit and 63 fraction bits. Squaring doubles the logarithm.
-    let mut rest = number << zeros;
+    let mut logarithm = u64::from(63 - zeros);
+    // Fixed point with 1 integer bit and 63 fraction bits. Squaring doubles the logarithm, so its
+    // next bit is 1 if the square is at least 2.
+    let mut mantissa = number << zeros;
     for _ in 0..FRACTION_BITS {
-        let square = (u128::from(rest) * u128::from(rest)) >> 63;
+        let square = (u128::from(mantissa) * u128::from(mantissa)) >> 63;
         let carry = u64::from(square >> 64 != 0);
-        rest = u64::try_from(square >> carry).unwrap_or(u64::MAX);
-        whole = whole << 1 | carry;
+        mantissa = u64::try_from(square >> carry).unwrap_or(u64::MAX);
+        logarithm = logarithm << 1 | carry;
     }
-    (64 << FRACTION_BITS) - whole
+    (64 << FRACTION_BITS) - logarithm
 }
 
 const FRACTION_BITS: u32 = 48;

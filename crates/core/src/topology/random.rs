@@ -27,25 +27,25 @@ mod tests {
 
     #[test]
     fn numbers_are_uniformly_distributed() {
-        let mut chance = SplitMix::from_seed(7);
+        let mut rng = SplitMix::from_seed(7);
         let mut counts = [0_u32; 5];
         for _ in 0..50_000 {
-            counts[chance.next_random_below(5)] += 1;
+            counts[rng.next_random_below(5)] += 1;
         }
         assert!(
             counts.iter().all(|count| (9_600..10_400).contains(count)),
             "{counts:?}"
         );
-        assert_eq!(chance.next_random_below(0), 0);
-        assert_eq!(chance.next_random_below(1), 0);
+        assert_eq!(rng.next_random_below(0), 0);
+        assert_eq!(rng.next_random_below(1), 0);
     }
 
     #[test]
     fn the_same_seed_gives_the_same_sequence() {
         let numbers = |seed| {
-            let mut chance = SplitMix::from_seed(seed);
+            let mut rng = SplitMix::from_seed(seed);
             (0..20)
-                .map(|_| chance.next_random_below(1000))
+                .map(|_| rng.next_random_below(1000))
                 .collect::<Vec<_>>()
         };
         assert_eq!(numbers(3), numbers(3));

@@ -2,17 +2,19 @@
 //!
 //! A node can have any number of bindings, and freeing them all at once would stall the shard.
 //! Deletion therefore releases the name and marks the node as undeclared. Its bindings become
-//! *dead*: they route nothing and are not listed. Their memory is freed in steps, with a pause after
-//! each. Every new binding also frees a dead one, so dead bindings cannot accumulate. The emptied
-//! tables of a large node can only be freed as a whole, and go to the I/O driver's [`Disposer`].
+//! *dead*: they route nothing and are not listed. Their memory is freed in steps, with a pause
+//! after each. Every new binding also frees a dead one, so dead bindings cannot accumulate. The
+//! emptied tables of a large node can only be freed as a whole, and go to the I/O driver's
+//! [`Disposer`].
 
 use std::collections::VecDeque;
 
 use menzil_model::fact::{Binding, Destination};
+use menzil_model::{Map, Name};
 
-use super::Topology;
 use super::index::{BindingIndex, DestinationFilter};
 use super::node::{NodeRole, TopologyNode};
+use super::{BindingRecord, Topology};
 
 /// How much one cleanup step may free, in units of [`binding_cleanup_cost`]. It is small in tests,
 /// so that they exercise partly finished cleanups.
@@ -46,6 +48,13 @@ pub(crate) type Disposer = fn(Box<dyn Send>);
 /// The bytes of key or arguments that cost about as much to free as an empty binding.
 const BYTES_PER_COST_UNIT: usize = 16;
 
+/// Removes the name of the node in `slot`, unless a newer queue or exchange already has that name.
+fn release_name(names: &mut Map<Name, usize>, name: &Name, slot: usize) {
+    if names.get(name) == Some(&slot) {
+        names.remove(name);
+    }
+}
+
 /// Deleted nodes and bindings that have not been freed yet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PendingCleanup {
@@ -62,7 +71,11 @@ impl PendingCleanup {
     /// Returns the disposer if the node has, or once had, many bindings.
     fn disposer_for(&self, node: &TopologyNode) -> Option<Disposer> {
         let bindings = node.outgoing.capacity().max(node.incoming.capacity());
-        self.disposer.filter(|_| bindings >= DISPOSED_BINDINGS_MIN)
+        if bindings >= DISPOSED_BINDINGS_MIN {
+            self.disposer
+        } else {
+            None
+        }
     }
 }
 
@@ -113,23 +126,24 @@ impl Topology {
         }
     }
 
-    /// Returns the slot of the last binding that it freed.
-    fn cleanup_with_budget(&mut self, cost: usize) -> Option<usize> {
-        let mut left = cost;
+    /// Frees deleted nodes and their bindings until the budget is spent. Returns the slot of the
+    /// last binding that was freed.
+    fn cleanup_with_budget(&mut self, budget: usize) -> Option<usize> {
+        let mut remaining = budget;
         let mut last = None;
-        while left > 0
-            && let Some(number) = self.removal.deleted_nodes.front().copied()
+        while remaining > 0
+            && let Some(slot) = self.removal.deleted_nodes.front().copied()
         {
-            if let Some(binding) = self.nodes.get(number).and_then(TopologyNode::last_binding) {
+            if let Some(binding) = self.nodes.get(slot).and_then(TopologyNode::last_binding) {
                 let record = self.bindings.get(binding);
                 let cost = record.map_or(1, |record| binding_cleanup_cost(&record.binding));
-                left = left.saturating_sub(cost);
+                remaining = remaining.saturating_sub(cost);
                 self.remove_binding(binding);
                 last = Some(binding);
             } else {
-                left -= 1;
+                remaining -= 1;
                 self.removal.deleted_nodes.pop_front();
-                if let Some(node) = self.nodes.remove(number)
+                if let Some(node) = self.nodes.remove(slot)
                     && let Some(dispose) = self.removal.disposer_for(&node)
                 {
                     dispose(Box::new(node));
@@ -152,41 +166,41 @@ impl Topology {
     }
 
     /// Whether the binding's source or destination is deleted.
-    pub(super) fn is_binding_dead(&self, number: usize) -> bool {
-        let is_gone = |point| self.nodes.get(point).is_some_and(|point| point.is_deleted);
+    pub(super) fn is_binding_dead(&self, slot: usize) -> bool {
+        let is_deleted = |node_slot| {
+            self.nodes
+                .get(node_slot)
+                .is_some_and(|node| node.is_deleted)
+        };
         self.removal.dead_bindings > 0
             && self
                 .bindings
-                .get(number)
-                .is_some_and(|record| is_gone(record.source) || is_gone(record.target))
+                .get(slot)
+                .is_some_and(|record| is_deleted(record.source) || is_deleted(record.target))
     }
 
+    /// Marks a queue or exchange as deleted, releases its name and starts to free its bindings.
     pub(super) fn delete_node(&mut self, destination: Destination) {
-        let Some(number) = self.node_slots.remove(&destination) else {
+        let Some(slot) = self.node_slots.remove(&destination) else {
             return;
         };
-        let Some(point) = self.nodes.get_mut(number) else {
+        let Some(node) = self.nodes.get_mut(slot) else {
             return;
         };
         self.generation += 1;
-        point.is_deleted = true;
-        self.removal.dead_bindings += point.outgoing_binding_count();
-        let (names, name) = match &point.role {
-            NodeRole::Undeclared => (None, None),
-            NodeRole::Queue(name) => (Some(&mut self.queue_names), Some(name)),
+        node.is_deleted = true;
+        self.removal.dead_bindings += node.outgoing_binding_count();
+
+        match &node.role {
+            NodeRole::Undeclared => {}
+            NodeRole::Queue(name) => release_name(&mut self.queue_names, name, slot),
             NodeRole::Exchange(exchange) => {
-                let name = &exchange.definition.name;
-                (Some(&mut self.exchange_names), Some(name))
+                release_name(&mut self.exchange_names, &exchange.definition.name, slot);
             }
-        };
-        // A newer queue or exchange may already have the deleted one's name.
-        if let (Some(names), Some(name)) = (names, name)
-            && names.get(name) == Some(&number)
-        {
-            names.remove(name);
         }
-        let disposer = self.removal.disposer_for(point);
-        if let NodeRole::Exchange(exchange) = &mut point.role {
+
+        let disposer = self.removal.disposer_for(node);
+        if let NodeRole::Exchange(exchange) = &mut node.role {
             self.definitions.remove(exchange.definition_slot);
             if let (Some(dispose), BindingIndex::Single(_)) = (disposer, &exchange.index) {
                 // Each removal from this index shifts a sorted list. The default exchange's index
@@ -195,8 +209,9 @@ impl Topology {
                 dispose(Box::new(index));
             }
         }
-        self.count_incoming_dead_bindings(number);
-        self.removal.deleted_nodes.push_back(number);
+
+        self.count_incoming_dead_bindings(slot);
+        self.removal.deleted_nodes.push_back(slot);
         // The budget is small, because one command may delete any number of queues and exchanges.
         // One with few bindings is still freed at once.
         self.cleanup_with_budget(DELETE_BUDGET);
@@ -204,74 +219,86 @@ impl Topology {
 
     /// Counts the bindings to a deleted queue or exchange as dead: they no longer route, and await
     /// cleanup.
-    fn count_incoming_dead_bindings(&mut self, number: usize) {
-        let Some(point) = self.nodes.get(number) else {
+    fn count_incoming_dead_bindings(&mut self, slot: usize) {
+        let Some(node) = self.nodes.get(slot) else {
             return;
         };
-        let sources: Vec<(usize, usize)> = self.sources_of(point).collect();
+        let sources: Vec<(usize, usize)> = self.sources_of(node).collect();
         for (source, count) in sources {
-            if let Some(source) = self.nodes.get_mut(source).filter(|point| !point.is_deleted) {
+            if let Some(source) = self.nodes.get_mut(source).filter(|node| !node.is_deleted) {
                 source.dead_outgoing += count;
                 self.removal.dead_bindings += count;
             }
         }
     }
 
-    pub(super) fn remove_binding(&mut self, number: usize) {
-        let is_dead = self.is_binding_dead(number);
-        let Some(record) = self.bindings.remove(number) else {
+    pub(super) fn remove_binding(&mut self, slot: usize) {
+        let is_dead = self.is_binding_dead(slot);
+        let Some(record) = self.bindings.remove(slot) else {
             return;
         };
-        self.binding_slots.remove(&record.binding, number);
+        self.binding_slots.remove(&record.binding, slot);
         self.arguments_bytes -= record.binding.arguments.as_bytes().len() as u64;
-        let target_is_gone = self
-            .nodes
-            .get(record.target)
-            .is_some_and(|point| point.is_deleted);
         if is_dead {
             self.removal.dead_bindings -= 1;
         } else {
             self.generation += 1;
         }
-        if let Some(point) = self.nodes.get_mut(record.source) {
-            let moved = point.outgoing.remove(record.outgoing);
+
+        self.detach_from_source(&record, slot);
+        self.detach_from_target(&record);
+        self.remove_node_if_unused(record.source);
+        self.remove_node_if_unused(record.target);
+    }
+
+    /// Removes a binding from its source's list and index. The bindings that move into the gaps get
+    /// their new positions.
+    fn detach_from_source(&mut self, record: &BindingRecord, slot: usize) {
+        let is_target_deleted = self
+            .nodes
+            .get(record.target)
+            .is_some_and(|node| node.is_deleted);
+        if let Some(node) = self.nodes.get_mut(record.source) {
+            let moved = node.outgoing.remove(record.outgoing);
             if let Some(moved) = moved.and_then(|moved| self.bindings.get_mut(moved)) {
                 moved.outgoing = record.outgoing;
             }
-            if target_is_gone && !point.is_deleted {
-                point.dead_outgoing -= 1;
+            if is_target_deleted && !node.is_deleted {
+                node.dead_outgoing -= 1;
             }
             if let Some(position) = record.index
-                && let NodeRole::Exchange(exchange) = &mut point.role
+                && let NodeRole::Exchange(exchange) = &mut node.role
                 && let Some(moved) =
                     exchange
                         .index
-                        .remove(&record.binding, record.index_entry(number), position)
+                        .remove(&record.binding, record.index_entry(slot), position)
                 && let Some(moved) = self.bindings.get_mut(moved.binding)
             {
                 moved.index = Some(position);
             }
         }
-        if let Some(point) = self.nodes.get_mut(record.target) {
-            let moved = point.incoming.remove(record.incoming);
+    }
+
+    /// Removes a binding from its destination's list and source counts.
+    fn detach_from_target(&mut self, record: &BindingRecord) {
+        if let Some(node) = self.nodes.get_mut(record.target) {
+            let moved = node.incoming.remove(record.incoming);
             if let Some(moved) = moved.and_then(|moved| self.bindings.get_mut(moved)) {
                 moved.incoming = record.incoming;
             }
-            if let Some(sources) = &mut point.sources {
+            if let Some(sources) = &mut node.sources {
                 sources.remove(record.source);
             }
         }
-        self.remove_node_if_unused(record.source);
-        self.remove_node_if_unused(record.target);
     }
 
     /// Removes a node that is undeclared and no longer has any bindings.
-    fn remove_node_if_unused(&mut self, number: usize) {
-        if let Some(point) = self.nodes.get(number)
-            && point.is_unused()
+    fn remove_node_if_unused(&mut self, slot: usize) {
+        if let Some(node) = self.nodes.get(slot)
+            && node.is_unused()
         {
-            self.node_slots.remove(&point.destination);
-            self.nodes.remove(number);
+            self.node_slots.remove(&node.destination);
+            self.nodes.remove(slot);
         }
     }
 }

@@ -29,7 +29,7 @@ use super::weight::{HashProperty, HashSource, max_binding_weight, parse_weight};
 #[derive(Clone, Debug)]
 enum SelectionRule {
     /// Weighted rendezvous hashing of a part of the message.
-    Consistent { on: HashSource, weight_max: u16 },
+    Consistent { source: HashSource, weight_max: u16 },
     /// A hash of the routing keys, modulo the number of destinations.
     Modulus,
     /// Uniform random selection.
@@ -54,7 +54,7 @@ pub(crate) struct SingleDestinationIndex {
 /// A queue or exchange that is bound to the hash or random exchange.
 #[derive(Clone, Debug)]
 struct BoundDestination {
-    end: IndexedBinding,
+    entry: IndexedBinding,
     kind: HashDestinationKind,
     name: Name,
     /// The bindings to this destination, oldest first.
@@ -66,8 +66,8 @@ struct BoundDestination {
 /// A binding to a destination.
 #[derive(Clone, Copy, Debug)]
 struct DestinationBinding {
-    number: usize,
-    age: u64,
+    slot: usize,
+    creation_order: u64,
     /// The weight from the binding key, or 1 if the exchange does not use weights.
     weight: u16,
 }
@@ -88,7 +88,7 @@ impl SingleDestinationIndex {
     /// Creates the index of a consistent hash exchange. The arguments select what is hashed.
     pub(crate) fn for_consistent_hash(arguments: &Table) -> Self {
         Self::new(SelectionRule::Consistent {
-            on: HashSource::from_arguments(arguments),
+            source: HashSource::from_arguments(arguments),
             weight_max: max_binding_weight(arguments),
         })
     }
@@ -114,28 +114,33 @@ impl SingleDestinationIndex {
     }
 
     /// Adds a binding, given its destination's name and its creation order.
-    pub(crate) fn insert(&mut self, binding: &Binding, end: IndexedBinding, name: &Name, age: u64) {
+    pub(crate) fn insert(
+        &mut self,
+        binding: &Binding,
+        entry: IndexedBinding,
+        name: &Name,
+        creation_order: u64,
+    ) {
         let Some(weight) = self.weight_of(binding) else {
             return;
         };
-        let number = match self.member_slots.get(&end.node) {
-            Some(number) => *number,
-            None => self.add_destination(end, name),
+        let slot = match self.member_slots.get(&entry.node) {
+            Some(slot) => *slot,
+            None => self.add_destination(entry, name),
         };
-        if let Some(member) = self.members.get_mut(number) {
+        if let Some(member) = self.members.get_mut(slot) {
             let bindings = &mut member.bindings;
-            let position = bindings.partition_point(|other| other.age < age);
-            let number = end.binding;
+            let position = bindings.partition_point(|other| other.creation_order < creation_order);
             bindings.insert(
                 position,
                 DestinationBinding {
-                    number,
-                    age,
+                    slot: entry.binding,
+                    creation_order,
                     weight,
                 },
             );
         }
-        self.update_weight(number);
+        self.update_weight(slot);
     }
 
     /// Returns a binding's weight, or 1 if the exchange does not use weights. Returns `None` if the
@@ -150,86 +155,89 @@ impl SingleDestinationIndex {
         }
     }
 
-    fn add_destination(&mut self, end: IndexedBinding, name: &Name) -> usize {
-        let kind = match end.destination {
+    fn add_destination(&mut self, entry: IndexedBinding, name: &Name) -> usize {
+        let kind = match entry.destination {
             Destination::Queue(_) => HashDestinationKind::Queue,
             Destination::Exchange(_) => HashDestinationKind::Exchange,
         };
-        let number = self.members.insert(BoundDestination {
-            end,
+        let slot = self.members.insert(BoundDestination {
+            entry,
             kind,
             name: name.clone(),
             bindings: SmallVec::new(),
             placed_at: None,
         });
-        self.member_slots.insert(end.node, number);
+        self.member_slots.insert(entry.node, slot);
         if !matches!(self.rule, SelectionRule::Consistent { .. }) {
-            let position = self.position_in_name_order(number);
-            self.order.insert(position.min(self.order.len()), number);
+            let position = self.position_in_name_order(slot);
+            self.order.insert(position.min(self.order.len()), slot);
         }
-        number
+        slot
     }
 
     /// Returns a destination's position in `order`, or where it would be inserted.
-    fn position_in_name_order(&self, number: usize) -> usize {
+    fn position_in_name_order(&self, slot: usize) -> usize {
         self.order
-            .partition_point(|other| self.compare_by_name(*other, number) == Ordering::Less)
+            .partition_point(|other| self.compare_by_name(*other, slot) == Ordering::Less)
     }
 
     /// Compares two destinations by kind (queue or exchange) and name.
     fn compare_by_name(&self, left: usize, right: usize) -> Ordering {
-        let key = |number| {
-            let member = self.members.get(number)?;
+        let key = |slot| {
+            let member = self.members.get(slot)?;
             let IndexedBinding {
-                destination,
-                node: point,
-                ..
-            } = member.end;
+                destination, node, ..
+            } = member.entry;
             // Two destinations can have the same name while a deleted one awaits cleanup.
-            Some((member.kind, member.name.as_bytes(), destination, point))
+            Some((member.kind, member.name.as_bytes(), destination, node))
         };
         key(left).cmp(&key(right))
     }
 
     /// Removes a binding, given its slot and that of its destination.
-    pub(crate) fn remove(&mut self, number: usize, point: usize) {
-        let Some(at) = self.member_slots.get(&point).copied() else {
+    pub(crate) fn remove(&mut self, binding_slot: usize, node_slot: usize) {
+        let Some(member_slot) = self.member_slots.get(&node_slot).copied() else {
             return;
         };
-        let Some(member) = self.members.get_mut(at) else {
+        let Some(member) = self.members.get_mut(member_slot) else {
             return;
         };
         // Incremental cleanup removes the newest binding first, so search from the end.
-        let mut youngest_first = member.bindings.iter().rev();
-        if let Some(behind) = youngest_first.position(|other| other.number == number) {
-            member.bindings.remove(member.bindings.len() - 1 - behind);
+        if let Some(position) = member
+            .bindings
+            .iter()
+            .rposition(|other| other.slot == binding_slot)
+        {
+            member.bindings.remove(position);
         }
+
         let is_last = member.bindings.is_empty();
-        self.update_weight(at);
+        self.update_weight(member_slot);
         if is_last {
             if !matches!(self.rule, SelectionRule::Consistent { .. }) {
-                let position = self.position_in_name_order(at);
-                if self.order.get(position) == Some(&at) {
+                let position = self.position_in_name_order(member_slot);
+                if self.order.get(position) == Some(&member_slot) {
                     self.order.remove(position);
                 }
             }
-            self.member_slots.remove(&point);
-            self.members.remove(at);
+            self.member_slots.remove(&node_slot);
+            self.members.remove(member_slot);
         }
     }
 
     /// Sets a destination's weight in `placement` to that of its oldest binding.
-    fn update_weight(&mut self, number: usize) {
+    fn update_weight(&mut self, slot: usize) {
         if !matches!(self.rule, SelectionRule::Consistent { .. }) {
             return;
         }
-        let Some(member) = self.members.get_mut(number) else {
+        let Some(member) = self.members.get_mut(slot) else {
             return;
         };
         let weight = member.bindings.first().map(|first| first.weight);
         if member.placed_at.map(|(weight, _)| weight) == weight {
             return;
         }
+
         let hash = hash_of_destination(member.kind, member.name.as_bytes());
         if let Some((weight, position)) = member.placed_at.take()
             && let Some(moved) = self.placement.remove(weight, position)
@@ -237,58 +245,56 @@ impl SingleDestinationIndex {
         {
             moved.placed_at = Some((weight, position));
         }
-        if let (Some(weight), Some(member)) = (weight, self.members.get_mut(number)) {
-            let spot = WeightedDestination {
-                hash,
-                member: number,
-            };
-            member.placed_at = Some((weight, self.placement.insert(weight, spot)));
+        if let (Some(weight), Some(member)) = (weight, self.members.get_mut(slot)) {
+            let placed = WeightedDestination { hash, member: slot };
+            member.placed_at = Some((weight, self.placement.insert(weight, placed)));
         }
     }
 
-    /// Selects the destination of a message. The filter `living` excludes deleted destinations.
+    /// Selects the destination of a message. `filter` excludes deleted destinations.
     pub(crate) fn choose_destination(
         &self,
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
-        living: DestinationFilter<'_>,
+        filter: DestinationFilter<'_>,
         scratch: &mut SelectionState,
     ) -> Option<IndexedBinding> {
-        let number = match &self.rule {
-            SelectionRule::Consistent { on, .. } => {
-                let key = hash_of_message(on, keys, properties, scratch);
-                let there = |number| {
-                    living.accepts_all()
-                        || self
-                            .members
-                            .get(number)
-                            .is_some_and(|m| living.accepts_destination(m.end.node))
-                };
+        let slot = match &self.rule {
+            SelectionRule::Consistent { source, .. } => {
+                let key = hash_of_message(source, keys, properties, scratch);
+                let is_live = |slot| filter.accepts_all() || self.is_member_live(slot, filter);
                 self.placement
-                    .select_destination(key, there, |left, right| {
+                    .select_destination(key, is_live, |left, right| {
                         self.compare_by_name(left, right)
                     })?
             }
             SelectionRule::Modulus => {
                 let hash = hash_of_keys(keys.iter());
-                self.select_destination_by_position(living, scratch, |count, _| {
+                self.select_destination_by_position(filter, scratch, |count, _| {
                     let count = u64::try_from(count).ok()?;
                     usize::try_from(hash.checked_rem(count)?).ok()
                 })?
             }
             SelectionRule::Random => {
-                self.select_destination_by_position(living, scratch, |count, scratch| {
+                self.select_destination_by_position(filter, scratch, |count, scratch| {
                     scratch.used_random |= count > 1;
                     Some(scratch.rng.next_random_below(count))
                 })?
             }
         };
-        let member = self.members.get(number)?;
-        let binding = member.bindings.first()?.number;
+        let member = self.members.get(slot)?;
+        let binding = member.bindings.first()?.slot;
         Some(IndexedBinding {
             binding,
-            ..member.end
+            ..member.entry
         })
+    }
+
+    #[inline]
+    fn is_member_live(&self, slot: usize, filter: DestinationFilter<'_>) -> bool {
+        self.members
+            .get(slot)
+            .is_some_and(|member| filter.accepts_destination(member.entry.node))
     }
 
     /// Selects a random queue among those that `is_local` accepts and that are not deleted. Returns
@@ -296,30 +302,30 @@ impl SingleDestinationIndex {
     pub(crate) fn choose_local_queue(
         &self,
         is_local: HasLocalConsumer<'_>,
-        living: DestinationFilter<'_>,
+        filter: DestinationFilter<'_>,
         scratch: &mut SelectionState,
     ) -> Option<IndexedBinding> {
         // The route must not be cached: it depends on the publisher and on the consumers.
         scratch.used_random |= self.order.len() > 1;
-        let is_candidate =
-            |number: &usize| {
-                self.members.get(*number).is_some_and(|BoundDestination { end, .. }| {
-                living.accepts_destination(end.node)
-                    && matches!(end.destination, Destination::Queue(queue) if is_local(queue))
-            })
+        let is_candidate = |slot: &usize| {
+            let Some(member) = self.members.get(*slot) else {
+                return false;
             };
+            filter.accepts_destination(member.entry.node)
+                && matches!(member.entry.destination, Destination::Queue(queue) if is_local(queue))
+        };
         scratch.candidates.clear();
         scratch
             .candidates
             .extend(self.order.iter().copied().filter(is_candidate));
         let position = scratch.rng.next_random_below(scratch.candidates.len());
-        Some(self.members.get(*scratch.candidates.get(position)?)?.end)
+        Some(self.members.get(*scratch.candidates.get(position)?)?.entry)
     }
 
     /// Describes how a message's destination is chosen.
     pub(crate) fn describe_destination_choice(&self, properties: &Properties<'_>) -> Choice {
         let by = match &self.rule {
-            SelectionRule::Consistent { on, .. } => match on {
+            SelectionRule::Consistent { source, .. } => match source {
                 HashSource::RoutingKey => ChosenBy::RoutingKey,
                 HashSource::Header(name) => {
                     let mut fields = properties.header_fields();
@@ -349,16 +355,16 @@ impl SingleDestinationIndex {
     /// Returns every destination that is not deleted, each with its oldest binding.
     pub(crate) fn live_destinations<'a>(
         &'a self,
-        living: DestinationFilter<'a>,
+        filter: DestinationFilter<'a>,
     ) -> impl Iterator<Item = IndexedBinding> + 'a {
         let members = self.members.iter().map(|(_, member)| member);
         members.filter_map(move |member| {
-            let binding = member.bindings.first()?.number;
-            living
-                .accepts_destination(member.end.node)
+            let binding = member.bindings.first()?.slot;
+            filter
+                .accepts_destination(member.entry.node)
                 .then_some(IndexedBinding {
                     binding,
-                    ..member.end
+                    ..member.entry
                 })
         })
     }
@@ -367,35 +373,38 @@ impl SingleDestinationIndex {
     /// the one at the position that it picks.
     fn select_destination_by_position(
         &self,
-        living: DestinationFilter<'_>,
+        filter: DestinationFilter<'_>,
         scratch: &mut SelectionState,
         choose: impl FnOnce(usize, &mut SelectionState) -> Option<usize>,
     ) -> Option<usize> {
-        if living.accepts_all() {
+        if filter.accepts_all() {
             let position = choose(self.order.len(), scratch)?;
             return self.order.get(position).copied();
         }
-        let mut there = std::mem::take(&mut scratch.candidates);
-        let members = self.order.iter().copied();
-        there.clear();
-        there.extend(members.filter(|number| {
-            let member = self.members.get(*number);
-            member.is_some_and(|member| living.accepts_destination(member.end.node))
-        }));
-        let position = choose(there.len(), scratch);
-        let number = position.and_then(|position| there.get(position).copied());
-        scratch.candidates = there;
-        number
+
+        let mut candidates = std::mem::take(&mut scratch.candidates);
+        candidates.clear();
+        candidates.extend(
+            self.order
+                .iter()
+                .copied()
+                .filter(|slot| self.is_member_live(*slot, filter)),
+        );
+        let position = choose(candidates.len(), scratch);
+        let slot = position.and_then(|position| candidates.get(position).copied());
+        scratch.candidates = candidates;
+        slot
     }
 
-    pub(crate) fn contains(&self, binding: &Binding, end: IndexedBinding) -> bool {
-        let at = self.member_slots.get(&end.node);
-        let member = at.and_then(|at| self.members.get(*at));
+    /// Whether the binding is indexed as it should be: listed if and only if its weight is valid.
+    pub(crate) fn contains(&self, binding: &Binding, entry: IndexedBinding) -> bool {
+        let member_slot = self.member_slots.get(&entry.node);
+        let member = member_slot.and_then(|member_slot| self.members.get(*member_slot));
         let is_listed = member.is_some_and(|member| {
             member
                 .bindings
                 .iter()
-                .any(|other| other.number == end.binding)
+                .any(|other| other.slot == entry.binding)
         });
         is_listed == self.weight_of(binding).is_some()
     }
@@ -408,20 +417,20 @@ impl SingleDestinationIndex {
             "members are found"
         );
         let consistent = matches!(self.rule, SelectionRule::Consistent { .. });
-        for (number, member) in self.members.iter() {
-            assert_eq!(self.member_slots.get(&member.end.node), Some(&number));
+        for (slot, member) in self.members.iter() {
+            assert_eq!(self.member_slots.get(&member.entry.node), Some(&slot));
             assert!(!member.bindings.is_empty(), "a member has a binding");
-            let spot = member.placed_at.map(|(weight, position)| {
-                let spot = self.placement.get(weight, position);
-                (weight, spot.map(|spot| spot.member))
+            let placed = member.placed_at.map(|(weight, position)| {
+                let placed = self.placement.get(weight, position);
+                (weight, placed.map(|placed| placed.member))
             });
-            let expected = member
-                .bindings
-                .first()
-                .filter(|_| consistent)
-                .map(|first| (first.weight, Some(number)));
-            assert_eq!(spot, expected, "the first binding weighs");
+            let expected = match member.bindings.first() {
+                Some(first) if consistent => Some((first.weight, Some(slot))),
+                _ => None,
+            };
+            assert_eq!(placed, expected, "the oldest binding sets the weight");
         }
+
         let counted = if consistent {
             self.placement.len()
         } else {
@@ -438,14 +447,14 @@ impl SingleDestinationIndex {
 
 /// Hashes the part of the message that the exchange is configured to use.
 fn hash_of_message(
-    on: &HashSource,
+    source: &HashSource,
     keys: &RoutingKeys<'_>,
     properties: &Properties<'_>,
     scratch: &mut SelectionState,
 ) -> u64 {
     let text = |text: Option<&[u8]>| text.map_or(MISSING_VALUE_HASH, hash_of_key);
-    scratch.used_properties |= *on != HashSource::RoutingKey;
-    match on {
+    scratch.used_properties |= *source != HashSource::RoutingKey;
+    match source {
         HashSource::RoutingKey => text(keys.iter().next()),
         HashSource::Header(name) => {
             let fields = properties.header_fields();

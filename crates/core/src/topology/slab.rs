@@ -19,35 +19,35 @@ impl<T> Default for Slab<T> {
 impl<T> Slab<T> {
     /// Inserts an item and returns its slot.
     pub(crate) fn insert(&mut self, item: T) -> usize {
-        if let Some(number) = self.free.pop()
-            && let Some(gap) = self.items.get_mut(number)
+        if let Some(slot) = self.free.pop()
+            && let Some(gap) = self.items.get_mut(slot)
         {
             *gap = Some(item);
-            return number;
+            return slot;
         }
         self.items.push(Some(item));
         self.items.len() - 1
     }
 
-    pub(crate) fn remove(&mut self, number: usize) -> Option<T> {
-        let item = self.items.get_mut(number)?.take()?;
-        self.free.push(number);
+    pub(crate) fn remove(&mut self, slot: usize) -> Option<T> {
+        let item = self.items.get_mut(slot)?.take()?;
+        self.free.push(slot);
         Some(item)
     }
 
-    pub(crate) fn get(&self, number: usize) -> Option<&T> {
-        self.items.get(number)?.as_ref()
+    pub(crate) fn get(&self, slot: usize) -> Option<&T> {
+        self.items.get(slot)?.as_ref()
     }
 
-    pub(crate) fn get_mut(&mut self, number: usize) -> Option<&mut T> {
-        self.items.get_mut(number)?.as_mut()
+    pub(crate) fn get_mut(&mut self, slot: usize) -> Option<&mut T> {
+        self.items.get_mut(slot)?.as_mut()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, &T)> {
         self.items
             .iter()
             .enumerate()
-            .filter_map(|(number, item)| Some((number, item.as_ref()?)))
+            .filter_map(|(slot, item)| Some((slot, item.as_ref()?)))
     }
 
     /// Returns an exclusive upper bound on the slots in use.

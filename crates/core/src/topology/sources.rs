@@ -12,7 +12,7 @@ use super::node::TopologyNode;
 /// The number of incoming bindings from which a node counts them by source.
 const COUNTED_BINDINGS_MIN: usize = if cfg!(test) { 3 } else { 256 };
 
-/// Numbers of bindings, by the slot of their source. None is zero.
+/// Numbers of bindings, by the slot of their source. No count is zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SourceCounts(Map<usize, usize>);
 
@@ -52,17 +52,23 @@ impl Topology {
         &'a self,
         node: &'a TopologyNode,
     ) -> impl Iterator<Item = (usize, usize)> {
-        let counted = node.sources.iter().flat_map(|counts| &counts.0);
-        let listed = node
+        let counted = node
             .sources
-            .is_none()
-            .then(|| self.source_of_each(node))
-            .into_iter()
-            .flatten()
+            .iter()
+            .flat_map(|counts| &counts.0)
+            .map(|(source, count)| (*source, *count));
+
+        // A node without counts reports each of its bindings separately.
+        let uncounted = if node.sources.is_some() {
+            0
+        } else {
+            node.incoming.len()
+        };
+        let listed = self
+            .source_of_each(node)
+            .take(uncounted)
             .map(|source| (source, 1));
-        counted
-            .map(|(source, count)| (*source, *count))
-            .chain(listed)
+        counted.chain(listed)
     }
 
     /// Counts a binding that was just added to the incoming list of the node in slot `target`.
@@ -88,6 +94,7 @@ impl Topology {
         counts
     }
 
+    /// Iterates over the source slot of each incoming binding.
     fn source_of_each<'a>(&'a self, node: &'a TopologyNode) -> impl Iterator<Item = usize> {
         node.incoming
             .iter()

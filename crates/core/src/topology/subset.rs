@@ -49,15 +49,15 @@ impl<T: Copy> SubsetIndex<T> {
     /// Adds a value under a set, which must be sorted. Returns the value's position among that
     /// set's values.
     pub(crate) fn insert(&mut self, set: &[usize], value: T) -> usize {
-        let mut here = self.root;
+        let mut current = self.root;
         for number in set {
-            here = match self.child(here, *number) {
+            current = match self.child(current, *number) {
                 Some(child) => child,
-                None => self.add_child(here, *number),
+                None => self.add_child(current, *number),
             };
         }
         self.nodes
-            .get_mut(here)
+            .get_mut(current)
             .map(|node| node.values.push(value))
             .unwrap_or_default()
     }
@@ -65,33 +65,35 @@ impl<T: Copy> SubsetIndex<T> {
     /// Removes the value at a position under a set. Returns the value that moved there, if any.
     pub(crate) fn remove(&mut self, set: &[usize], position: usize) -> Option<T> {
         let mut path = Vec::new();
-        let mut here = self.root;
+        let mut current = self.root;
         for number in set {
-            path.push((here, *number));
-            here = self.child(here, *number)?;
+            path.push((current, *number));
+            current = self.child(current, *number)?;
         }
-        let moved = self.nodes.get_mut(here)?.values.remove(position);
+        let moved = self.nodes.get_mut(current)?.values.remove(position);
+
+        // Remove the nodes that have become empty, from the leaf upward.
         while let Some((parent, number)) = path.pop()
             && self
                 .nodes
-                .get(here)
+                .get(current)
                 .is_some_and(|node| node.values.is_empty() && node.children.is_empty())
         {
-            self.nodes.remove(here);
+            self.nodes.remove(current);
             if let Some(parent) = self.nodes.get_mut(parent) {
                 parent.children.remove(&number);
             }
-            here = parent;
+            current = parent;
         }
         moved
     }
 
     /// Returns the value at a position under a set.
     pub(crate) fn get(&self, set: &[usize], position: usize) -> Option<T> {
-        let here = set
+        let current = set
             .iter()
-            .try_fold(self.root, |here, number| self.child(here, *number))?;
-        self.nodes.get(here)?.values.get(position)
+            .try_fold(self.root, |current, number| self.child(current, *number))?;
+        self.nodes.get(current)?.values.get(position)
     }
 
     /// Calls `found` with the values of every subset of `given`, which must be sorted. Returns the
@@ -105,9 +107,9 @@ impl<T: Copy> SubsetIndex<T> {
         let mut visits = 0;
         scratch.stack.clear();
         scratch.stack.push((self.root, 0));
-        while let Some((here, from)) = scratch.stack.pop() {
+        while let Some((current, from)) = scratch.stack.pop() {
             visits += 1;
-            let Some(node) = self.nodes.get(here) else {
+            let Some(node) = self.nodes.get(current) else {
                 continue;
             };
             node.values.iter().for_each(&mut found);

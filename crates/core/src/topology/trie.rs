@@ -35,8 +35,12 @@ impl TopicSyntax {
     /// more than separators, and words may be empty.
     fn split_words<'a>(&self, text: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         let separator = self.separator;
-        text.split(move |byte| *byte == separator)
-            .skip(usize::from(text.is_empty()))
+        let mut words = text.split(move |byte| *byte == separator);
+        if text.is_empty() {
+            // Splitting an empty slice yields one empty word.
+            words.next();
+        }
+        words
     }
 }
 
@@ -54,7 +58,9 @@ struct Node<V> {
     /// Whether this node is a multi-word wildcard.
     repeats: bool,
     words: Map<Box<[u8]>, usize>,
+    /// The child for the wildcard that matches exactly one word.
     one: Option<usize>,
+    /// The child for the wildcard that matches zero or more words.
     many: Option<usize>,
 }
 
@@ -77,11 +83,13 @@ impl<V> Node<V> {
 /// Buffers for matching, reused between calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TrieMatchBuffers {
-    here: Vec<usize>,
+    /// The nodes that were reachable before the current word.
+    current: Vec<usize>,
+    /// The nodes that are reachable after it.
     next: Vec<usize>,
     /// The multi-word wildcard nodes that are already in `next`, to avoid duplicates. Other nodes
     /// have one incoming edge and cannot be added twice.
-    marks: VisitedSet,
+    added_wildcards: VisitedSet,
     /// The total number of trie nodes visited, for measuring the cost of routing.
     pub(crate) visits: u64,
 }
@@ -100,21 +108,21 @@ impl<V: Default> Trie<V> {
     /// Returns the value of a pattern, inserting a default if needed.
     pub(crate) fn get_or_insert_default(&mut self, pattern: &[u8]) -> Option<&mut V> {
         let syntax = self.syntax;
-        let mut here = self.root;
+        let mut current = self.root;
         for word in syntax.split_words(pattern) {
-            here = match self.child(here, word) {
+            current = match self.child(current, word) {
                 Some(child) => child,
-                None => self.add_child(here, word)?,
+                None => self.add_child(current, word)?,
             };
         }
-        let node = self.nodes.get_mut(here)?;
+        let node = self.nodes.get_mut(current)?;
         Some(node.value.get_or_insert_default())
     }
 
     /// Returns a mutable reference to the value of a pattern.
     pub(crate) fn find_mut(&mut self, pattern: &[u8]) -> Option<&mut V> {
-        let here = self.find_node(pattern)?;
-        self.nodes.get_mut(here)?.value.as_mut()
+        let current = self.find_node(pattern)?;
+        self.nodes.get_mut(current)?.value.as_mut()
     }
 
     /// Returns the value of a pattern.
@@ -125,18 +133,18 @@ impl<V: Default> Trie<V> {
     /// Removes the value of a pattern and the nodes that only it needed.
     pub(crate) fn remove(&mut self, pattern: &[u8]) -> Option<V> {
         let mut path = Vec::new();
-        let mut here = self.root;
+        let mut current = self.root;
         for word in self.syntax.split_words(pattern) {
-            path.push((here, word));
-            here = self.child(here, word)?;
+            path.push((current, word));
+            current = self.child(current, word)?;
         }
-        let value = self.nodes.get_mut(here)?.value.take()?;
+        let value = self.nodes.get_mut(current)?.value.take()?;
         while let Some((parent, word)) = path.pop()
-            && self.nodes.get(here).is_some_and(Node::is_unused)
+            && self.nodes.get(current).is_some_and(Node::is_unused)
         {
-            self.nodes.remove(here);
+            self.nodes.remove(current);
             self.unlink_child(parent, word);
-            here = parent;
+            current = parent;
         }
         Some(value)
     }
@@ -144,7 +152,7 @@ impl<V: Default> Trie<V> {
     fn find_node(&self, pattern: &[u8]) -> Option<usize> {
         self.syntax
             .split_words(pattern)
-            .try_fold(self.root, |here, word| self.child(here, word))
+            .try_fold(self.root, |current, word| self.child(current, word))
     }
 
     fn child(&self, node: usize, word: &[u8]) -> Option<usize> {
@@ -159,13 +167,13 @@ impl<V: Default> Trie<V> {
     }
 
     fn add_child(&mut self, node: usize, word: &[u8]) -> Option<usize> {
-        let one = word == self.syntax.one;
-        let many = word == self.syntax.many;
-        let child = self.nodes.insert(Node::new(many));
+        let is_single_wildcard = word == self.syntax.one;
+        let is_multi_wildcard = word == self.syntax.many;
+        let child = self.nodes.insert(Node::new(is_multi_wildcard));
         let node = self.nodes.get_mut(node)?;
-        if many {
+        if is_multi_wildcard {
             node.many = Some(child);
-        } else if one {
+        } else if is_single_wildcard {
             node.one = Some(child);
         } else {
             node.words.insert(Box::from(word), child);
@@ -194,7 +202,7 @@ impl<V: Default> Trie<V> {
         found: impl FnMut(&'a V),
     ) {
         scratch.next.clear();
-        scratch.marks.clear();
+        scratch.added_wildcards.clear();
         self.add_reachable_node(self.root, scratch);
         for word in self.syntax.split_words(key) {
             if scratch.next.is_empty() {
@@ -213,11 +221,12 @@ impl<V: Default> Trie<V> {
         found: impl FnMut(&'a V),
     ) {
         scratch.next.clear();
-        scratch.marks.clear();
+        scratch.added_wildcards.clear();
         let mut words = self.syntax.split_words(key);
-        let root = self.nodes.get(self.root);
-        let first = words.next().zip(root);
-        if let Some(child) = first.and_then(|(word, root)| root.words.get(word)) {
+        if let Some(word) = words.next()
+            && let Some(root) = self.nodes.get(self.root)
+            && let Some(child) = root.words.get(word)
+        {
             scratch.visits += 1;
             self.add_reachable_node(*child, scratch);
         }
@@ -240,18 +249,18 @@ impl<V: Default> Trie<V> {
 
     /// Advances the set of reachable nodes by one word.
     fn advance_match_by_word(&self, word: &[u8], scratch: &mut TrieMatchBuffers) {
-        std::mem::swap(&mut scratch.here, &mut scratch.next);
+        std::mem::swap(&mut scratch.current, &mut scratch.next);
         scratch.next.clear();
-        scratch.marks.clear();
+        scratch.added_wildcards.clear();
         let mut position = 0;
-        while let Some(here) = scratch.here.get(position).copied() {
+        while let Some(current) = scratch.current.get(position).copied() {
             position += 1;
             scratch.visits += 1;
-            let Some(node) = self.nodes.get(here) else {
+            let Some(node) = self.nodes.get(current) else {
                 continue;
             };
             if node.repeats {
-                self.add_reachable_node(here, scratch);
+                self.add_reachable_node(current, scratch);
             }
             if let Some(child) = node.one {
                 self.add_reachable_node(child, scratch);
@@ -266,11 +275,13 @@ impl<V: Default> Trie<V> {
     /// follow it, which can match zero words.
     fn add_reachable_node(&self, node: usize, scratch: &mut TrieMatchBuffers) {
         let mut next = Some(node);
-        while let Some(here) = next
-            && let Some(node) = self.nodes.get(here)
-            && (!node.repeats || scratch.marks.insert(here))
+        while let Some(current) = next
+            && let Some(node) = self.nodes.get(current)
         {
-            scratch.next.push(here);
+            if node.repeats && !scratch.added_wildcards.insert(current) {
+                break;
+            }
+            scratch.next.push(current);
             next = node.many;
         }
     }
@@ -354,18 +365,18 @@ mod tests {
 
     /// Returns every key of at most `count` words from `alphabet`.
     fn all_keys_up_to(alphabet: &[&str], count: usize) -> Vec<Vec<u8>> {
-        let mut all = vec![Vec::new()];
+        let mut keys = vec![Vec::new()];
         let mut last: Vec<String> = alphabet.iter().map(|&word| word.to_owned()).collect();
         for _ in 0..count {
-            all.extend(last.iter().map(|text| text.clone().into_bytes()));
+            keys.extend(last.iter().map(|text| text.clone().into_bytes()));
             last = last
                 .iter()
                 .flat_map(|text| alphabet.iter().map(move |word| format!("{text}.{word}")))
                 .collect();
         }
-        all.sort();
-        all.dedup();
-        all
+        keys.sort();
+        keys.dedup();
+        keys
     }
 
     #[test]
@@ -484,8 +495,8 @@ mod tests {
                 trie.remove(pattern);
                 trie.check_invariants();
                 // Overwrite removed patterns so that the others keep their indexes.
-                for gone in left.iter_mut().filter(|left| *left == pattern) {
-                    *gone = b"never.".repeat(40);
+                for slot in left.iter_mut().filter(|left| *left == pattern) {
+                    *slot = b"never.".repeat(40);
                 }
             }
             let mut scratch = TrieMatchBuffers::default();

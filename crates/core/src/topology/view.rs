@@ -58,15 +58,15 @@ impl Topology {
         &self,
         name: &[u8],
     ) -> Option<(&ExchangeDefinition, ExchangeSlot)> {
-        let number = *self.exchange_names.get(name)?;
-        let exchange = self.nodes.get(number)?.exchange()?;
+        let slot = *self.exchange_names.get(name)?;
+        let exchange = self.nodes.get(slot)?.exchange()?;
         Some((
             &exchange.definition,
-            ExchangeSlot(u32::try_from(number).ok()?),
+            ExchangeSlot(u32::try_from(slot).ok()?),
         ))
     }
 
-    /// Counts a client publish in the exchange's statistics. See [`Publishes::count`].
+    /// Counts a client publish in the exchange's statistics. See [`Publishes::count_publish`].
     #[inline]
     pub(crate) fn count_publish(&mut self, slot: ExchangeSlot, copies: usize, mandatory: bool) {
         if let Some(exchange) = self
@@ -84,14 +84,18 @@ impl Topology {
         &self,
         from: usize,
     ) -> Option<impl Iterator<Item = Publishes>> {
-        let some = (from..from + VIEW_PAGE_SLOTS).filter_map(|at| self.nodes.get(at)?.exchange());
-        (from < self.nodes.slot_upper_bound()).then(|| some.map(|exchange| exchange.publishes))
+        if from >= self.nodes.slot_upper_bound() {
+            return None;
+        }
+        let exchanges =
+            (from..from + VIEW_PAGE_SLOTS).filter_map(|slot| self.nodes.get(slot)?.exchange());
+        Some(exchanges.map(|exchange| exchange.publishes))
     }
 
     /// Returns an exchange's slot and its publish counters.
     pub(crate) fn publish_counters_of(&self, id: ExchangeId) -> Option<(usize, Publishes)> {
-        let number = *self.node_slots.get(&Destination::Exchange(id))?;
-        Some((number, self.nodes.get(number)?.exchange()?.publishes))
+        let slot = *self.node_slots.get(&Destination::Exchange(id))?;
+        Some((slot, self.nodes.get(slot)?.exchange()?.publishes))
     }
 
     /// Returns a view of the named exchange.
@@ -101,57 +105,63 @@ impl Topology {
 
     /// Returns a page of exchanges. Paging works as in [`crate::Shard::view_queues`].
     pub fn view_exchanges(&self, from: usize) -> Option<Vec<ExchangeView>> {
-        let some = (from..from + VIEW_PAGE_SLOTS).filter_map(|number| self.exchange_view(number));
-        (from < self.nodes.slot_upper_bound()).then(|| some.collect())
+        let views = (from..from + VIEW_PAGE_SLOTS).filter_map(|slot| self.exchange_view(slot));
+        (from < self.nodes.slot_upper_bound()).then(|| views.collect())
     }
 
     /// Returns a page of bindings. Paging works as in [`crate::Shard::view_queues`].
-    pub fn view_bindings(&self, which: &Bindings, from: usize) -> Option<Vec<BindingView>> {
+    pub fn view_bindings(&self, selection: &Bindings, from: usize) -> Option<Vec<BindingView>> {
         let positions = from..from + VIEW_PAGE_SLOTS;
-        if matches!(which, Bindings::All) {
-            let some = positions.filter_map(|number| self.binding_view(number));
-            return (from < self.bindings.slot_upper_bound()).then(|| some.collect());
+        if matches!(selection, Bindings::All) {
+            let views = positions.filter_map(|slot| self.binding_view(slot));
+            return (from < self.bindings.slot_upper_bound()).then(|| views.collect());
         }
-        let list = self.binding_list(which)?;
-        let some = positions.filter_map(|position| self.binding_view(list.get(position)?));
-        (from < list.len()).then(|| some.collect())
+        let list = self.binding_list(selection)?;
+        let views = positions.filter_map(|position| self.binding_view(list.get(position)?));
+        (from < list.len()).then(|| views.collect())
     }
 
     /// Returns the position at which the pages of [`Topology::view_bindings`] end.
     #[doc(hidden)]
-    pub fn binding_positions(&self, which: &Bindings) -> usize {
-        match which {
+    pub fn binding_positions(&self, selection: &Bindings) -> usize {
+        match selection {
             Bindings::All => self.bindings.slot_upper_bound(),
             Bindings::From(_) | Bindings::To(_) => {
-                self.binding_list(which).map_or(0, DenseList::len)
+                self.binding_list(selection).map_or(0, DenseList::len)
             }
         }
     }
 
     /// Returns the slots of the bindings from or to one queue or exchange, if it exists.
-    fn binding_list(&self, which: &Bindings) -> Option<&DenseList<usize>> {
-        let point = |number: Option<&usize>| self.nodes.get(*number?);
-        Some(match which {
+    fn binding_list(&self, selection: &Bindings) -> Option<&DenseList<usize>> {
+        let slot = match selection {
             Bindings::All => return None,
-            Bindings::From(name) => &point(self.exchange_names.get(name))?.outgoing,
-            Bindings::To(Object::Exchange(name)) => &point(self.exchange_names.get(name))?.incoming,
-            Bindings::To(Object::Queue(name)) => &point(self.queue_names.get(name))?.incoming,
-        })
+            Bindings::From(name) | Bindings::To(Object::Exchange(name)) => {
+                self.exchange_names.get(name)?
+            }
+            Bindings::To(Object::Queue(name)) => self.queue_names.get(name)?,
+        };
+        let node = self.nodes.get(*slot)?;
+        if matches!(selection, Bindings::From(_)) {
+            Some(&node.outgoing)
+        } else {
+            Some(&node.incoming)
+        }
     }
 
-    fn exchange_view(&self, number: usize) -> Option<ExchangeView> {
-        let point = self.nodes.get(number)?;
-        let exchange = point.exchange()?;
+    fn exchange_view(&self, slot: usize) -> Option<ExchangeView> {
+        let node = self.nodes.get(slot)?;
+        let exchange = node.exchange()?;
         Some(ExchangeView {
             definition: exchange.definition.clone(),
-            bindings: point.outgoing_binding_count() as u64,
+            bindings: node.outgoing_binding_count() as u64,
             publishes: exchange.publishes,
         })
     }
 
-    pub(super) fn binding_view(&self, number: usize) -> Option<BindingView> {
-        let binding = self.binding_at_slot(number)?;
-        let record = self.bindings.get(number)?;
+    pub(super) fn binding_view(&self, slot: usize) -> Option<BindingView> {
+        let binding = self.binding_at_slot(slot)?;
+        let record = self.bindings.get(slot)?;
         Some(BindingView {
             source: self.nodes.get(record.source)?.name()?.clone(),
             destination: match &self.nodes.get(record.target)?.role {

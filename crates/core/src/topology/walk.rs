@@ -56,7 +56,7 @@ enum RouteMode {
     /// A message with a delay, which stops at a delayed exchange.
     Delayed,
     /// An event or trace that the broker publishes to one of its own exchanges.
-    Notice,
+    BrokerEvent,
 }
 
 /// The queues and exchanges that the message has reached so far.
@@ -108,15 +108,17 @@ impl Targets {
         topology: &Topology,
         exchange: ExchangeId,
     ) -> bool {
-        let point = topology.node_slots.get(&Destination::Exchange(exchange));
-        let routes = |point: usize| {
-            let exchange = topology.nodes.get(point).and_then(TopologyNode::exchange);
-            exchange.is_some_and(|exchange| !exchange.is_broker_only)
+        let Some(&slot) = topology.node_slots.get(&Destination::Exchange(exchange)) else {
+            return false;
         };
-        point.is_some_and(|point| self.reached.visited.contains(*point) && routes(*point))
-            && !self
-                .delays()
-                .contains(&QueueId::store_of(exchange, StorePurpose::Delay))
+        if !self.reached.visited.contains(slot) {
+            return false;
+        }
+        let Some(visited) = topology.nodes.get(slot).and_then(TopologyNode::exchange) else {
+            return false;
+        };
+        let delay_store = QueueId::store_of(exchange, StorePurpose::Delay);
+        !visited.is_broker_only && !self.delays().contains(&delay_store)
     }
 
     /// Seeds the generator that random exchanges use.
@@ -157,11 +159,11 @@ impl ReachedDestinations {
         self.used_headers = false;
     }
 
-    fn add(&mut self, point: usize, destination: Destination) {
-        if self.visited.insert(point) {
+    fn add(&mut self, slot: usize, destination: Destination) {
+        if self.visited.insert(slot) {
             match destination {
                 Destination::Queue(queue) => self.queues.push(queue),
-                Destination::Exchange(_) => self.exchanges.push(point),
+                Destination::Exchange(_) => self.exchanges.push(slot),
             }
         }
     }
@@ -176,7 +178,7 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.route_with_mode((from, keys, properties), targets, RouteMode::Plain, None)
+        self.route_with_mode(from, keys, properties, targets, RouteMode::Plain, None)
     }
 
     /// As [`Topology::route`], for a message with a delay. Routing stops at delayed exchanges.
@@ -187,7 +189,7 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.route_with_mode((from, keys, properties), targets, RouteMode::Delayed, None)
+        self.route_with_mode(from, keys, properties, targets, RouteMode::Delayed, None)
     }
 
     /// As [`Topology::route`], for an event or a trace that the broker publishes.
@@ -198,31 +200,42 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.route_with_mode((from, keys, properties), targets, RouteMode::Notice, None)
+        self.route_with_mode(
+            from,
+            keys,
+            properties,
+            targets,
+            RouteMode::BrokerEvent,
+            None,
+        )
     }
 
     /// As [`Topology::route`] or [`Topology::route_delayed`]. With `is_local`, `x-local-random`
     /// exchanges prefer the queues that it accepts.
     pub(crate) fn route_client_publish(
         &self,
-        message: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
+        from: ExchangeId,
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
         is_delayed: bool,
         is_local: Option<HasLocalConsumer<'_>>,
         targets: &mut Targets,
     ) -> Routed {
-        let walk = if is_delayed {
+        let mode = if is_delayed {
             RouteMode::Delayed
         } else {
             RouteMode::Plain
         };
-        self.route_with_mode(message, targets, walk, is_local)
+        self.route_with_mode(from, keys, properties, targets, mode, is_local)
     }
 
     fn route_with_mode(
         &self,
-        (from, keys, properties): (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
+        from: ExchangeId,
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
         targets: &mut Targets,
-        walk: RouteMode,
+        mode: RouteMode,
         is_local: Option<HasLocalConsumer<'_>>,
     ) -> Routed {
         let Targets { reached, scratch } = targets;
@@ -230,27 +243,30 @@ impl Topology {
         scratch.single.used_random = false;
         scratch.single.used_properties = false;
         let start = Destination::Exchange(from);
-        if let Some(point) = self.node_slots.get(&start) {
-            reached.add(*point, start);
+        if let Some(slot) = self.node_slots.get(&start) {
+            reached.add(*slot, start);
         }
+
         let mut next = 0;
-        while let Some(point) = reached.exchanges.get(next).copied() {
+        while let Some(slot) = reached.exchanges.get(next).copied() {
             next += 1;
-            let Some(exchange) = self.nodes.get(point).and_then(|point| point.exchange()) else {
+            let Some(exchange) = self.nodes.get(slot).and_then(TopologyNode::exchange) else {
                 continue;
             };
-            if exchange.is_broker_only && (walk != RouteMode::Notice || next > 1) {
+            // An event or trace exchange routes only what the broker publishes directly to it.
+            if exchange.is_broker_only && (mode != RouteMode::BrokerEvent || next > 1) {
                 continue;
             }
-            match exchange.delays.filter(|_| walk == RouteMode::Delayed) {
-                Some(store) => reached.delays.push(store),
-                None => {
+            match exchange.delays {
+                Some(store) if mode == RouteMode::Delayed => reached.delays.push(store),
+                _ => {
                     self.route_through_exchange(
                         exchange, keys, properties, is_local, reached, scratch,
                     );
                 }
             }
         }
+
         if reached.queues.is_empty() {
             Routed::Nowhere
         } else {
@@ -272,60 +288,69 @@ impl Topology {
         let definition = &exchange.definition;
         reached.used_headers |= matches!(exchange.index, BindingIndex::Headers(_))
             || definition.kind == ExchangeKind::FederationUpstream
-            || exchange.store.is_some() && exchange.is_recent_history_exchange();
+            || (exchange.store.is_some() && exchange.is_recent_history_exchange());
         if definition.kind == ExchangeKind::FederationUpstream
             && !federation::may_forward_message(&definition.arguments, properties)
         {
             return;
         }
+
         if let Some(store) = exchange.store
             && !(exchange.is_recent_history_exchange() && has_no_store_header(properties))
         {
             reached.stores.push(store);
         }
-        if !self.taps.is_empty() {
-            self.taps.collect_matching_ingest_queues(
+        if !self.ingest_rules.is_empty() {
+            self.ingest_rules.collect_matching_ingest_queues(
                 exchange,
                 keys,
                 &mut scratch.trie,
                 &mut reached.queues,
             );
         }
-        let mut any = false;
+
+        let mut has_match = false;
         if matches!(exchange.index, BindingIndex::Default) {
             for key in keys.iter() {
-                if let Some(point) = self.queue_names.get(key) {
-                    any = true;
-                    self.add_reached_node(*point, reached);
+                if let Some(slot) = self.queue_names.get(key) {
+                    has_match = true;
+                    self.add_reached_node(*slot, reached);
                 }
             }
         } else if let Some(is_local) = is_local
             && let BindingIndex::Single(single) = &exchange.index
             && exchange.definition.routes_as() == ExchangeKind::LocalRandom
-            && let Some(end) =
+            && let Some(entry) =
                 single.choose_local_queue(is_local, self.destination_filter(), &mut scratch.single)
         {
-            any = true;
-            reached.add(end.node, end.destination);
+            has_match = true;
+            reached.add(entry.node, entry.destination);
         } else {
-            let living = self.destination_filter();
+            let filter = self.destination_filter();
             let index = &exchange.index;
-            index.for_each_match(keys, properties, living, scratch, |end: IndexedBinding| {
-                any = true;
-                reached.add(end.node, end.destination);
-            });
+            index.for_each_match(
+                keys,
+                properties,
+                filter,
+                scratch,
+                |entry: IndexedBinding| {
+                    has_match = true;
+                    reached.add(entry.node, entry.destination);
+                },
+            );
         }
-        if !any
+
+        if !has_match
             && let Some(name) = &exchange.alternate
-            && let Some(point) = self.exchange_names.get(name)
+            && let Some(slot) = self.exchange_names.get(name)
         {
-            self.add_reached_node(*point, reached);
+            self.add_reached_node(*slot, reached);
         }
     }
 
-    fn add_reached_node(&self, number: usize, reached: &mut ReachedDestinations) {
-        if let Some(point) = self.nodes.get(number) {
-            reached.add(number, point.destination);
+    fn add_reached_node(&self, slot: usize, reached: &mut ReachedDestinations) {
+        if let Some(node) = self.nodes.get(slot) {
+            reached.add(slot, node.destination);
         }
     }
 }

@@ -96,10 +96,10 @@ pub(crate) fn check_hash_arguments(arguments: &Table, object: &Object) -> Result
 
 /// Returns `x-max-weight` or its default. Higher weights are clamped to it.
 pub(crate) fn max_binding_weight(arguments: &Table) -> u16 {
-    let given = arguments
+    arguments
         .find(MAX_WEIGHT_ARGUMENT.as_bytes())
-        .and_then(parse_max_weight);
-    given.unwrap_or(WEIGHT_MAX)
+        .and_then(parse_max_weight)
+        .unwrap_or(WEIGHT_MAX)
 }
 
 fn parse_max_weight(value: Value<'_>) -> Option<u16> {
@@ -134,6 +134,7 @@ pub(crate) fn parse_weight(key: &[u8]) -> Result<u16, Refusal> {
             key: ErlangTerm(Value::LongString(key)).to_string(),
         });
     }
+
     let number = digits.iter().fold(0_u32, |number, digit| {
         number
             .saturating_mul(10)

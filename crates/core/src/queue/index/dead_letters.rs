@@ -80,20 +80,20 @@ impl QueueIndex {
     /// to another queue.
     pub(crate) fn plan_dead_letter_disk_reads(
         &mut self,
-        dying: impl Iterator<Item = Sequence>,
-        max: DiskReadLimits,
+        sequences: impl Iterator<Item = Sequence>,
+        limits: DiskReadLimits,
     ) -> Vec<FetchRequest> {
-        let mut request = DiskReadBatch::with_limits(max);
-        for sequence in dying.take(max.messages) {
+        let mut batch = DiskReadBatch::with_limits(limits);
+        for sequence in sequences.take(limits.messages) {
             let Some(loaded) = self.unsettled.get_mut(sequence) else {
                 continue;
             };
-            if !request.add(loaded) {
+            if !batch.add(loaded) {
                 break;
             }
         }
-        self.record_disk_read_started(&request.wanted);
-        request.wanted
+        self.record_disk_read_started(&batch.requests);
+        batch.requests
     }
 
     /// Attaches a message that was read from disk to its pending dead letter. Returns false if no

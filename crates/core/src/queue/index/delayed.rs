@@ -12,7 +12,9 @@ use crate::queue::item::{LoadedItem, QueueItem};
 /// the same entries.
 #[derive(Debug, Default)]
 pub(super) struct DelayedRetries {
+    /// Each entry, with the time at which its retry delay ends.
     entries: BTreeMap<Sequence, (u64, LoadedItem)>,
+    /// The entries in the order in which their retry delays end.
     times: BTreeSet<(u64, Sequence)>,
     /// The expiry times of the entries that have one.
     expiries: BTreeSet<(u64, Sequence)>,
@@ -23,8 +25,9 @@ impl DelayedRetries {
     fn insert(&mut self, ready_at: u64, loaded: LoadedItem) {
         self.body_bytes += loaded.item.extent.body_bytes;
         self.times.insert((ready_at, loaded.sequence()));
-        let expiry = loaded.item.expires_at.map(|at| (at, loaded.sequence()));
-        self.expiries.extend(expiry);
+        if let Some(at) = loaded.item.expires_at {
+            self.expiries.insert((at, loaded.sequence()));
+        }
         self.entries.insert(loaded.sequence(), (ready_at, loaded));
     }
 
@@ -65,19 +68,7 @@ impl QueueIndex {
     /// Applies a requeue. The entry is usually unacknowledged, but during recovery it may be in any
     /// state. Returns false if it does not exist.
     pub(crate) fn apply_requeue(&mut self, returned: &Returned) -> bool {
-        let sequence = returned.sequence;
-        let waiting = self.delayed.as_deref_mut();
-        let found = self
-            .unsettled
-            .remove(sequence)
-            .or_else(|| waiting?.remove(sequence))
-            .or_else(|| {
-                let loaded = self.take_ready_entry(sequence)?;
-                self.subtract_from_totals(&loaded);
-                self.refill_head_buffer();
-                Some(loaded)
-            });
-        let Some(mut loaded) = found else {
+        let Some(mut loaded) = self.take_entry_in_any_state(returned.sequence) else {
             return false;
         };
         loaded.item.failed = returned.failed;
@@ -91,6 +82,21 @@ impl QueueIndex {
             None => self.make_entry_ready(loaded),
         }
         true
+    }
+
+    fn take_entry_in_any_state(&mut self, sequence: Sequence) -> Option<LoadedItem> {
+        if let Some(loaded) = self.unsettled.remove(sequence) {
+            return Some(loaded);
+        }
+        if let Some(delayed) = &mut self.delayed
+            && let Some(loaded) = delayed.remove(sequence)
+        {
+            return Some(loaded);
+        }
+        let loaded = self.take_ready_entry(sequence)?;
+        self.subtract_from_totals(&loaded);
+        self.refill_head_buffer();
+        Some(loaded)
     }
 
     pub(super) fn make_entry_ready(&mut self, mut loaded: LoadedItem) {
@@ -109,30 +115,27 @@ impl QueueIndex {
         }
     }
 
-    /// Makes up to `most` entries ready whose retry delay has ended.
+    /// Makes up to `count_max` entries ready whose retry delay has ended.
     pub(crate) fn end_due_retry_delays(
         &mut self,
         now: u64,
-        most: usize,
-        mut each: impl FnMut(Sequence),
+        count_max: usize,
+        mut on_ready: impl FnMut(Sequence),
     ) {
-        for _ in 0..most {
+        for _ in 0..count_max {
             let Some(delayed) = self.delayed.as_deref_mut() else {
                 return;
             };
-            match delayed.times.first() {
-                None => {
-                    self.delayed = None;
-                    return;
-                }
-                Some((at, _)) if *at > now => return,
-                Some((_, sequence)) => {
-                    let sequence = *sequence;
-                    if let Some(loaded) = delayed.remove(sequence) {
-                        self.make_entry_ready(loaded);
-                        each(sequence);
-                    }
-                }
+            let Some(&(ready_at, sequence)) = delayed.times.first() else {
+                self.delayed = None;
+                return;
+            };
+            if ready_at > now {
+                return;
+            }
+            if let Some(loaded) = delayed.remove(sequence) {
+                self.make_entry_ready(loaded);
+                on_ready(sequence);
             }
         }
     }
@@ -179,7 +182,7 @@ impl QueueIndex {
     pub(super) fn remove_delayed_entries(
         &mut self,
         ranges: &[Range],
-        mut gone: impl FnMut(&LoadedItem),
+        mut on_removed: impl FnMut(&LoadedItem),
     ) {
         let Some(delayed) = self.delayed.as_deref_mut() else {
             return;
@@ -194,7 +197,7 @@ impl QueueIndex {
                 if let Some(loaded) = delayed.remove(sequence) {
                     self.content_bytes -= loaded.evictable_bytes();
                     self.transient_bytes -= loaded.item.memory_only_bytes();
-                    gone(&loaded);
+                    on_removed(&loaded);
                 }
             }
         }
@@ -202,7 +205,7 @@ impl QueueIndex {
 
     /// The delivery counts of entries that are not in an index page, for a checkpoint.
     pub(crate) fn snapshot_delivery_counts(&self) -> Vec<Returned> {
-        let mut all: Vec<Returned> = self
+        let mut records: Vec<Returned> = self
             .requeued
             .values()
             .chain(&self.head)
@@ -217,8 +220,8 @@ impl QueueIndex {
             .into_iter()
             .flat_map(|delayed| delayed.entries.values())
             .filter(|(_, loaded)| loaded.item.durable);
-        all.extend(durable.map(|(at, loaded)| loaded.item.to_requeue_record(Some(*at))));
-        all.sort_unstable_by_key(|returned| returned.sequence);
-        all
+        records.extend(durable.map(|(at, loaded)| loaded.item.to_requeue_record(Some(*at))));
+        records.sort_unstable_by_key(|returned| returned.sequence);
+        records
     }
 }

@@ -9,6 +9,7 @@ use super::QueueIndex;
 /// A lower bound on when the next ready entry expires. Removing an entry does not update it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EarliestExpiry {
+    /// No ready entry expires before this time.
     first: u64,
     /// The latest expiry time of all inserted entries.
     last: u64,
@@ -54,7 +55,7 @@ impl EarliestExpiry {
 /// The state of a scan for expired entries.
 struct ExpiryScan {
     now: u64,
-    count: usize,
+    count_max: usize,
     due: Vec<Sequence>,
     /// The earliest expiry time among the entries that this scan has not selected for removal.
     next: u64,
@@ -65,7 +66,7 @@ impl ExpiryScan {
     /// order.
     fn visit_entry(&mut self, sequence: Sequence, expires_at: Option<u64>) -> bool {
         match expires_at {
-            Some(at) if at <= self.now && self.due.len() < self.count => {
+            Some(at) if at <= self.now && self.due.len() < self.count_max => {
                 self.due.push(sequence);
                 true
             }
@@ -88,53 +89,55 @@ impl QueueIndex {
             .min()
     }
 
-    /// Returns up to `count` ready or delayed entries that expire at or before `now`, in no
+    /// Returns up to `count_max` ready or delayed entries that expire at or before `now`, in no
     /// particular order. The caller must remove them; [`QueueIndex::next_expiry`] is then exact for
     /// the rest.
-    pub(crate) fn expired_entries(&mut self, now: u64, count: usize) -> Vec<Sequence> {
-        let due = self.expired_delayed_entries(now, count);
+    pub(crate) fn expired_entries(&mut self, now: u64, count_max: usize) -> Vec<Sequence> {
+        let due = self.expired_delayed_entries(now, count_max);
         if self.expiry.first > now {
             return due;
         }
-        let mut walk = ExpiryScan {
+        let mut scan = ExpiryScan {
             now,
-            count,
+            count_max,
             due,
             next: NEVER,
         };
         for loaded in self.requeued.values() {
-            walk.visit_entry(loaded.sequence(), self.expiry_of(&loaded.item));
+            scan.visit_entry(loaded.sequence(), self.expiry_of(&loaded.item));
         }
-        self.scan_for_expired(&mut walk);
-        self.expiry.first = walk.next;
-        walk.due
+        self.scan_for_expired(&mut scan);
+        self.expiry.first = scan.next;
+        scan.due
     }
 
-    fn scan_for_expired(&self, walk: &mut ExpiryScan) {
+    fn scan_for_expired(&self, scan: &mut ExpiryScan) {
         let in_order = self.expiry.in_order;
         for loaded in &self.head {
-            if !walk.visit_entry(loaded.sequence(), self.expiry_of(&loaded.item)) && in_order {
+            if !scan.visit_entry(loaded.sequence(), self.expiry_of(&loaded.item)) && in_order {
                 return;
             }
         }
+
         for page in &self.pages {
             let Some(first) = page.expires_first else {
                 continue;
             };
-            if first > walk.now || walk.due.len() >= walk.count {
-                walk.next = walk.next.min(first);
+            if first > scan.now || scan.due.len() >= scan.count_max {
+                scan.next = scan.next.min(first);
                 if in_order {
                     return;
                 }
                 continue;
             }
             for item in page.items(self.durable) {
-                walk.visit_entry(item.sequence, self.expiry_of(&item));
+                scan.visit_entry(item.sequence, self.expiry_of(&item));
             }
         }
+
         let packed = self.decoded_tail_items();
         for item in packed.chain(self.tail.iter().map(|loaded| loaded.item)) {
-            if !walk.visit_entry(item.sequence, self.expiry_of(&item)) && in_order {
+            if !scan.visit_entry(item.sequence, self.expiry_of(&item)) && in_order {
                 return;
             }
         }

@@ -58,15 +58,15 @@ pub(crate) struct DiskReadLimits {
 
 /// A read request under construction.
 pub(super) struct DiskReadBatch {
-    pub(super) wanted: Vec<FetchRequest>,
-    room: u64,
+    pub(super) requests: Vec<FetchRequest>,
+    bytes_left: u64,
 }
 
 impl DiskReadBatch {
-    pub(super) fn with_limits(max: DiskReadLimits) -> Self {
+    pub(super) fn with_limits(limits: DiskReadLimits) -> Self {
         Self {
-            wanted: Vec::new(),
-            room: max.bytes,
+            requests: Vec::new(),
+            bytes_left: limits.bytes,
         }
     }
 
@@ -78,12 +78,12 @@ impl DiskReadBatch {
             return true;
         }
         let bytes = loaded.item.extent.total_bytes;
-        if bytes > self.room && !self.wanted.is_empty() {
+        if bytes > self.bytes_left && !self.requests.is_empty() {
             return false;
         }
-        self.room = self.room.saturating_sub(bytes);
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
         loaded.is_loading = true;
-        self.wanted.push(loaded.item.disk_read_request());
+        self.requests.push(loaded.item.disk_read_request());
         true
     }
 }
@@ -93,22 +93,24 @@ impl QueueIndex {
     #[inline]
     pub(crate) fn head_with_load_state(&self) -> Option<(&QueueItem, MessageLoadState)> {
         let loaded = self.next_entry()?;
-        let body = match &loaded.content {
+        let state = match &loaded.content {
             Some(_) => MessageLoadState::InMemory,
             None if loaded.is_loading => MessageLoadState::Loading,
             None => MessageLoadState::OnDisk,
         };
-        Some((&loaded.item, body))
+        Some((&loaded.item, state))
     }
 
     /// Iterates over the next entries to deliver, as long as their messages are in memory.
     pub(crate) fn next_items_in_memory(&self) -> impl Iterator<Item = &QueueItem> {
         let mut front = self.head.iter().peekable();
-        let mut returned = self.requeued.values().peekable();
-        let next = std::iter::from_fn(move || match (front.peek(), returned.peek()) {
-            (Some(f), Some(r)) if r.sequence() < f.sequence() => returned.next(),
+        let mut requeued = self.requeued.values().peekable();
+        let next = std::iter::from_fn(move || match (front.peek(), requeued.peek()) {
+            (Some(listed), Some(returned)) if returned.sequence() < listed.sequence() => {
+                requeued.next()
+            }
             (Some(_), _) => front.next(),
-            (None, _) => returned.next(),
+            (None, _) => requeued.next(),
         });
         next.take_while(|loaded| loaded.content.is_some())
             .map(|loaded| &loaded.item)
@@ -116,20 +118,20 @@ impl QueueIndex {
 
     /// Whether a read is in progress.
     pub(crate) fn is_reading_from_disk(&self) -> bool {
-        self.fetching.in_progress > 0
+        self.read_ahead.in_progress > 0
     }
 
     /// Whether the next read batch should be requested.
     pub(crate) fn needs_read_ahead(&self) -> bool {
-        self.fetching.batch_size > 0
-            && self.fetching.in_progress == 0
+        self.read_ahead.batch_size > 0
+            && self.read_ahead.in_progress == 0
             && self.is_read_batch_half_delivered()
     }
 
     /// Returns the number of deliveries after which [`QueueIndex::needs_read_ahead`] is true.
     #[inline]
     pub(super) fn deliveries_until_read_ahead(&self) -> usize {
-        let reads = self.fetching;
+        let reads = self.read_ahead;
         if reads.batch_size == 0 || reads.in_progress > 0 {
             return usize::MAX;
         }
@@ -137,51 +139,66 @@ impl QueueIndex {
         usize::try_from(count).unwrap_or(usize::MAX)
     }
 
-    /// Counts a disk read as in progress, for messages that are requested outside the normal
-    /// read-ahead.
-    pub(super) fn record_disk_read_started(&mut self, wanted: &[FetchRequest]) {
-        self.fetching.in_progress += u32::from(!wanted.is_empty());
+    /// Counts a disk read as in progress, unless it requests no message.
+    pub(super) fn record_disk_read_started(&mut self, requests: &[FetchRequest]) {
+        if !requests.is_empty() {
+            self.read_ahead.in_progress += 1;
+        }
     }
 
     fn is_read_batch_half_delivered(&self) -> bool {
-        self.fetching.undelivered <= self.fetching.batch_size / 2
+        self.read_ahead.undelivered <= self.read_ahead.batch_size / 2
     }
 
     /// Returns the next messages that are not in memory, in order, and marks them as requested.
-    pub(crate) fn plan_disk_reads(&mut self, max: DiskReadLimits) -> Vec<FetchRequest> {
-        let ahead = usize::try_from(self.fetching.undelivered).unwrap_or(usize::MAX);
-        self.decode_upcoming_entries(ahead.saturating_add(max.messages));
-        let mut request = DiskReadBatch::with_limits(max);
-        request.wanted.reserve(self.head.len().min(max.messages));
-        let mut add = |loaded: &mut LoadedItem| {
-            request.wanted.len() < max.messages
-                && loaded.sequence() < max.below
-                && request.add(loaded)
+    pub(crate) fn plan_disk_reads(&mut self, limits: DiskReadLimits) -> Vec<FetchRequest> {
+        let ahead = usize::try_from(self.read_ahead.undelivered).unwrap_or(usize::MAX);
+        self.decode_upcoming_entries(ahead.saturating_add(limits.messages));
+        let mut batch = DiskReadBatch::with_limits(limits);
+        batch.requests.reserve(self.head.len().min(limits.messages));
+        self.fill_read_batch(&mut batch, limits);
+
+        let requests = batch.requests;
+        self.record_disk_read_started(&requests);
+        self.read_ahead.batch_size = requests.len() as u64;
+        requests
+    }
+
+    /// Adds the entries of the head and the requeued entries to the batch, in order of sequence,
+    /// until a limit is reached.
+    fn fill_read_batch(&mut self, batch: &mut DiskReadBatch, limits: DiskReadLimits) {
+        let mut try_add = |loaded: &mut LoadedItem| {
+            batch.requests.len() < limits.messages
+                && loaded.sequence() < limits.below
+                && batch.add(loaded)
         };
-        let mut front = self.head.iter_mut().peekable();
-        let has_room = self.requeued.values_mut().all(|returned| {
-            let sequence = returned.sequence();
-            std::iter::from_fn(|| front.next_if(|loaded| loaded.sequence() < sequence))
-                .all(&mut add)
-                && add(returned)
-        });
-        if has_room {
-            front.all(add);
+        let mut head = self.head.iter_mut().peekable();
+        for requeued in self.requeued.values_mut() {
+            while let Some(earlier) = head.next_if(|loaded| loaded.sequence() < requeued.sequence())
+            {
+                if !try_add(earlier) {
+                    return;
+                }
+            }
+            if !try_add(requeued) {
+                return;
+            }
         }
-        let wanted = request.wanted;
-        self.fetching.in_progress += u32::from(!wanted.is_empty());
-        self.fetching.batch_size = wanted.len() as u64;
-        wanted
+        for loaded in head {
+            if !try_add(loaded) {
+                return;
+            }
+        }
     }
 
     /// Decodes index pages and the newest entries until `count` entries are in the list of next
     /// entries (the head). That list stays within one and a half of the largest read batches, plus
     /// one page.
     fn decode_upcoming_entries(&mut self, count: usize) {
-        let most = 3 * self
+        let head_entries_max = 3 * self
             .entries_per_index_page()
             .max(super::insertion::HEAD_ENTRIES);
-        while self.head.len() < count.min(most) {
+        while self.head.len() < count.min(head_entries_max) {
             let Some(page) = self.pages.pop_front() else {
                 self.decode_tail_into_head();
                 return;
@@ -195,7 +212,7 @@ impl QueueIndex {
 
     /// Records that a read completed.
     pub(crate) fn record_disk_read_completed(&mut self) {
-        self.fetching.in_progress = self.fetching.in_progress.saturating_sub(1);
+        self.read_ahead.in_progress = self.read_ahead.in_progress.saturating_sub(1);
     }
 
     /// Attaches a fetched message to its entry. Returns false if no entry waits for it any more.
@@ -215,12 +232,13 @@ impl QueueIndex {
         if content.is_some() && loaded.content.is_none() {
             loaded.content = content;
             self.content_bytes += loaded.evictable_bytes();
-            self.fetching.undelivered += 1;
+            self.read_ahead.undelivered += 1;
         }
         true
     }
 }
 
+/// Finds an entry in a list that is sorted by sequence.
 pub(super) fn find_entry_mut(
     list: &mut std::collections::VecDeque<LoadedItem>,
     sequence: Sequence,

@@ -8,7 +8,7 @@ use menzil_model::{Message, QueueId, Sequence};
 
 use super::QueueIndex;
 use crate::queue::item::{LoadedItem, QueueItem};
-use crate::queue::page::{IndexPage, IndexPageContent};
+use crate::queue::page::IndexPageContent;
 use crate::queue::settle_batch::sequences_to_ranges;
 
 /// The state of an entry on the previous leader.
@@ -45,41 +45,55 @@ pub(crate) struct RecoveredMarks {
 }
 
 impl QueueIndex {
-    /// Iterates over the entries to transfer, in no particular order. Encoded pages are decoded
-    /// only if they may have such an entry.
+    /// Iterates over the entries to transfer, in no particular order.
     pub(crate) fn entries_to_move(&self) -> impl Iterator<Item = (LoadedItem, Placement)> {
-        let may_be_transient = !self.durable || self.page_budget.has_paged_out_messages();
-        let may_have_any = move |page: &&IndexPage| match &page.form {
-            IndexPageContent::Packed(page) => may_be_transient || page.has_delivery_history(),
-            IndexPageContent::Plain(_) => true,
-        };
-        let is_moved = |loaded: &LoadedItem| !loaded.item.durable || loaded.item.redelivered;
-        let paged = self
-            .pages
+        let ready = self
+            .ready_entries_to_move()
+            .map(|loaded| (loaded, Placement::Ready));
+        let unacked = self
+            .unsettled
             .iter()
-            .filter(may_have_any)
-            .flat_map(|page| page.clone().into_entries(self.durable));
-        let tail = self
-            .decoded_tail_items()
-            .take_while(move |_| may_be_transient);
-        let encoded = paged.chain(tail.map(|item| LoadedItem::new(item, None)));
+            .map(|loaded| (loaded.clone(), Placement::Unacked));
+        let delayed = self
+            .delayed
+            .iter()
+            .flat_map(|delayed| delayed.iter_from(Sequence(0)))
+            .map(|(at, loaded)| (loaded.clone(), Placement::Delayed(*at)));
+        ready.chain(unacked).chain(delayed)
+    }
+
+    /// Iterates over the ready entries to transfer. Encoded entries are decoded only if they may
+    /// include such an entry.
+    fn ready_entries_to_move(&self) -> impl Iterator<Item = LoadedItem> {
         let listed = self
             .head
             .iter()
             .chain(&self.tail)
             .chain(self.requeued.values())
-            .filter(move |loaded| is_moved(loaded))
+            .filter(|loaded| must_be_moved(loaded))
             .cloned();
-        let ready = listed.chain(encoded.filter(is_moved));
-        let unacked = self.unsettled.iter().cloned();
-        let delayed = self
-            .delayed
+
+        let may_be_transient = !self.durable || self.page_budget.has_paged_out_messages();
+        let in_pages = self
+            .pages
             .iter()
-            .flat_map(|all| all.iter_from(Sequence(0)));
-        ready
-            .map(|loaded| (loaded, Placement::Ready))
-            .chain(unacked.map(|loaded| (loaded, Placement::Unacked)))
-            .chain(delayed.map(|(at, loaded)| (loaded.clone(), Placement::Delayed(*at))))
+            .filter(move |page| match &page.form {
+                IndexPageContent::Packed(page) => may_be_transient || page.has_delivery_history(),
+                IndexPageContent::Plain(_) => true,
+            })
+            .flat_map(|page| page.clone().into_entries(self.durable));
+
+        let tail_count = if may_be_transient {
+            self.packed_tail.len()
+        } else {
+            0
+        };
+        let in_tail = self
+            .decoded_tail_items()
+            .take(tail_count)
+            .map(|item| LoadedItem::new(item, None));
+
+        listed.chain(in_pages.chain(in_tail).filter(must_be_moved))
     }
 
     /// Returns which entries may have been delivered before the last crash.
@@ -108,10 +122,13 @@ impl QueueIndex {
             if is_requeued || self.is_unacked(sequence) || self.is_delayed(sequence) {
                 return true;
             }
+
             let items = ready.get_or_insert_with(|| seek(sequence));
-            let mut steps = 0..self.page_entries;
+            // Step to a nearby entry. Seek to a distant one, which skips whole pages.
+            let mut steps = 0;
             while items.next_if(|item| item.sequence < sequence).is_some() {
-                if steps.next().is_none() {
+                steps += 1;
+                if steps > self.page_entries {
                     *items = seek(sequence);
                 }
             }
@@ -120,18 +137,20 @@ impl QueueIndex {
     }
 
     /// Adds the transient ones of these ascending entries, and gives the durable ones their state.
-    /// Afterwards no other entry is unacknowledged. `reach` is as in [`QueueIndex::insert`].
+    /// Afterwards no other entry is unacknowledged. `memory_limit` is as in [`QueueIndex::insert`].
     pub(crate) fn restore_entries(
         &mut self,
         entries: &[MovedEntry],
         messages: &[Arc<Message>],
-        reach: u64,
+        memory_limit: u64,
     ) {
         let durable = entries.iter().filter(|entry| entry.message.is_none());
-        let durable = sequences_to_ranges(durable.map(|entry| entry.sequence).collect());
-        if !durable.is_empty() {
-            self.take_for_dead_letter(&durable);
+        let ranges = sequences_to_ranges(durable.map(|entry| entry.sequence).collect());
+        if !ranges.is_empty() {
+            // This only moves the entries to `unsettled`; nothing is dead-lettered.
+            self.take_for_dead_letter(&ranges);
         }
+
         let mut taken = std::mem::take(&mut self.unsettled);
         for entry in entries {
             let loaded = match entry.message {
@@ -139,7 +158,7 @@ impl QueueIndex {
                 Some(number) => messages.get(number).map(|message| entry.load(message)),
             };
             if let Some(loaded) = loaded {
-                self.restore_entry(entry, loaded, reach);
+                self.restore_entry(entry, loaded, memory_limit);
             }
         }
         for loaded in taken.iter() {
@@ -147,14 +166,14 @@ impl QueueIndex {
         }
     }
 
-    fn restore_entry(&mut self, entry: &MovedEntry, mut loaded: LoadedItem, reach: u64) {
-        let item = &mut loaded.item;
-        item.failed = entry.failed;
-        item.acquired = entry.acquired;
-        item.redelivered = entry.redelivered;
-        let item = *item;
+    fn restore_entry(&mut self, entry: &MovedEntry, mut loaded: LoadedItem, memory_limit: u64) {
+        loaded.item.failed = entry.failed;
+        loaded.item.acquired = entry.acquired;
+        loaded.item.redelivered = entry.redelivered;
+
+        let item = loaded.item;
         if entry.placement == Placement::Ready && !item.redelivered && !item.durable {
-            return self.insert(item, loaded.content, reach);
+            return self.insert(item, loaded.content, memory_limit);
         }
         self.transient_bytes += item.memory_only_bytes();
         match entry.placement {
@@ -166,6 +185,11 @@ impl QueueIndex {
             }
         }
     }
+}
+
+/// Whether a ready entry has state that the journal lacks.
+fn must_be_moved(loaded: &LoadedItem) -> bool {
+    !loaded.item.durable || loaded.item.redelivered
 }
 
 impl MovedEntry {

@@ -46,12 +46,17 @@ struct DecodedIndexPage {
 
 /// The index pages that stay decoded for insertions, least recently used first.
 #[derive(Debug, Default)]
-pub(super) struct DecodedIndexPages(Vec<DecodedIndexPage>);
+pub(super) struct DecodedIndexPages {
+    pages: Vec<DecodedIndexPage>,
+}
 
 impl DecodedIndexPages {
     fn take_page_ending_at(&mut self, last: Sequence) -> Option<DecodedIndexPage> {
-        let at = self.0.iter().rposition(|spot| spot.last == last)?;
-        Some(self.0.remove(at))
+        let at = self
+            .pages
+            .iter()
+            .rposition(|decoded| decoded.last == last)?;
+        Some(self.pages.remove(at))
     }
 }
 
@@ -65,11 +70,13 @@ impl QueueIndex {
             self.split_oversized_head_buffer();
             return;
         }
+
         let at = self.pages.partition_point(|page| page.last < sequence);
         if at < self.pages.len() {
-            self.insert_into_index_page(at, loaded);
+            self.insert_into_index_page(self.page_for_insertion(at, sequence), loaded);
             return;
         }
+
         self.decode_tail_entries();
         insert_sorted(&mut self.tail, loaded);
         if self.tail.len() >= self.entries_per_index_page() {
@@ -97,61 +104,81 @@ impl QueueIndex {
         self.head.shrink_to(2 * keep);
     }
 
-    /// Inserts a queue entry into index page `at`. If the entry precedes that page, and the
-    /// previous page is decoded and has room, appends it to the previous page instead.
+    /// Returns the number of entries above which a page is split.
+    fn page_entries_max(&self) -> u64 {
+        2 * u64::from(self.page_entries)
+    }
+
+    fn buffered_insertions_max(&self) -> usize {
+        (self.entries_per_index_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN)
+    }
+
+    /// Chooses the page for a new entry, given the first page `at` that does not end before it. An
+    /// entry between two pages goes to the earlier one if that is decoded and has room.
+    fn page_for_insertion(&self, at: usize, sequence: Sequence) -> usize {
+        if at > 0
+            && self.pages.get(at).is_some_and(|page| page.first > sequence)
+            && let Some(previous) = self.pages.get(at - 1)
+            && previous.is_decoded()
+            && previous.count < self.page_entries_max()
+        {
+            return at - 1;
+        }
+        at
+    }
+
+    /// Inserts a queue entry into index page `at`, and splits the page if it becomes too large.
     fn insert_into_index_page(&mut self, at: usize, loaded: LoadedItem) {
-        let entries_max = 2 * self.entries_per_index_page();
+        let entries_max = self.page_entries_max();
         let sequence = loaded.sequence();
-        let beside_max = (self.entries_per_index_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
-        let is_behind = self.pages.get(at).is_some_and(|page| page.first > sequence);
-        let before = at.checked_sub(1).filter(|_| is_behind);
-        let has_room = |at: &usize| {
-            let page = self.pages.get(*at);
-            page.is_some_and(|page| page.is_decoded() && page.count < entries_max as u64)
-        };
-        let at = before.filter(has_room).unwrap_or(at);
-        let mut opened = self.opened.take().unwrap_or_default();
+        let buffered_max = self.buffered_insertions_max();
+        let mut decoded_pages = self.decoded_pages.take().unwrap_or_default();
         let Some(page) = self.pages.get_mut(at) else {
             return;
         };
-        let known = opened.take_page_ending_at(page.last);
-        if known.is_none() {
-            if page.count < entries_max as u64 && page.can_buffer_insertion(&loaded, beside_max) {
+
+        let tracked = decoded_pages.take_page_ending_at(page.last);
+        if tracked.is_none() {
+            if page.count < entries_max && page.can_buffer_insertion(&loaded, buffered_max) {
                 page.buffer_insertion(&loaded);
-                self.opened = Some(opened);
+                self.decoded_pages = Some(decoded_pages);
                 return;
             }
-            self.reencode_least_recent_pages(&mut opened.0);
+            self.reencode_least_recent_pages(&mut decoded_pages.pages);
         }
         let Some(page) = self.pages.get_mut(at) else {
             return;
         };
+
         let position = page.insert(loaded, self.durable);
         let mut last = page.last;
-        if page.count > entries_max as u64 {
+        if page.count > entries_max {
             let grows_here =
-                known.is_some_and(|spot| page.count_entries_up_to(spot.newest) == position);
-            let (cut, closes_front) = if grows_here {
+                tracked.is_some_and(|decoded| page.count_entries_up_to(decoded.newest) == position);
+            let (cut, encodes_front) = if grows_here {
                 (position + 1, position + 1 >= self.entries_per_index_page())
             } else {
                 (self.entries_per_index_page(), true)
             };
-            last = self.split_index_page(at, cut, closes_front).unwrap_or(last);
+            last = self
+                .split_index_page(at, cut, encodes_front)
+                .unwrap_or(last);
         }
-        opened.0.push(DecodedIndexPage {
+
+        decoded_pages.pages.push(DecodedIndexPage {
             last,
             newest: sequence,
         });
-        self.opened = Some(opened);
+        self.decoded_pages = Some(decoded_pages);
     }
 
     /// Splits an index page after `cut` entries, encodes one part and leaves the other decoded.
     /// Returns the last sequence of the decoded part.
-    fn split_index_page(&mut self, at: usize, cut: usize, closes_front: bool) -> Option<Sequence> {
+    fn split_index_page(&mut self, at: usize, cut: usize, encodes_front: bool) -> Option<Sequence> {
         let page = self.pages.get_mut(at)?;
         let mut front = page.take_entries(self.durable);
         let back = front.split_off(cut);
-        let (front, back) = if closes_front {
+        let (front, back) = if encodes_front {
             (
                 IndexPage::from_entries(front, &self.page_budget)?,
                 IndexPage::new_decoded(back)?,
@@ -162,7 +189,7 @@ impl QueueIndex {
                 IndexPage::from_entries(back, &self.page_budget)?,
             )
         };
-        let open = if closes_front { back.last } else { front.last };
+        let open = if encodes_front { back.last } else { front.last };
         *page = back;
         self.pages.insert(at, front);
         Some(open)
@@ -170,24 +197,25 @@ impl QueueIndex {
 
     /// Re-encodes the least recently used decoded index pages, until the limits allow decoding
     /// another. Page positions do not change.
-    fn reencode_least_recent_pages(&mut self, opened: &mut Vec<DecodedIndexPage>) {
-        let count_of = |spot: &DecodedIndexPage| {
-            let page = find_decoded_page(&self.pages, spot.last).and_then(|at| self.pages.get(at));
+    fn reencode_least_recent_pages(&mut self, decoded_pages: &mut Vec<DecodedIndexPage>) {
+        let count_of = |decoded: &DecodedIndexPage| {
+            let page =
+                find_decoded_page(&self.pages, decoded.last).and_then(|at| self.pages.get(at));
             page.map_or(0, |page| page.count)
         };
-        let mut entries: u64 = opened.iter().map(count_of).sum();
-        let closing = opened
-            .iter()
-            .zip(0..)
-            .take_while(|(spot, closed)| {
-                let is_enough =
-                    entries <= OPEN_ENTRIES_MAX && opened.len() - closed < OPEN_PAGES_MAX;
-                entries -= count_of(spot);
-                !is_enough
-            })
-            .count();
-        for spot in opened.drain(..closing) {
-            if let Some(at) = find_decoded_page(&self.pages, spot.last) {
+        let mut entries: u64 = decoded_pages.iter().map(count_of).sum();
+        let mut excess = 0;
+        for decoded in decoded_pages.iter() {
+            if entries <= OPEN_ENTRIES_MAX && decoded_pages.len() - excess < OPEN_PAGES_MAX {
+                break;
+            }
+            entries -= count_of(decoded);
+            excess += 1;
+        }
+
+        for decoded in decoded_pages.drain(..excess) {
+            if let Some(at) = find_decoded_page(&self.pages, decoded.last) {
+                // An empty edit rebuilds the page, which encodes it if possible.
                 self.edit_index_page(at, |_| {});
             }
         }
@@ -201,17 +229,20 @@ impl QueueIndex {
                 entries.iter().all(IndexPage::can_be_stored_compactly)
             }
         };
-        let known = self.opened.as_ref().map_or(&[][..], |opened| &opened.0);
+        let tracked = self
+            .decoded_pages
+            .as_ref()
+            .map_or(&[][..], |decoded_pages| &decoded_pages.pages);
         for page in self.pages.iter().filter(is_open) {
-            assert!(known.iter().any(|spot| spot.last == page.last));
+            assert!(tracked.iter().any(|decoded| decoded.last == page.last));
         }
-        assert!(known.len() <= OPEN_PAGES_MAX);
-        let entries_max = 2 * self.entries_per_index_page() as u64;
+        assert!(tracked.len() <= OPEN_PAGES_MAX);
+        let entries_max = self.page_entries_max();
         assert!(self.pages.iter().all(|page| page.count <= entries_max));
-        let beside_max = (self.entries_per_index_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
+        let buffered_max = self.buffered_insertions_max();
         for page in &self.pages {
             if let IndexPageContent::Packed(page) = &page.form {
-                assert!(page.buffered_insertion_count() <= beside_max);
+                assert!(page.buffered_insertion_count() <= buffered_max);
             }
         }
     }
@@ -246,10 +277,10 @@ impl IndexPage {
     }
 
     /// Whether the index page is encoded and can buffer the entry without being decoded.
-    fn can_buffer_insertion(&self, loaded: &LoadedItem, most: usize) -> bool {
+    fn can_buffer_insertion(&self, loaded: &LoadedItem, buffered_max: usize) -> bool {
         match &self.form {
             IndexPageContent::Packed(page) => {
-                page.buffered_insertion_count() < most
+                page.buffered_insertion_count() < buffered_max
                     && !page.has_delivery_history()
                     && Self::can_be_stored_compactly(loaded)
             }

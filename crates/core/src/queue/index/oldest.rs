@@ -39,7 +39,10 @@ impl QueueIndex {
     pub(crate) fn oldest_ready(&self, order: DeliveryOrder) -> OldestReady {
         let mut pages = Vec::new();
         let listed = lowest_counter(order, |from| self.first_ready_from(from, &mut pages));
-        let requeued = lowest_counter(order, |from| Some(*self.requeued.range(from..).next()?.0));
+        let requeued = lowest_counter(order, |from| {
+            let (sequence, _) = self.requeued.range(from..).next()?;
+            Some(*sequence)
+        });
         OldestReady {
             order,
             counter: listed.into_iter().chain(requeued).min(),
@@ -50,12 +53,16 @@ impl QueueIndex {
     /// Returns the lowest arrival counter of the unacknowledged and the delayed entries.
     pub(crate) fn oldest_unsettled(&self, order: DeliveryOrder) -> Option<u64> {
         lowest_counter(order, |from| {
-            let (mut slots, mut late) = self.unsettled.iter_from(from);
+            let (mut in_order, mut out_of_order) = self.unsettled.iter_from(from);
             let delayed = self
                 .delayed
                 .as_deref()
-                .and_then(|all| all.iter_from(from).next());
-            let firsts = [slots.next(), late.next(), delayed.map(|(_, loaded)| loaded)];
+                .and_then(|retries| retries.iter_from(from).next());
+            let firsts = [
+                in_order.next(),
+                out_of_order.next(),
+                delayed.map(|(_, loaded)| loaded),
+            ];
             firsts.into_iter().flatten().map(LoadedItem::sequence).min()
         })
     }
@@ -67,35 +74,42 @@ impl QueueIndex {
         from: Sequence,
         encoded: &mut Vec<EncodedIndexPage>,
     ) -> Option<Sequence> {
-        self.last_ready_sequence().filter(|last| *last >= from)?;
-        let is_before = |loaded: &LoadedItem| loaded.sequence() < from;
-        let in_list = |list: &VecDeque<LoadedItem>| {
-            list.get(list.partition_point(is_before))
-                .map(LoadedItem::sequence)
-        };
-        let in_pages = || {
-            let page = self
-                .pages
-                .get(self.pages.partition_point(|page| page.last < from))?;
-            match &page.form {
-                _ if page.first >= from => Some(page.first),
-                IndexPageContent::Plain(entries) => entries
-                    .get(entries.partition_point(is_before))
-                    .map(LoadedItem::sequence),
-                IndexPageContent::Packed(packed) => {
-                    encoded.push(packed.clone());
-                    Some(page.last)
-                }
+        if self.last_ready_sequence()? < from {
+            return None;
+        }
+        first_in_list(&self.head, from)
+            .or_else(|| self.first_in_pages(from, encoded))
+            .or_else(|| self.first_in_packed_tail(from))
+            .or_else(|| first_in_list(&self.tail, from))
+    }
+
+    fn first_in_pages(
+        &self,
+        from: Sequence,
+        encoded: &mut Vec<EncodedIndexPage>,
+    ) -> Option<Sequence> {
+        let at = self.pages.partition_point(|page| page.last < from);
+        let page = self.pages.get(at)?;
+        if page.first >= from {
+            return Some(page.first);
+        }
+        match &page.form {
+            IndexPageContent::Plain(entries) => {
+                let position = entries.partition_point(|loaded| loaded.sequence() < from);
+                entries.get(position).map(LoadedItem::sequence)
             }
-        };
-        let in_packed_tail = || {
-            let mut all = self.packed_tail.entries().map(|entry| entry.sequence);
-            all.find(|sequence| *sequence >= from)
-        };
-        in_list(&self.head)
-            .or_else(in_pages)
-            .or_else(in_packed_tail)
-            .or_else(|| in_list(&self.tail))
+            IndexPageContent::Packed(packed) => {
+                encoded.push(packed.clone());
+                Some(page.last)
+            }
+        }
+    }
+
+    fn first_in_packed_tail(&self, from: Sequence) -> Option<Sequence> {
+        self.packed_tail
+            .entries()
+            .map(|entry| entry.sequence)
+            .find(|sequence| *sequence >= from)
     }
 }
 
@@ -110,4 +124,9 @@ fn lowest_counter(
         first_from(order.start_of_next_priority(*sequence)?)
     });
     firsts.map(|first| order.arrival_counter_of(first)).min()
+}
+
+fn first_in_list(list: &VecDeque<LoadedItem>, from: Sequence) -> Option<Sequence> {
+    let position = list.partition_point(|loaded| loaded.sequence() < from);
+    list.get(position).map(LoadedItem::sequence)
 }

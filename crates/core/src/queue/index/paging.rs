@@ -25,7 +25,7 @@ impl QueueIndex {
     }
 
     /// Pages out all messages, except the last one delivered, which is probably still being sent,
-    /// and with `keeps_next` the next one to be delivered. False if disk space ran out.
+    /// and with `keeps_next` the next one to be delivered. Returns false if disk space ran out.
     pub(crate) fn page_out_messages(&mut self, keeps_next: bool) -> bool {
         if self.pageable_bytes() == 0 {
             return true;
@@ -33,7 +33,12 @@ impl QueueIndex {
         if !self.page_budget.can_page_out_messages() {
             return false;
         }
-        let next = self.head().copied().filter(|_| keeps_next);
+
+        let next = if keeps_next {
+            self.head().copied()
+        } else {
+            None
+        };
         let last = self.unsettled.last().map(|loaded| loaded.item);
         let kept = [next, last];
         let kept_bytes: u64 = kept
@@ -41,30 +46,36 @@ impl QueueIndex {
             .flatten()
             .map(QueueItem::memory_only_bytes)
             .sum();
-        let kept = kept.map(|item| item.map(|item| item.sequence));
+        let kept_sequences = kept.map(|item| item.map(|item| item.sequence));
+
         let page_budget = Arc::clone(&self.page_budget);
         let page_out = |loaded: &mut LoadedItem| {
-            if kept.contains(&Some(loaded.sequence())) {
+            if kept_sequences.contains(&Some(loaded.sequence())) {
                 0
             } else {
                 loaded.page_out_message(&page_budget)
             }
         };
+
         let front = self.requeued.values_mut().chain(&mut self.head);
         self.transient_bytes -= front.map(page_out).sum::<u64>();
         for page in &mut self.pages {
             if page.transient_bytes > 0 {
                 let mut entries = page.take_entries(self.durable);
                 self.transient_bytes -= entries.iter_mut().map(page_out).sum::<u64>();
-                if let Some(sealed) = IndexPage::from_entries(entries, &page_budget) {
-                    *page = sealed;
+                if let Some(rebuilt) = IndexPage::from_entries(entries, &page_budget) {
+                    *page = rebuilt;
                 }
             }
         }
         self.transient_bytes -= self.tail.iter_mut().map(page_out).sum::<u64>();
+
         // The oldest unacknowledged messages were paged out earlier, so the loop can usually end
         // early.
-        let delayed = self.delayed.iter_mut().flat_map(|all| all.iter_mut());
+        let delayed = self
+            .delayed
+            .iter_mut()
+            .flat_map(|retries| retries.iter_mut());
         for loaded in self.unsettled.iter_newest_first().chain(delayed) {
             if self.transient_bytes == kept_bytes {
                 break;

@@ -39,10 +39,11 @@ impl QueueIndex {
         if in_head.is_none() && !self.requeued.contains_key(&first) {
             self.decode_entries_in_range(first, last);
         }
-        let returned = self.requeued.range(first..).next();
+
+        let requeued = self.requeued.range(first..).next();
         in_head
             .into_iter()
-            .chain(returned.map(|(at, _)| *at))
+            .chain(requeued.map(|(at, _)| *at))
             .min()
             .filter(|found| *found <= last)
     }
@@ -54,18 +55,19 @@ impl QueueIndex {
         if at == self.pages.len() && self.last_ready_sequence() >= Some(first) {
             self.move_tail_to_index_pages();
         }
-        let known = self.requeued.range(first..=last).next();
-        let limit = known.map_or(last, |(at, _)| *at);
+        let first_requeued = self.requeued.range(first..=last).next();
+        let limit = first_requeued.map_or(last, |(at, _)| *at);
         if self.pages.get(at).is_none_or(|page| page.first > limit) {
             return;
         }
+
         let mut taken = Vec::new();
         self.edit_index_page(at, |entries| {
             let inside = |loaded: &mut LoadedItem| (first..=last).contains(&loaded.sequence());
             taken.extend(entries.extract_if(.., inside));
         });
-        let taken = taken.into_iter().map(|loaded| (loaded.sequence(), loaded));
-        self.requeued.extend(taken);
+        self.requeued
+            .extend(taken.into_iter().map(|loaded| (loaded.sequence(), loaded)));
     }
 
     /// Puts entries that were taken out for random access back into index pages, if there are many.
@@ -79,18 +81,18 @@ impl QueueIndex {
     pub(crate) fn ready_entries_in_ranges(
         &mut self,
         ranges: &[Range],
-        most: usize,
+        count_max: usize,
     ) -> Vec<Sequence> {
-        let mut run = Vec::new();
+        let mut sequences = Vec::new();
         for mut range in ranges.iter().copied() {
-            while run.len() < most
+            while sequences.len() < count_max
                 && let Some(sequence) = self.first_ready_in_range(range)
             {
-                run.push(sequence);
+                sequences.push(sequence);
                 range.first = Sequence(sequence.0.saturating_add(1));
             }
         }
-        run
+        sequences
     }
 
     /// Returns a ready entry, its message if that is in memory, and the message's load state.
@@ -99,12 +101,12 @@ impl QueueIndex {
         sequence: Sequence,
     ) -> Option<(QueueItem, Option<&Message>, MessageLoadState)> {
         let loaded = self.ready_entry_mut(sequence)?;
-        let body = match (&loaded.content, loaded.is_loading) {
+        let state = match (&loaded.content, loaded.is_loading) {
             (Some(_), _) => MessageLoadState::InMemory,
             (None, true) => MessageLoadState::Loading,
             (None, false) => MessageLoadState::OnDisk,
         };
-        Some((loaded.item, loaded.content.as_deref(), body))
+        Some((loaded.item, loaded.content.as_deref(), state))
     }
 
     /// Marks any ready entry as unacknowledged and returns it, like [`QueueIndex::take_head`].
@@ -121,19 +123,19 @@ impl QueueIndex {
     pub(crate) fn plan_disk_reads_for(
         &mut self,
         sequences: &[Sequence],
-        max: DiskReadLimits,
+        limits: DiskReadLimits,
     ) -> Vec<FetchRequest> {
-        let mut request = DiskReadBatch::with_limits(max);
-        for sequence in sequences.iter().take(max.messages) {
+        let mut batch = DiskReadBatch::with_limits(limits);
+        for sequence in sequences.iter().take(limits.messages) {
             let Some(loaded) = self.ready_entry_mut(*sequence) else {
                 continue;
             };
-            if !request.add(loaded) {
+            if !batch.add(loaded) {
                 break;
             }
         }
-        self.record_disk_read_started(&request.wanted);
-        request.wanted
+        self.record_disk_read_started(&batch.requests);
+        batch.requests
     }
 
     /// Evicts the message of a ready entry, if it can be read again.
@@ -141,14 +143,14 @@ impl QueueIndex {
         let Some(loaded) = self.ready_entry_mut(sequence) else {
             return;
         };
-        let stripped = loaded.evict_message();
-        self.content_bytes -= stripped;
+        let evicted_bytes = loaded.evict_message();
+        self.content_bytes -= evicted_bytes;
     }
 
     fn ready_entry_mut(&mut self, sequence: Sequence) -> Option<&mut LoadedItem> {
         self.first_ready_in_range(single_range(sequence))?;
-        let returned = self.requeued.get_mut(&sequence);
-        returned.or_else(|| find_entry_mut(&mut self.head, sequence))
+        let requeued = self.requeued.get_mut(&sequence);
+        requeued.or_else(|| find_entry_mut(&mut self.head, sequence))
     }
 
     /// Decodes the queue's first entries, up to `sequence` or the limit on decoded entries.
@@ -158,11 +160,15 @@ impl QueueIndex {
             .back()
             .is_none_or(|last| last.sequence() < sequence)
             && self.head.len() < HEAD_PAGES_MAX * self.entries_per_index_page()
-            && self.decode_next_index_page()
-        {}
+        {
+            if !self.decode_next_index_page() {
+                break;
+            }
+        }
     }
 
-    /// Decodes the next block of entries into the list of next entries. False if none follow.
+    /// Decodes the next block of entries into the list of next entries. Returns false if none
+    /// follow.
     fn decode_next_index_page(&mut self) -> bool {
         if let Some(page) = self.pages.pop_front() {
             page.append_entries_to(&mut self.head, self.durable);

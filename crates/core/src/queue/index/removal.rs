@@ -48,11 +48,11 @@ impl SequenceRangeCursor<'_> {
 
 impl QueueIndex {
     /// Removes an entry in any state. Usually it is the oldest or newest unacknowledged entry.
-    pub(crate) fn remove(&mut self, sequence: Sequence, gone: &mut impl RemovedEntryVisitor) {
+    pub(crate) fn remove(&mut self, sequence: Sequence, visitor: &mut impl RemovedEntryVisitor) {
         if let Some(loaded) = self.unsettled.remove(sequence) {
             self.content_bytes -= loaded.evictable_bytes();
             self.transient_bytes -= loaded.item.memory_only_bytes();
-            gone.on_entry_removed(&loaded.item);
+            visitor.on_entry_removed(&loaded.item);
             if self.is_idle() {
                 self.release_buffers();
             }
@@ -63,11 +63,12 @@ impl QueueIndex {
             self.content_bytes -= loaded.evictable_bytes();
             self.transient_bytes -= loaded.item.memory_only_bytes();
             self.refill_head_buffer();
-            gone.on_loaded_entry_removed(&loaded);
+            visitor.on_loaded_entry_removed(&loaded);
             return;
         }
-        let one = single_range(sequence);
-        self.remove_delayed_entries(&[one], |loaded| gone.on_loaded_entry_removed(loaded));
+        self.remove_delayed_entries(&[single_range(sequence)], |loaded| {
+            visitor.on_loaded_entry_removed(loaded);
+        });
     }
 
     /// Removes an unacknowledged entry. Returns whether it was durable, or `None` if it was not
@@ -125,40 +126,41 @@ impl QueueIndex {
     pub(crate) fn remove_sequence_ranges(
         &mut self,
         ranges: &[Range],
-        gone: &mut impl RemovedEntryVisitor,
+        visitor: &mut impl RemovedEntryVisitor,
     ) {
         if let [Range { first, last }] = ranges
             && first == last
         {
-            self.remove(*first, gone);
+            self.remove(*first, visitor);
             return;
         }
         if !self.requeued.is_empty() {
-            self.remove_requeued_entries(ranges, gone);
+            self.remove_requeued_entries(ranges, visitor);
         }
-        self.remove_delayed_entries(ranges, |loaded| gone.on_loaded_entry_removed(loaded));
-        let mut left = RemovedEntryTotals::default();
+        self.remove_delayed_entries(ranges, |loaded| visitor.on_loaded_entry_removed(loaded));
+
+        let mut removed = RemovedEntryTotals::default();
         if self.unsettled.len() > 0 {
             self.unsettled.remove_ranges(ranges, |loaded| {
                 self.content_bytes -= loaded.evictable_bytes();
                 self.transient_bytes -= loaded.item.memory_only_bytes();
-                gone.on_entry_removed(&loaded.item);
+                visitor.on_entry_removed(&loaded.item);
             });
         }
-        remove_entries_in_ranges(&mut self.head, ranges, &mut left, gone);
+        remove_entries_in_ranges(&mut self.head, ranges, &mut removed, visitor);
         self.prepare_tail_for_range_removal(ranges);
-        self.remove_from_index_pages(ranges, &mut left, gone);
-        remove_entries_in_ranges(&mut self.tail, ranges, &mut left, gone);
-        self.subtract_removed_totals(&left);
+        self.remove_from_index_pages(ranges, &mut removed, visitor);
+        remove_entries_in_ranges(&mut self.tail, ranges, &mut removed, visitor);
+        self.subtract_removed_totals(&removed);
         self.refill_head_buffer();
     }
 
-    pub(crate) fn clear(&mut self, gone: &mut impl RemovedEntryVisitor) {
-        let all = Range {
+    pub(crate) fn clear(&mut self, visitor: &mut impl RemovedEntryVisitor) {
+        let full_range = Range {
             first: Sequence(0),
             last: Sequence(u64::MAX),
         };
-        self.remove_sequence_ranges(&[all], gone);
+        self.remove_sequence_ranges(&[full_range], visitor);
     }
 
     /// Prepares the queue's newest encoded entries for a removal: makes them an index page if the
@@ -178,16 +180,20 @@ impl QueueIndex {
         }
     }
 
-    fn subtract_removed_totals(&mut self, left: &RemovedEntryTotals) {
-        self.ready_count -= left.count;
-        self.ready_bytes -= left.body_bytes;
-        self.ready_total_bytes -= left.total_bytes;
-        self.content_bytes -= left.content_bytes;
-        self.transient_bytes -= left.transient_bytes;
+    fn subtract_removed_totals(&mut self, removed: &RemovedEntryTotals) {
+        self.ready_count -= removed.count;
+        self.ready_bytes -= removed.body_bytes;
+        self.ready_total_bytes -= removed.total_bytes;
+        self.content_bytes -= removed.content_bytes;
+        self.transient_bytes -= removed.transient_bytes;
     }
 
-    fn remove_requeued_entries(&mut self, ranges: &[Range], gone: &mut impl RemovedEntryVisitor) {
-        let mut left = RemovedEntryTotals::default();
+    fn remove_requeued_entries(
+        &mut self,
+        ranges: &[Range],
+        visitor: &mut impl RemovedEntryVisitor,
+    ) {
+        let mut removed = RemovedEntryTotals::default();
         for range in ranges {
             let inside: Vec<Sequence> = self
                 .requeued
@@ -196,19 +202,19 @@ impl QueueIndex {
                 .collect();
             for sequence in inside {
                 if let Some(loaded) = self.requeued.remove(&sequence) {
-                    left.add(&loaded);
-                    gone.on_loaded_entry_removed(&loaded);
+                    removed.add(&loaded);
+                    visitor.on_loaded_entry_removed(&loaded);
                 }
             }
         }
-        self.subtract_removed_totals(&left);
+        self.subtract_removed_totals(&removed);
     }
 
     fn remove_from_index_pages(
         &mut self,
         ranges: &[Range],
-        left: &mut RemovedEntryTotals,
-        gone: &mut impl RemovedEntryVisitor,
+        removed: &mut RemovedEntryTotals,
+        visitor: &mut impl RemovedEntryVisitor,
     ) {
         let mut cursor = SequenceRangeCursor { rest: ranges };
         let mut at = 0;
@@ -221,22 +227,25 @@ impl QueueIndex {
             } else if range.first <= first && last <= range.last {
                 let end = self.pages.partition_point(|page| page.last <= range.last);
                 for page in self.pages.drain(at..end) {
-                    left.add_index_page(&page);
-                    gone.on_index_page_removed(page);
+                    removed.add_index_page(&page);
+                    visitor.on_index_page_removed(page);
                 }
             } else {
-                let pages = self.pages.len();
+                let page_count = self.pages.len();
                 self.edit_index_page(at, |entries| {
                     entries.retain(|loaded| {
                         let is_removed = cursor.covers(loaded.sequence());
                         if is_removed {
-                            left.add(loaded);
-                            gone.on_loaded_entry_removed(loaded);
+                            removed.add(loaded);
+                            visitor.on_loaded_entry_removed(loaded);
                         }
                         !is_removed
                     });
                 });
-                at += usize::from(self.pages.len() == pages);
+                // If the page became empty and was removed, `at` is already the next page.
+                if self.pages.len() == page_count {
+                    at += 1;
+                }
             }
         }
     }
@@ -246,27 +255,28 @@ impl QueueIndex {
         if self.content_bytes == 0 {
             return;
         }
-        let stripped: u64 = self
+        let evicted_bytes: u64 = self
             .head
             .iter_mut()
             .chain(&mut self.tail)
             .chain(self.requeued.values_mut())
             .map(LoadedItem::evict_message)
             .sum();
-        self.content_bytes -= stripped;
-        self.fetching.record_eviction();
+        self.content_bytes -= evicted_bytes;
+        self.read_ahead.record_eviction();
+
         for page in &mut self.pages {
             if page.content_bytes == 0 {
                 continue;
             }
             let mut entries = page.clone().into_entries(self.durable);
-            let stripped: u64 = entries.iter_mut().map(LoadedItem::evict_message).sum();
-            if stripped == 0 {
+            let evicted_bytes: u64 = entries.iter_mut().map(LoadedItem::evict_message).sum();
+            if evicted_bytes == 0 {
                 continue;
             }
-            self.content_bytes -= stripped;
-            if let Some(sealed) = IndexPage::from_entries(entries, &self.page_budget) {
-                *page = sealed;
+            self.content_bytes -= evicted_bytes;
+            if let Some(rebuilt) = IndexPage::from_entries(entries, &self.page_budget) {
+                *page = rebuilt;
             }
         }
     }
@@ -313,8 +323,8 @@ fn remove_from_sorted_list(
 fn remove_entries_in_ranges(
     list: &mut VecDeque<LoadedItem>,
     ranges: &[Range],
-    left: &mut RemovedEntryTotals,
-    gone: &mut impl RemovedEntryVisitor,
+    removed: &mut RemovedEntryTotals,
+    visitor: &mut impl RemovedEntryVisitor,
 ) {
     let (Some(first), Some(last)) = (list.front(), list.back()) else {
         return;
@@ -329,8 +339,8 @@ fn remove_entries_in_ranges(
     list.retain(|loaded| {
         let is_removed = cursor.covers(loaded.sequence());
         if is_removed {
-            left.add(loaded);
-            gone.on_loaded_entry_removed(loaded);
+            removed.add(loaded);
+            visitor.on_loaded_entry_removed(loaded);
         }
         !is_removed
     });

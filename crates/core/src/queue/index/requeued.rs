@@ -24,24 +24,32 @@ impl QueueIndex {
 
     #[cold]
     fn merge_requeued_into_index(&mut self) {
-        let returned = std::mem::take(&mut self.requeued);
-        let first = returned.first_key_value().map(|(first, _)| *first);
+        let requeued = std::mem::take(&mut self.requeued);
+
+        // Turn the head and the tail into pages if requeued entries may belong among theirs.
+        let first = requeued.first_key_value().map(|(first, _)| *first);
         if first < self.head.back().map(LoadedItem::sequence) {
             let head = std::mem::take(&mut self.head);
             self.insert_as_index_pages(0, head.into());
         }
-        let last = returned.last_key_value().map(|(last, _)| *last);
+        let last = requeued.last_key_value().map(|(last, _)| *last);
         if last > self.pages.back().map(|page| page.last) {
             self.move_tail_to_index_pages();
         }
-        let mut returned = returned.into_values().peekable();
-        while let Some(first) = returned.peek().map(LoadedItem::sequence) {
+
+        // Merge each run of requeued entries with the page that it belongs in.
+        let mut requeued = requeued.into_values().peekable();
+        while let Some(first) = requeued.peek().map(LoadedItem::sequence) {
             let at = self.pages.partition_point(|page| page.last < first);
             let page = self.pages.remove(at);
             let last = page.as_ref().map_or(Sequence(u64::MAX), |page| page.last);
-            let next = || returned.next_if(|loaded| loaded.sequence() <= last);
-            let mut entries: Vec<LoadedItem> =
-                std::iter::from_fn(next).take(MERGED_AT_ONCE).collect();
+            let mut entries = Vec::new();
+            while entries.len() < MERGED_AT_ONCE
+                && let Some(loaded) = requeued.next_if(|loaded| loaded.sequence() <= last)
+            {
+                entries.push(loaded);
+            }
+
             let expires_at = entries.iter().find_map(|loaded| loaded.item.expires_at);
             self.expiry.record_out_of_order_insert(expires_at);
             if let Some(page) = page {
@@ -50,6 +58,7 @@ impl QueueIndex {
             }
             self.insert_as_index_pages(at, entries);
         }
+
         self.unsettled.shrink();
         self.refill_head_buffer();
     }
@@ -60,12 +69,14 @@ impl QueueIndex {
         for loaded in &mut entries {
             loaded.is_loading = false;
         }
-        let pages = (entries.len() / self.entries_per_index_page()).max(1);
-        let size = entries.len().div_ceil(pages);
+        let page_count = (entries.len() / self.entries_per_index_page()).max(1);
+        let size = entries.len().div_ceil(page_count);
+
+        // Rotate the insertion point to the front, so that no insertion shifts other pages.
         self.pages.rotate_left(at);
         while !entries.is_empty() {
-            let page = entries.split_off(entries.len().saturating_sub(size));
-            if let Some(page) = IndexPage::from_entries(page, &self.page_budget) {
+            let page_entries = entries.split_off(entries.len().saturating_sub(size));
+            if let Some(page) = IndexPage::from_entries(page_entries, &self.page_budget) {
                 self.pages.push_front(page);
             }
         }

@@ -25,6 +25,7 @@ impl QueueIndex {
         } else {
             0
         };
+
         let front = front.get(..count).unwrap_or(front);
         front.iter().zip(first.0..).map_while(|(loaded, sequence)| {
             let item = &loaded.item;
@@ -32,7 +33,10 @@ impl QueueIndex {
                 && !item.redelivered
                 && item.acquired == 0
                 && !self.recovered.was_delivered(item.sequence);
-            Some((item, loaded.content.as_ref().filter(|_| is_new)?))
+            if !is_new {
+                return None;
+            }
+            Some((item, loaded.content.as_ref()?))
         })
     }
 
@@ -49,12 +53,13 @@ impl QueueIndex {
             evicted_bytes += loaded.evictable_bytes();
             pool.recycle(loaded.take_evictable_message());
         }
+
         self.unsettled.append(self.head.drain(..count), body_bytes);
         self.ready_count -= count as u64;
         self.ready_bytes -= body_bytes;
         self.ready_total_bytes -= total_bytes;
         self.content_bytes -= evicted_bytes;
-        self.fetching.record_deliveries(count as u64);
+        self.read_ahead.record_deliveries(count as u64);
         if self.head.is_empty() {
             self.refill_head_buffer();
         }
@@ -89,6 +94,7 @@ impl QueueIndex {
             }
             true
         });
+
         if self.is_idle() {
             self.release_buffers();
         }

@@ -35,45 +35,48 @@ impl ScannedEntry {
 impl QueueIndex {
     /// Returns at most `count` entries from sequence `first` onward, in order.
     pub(crate) fn scan_entries_from(&self, first: Sequence, count: usize) -> Vec<ScannedEntry> {
-        let mut seen = Vec::new();
+        let mut scanned = Vec::new();
         let in_head = self
             .head
             .partition_point(|loaded| loaded.sequence() < first);
-        seen.extend(
+        scanned.extend(
             self.head
                 .range(in_head..)
                 .take(count)
                 .map(ScannedEntry::from_loaded_item),
         );
+
         let first_page = self.pages.partition_point(|page| page.last < first);
         for page in self.pages.range(first_page..) {
-            if seen.len() >= count {
-                return seen;
+            if scanned.len() >= count {
+                return scanned;
             }
             let entries = page.clone().into_entries(self.durable);
             let from = entries.partition_point(|loaded| loaded.sequence() < first);
-            let left = count - seen.len();
-            seen.extend(
+            let remaining = count - scanned.len();
+            scanned.extend(
                 entries
                     .iter()
                     .skip(from)
-                    .take(left)
+                    .take(remaining)
                     .map(ScannedEntry::from_loaded_item),
             );
         }
-        let left = count - seen.len();
+        let remaining = count - scanned.len();
         if self.last_ready_sequence().is_none_or(|last| last < first) {
-            return seen;
+            return scanned;
         }
+
         let packed = self.decoded_tail_items().map(ScannedEntry::without_message);
-        let behind = packed
+        let in_tail = packed
             .chain(self.tail.iter().map(ScannedEntry::from_loaded_item))
             .filter(|entry| entry.item.sequence >= first);
-        seen.extend(behind.take(left));
-        seen
+        scanned.extend(in_tail.take(remaining));
+        scanned
     }
 
-    /// The last entry of a stream that was appended before a time.
+    /// Returns the last entry of a stream that was appended before `time`. In a stream,
+    /// `expires_at` holds the arrival time.
     pub(crate) fn last_entry_before_time(&self, time: u64) -> Option<Sequence> {
         let is_before = |at: Option<u64>| at.unwrap_or_default() < time;
         let pages = self
@@ -89,25 +92,26 @@ impl QueueIndex {
 
     /// Returns the last `count` entries before sequence `below`, in order.
     pub(crate) fn scan_entries_before(&self, below: Sequence, count: usize) -> Vec<ScannedEntry> {
-        let mut seen = VecDeque::new();
+        let mut scanned = VecDeque::new();
         let packed = self.decoded_tail_items().map(ScannedEntry::without_message);
         let tail = packed.chain(self.tail.iter().map(ScannedEntry::from_loaded_item));
-        prepend_entries_before(&mut seen, tail.collect(), below, count);
+        prepend_entries_before(&mut scanned, tail.collect(), below, count);
+
         let pages = self.pages.partition_point(|page| page.first < below);
         for page in self.pages.range(..pages).rev() {
-            if seen.len() >= count {
+            if scanned.len() >= count {
                 break;
             }
             let entries = page.clone().into_entries(self.durable);
             prepend_entries_before(
-                &mut seen,
+                &mut scanned,
                 entries.iter().map(ScannedEntry::from_loaded_item).collect(),
                 below,
                 count,
             );
         }
         prepend_entries_before(
-            &mut seen,
+            &mut scanned,
             self.head
                 .iter()
                 .map(ScannedEntry::from_loaded_item)
@@ -115,21 +119,23 @@ impl QueueIndex {
             below,
             count,
         );
-        seen.into()
+        scanned.into()
     }
 }
 
+/// Prepends the last of the ascending `entries` that precede `below`, until `scanned` has `count`
+/// entries.
 fn prepend_entries_before(
-    seen: &mut VecDeque<ScannedEntry>,
+    scanned: &mut VecDeque<ScannedEntry>,
     entries: Vec<ScannedEntry>,
     below: Sequence,
     count: usize,
 ) {
     let entries = entries.into_iter().rev();
     for entry in entries.filter(|entry| entry.item.sequence < below) {
-        if seen.len() >= count {
+        if scanned.len() >= count {
             return;
         }
-        seen.push_front(entry);
+        scanned.push_front(entry);
     }
 }

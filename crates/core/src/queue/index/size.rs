@@ -32,9 +32,9 @@ impl QueueIndex {
     /// because their entries are included in the memory of their messages.
     fn index_page_memory_bytes(&self) -> u64 {
         let step = self.pages.len().div_ceil(PAGES_SAMPLED).max(1);
-        let some = self.pages.iter().step_by(step);
-        let count = some.len().max(1) as u64;
-        let bytes = some.map(|page| match &page.form {
+        let sample = self.pages.iter().step_by(step);
+        let count = sample.len().max(1) as u64;
+        let bytes = sample.map(|page| match &page.form {
             IndexPageContent::Packed(page) => page.bytes_in_memory(),
             IndexPageContent::Plain(_) => 0,
         });

@@ -69,7 +69,7 @@ impl QueueIndex {
         first: Sequence,
         count: usize,
     ) -> EntriesSnapshot {
-        let mut slice = EntriesSnapshot {
+        let mut snapshot = EntriesSnapshot {
             first,
             count,
             entries: Vec::new(),
@@ -79,54 +79,64 @@ impl QueueIndex {
             recovered: self.recovered.clone(),
         };
         match state {
-            EntryState::Ready => self.snapshot_ready_entries(&mut slice),
+            EntryState::Ready => self.snapshot_ready_entries(&mut snapshot),
             EntryState::Unacknowledged => {
-                let (slots, late) = self.unsettled.iter_from(first);
-                slice.add(slots.map(|loaded| (loaded.clone(), None)));
-                slice.add(late.map(|loaded| (loaded.clone(), None)));
+                let (in_order, out_of_order) = self.unsettled.iter_from(first);
+                snapshot.add(in_order.map(|loaded| (loaded.clone(), None)));
+                snapshot.add(out_of_order.map(|loaded| (loaded.clone(), None)));
             }
             EntryState::Retrying => {
-                let all = self.delayed.iter().flat_map(|all| all.iter_from(first));
-                slice.add(all.map(|(at, loaded)| (loaded.clone(), Some(*at))));
+                let delayed = self
+                    .delayed
+                    .iter()
+                    .flat_map(|retries| retries.iter_from(first));
+                snapshot.add(delayed.map(|(at, loaded)| (loaded.clone(), Some(*at))));
             }
         }
-        slice
+        snapshot
     }
 
-    fn snapshot_ready_entries(&self, slice: &mut EntriesSnapshot) {
-        let first = slice.first;
-        let mut before = self.requeued.range(..first).count();
-        let returned = self.requeued.range(first..);
-        slice.add(returned.map(|(_, loaded)| (loaded.clone(), None)));
+    fn snapshot_ready_entries(&self, snapshot: &mut EntriesSnapshot) {
+        let first = snapshot.first;
+        let mut skipped = self.requeued.range(..first).count();
+        let requeued = self.requeued.range(first..);
+        snapshot.add(requeued.map(|(_, loaded)| (loaded.clone(), None)));
         for list in [&self.head, &self.tail] {
             let at = list.partition_point(|loaded| loaded.sequence() < first);
-            before += at;
-            slice.add(list.range(at..).map(|loaded| (loaded.clone(), None)));
+            skipped += at;
+            snapshot.add(list.range(at..).map(|loaded| (loaded.clone(), None)));
         }
         let is_before = |item: &QueueItem| item.sequence < first;
-        before += self.decoded_tail_items().take_while(is_before).count();
+        skipped += self.decoded_tail_items().take_while(is_before).count();
         let packed = self.decoded_tail_items().skip_while(is_before);
-        slice.add(packed.map(|item| (LoadedItem::new(item, None), None)));
+        snapshot.add(packed.map(|item| (LoadedItem::new(item, None), None)));
 
         let at = self.pages.partition_point(|page| page.last < first);
-        let in_pages: u64 = self.pages.range(..at).map(|page| page.count).sum();
-        slice.remaining = self.ready_count - in_pages - before as u64;
-        let head = self.head.iter().rev();
-        let mut found = head.take_while(|loaded| loaded.sequence() >= first).count() as u64;
+        let skipped_in_pages: u64 = self.pages.range(..at).map(|page| page.count).sum();
+        snapshot.remaining = self.ready_count - skipped_in_pages - skipped as u64;
+
+        // Share pages until they and the head are certain to hold enough entries. A page that
+        // begins before `first` may contribute only one.
+        let mut found = self
+            .head
+            .iter()
+            .rev()
+            .take_while(|loaded| loaded.sequence() >= first)
+            .count() as u64;
         for page in self.pages.range(at..) {
-            if found >= slice.count as u64 {
+            if found >= snapshot.count as u64 {
                 break;
             }
             found += if page.first < first { 1 } else { page.count };
-            slice.pages.push(page.clone());
+            snapshot.pages.push(page.clone());
         }
     }
 
     /// Finds a ready entry at any position.
     pub(crate) fn find_ready_entry(&self, sequence: Sequence) -> Option<QueueItem> {
-        let returned = self.requeued.get(&sequence).map(|loaded| loaded.item);
+        let requeued = self.requeued.get(&sequence).map(|loaded| loaded.item);
         let before = Sequence(sequence.0.saturating_sub(1));
-        let found = returned.or_else(|| self.ready_items_after(before).next());
+        let found = requeued.or_else(|| self.ready_items_after(before).next());
         found.filter(|item| item.sequence == sequence)
     }
 
@@ -142,7 +152,9 @@ impl EntriesSnapshot {
     fn add(&mut self, mut entries: impl Iterator<Item = (LoadedItem, Option<u64>)>) {
         let before = self.entries.len();
         self.entries.extend(entries.by_ref().take(self.count));
-        let added = self.entries.len() - before + usize::from(entries.next().is_some());
-        self.remaining += added as u64;
+        self.remaining += (self.entries.len() - before) as u64;
+        if entries.next().is_some() {
+            self.remaining += 1;
+        }
     }
 }

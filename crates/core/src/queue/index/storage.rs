@@ -8,18 +8,19 @@ use crate::statistics::{QueueStorage, Tally};
 /// The most entries that one count visits.
 const VISITS_MAX: u64 = 50_000;
 
+/// The totals of the entries that have been visited.
 #[derive(Default)]
-struct Count {
-    all: Tally,
+struct EntryTotals {
+    total: Tally,
     persistent: Tally,
     in_memory: Tally,
 }
 
-impl Count {
+impl EntryTotals {
     fn visit<'a>(&mut self, entries: impl Iterator<Item = &'a LoadedItem>) {
         for LoadedItem { item, content, .. } in entries {
             let bytes = item.extent.body_bytes;
-            self.all.add(1, bytes);
+            self.total.add(1, bytes);
             if item.durable {
                 self.persistent.add(1, bytes);
             }
@@ -31,7 +32,8 @@ impl Count {
 }
 
 impl QueueIndex {
-    /// `may_be_paged` says that encoded entries may be those of transient messages.
+    /// Counts the persistent messages and those in memory. `may_be_paged` says that encoded entries
+    /// may belong to transient messages that were paged out.
     pub(crate) fn storage(&self, may_be_paged: bool) -> QueueStorage {
         let mut storage = self.count(may_be_paged).unwrap_or_default();
         if !self.durable {
@@ -40,17 +42,19 @@ impl QueueIndex {
         storage
     }
 
+    /// Visits the entries. Returns `None` if that would take more than `VISITS_MAX` visits.
     fn count(&self, may_be_paged: bool) -> Option<QueueStorage> {
         let listed = self.head.len() + self.tail.len() + self.requeued.len();
-        let listed = listed as u64 + self.unsettled_count() + self.delayed_count();
-        let mut budget = VISITS_MAX.checked_sub(listed)?;
-        let mut ready = Count::default();
-        let mut others = Count::default();
+        let outside_pages = listed as u64 + self.unsettled_count() + self.delayed_count();
+        let mut budget = VISITS_MAX.checked_sub(outside_pages)?;
+
+        let mut ready = EntryTotals::default();
+        let mut unacked = EntryTotals::default();
         for page in &self.pages {
             match &page.form {
                 IndexPageContent::Packed(_) => {}
                 IndexPageContent::Plain(_) if is_only_in_memory(page) => {
-                    ready.all.add(page.count, page.body_bytes);
+                    ready.total.add(page.count, page.body_bytes);
                     ready.in_memory.add(page.count, page.body_bytes);
                 }
                 IndexPageContent::Plain(entries) => {
@@ -65,26 +69,31 @@ impl QueueIndex {
                 .chain(&self.tail)
                 .chain(self.requeued.values()),
         );
-        others.visit(self.unsettled.iter());
-        others.visit(self.delayed.iter().flat_map(|delayed| delayed.iter()));
+        unacked.visit(self.unsettled.iter());
+        unacked.visit(self.delayed.iter().flat_map(|delayed| delayed.iter()));
+
         // The remaining ready entries are encoded, so their messages are only on disk.
-        let encoded = self.ready_count.saturating_sub(ready.all.count);
+        let encoded = self.ready_count.saturating_sub(ready.total.count);
         let on_disk = if !self.durable || !may_be_paged {
-            let bytes = self.ready_bytes.saturating_sub(ready.all.bytes);
-            let count = encoded;
-            Some(Tally { count, bytes })
+            let bytes = self.ready_bytes.saturating_sub(ready.total.bytes);
+            Some(Tally {
+                count: encoded,
+                bytes,
+            })
+        } else if encoded <= budget {
+            Some(self.persistent_among_encoded())
         } else {
-            (encoded <= budget).then(|| self.persistent_among_encoded())
+            None
         };
         let persistent = on_disk.map(|mut sum| {
-            for part in [ready.persistent, others.persistent] {
+            for part in [ready.persistent, unacked.persistent] {
                 sum.add(part.count, part.bytes);
             }
             sum
         });
         Some(QueueStorage {
             persistent,
-            in_memory: Some((ready.in_memory, others.in_memory)),
+            in_memory: Some((ready.in_memory, unacked.in_memory)),
         })
     }
 

@@ -59,7 +59,7 @@ enum IndexOperation {
     Remove(u64),
     RemoveRanges(Vec<(u64, u64)>),
     Expire(u64, usize),
-    Strip,
+    Evict,
     Fetch(usize, bool),
     Reload,
 }
@@ -76,7 +76,7 @@ fn operation_strategy() -> impl Strategy<Value = IndexOperation> {
         }),
         1 => (0..90_u64, between).prop_map(|(at, expires_at)| IndexOperation::InsertBetween(at, expires_at)),
         1 => (0..200_u64, 1..20_u64, 1..50_u64)
-            .prop_map(|(first, count, apart)| IndexOperation::InsertMany(first, count, apart)),
+            .prop_map(|(first, count, spacing)| IndexOperation::InsertMany(first, count, spacing)),
         4 => Just(IndexOperation::TakeHead),
         2 => (0..90_u64).prop_map(IndexOperation::Requeue),
         1 => (1..4_u64).prop_map(IndexOperation::RequeueMany),
@@ -84,8 +84,8 @@ fn operation_strategy() -> impl Strategy<Value = IndexOperation> {
         2 => (0..90_u64).prop_map(IndexOperation::Remove),
         1 => ranges.prop_map(IndexOperation::RemoveRanges),
         1 => (0..50_u64, 1..20_usize).prop_map(|(now, count)| IndexOperation::Expire(now, count)),
-        1 => Just(IndexOperation::Strip),
-        2 => (1..9_usize, any::<bool>()).prop_map(|(count, works)| IndexOperation::Fetch(count, works)),
+        1 => Just(IndexOperation::Evict),
+        2 => (1..9_usize, any::<bool>()).prop_map(|(count, succeeds)| IndexOperation::Fetch(count, succeeds)),
         1 => Just(IndexOperation::Reload),
     ]
 }
@@ -133,7 +133,7 @@ fn ranges_from_gaps(steps: &[(u64, u64)]) -> Vec<Range> {
 fn check_steps_against_model(
     steps: Vec<IndexOperation>,
     page: usize,
-    reach: u64,
+    memory_limit: u64,
     budget_bytes: u64,
 ) -> Result<(), TestCaseError> {
     let scratch = MemoryScratch::shared();
@@ -151,25 +151,25 @@ fn check_steps_against_model(
             } => {
                 next += skip;
                 let item = test_item(next, size, expires_at, stored);
-                index.insert(item, Some(empty_message()), reach);
+                index.insert(item, Some(empty_message()), memory_limit);
                 model.entries.insert(next, (item, false));
                 next += 1;
             }
             IndexOperation::InsertBetween(sequence, expires_at) => {
                 if let Entry::Vacant(vacant) = model.entries.entry(sequence) {
                     let item = test_item(sequence, 5, expires_at, true);
-                    index.insert(item, Some(empty_message()), reach);
+                    index.insert(item, Some(empty_message()), memory_limit);
                     vacant.insert((item, false));
                     next = next.max(sequence + 1);
                 }
             }
-            IndexOperation::InsertMany(first, count, apart) => {
+            IndexOperation::InsertMany(first, count, spacing) => {
                 for at in 0..count {
                     // 67 does not divide the range, so each step gives a different sequence.
-                    let sequence = first + (at * apart * 67) % (count * apart);
+                    let sequence = first + (at * spacing * 67) % (count * spacing);
                     if let Entry::Vacant(vacant) = model.entries.entry(sequence) {
                         let item = test_item(sequence, 5, None, true);
-                        index.insert(item, None, reach);
+                        index.insert(item, None, memory_limit);
                         vacant.insert((item, false));
                         next = next.max(sequence + 1);
                     }
@@ -179,8 +179,8 @@ fn check_steps_against_model(
                 let head = model.ready_sequences().first().copied();
                 let taken = index.take_head().map(|(item, _)| item.sequence.0);
                 prop_assert_eq!(taken, head);
-                if let Some(entry) = head.and_then(|head| model.entries.get_mut(&head)) {
-                    entry.1 = true;
+                if let Some((_, unacked)) = head.and_then(|head| model.entries.get_mut(&head)) {
+                    *unacked = true;
                 }
             }
             IndexOperation::Requeue(sequence) => {
@@ -215,12 +215,12 @@ fn check_steps_against_model(
             IndexOperation::Expire(now, count) => {
                 expire_and_compare(&mut index, &mut model, now, count)?;
             }
-            IndexOperation::Strip => {
+            IndexOperation::Evict => {
                 index.evict_all_messages();
                 prop_assert_eq!(index.evictable_bytes(), 0);
             }
-            IndexOperation::Fetch(messages, works) => {
-                simulate_disk_read(&mut index, messages, works)?;
+            IndexOperation::Fetch(messages, succeeds) => {
+                simulate_disk_read(&mut index, messages, succeeds)?;
             }
             IndexOperation::Reload => {
                 index = reload_from_checkpoint(&index)?;
@@ -231,6 +231,7 @@ fn check_steps_against_model(
                 }
             }
         }
+
         index.check_invariants();
         let ready: Vec<u64> = index.ready_items().map(|item| item.sequence.0).collect();
         prop_assert_eq!(&ready, &model.ready_sequences());
@@ -308,7 +309,7 @@ fn expire_and_compare(
 fn simulate_disk_read(
     index: &mut QueueIndex,
     messages: usize,
-    works: bool,
+    succeeds: bool,
 ) -> Result<(), TestCaseError> {
     let max = DiskReadLimits {
         messages,
@@ -323,11 +324,11 @@ fn simulate_disk_read(
     }
     index.check_invariants();
     for wanted in &wanted {
-        prop_assert!(index.store_fetched_message(wanted.sequence, works.then(empty_message)));
+        prop_assert!(index.store_fetched_message(wanted.sequence, succeeds.then(empty_message)));
         prop_assert!(!index.store_fetched_message(wanted.sequence, Some(empty_message())));
     }
     index.record_disk_read_completed();
-    if works {
+    if succeeds {
         prop_assert!(matches!(
             index.head_with_load_state(),
             Some((_, MessageLoadState::InMemory))
@@ -339,7 +340,7 @@ fn simulate_disk_read(
 /// Writes the index as a checkpoint would and loads it again.
 fn reload_from_checkpoint(index: &QueueIndex) -> Result<QueueIndex, TestCaseError> {
     let (pages, plain, packed_tail) = index.snapshot_for_checkpoint();
-    let mut again = QueueIndex::new(
+    let mut reloaded = QueueIndex::new(
         index.entries_per_index_page(),
         true,
         Arc::clone(&index.page_budget),
@@ -347,9 +348,10 @@ fn reload_from_checkpoint(index: &QueueIndex) -> Result<QueueIndex, TestCaseErro
     let mut load = |packed: Option<Packed>| {
         if let Some(packed) = packed {
             let (read, summary) = Packed::read(packed.as_bytes()).unwrap();
-            again.load_entries_from_checkpoint(read, summary);
+            reloaded.load_entries_from_checkpoint(read, summary);
         }
     };
+
     let first = pages.first().map(|form| match form {
         IndexPageContent::Packed(page) => page.encode_all_entries().unwrap().summary().first,
         IndexPageContent::Plain(entries) => entries[0].sequence(),
@@ -381,14 +383,17 @@ fn reload_from_checkpoint(index: &QueueIndex) -> Result<QueueIndex, TestCaseErro
         ));
     }
     load(packed_tail.pack());
-    let needs = |index: &QueueIndex| {
-        let mut needs = Vec::new();
-        index.for_each_journal_reference(&mut |first, count| needs.extend(first..first + count));
-        needs.sort_unstable();
-        needs
+
+    let references = |index: &QueueIndex| {
+        let mut references = Vec::new();
+        index.for_each_journal_reference(&mut |first, count| {
+            references.extend(first..first + count);
+        });
+        references.sort_unstable();
+        references
     };
-    prop_assert_eq!(needs(index), needs(&again));
-    Ok(again)
+    prop_assert_eq!(references(index), references(&reloaded));
+    Ok(reloaded)
 }
 
 /// Checks that a purge covers every ready entry and no unacknowledged one.
@@ -409,10 +414,10 @@ proptest! {
     fn behaves_as_a_sorted_list(
         steps in prop::collection::vec(operation_strategy(), 0..200),
         page in prop::sample::select(&[1, 2, 4, 64][..]),
-        reach in prop::sample::select(&[0, 3000, u64::MAX][..]),
+        memory_limit in prop::sample::select(&[0, 3000, u64::MAX][..]),
         budget_bytes in prop::sample::select(&[0, 60, u64::MAX][..]),
     ) {
-        check_steps_against_model(steps, page, reach, budget_bytes)?;
+        check_steps_against_model(steps, page, memory_limit, budget_bytes)?;
     }
 }
 
@@ -451,8 +456,8 @@ fn first_insertions_into_a_page_do_not_unpack_it() {
         index.insert(test_item(100 * at, 100, None, true), None, 0);
     }
     let is_open = |page: &&IndexPage| matches!(page.form, IndexPageContent::Plain(_));
-    for beside in 1..=8 {
-        let positions = (1..90).map(|page| 6400 * page + 1000 - 100 * beside + 50);
+    for round in 1..=8 {
+        let positions = (1..90).map(|page| 6400 * page + 1000 - 100 * round + 50);
         for position in positions {
             index.insert(test_item(position, 100, None, true), None, 0);
         }

@@ -84,7 +84,8 @@ pub(super) fn parse_queue_arguments(
 }
 
 impl ArgumentParser<'_> {
-    /// RabbitMQ checks this argument first, and has a separate error for it.
+    /// Checks the type of `x-dead-letter-exchange`. RabbitMQ checks this argument first, and has a
+    /// separate error for it.
     fn check_dead_letter_exchange(&self) -> Result<(), Refusal> {
         let argument = "x-dead-letter-exchange";
         match self.find_argument(argument) {
@@ -122,12 +123,14 @@ impl ArgumentParser<'_> {
             RequestedSettings::parse_dead_letter_strategy,
             "invalid_dlx_strategy",
         )?;
+
         requested.length_max = self.read_unsigned("x-max-length", 0)?;
         requested.bytes_max = self.read_unsigned("x-max-length-bytes", 0)?;
         if requested.is_quorum {
             self.read_unsigned("x-max-in-memory-length", 0)?;
             self.read_unsigned("x-max-in-memory-bytes", 0)?;
         }
+
         let priority_max =
             self.read_bounded_unsigned("x-max-priority", 0, 255, "max_value_exceeded")?;
         requested.priority_max = priority_max
@@ -138,18 +141,24 @@ impl ArgumentParser<'_> {
         if !requested.is_quorum {
             self.check_queue_version()?;
         }
+
         requested.single_active_consumer = self.read_flag("x-single-active-consumer")?;
         requested.consumer_timeout = self.read_unsigned("x-consumer-timeout", 0)?;
         if requested.is_quorum {
             self.read_unsigned("x-consumer-disconnected-timeout", 0)?;
             self.read_unsigned("x-quorum-initial-group-size", 1)?;
         }
-        let known = |text: &[u8]| LOCATORS.contains(&text).then_some(());
-        self.read_one_of("x-queue-leader-locator", known, "invalid_queue_locator_arg")?;
+        self.read_one_of(
+            "x-queue-leader-locator",
+            |text: &[u8]| LOCATORS.contains(&text).then_some(()),
+            "invalid_queue_locator_arg",
+        )?;
         if requested.is_quorum {
-            let known = |text: &[u8]| (!text.is_empty()).then_some(());
-            let term = "invalid_member_placement_tag_arg";
-            self.read_one_of("x-member-placement-tag", known, term)?;
+            self.read_one_of(
+                "x-member-placement-tag",
+                |text: &[u8]| (!text.is_empty()).then_some(()),
+                "invalid_member_placement_tag_arg",
+            )?;
         }
         Ok(())
     }
@@ -157,9 +166,11 @@ impl ArgumentParser<'_> {
     /// Reads the arguments of a stream. The segment, filter and cluster sizes are validated but
     /// have no effect.
     fn read_stream_arguments(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
-        let age = |text: &[u8]| interval_to_milliseconds(text).filter(|age| *age > 0);
-        let why = "invalid_max_age (use an interval such as 7D; units s m h D M Y)";
-        requested.age_max = self.read_one_of("x-max-age", age, why)?;
+        requested.age_max = self.read_one_of(
+            "x-max-age",
+            |text: &[u8]| interval_to_milliseconds(text).filter(|age| *age > 0),
+            "invalid_max_age (use an interval such as 7D; units s m h D M Y)",
+        )?;
         self.read_bounded_unsigned(
             "x-stream-max-segment-size-bytes",
             0,
@@ -236,6 +247,7 @@ impl ArgumentParser<'_> {
             |value| i64::try_from(value.as_integer()?).ok(),
             "an integer (negative for no limit)",
         )?;
+
         requested.retry_kind = self.read_extension_argument(
             "x-delayed-retry-type",
             |value| {
@@ -248,21 +260,22 @@ impl ArgumentParser<'_> {
             "disabled, all, failed or returned",
         )?;
         requested.retry_min = self.read_extension_milliseconds("x-delayed-retry-min", 0)?;
-        let max = "x-delayed-retry-max";
-        requested.retry_max = self.read_extension_milliseconds(max, 0)?;
-        if let (Some(min), Some(most)) = (requested.retry_min, requested.retry_max)
-            && most < min
+        let max_argument = "x-delayed-retry-max";
+        requested.retry_max = self.read_extension_milliseconds(max_argument, 0)?;
+        if let (Some(min), Some(max)) = (requested.retry_min, requested.retry_max)
+            && max < min
         {
-            let reason = format!("must be at least x-delayed-retry-min ({min}), got {most}");
-            return Err(self.invalid_argument_error(max, reason));
+            let reason = format!("must be at least x-delayed-retry-min ({min}), got {max}");
+            return Err(self.invalid_argument_error(max_argument, reason));
         }
+
         requested.deduplication = self.read_deduplication_settings()?;
         requested.group_header = self.read_extension_header_name("x-group-header")?;
         Ok(())
     }
 
     fn read_deduplication_settings(&self) -> Result<Option<Box<Deduplication>>, Refusal> {
-        let is_wanted = self.read_boolean_extension("x-deduplication")?;
+        let is_enabled = self.read_boolean_extension("x-deduplication")?;
         let header = self.read_extension_header_name("x-deduplication-header")?;
         let size = self.read_extension_argument(
             "x-deduplication-size",
@@ -270,7 +283,7 @@ impl ArgumentParser<'_> {
             "an integer from 1 to 10000000",
         )?;
         let age = self.read_extension_milliseconds("x-deduplication-age", 1)?;
-        Ok(is_wanted.then(|| {
+        Ok(is_enabled.then(|| {
             Box::new(Deduplication {
                 header,
                 size: size.unwrap_or(DEDUPLICATION_SIZE),

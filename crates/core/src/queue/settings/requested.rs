@@ -101,8 +101,8 @@ impl RequestedSettings {
         }
     }
 
-    /// As in RabbitMQ, there is no delay without a minimum, and the delay does not grow without a
-    /// maximum.
+    /// Returns the effective retry settings. As in RabbitMQ, there is no delay without a minimum,
+    /// and the delay does not grow without a maximum.
     fn delayed_retry(&self) -> DelayedRetry {
         let kind = self.retry_kind.unwrap_or_default();
         match self.retry_min {

@@ -1,3 +1,5 @@
+//! Tests of the validation of queue arguments.
+//!
 //! Each expected error was observed on RabbitMQ 4.3.6, unless a comment says otherwise.
 
 use menzil_model::{Name, Table, TableBuilder, Value};
@@ -28,7 +30,7 @@ fn refusal_for_arguments(fields: &[(&str, Value<'_>)]) -> Refusal {
 }
 
 #[track_caller]
-fn assert_invalid_argument(fields: &[(&str, Value<'_>)], named: &str, term: &str) {
+fn assert_invalid_argument(fields: &[(&str, Value<'_>)], expected_argument: &str, term: &str) {
     let refusal = refusal_for_arguments(fields);
     let Refusal::InvalidArgument {
         argument, reason, ..
@@ -38,31 +40,38 @@ fn assert_invalid_argument(fields: &[(&str, Value<'_>)], named: &str, term: &str
     };
     assert_eq!(
         (argument.to_string().as_str(), reason.as_str()),
-        (named, term)
+        (expected_argument, term)
     );
 }
 
 #[track_caller]
-fn assert_wrong_queue_type(fields: &[(&str, Value<'_>)], named: &str, of: &str) {
+fn assert_wrong_queue_type(
+    fields: &[(&str, Value<'_>)],
+    expected_argument: &str,
+    queue_type: &str,
+) {
     let refusal = refusal_for_arguments(fields);
     let Refusal::ArgumentOfOtherType { argument, kind, .. } = &refusal else {
         panic!("{refusal:?}")
     };
-    assert_eq!((argument.to_string().as_str(), *kind), (named, of));
+    assert_eq!(
+        (argument.to_string().as_str(), *kind),
+        (expected_argument, queue_type)
+    );
 }
 
 #[test]
 fn values_are_refused_with_rabbitmqs_terms() {
-    let n = Value::I32;
+    let int = Value::I32;
     let cases: [(&str, Value<'_>, &str); 24] = [
-        ("x-expires", n(0), "{value_zero,0}"),
-        ("x-expires", n(-1), "{value_negative,-1}"),
+        ("x-expires", int(0), "{value_zero,0}"),
+        ("x-expires", int(-1), "{value_negative,-1}"),
         (
             "x-expires",
             Value::I64(315_360_000_001),
             "{value_too_large,315360000001}",
         ),
-        ("x-message-ttl", n(-1), "{value_negative,-1}"),
+        ("x-message-ttl", int(-1), "{value_negative,-1}"),
         (
             "x-message-ttl",
             Value::I64(315_360_000_001),
@@ -85,7 +94,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ),
         (
             "x-dead-letter-routing-key",
-            n(5),
+            int(5),
             "{unacceptable_type,signedint}",
         ),
         (
@@ -93,24 +102,28 @@ fn values_are_refused_with_rabbitmqs_terms() {
             string_value("twice"),
             "invalid_dlx_strategy",
         ),
-        ("x-max-length", n(-5), "{value_negative,-5}"),
+        ("x-max-length", int(-5), "{value_negative,-5}"),
         (
             "x-max-length-bytes",
             Value::Bool(true),
             "\"expected integer, got bool\"",
         ),
-        ("x-max-priority", n(256), "{max_value_exceeded,256}"),
-        ("x-max-priority", n(-1), "{value_negative,-1}"),
+        ("x-max-priority", int(256), "{max_value_exceeded,256}"),
+        ("x-max-priority", int(-1), "{value_negative,-1}"),
         ("x-overflow", string_value("spill"), "invalid_overflow"),
-        ("x-overflow", n(1), "{unacceptable_type,signedint}"),
-        ("x-queue-version", n(1), "\"unsupported queue version '1'\""),
-        ("x-queue-version", n(-1), "{value_negative,-1}"),
+        ("x-overflow", int(1), "{unacceptable_type,signedint}"),
+        (
+            "x-queue-version",
+            int(1),
+            "\"unsupported queue version '1'\"",
+        ),
+        ("x-queue-version", int(-1), "{value_negative,-1}"),
         (
             "x-single-active-consumer",
             string_value("yes"),
             "{unacceptable_type,longstr}",
         ),
-        ("x-consumer-timeout", n(-5), "{value_negative,-5}"),
+        ("x-consumer-timeout", int(-5), "{value_negative,-5}"),
         (
             "x-queue-leader-locator",
             string_value("here"),
@@ -118,7 +131,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ),
         (
             "x-queue-leader-locator",
-            n(1),
+            int(1),
             "{unacceptable_type,signedint}",
         ),
         (
@@ -126,13 +139,13 @@ fn values_are_refused_with_rabbitmqs_terms() {
             string_value("odd"),
             "\"unsupported queue type 'odd'\"",
         ),
-        ("x-queue-type", n(1), "{unacceptable_type,signedint}"),
+        ("x-queue-type", int(1), "{unacceptable_type,signedint}"),
     ];
     for (argument, value, term) in cases {
         assert_invalid_argument(&[(argument, value)], argument, term);
     }
     let cases: [(&str, Value<'_>, &str); 8] = [
-        ("x-max-in-memory-length", n(-5), "{value_negative,-5}"),
+        ("x-max-in-memory-length", int(-5), "{value_negative,-5}"),
         (
             "x-max-in-memory-bytes",
             string_value("5"),
@@ -140,11 +153,15 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ),
         (
             "x-consumer-disconnected-timeout",
-            n(-5),
+            int(-5),
             "{value_negative,-5}",
         ),
-        ("x-quorum-initial-group-size", n(0), "{value_zero,0}"),
-        ("x-quorum-initial-group-size", n(-1), "{value_negative,-1}"),
+        ("x-quorum-initial-group-size", int(0), "{value_zero,0}"),
+        (
+            "x-quorum-initial-group-size",
+            int(-1),
+            "{value_negative,-1}",
+        ),
         // The next two cases come from RabbitMQ's source code only: 4.3.6 does not know the
         // argument.
         (
@@ -154,7 +171,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ),
         (
             "x-member-placement-tag",
-            n(5),
+            int(5),
             "{unacceptable_type,signedint}",
         ),
         (
@@ -337,7 +354,7 @@ fn retry_maximum_below_the_minimum_is_refused() {
 
 #[test]
 fn invalid_extension_arguments_get_descriptive_errors() {
-    for (argument, value, words) in [
+    for (argument, value, message) in [
         (
             "x-delayed-retry-type",
             string_value("odd"),
@@ -379,6 +396,6 @@ fn invalid_extension_arguments_get_descriptive_errors() {
             "must be a header name of 1 to 255 bytes, got \"\"",
         ),
     ] {
-        assert_invalid_argument(&[(argument, value)], argument, words);
+        assert_invalid_argument(&[(argument, value)], argument, message);
     }
 }

@@ -33,7 +33,7 @@ pub(crate) struct ReplayMatches {
     /// The earlier matching messages, already compactly encoded.
     runs: VecDeque<MatchedMessages>,
     /// The latest matching messages, which are not compactly encoded yet.
-    open: VecDeque<(QueueItem, Option<Arc<Message>>)>,
+    unencoded: VecDeque<(QueueItem, Option<Arc<Message>>)>,
     count: u64,
 }
 
@@ -43,14 +43,15 @@ impl ReplayMatches {
         self.count
     }
 
-    /// Appends a match, or prepends it if `before` is set. `before` must be the same in every call.
-    pub(crate) fn add(&mut self, item: QueueItem, content: Option<Arc<Message>>, before: bool) {
+    /// Appends a match, or prepends it if `prepend` is set. `prepend` must be the same in every
+    /// call.
+    pub(crate) fn add(&mut self, item: QueueItem, content: Option<Arc<Message>>, prepend: bool) {
         self.count += 1;
-        let content = content.filter(|_| !item.is_journaled());
-        if before {
-            self.open.push_front((item, content));
+        let content = if item.is_journaled() { None } else { content };
+        if prepend {
+            self.unencoded.push_front((item, content));
         } else {
-            self.open.push_back((item, content));
+            self.unencoded.push_back((item, content));
         }
     }
 
@@ -59,10 +60,10 @@ impl ReplayMatches {
         &mut self,
         page_entries: usize,
         page_budget: &Arc<IndexMemoryBudget>,
-        before: bool,
+        prepend: bool,
     ) {
-        if self.open.len() >= page_entries {
-            self.encode_remaining_matches(page_entries, page_budget, before);
+        if self.unencoded.len() >= page_entries {
+            self.encode_remaining_matches(page_entries, page_budget, prepend);
         }
     }
 
@@ -71,14 +72,14 @@ impl ReplayMatches {
         &mut self,
         page_entries: usize,
         page_budget: &Arc<IndexMemoryBudget>,
-        before: bool,
+        prepend: bool,
     ) {
-        let mut pieces = Vec::new();
+        let mut runs = Vec::new();
         let mut stored: Vec<QueueItem> = Vec::new();
         let mut volatile: Vec<MemoryOnlyMessage> = Vec::new();
-        for (item, content) in std::mem::take(&mut self.open) {
+        for (item, content) in std::mem::take(&mut self.unencoded) {
             if let Some(message) = content {
-                pieces.extend(encode_as_index_page(&mut stored, page_budget));
+                runs.extend(encode_as_index_page(&mut stored, page_budget));
                 volatile.push(MemoryOnlyMessage {
                     message,
                     extent: item.extent,
@@ -87,24 +88,23 @@ impl ReplayMatches {
                 continue;
             }
             if !volatile.is_empty() {
-                pieces.push(MatchedMessages::Volatile(std::mem::take(&mut volatile)));
+                runs.push(MatchedMessages::Volatile(std::mem::take(&mut volatile)));
             }
             stored.push(item);
             if stored.len() >= page_entries {
-                pieces.extend(encode_as_index_page(&mut stored, page_budget));
+                runs.extend(encode_as_index_page(&mut stored, page_budget));
             }
         }
-        pieces.extend(encode_as_index_page(&mut stored, page_budget));
+        runs.extend(encode_as_index_page(&mut stored, page_budget));
         if !volatile.is_empty() {
-            pieces.push(MatchedMessages::Volatile(volatile));
+            runs.push(MatchedMessages::Volatile(volatile));
         }
-        if before {
-            pieces
-                .into_iter()
-                .rev()
-                .for_each(|piece| self.runs.push_front(piece));
+        if prepend {
+            for run in runs.into_iter().rev() {
+                self.runs.push_front(run);
+            }
         } else {
-            self.runs.extend(pieces);
+            self.runs.extend(runs);
         }
     }
 
@@ -124,40 +124,39 @@ impl ReplayMatches {
         page_budget: &Arc<IndexMemoryBudget>,
     ) -> u64 {
         let mut kept = 0;
-        let mut count = count;
-        let mut bytes = bytes;
-        let mut fits = |extent: &Extent| {
-            let fits = count > 0 && extent.body_bytes <= bytes;
-            count = if fits { count - 1 } else { 0 };
-            bytes = bytes.saturating_sub(extent.body_bytes);
-            fits
-        };
-        let mut pieces = VecDeque::new();
-        for piece in std::mem::take(&mut self.runs) {
-            match piece {
+        let mut allowance = Allowance { count, bytes };
+        let mut runs = VecDeque::new();
+        for run in std::mem::take(&mut self.runs) {
+            match run {
                 MatchedMessages::Stored(page, _) => {
                     let packed = page.load_encoded_entries();
                     let entries = packed.entries();
-                    let first: Vec<_> = entries.take_while(|entry| fits(&entry.extent)).collect();
-                    let count = first.len() as u64;
+                    let admitted: Vec<_> = entries
+                        .take_while(|entry| allowance.admit(&entry.extent))
+                        .collect();
+                    let count = admitted.len() as u64;
                     kept += count;
-                    let packed = Packed::pack(first.into_iter());
-                    pieces.extend(packed.map(|packed| {
-                        MatchedMessages::Stored(page_budget.store_index_page(packed), count)
-                    }));
+                    if let Some(truncated) = Packed::pack(admitted.into_iter()) {
+                        let page = page_budget.store_index_page(truncated);
+                        runs.push_back(MatchedMessages::Stored(page, count));
+                    }
                 }
                 MatchedMessages::Volatile(mut messages) => {
-                    let first = messages.iter().take_while(|one| fits(&one.extent)).count();
-                    messages.truncate(first);
-                    kept += first as u64;
-                    pieces.push_back(MatchedMessages::Volatile(messages));
+                    let admitted = messages
+                        .iter()
+                        .take_while(|message| allowance.admit(&message.extent))
+                        .count();
+                    messages.truncate(admitted);
+                    kept += admitted as u64;
+                    runs.push_back(MatchedMessages::Volatile(messages));
                 }
             }
         }
-        self.runs = pieces;
-        let gone = self.count - kept;
+
+        self.runs = runs;
+        let dropped = self.count - kept;
         self.count = kept;
-        gone
+        dropped
     }
 
     /// Returns the matching messages in order, as [`Self::encode_remaining_matches`] has encoded
@@ -167,6 +166,27 @@ impl ReplayMatches {
     }
 }
 
+/// How many more messages, and bytes of bodies, a truncation keeps.
+struct Allowance {
+    count: u64,
+    bytes: u64,
+}
+
+impl Allowance {
+    /// Deducts a message and returns true if it fits. Once a message does not fit, no later one
+    /// does.
+    fn admit(&mut self, extent: &Extent) -> bool {
+        if self.count == 0 || extent.body_bytes > self.bytes {
+            self.count = 0;
+            return false;
+        }
+        self.count -= 1;
+        self.bytes -= extent.body_bytes;
+        true
+    }
+}
+
+/// Drains `stored` into an encoded page. Returns `None` if it is empty.
 fn encode_as_index_page(
     stored: &mut Vec<QueueItem>,
     page_budget: &Arc<IndexMemoryBudget>,

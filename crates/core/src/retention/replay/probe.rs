@@ -65,11 +65,12 @@ impl BindingMatcher {
         if routes_to_all_bindings(source.routes_as()) {
             return None;
         }
+
         let target = match binding.destination {
             Destination::Queue(queue) => queue,
             Destination::Exchange(_) => PLACEHOLDER_QUEUE,
         };
-        let mut probe = Self {
+        let mut matcher = Self {
             topology: Topology::default(),
             // The source's alternate exchange is not declared in this topology, so no message is
             // routed to it.
@@ -79,27 +80,29 @@ impl BindingMatcher {
             target,
             targets: Targets::new(),
         };
-        probe.topology.declare_exchange(probe.source.clone());
+        matcher.topology.declare_exchange(matcher.source.clone());
+
         if depends_on_other_bindings(source.routes_as()) {
             let mut others: Vec<_> = topology.ranked_bindings_from(source.id).collect();
             others.sort_by_key(|(rank, _)| *rank);
             for (_, other) in others {
-                probe.add_binding(other, &name_of);
+                matcher.add_binding(other, &name_of);
             }
         }
-        probe.add_binding(binding, &name_of);
+        matcher.add_binding(binding, &name_of);
+
         if let Destination::Exchange(exchange) = binding.destination {
-            probe
+            matcher
                 .topology
                 .declare_queue_name(Name::empty(), PLACEHOLDER_QUEUE);
-            probe.topology.bind(Binding {
+            matcher.topology.bind(Binding {
                 source: exchange,
                 destination: Destination::Queue(PLACEHOLDER_QUEUE),
                 key: Name::empty(),
                 arguments: Table::empty(),
             });
         }
-        Some(probe)
+        Some(matcher)
     }
 
     fn add_binding(&mut self, binding: &Binding, name_of: &impl Fn(Destination) -> Name) {

@@ -69,7 +69,9 @@ impl Router<'_> {
             None
         };
         self.topology.route_client_publish(
-            (exchange, keys, properties),
+            exchange,
+            keys,
+            properties,
             is_delayed,
             has_local_consumer,
             targets,

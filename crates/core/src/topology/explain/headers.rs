@@ -28,20 +28,21 @@ pub(super) fn find_near_miss(
             Some(miss) => missed.push(miss),
         }
     }
+
     missed.sort_by_key(|(cost, _)| *cost);
-    let alone = if met == 0 { COST_NOTHING_MATCHED } else { 0 };
+    let penalty = if met == 0 { COST_NOTHING_MATCHED } else { 0 };
     match criteria.mode {
         // With `x-match=any`, one condition is enough, so report the one that is closest to being
         // met.
         MatchMode::Any => {
             let (cost, miss) = missed.into_iter().next()?;
-            (cost < COST_MISSING_HEADER).then(|| (cost + alone, vec![miss]))
+            (cost < COST_MISSING_HEADER).then(|| (cost + penalty, vec![miss]))
         }
         MatchMode::All => {
             let cost: u32 = missed.iter().map(|(cost, _)| *cost).sum();
             let is_near = missed.len() == 1 || cost <= COST_SUM_MAX;
             let misses = missed.into_iter().map(|(_, miss)| miss).collect();
-            (is_near && cost > 0).then_some((cost + alone, misses))
+            (is_near && cost > 0).then_some((cost + penalty, misses))
         }
     }
 }
@@ -54,36 +55,40 @@ fn explain_unmet_condition(
     headers: Fields<'_>,
     budget: &mut ComparisonBudget,
 ) -> Option<(u32, Miss)> {
-    let mut given = headers.filter(|(other, _)| *other == name && *other != BCC);
     let header = Name::cut(name);
-    let wanted_text = (!matches!(wanted, Value::Void)).then(|| display_value(wanted));
-    let Some((_, given)) = given.by_ref().last() else {
-        let mut similar: Option<(u32, Name)> = None;
-        for (other, _) in headers.filter(|(other, _)| *other != BCC) {
-            if let Some(apart) = typo_distance(name, other, budget)
-                && similar.as_ref().is_none_or(|(best, _)| apart < *best)
-            {
-                similar = Some((apart, Name::cut(other)));
-            }
-        }
-        let cost = similar
-            .as_ref()
-            .map_or(COST_MISSING_HEADER, |(apart, _)| *apart);
+    let wanted_text = if matches!(wanted, Value::Void) {
+        None
+    } else {
+        Some(display_value(wanted))
+    };
+
+    // If a header is repeated, the last one counts.
+    let field = headers
+        .filter(|(other, _)| *other == name && *other != BCC)
+        .last();
+    let Some((_, given)) = field else {
+        let (cost, similar) = match most_similar_header(name, headers, budget) {
+            Some((distance, similar)) => (distance, Some(similar)),
+            None => (COST_MISSING_HEADER, None),
+        };
         return Some((
             cost,
             Miss::HeaderAbsent {
                 header,
                 wanted: wanted_text,
-                similar: similar.map(|(_, name)| name),
+                similar,
             },
         ));
     };
+
+    // A condition without a value requires only that the header is present.
     let wanted_text = wanted_text?;
     if canonical_bytes(wanted, ValueSource::Binding) == canonical_bytes(given, ValueSource::Message)
         && !matches!(given, Value::Void)
     {
         return None;
     }
+
     let given_text = display_value(given);
     let is_close = match (wanted, given) {
         (Value::LongString(wanted), Value::LongString(given)) => {
@@ -92,7 +97,11 @@ fn explain_unmet_condition(
         // The values are close if only their types differ, such as the number 5 and the string "5".
         _ => wanted_text.trim_matches('"') == given_text.trim_matches('"'),
     };
-    let cost = if is_close { 1 } else { COST_DIFFERENT_VALUE };
+    let cost = if is_close {
+        COST_SIMILAR_VALUE
+    } else {
+        COST_DIFFERENT_VALUE
+    };
     Some((
         cost,
         Miss::HeaderValue {
@@ -103,14 +112,33 @@ fn explain_unmet_condition(
     ))
 }
 
-fn canonical_bytes(value: Value<'_>, side: ValueSource) -> Vec<u8> {
+/// Returns the header whose name is most likely a misspelling of `name`, with its edit distance.
+fn most_similar_header(
+    name: &[u8],
+    headers: Fields<'_>,
+    budget: &mut ComparisonBudget,
+) -> Option<(u32, Name)> {
+    let mut similar: Option<(u32, Name)> = None;
+    for (other, _) in headers.filter(|(other, _)| *other != BCC) {
+        if let Some(distance) = typo_distance(name, other, budget)
+            && similar.as_ref().is_none_or(|(best, _)| distance < *best)
+        {
+            similar = Some((distance, Name::cut(other)));
+        }
+    }
+    similar
+}
+
+fn canonical_bytes(value: Value<'_>, source: ValueSource) -> Vec<u8> {
     let mut bytes = Vec::new();
-    put_canonical_value(&mut bytes, value, side);
+    put_canonical_value(&mut bytes, value, source);
     bytes
 }
 
+const COST_SIMILAR_VALUE: u32 = 1;
 const COST_DIFFERENT_VALUE: u32 = 2;
 const COST_MISSING_HEADER: u32 = 3;
 /// A penalty that ranks an almost matching binding lower if none of its conditions holds.
 const COST_NOTHING_MATCHED: u32 = 2;
+/// The highest total cost at which a binding with several unmet conditions is still a near miss.
 const COST_SUM_MAX: u32 = 3;

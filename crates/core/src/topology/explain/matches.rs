@@ -8,7 +8,7 @@ use super::{ChosenBy, Taken};
 use crate::api::Object;
 use crate::api::story::{Binding, Bindings};
 
-/// The most bindings that a story lists.
+/// The most bindings that the trace of a message lists.
 const BINDINGS_MAX: usize = 16;
 
 impl Topology {
@@ -25,6 +25,7 @@ impl Topology {
         let Ok(trace) = self.trace_route(exchange, keys, properties) else {
             return found;
         };
+
         let was_chosen = |taken: &Taken| match &taken.to {
             Object::Queue(name) => self.queue(name.as_bytes()).is_some_and(&is_reached),
             Object::Exchange(_) => true,
@@ -36,6 +37,7 @@ impl Topology {
             if !is_random {
                 found.omitted += visit.matched_count.saturating_sub(visit.matched.len());
             }
+
             let matched = visit
                 .matched
                 .into_iter()

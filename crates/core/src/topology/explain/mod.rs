@@ -248,25 +248,30 @@ pub fn explain_in_slices(
     let trace = match reader.read(|topology| topology.trace_route(exchange, keys, properties)) {
         Ok(trace) => trace,
         Err(refusal) => {
-            let is_missing = matches!(refusal, Refusal::NotFound(_));
-            let similar = is_missing.then(|| similar_exchanges(reader, exchange));
+            let similar = if matches!(refusal, Refusal::NotFound(_)) {
+                similar_exchanges(reader, exchange)
+            } else {
+                Vec::new()
+            };
             return Explanation {
                 refusal: Some(refusal),
-                similar: similar.unwrap_or_default(),
+                similar,
                 visits: Vec::new(),
                 queues: Vec::new(),
                 is_cut: false,
             };
         }
     };
+
     let mut queues = name_queues(reader, &trace.reached_queues());
     let is_cut = trace.is_cut || queues.len() > QUEUES_MAX;
     queues.truncate(QUEUES_MAX);
+
     let mut budget = ComparisonBudget(COMPARISONS_MAX);
     let visits = trace.steps.into_iter().filter_map(|step| {
         let (mut visit, search) = step.listed?;
         if let Some(search) = search {
-            visit.near = search.run(reader, (keys, properties), &step.matched, &mut budget);
+            visit.near = search.run(reader, keys, properties, &step.matched, &mut budget);
         }
         Some(visit)
     });
@@ -286,25 +291,32 @@ fn similar_exchanges(reader: &impl TopologyReader, name: &Name) -> Vec<Name> {
     let mut near: Vec<(u32, &Name)> = exchanges
         .iter()
         .filter_map(|other| {
-            let apart = typo_distance(name.as_bytes(), other.name.as_bytes(), &mut budget)?;
-            Some((apart, &other.name))
+            let distance = typo_distance(name.as_bytes(), other.name.as_bytes(), &mut budget)?;
+            Some((distance, &other.name))
         })
         .collect();
     near.sort_unstable();
-    let names = near.into_iter().take(SIMILAR_NAMES_MAX);
-    names.map(|(_, other)| other.clone()).collect()
+    near.into_iter()
+        .take(SIMILAR_NAMES_MAX)
+        .map(|(_, other)| other.clone())
+        .collect()
 }
 
 /// Looks up the names of queues, given with their [`Reach::by_chance`], and sorts them.
 fn name_queues(reader: &impl TopologyReader, reached: &[(QueueId, bool)]) -> Vec<Reach> {
     let mut queues = Vec::with_capacity(reached.len());
-    for some in reached.chunks(SLICE_ITEMS) {
+    for slice in reached.chunks(SLICE_ITEMS) {
         reader.read(|topology| {
-            queues.extend(some.iter().filter_map(|(id, by_chance)| {
-                let queue = topology.find_node(Destination::Queue(*id))?.name()?.clone();
-                let by_chance = *by_chance;
-                Some(Reach { queue, by_chance })
-            }));
+            for &(id, by_chance) in slice {
+                if let Some(node) = topology.find_node(Destination::Queue(id))
+                    && let Some(name) = node.name()
+                {
+                    queues.push(Reach {
+                        queue: name.clone(),
+                        by_chance,
+                    });
+                }
+            }
         });
     }
     queues.sort_by(|left, right| left.queue.cmp(&right.queue));

@@ -39,8 +39,15 @@ struct Candidate {
     arguments: Table,
 }
 
+/// A candidate that almost matches. A lower cost is closer.
+struct NearCandidate {
+    cost: u32,
+    candidate: Candidate,
+    misses: Vec<Miss>,
+}
+
 impl NearMissSearch {
-    /// Returns `None` for an exchange type that has no near misses.
+    /// Prepares the search of an exchange. Returns `None` if its type has no near misses.
     pub(super) fn of(topology: &Topology, exchange: &Exchange) -> Option<Self> {
         let source = exchange.definition.id;
         let node = topology.find_node(Destination::Exchange(source))?;
@@ -69,39 +76,48 @@ impl NearMissSearch {
     pub(super) fn run(
         &self,
         reader: &impl TopologyReader,
-        message: (&RoutingKeys<'_>, &Properties<'_>),
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
         matched: &[IndexedBinding],
         budget: &mut ComparisonBudget,
     ) -> Vec<Near> {
-        let mut near: Vec<(u32, Candidate, Vec<Miss>)> = Vec::new();
+        let mut near: Vec<NearCandidate> = Vec::new();
         for from in (0..self.positions).step_by(SLICE_ITEMS) {
-            if budget.0 == 0 {
+            if budget.is_exhausted() {
                 break;
             }
             for candidate in reader.read(|topology| self.copy_slice(topology, from)) {
-                let position = matched.binary_search_by_key(&candidate.slot, |end| end.binding);
+                let position = matched.binary_search_by_key(&candidate.slot, |entry| entry.binding);
                 if position.is_err()
-                    && let Some((cost, misses)) = self.compare(&candidate, message, budget)
+                    && let Some((cost, misses)) = self.compare(&candidate, keys, properties, budget)
                 {
-                    near.push((cost, candidate, misses));
+                    near.push(NearCandidate {
+                        cost,
+                        candidate,
+                        misses,
+                    });
                 }
             }
-            near.sort_by_key(|(cost, candidate, _)| (*cost, candidate.slot));
+            near.sort_by_key(|found| (found.cost, found.candidate.slot));
             near.truncate(NEAR_MISSES_MAX);
         }
+
         if near.is_empty() {
             return Vec::new();
         }
         reader.read(|topology| {
             near.into_iter()
-                .filter_map(|(_, candidate, misses)| {
-                    let binding = self.describe(topology, candidate)?;
-                    Some(Near { binding, misses })
+                .filter_map(|found| {
+                    Some(Near {
+                        binding: self.describe(topology, found.candidate)?,
+                        misses: found.misses,
+                    })
                 })
                 .collect()
         })
     }
 
+    /// Copies the bindings at up to `SLICE_ITEMS` positions, starting at `from`.
     fn copy_slice(&self, topology: &Topology, from: usize) -> Vec<Candidate> {
         let positions = from..self.positions.min(from + SLICE_ITEMS);
         if matches!(self.compared, Compared::QueueNames) {
@@ -118,6 +134,7 @@ impl NearMissSearch {
             });
             return queues.collect();
         }
+
         let Some(source) = topology.find_node(Destination::Exchange(self.source)) else {
             return Vec::new();
         };
@@ -145,7 +162,8 @@ impl NearMissSearch {
     fn compare(
         &self,
         candidate: &Candidate,
-        (keys, properties): (&RoutingKeys<'_>, &Properties<'_>),
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
         budget: &mut ComparisonBudget,
     ) -> Option<(u32, Vec<Miss>)> {
         let is_topic = match self.compared {

@@ -8,6 +8,9 @@ use super::super::{BindingView, RoutingKeys, Targets, Topology};
 use super::Miss;
 use super::words::{self, ComparisonBudget};
 
+/// The number of word or letter comparisons that one [`NearestSearch`] may make.
+const NEAREST_COMPARISONS_MAX: u64 = 500_000;
+
 /// The result of a routing dry run for a message without headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -28,29 +31,31 @@ impl Topology {
         let from = self.exchange(exchange.as_bytes())?.id;
         let keys = RoutingKeys::one(key.as_bytes());
         let _routed = self.route(from, &keys, &Properties::default(), &mut targets);
-        let counts = |name: &Name| {
+
+        let is_included = |name: &Name| {
             ignored.is_none_or(|prefix| !name.as_bytes().starts_with(prefix.as_bytes()))
         };
         let is_routed = targets.queues().iter().any(|id| {
-            let point = self.find_node(menzil_model::fact::Destination::Queue(*id));
-            id.is_backlog() || point.and_then(TopologyNode::name).is_some_and(counts)
+            let node = self.find_node(menzil_model::fact::Destination::Queue(*id));
+            id.is_backlog() || node.and_then(TopologyNode::name).is_some_and(is_included)
         });
+
         let mut probe = Probe {
             is_routed,
             last: exchange.clone(),
             last_bound: exchange.clone(),
         };
         let mut alternates = menzil_model::Set::default();
-        let passed = targets
+        let visited_exchanges = targets
             .visited_exchanges()
             .iter()
-            .filter_map(|number| self.nodes.get(*number)?.exchange());
-        for passed in passed.filter(|passed| counts(&passed.definition.name)) {
-            probe.last = passed.definition.name.clone();
+            .filter_map(|slot| self.nodes.get(*slot)?.exchange());
+        for visited in visited_exchanges.filter(|visited| is_included(&visited.definition.name)) {
+            probe.last = visited.definition.name.clone();
             if !alternates.contains(&probe.last) {
                 probe.last_bound = probe.last.clone();
             }
-            alternates.extend(passed.alternate.clone());
+            alternates.extend(visited.alternate.clone());
         }
         Some(probe)
     }
@@ -67,14 +72,17 @@ impl Topology {
         if let Some(from) = self.exchange(exchange.as_bytes()) {
             let _routed = self.route(from.id, &keys, &properties, &mut targets);
         }
-        let passed = targets.visited_exchanges().iter();
-        for passed in passed.filter_map(|number| self.nodes.get(*number)?.exchange()) {
+
+        for slot in targets.visited_exchanges() {
+            let Some(visited) = self.nodes.get(*slot).and_then(TopologyNode::exchange) else {
+                continue;
+            };
             if matches!(
-                passed.index,
+                visited.index,
                 BindingIndex::Direct(_) | BindingIndex::Topic(_)
             ) {
-                let add = |end: IndexedBinding| found.push(end.binding);
-                passed.index.for_each_match(
+                let add = |entry: IndexedBinding| found.push(entry.binding);
+                visited.index.for_each_match(
                     &keys,
                     &properties,
                     self.destination_filter(),
@@ -83,8 +91,11 @@ impl Topology {
                 );
             }
         }
-        let views = found.into_iter().filter_map(|one| self.binding_view(one));
-        views.take(count).collect()
+        found
+            .into_iter()
+            .filter_map(|slot| self.binding_view(slot))
+            .take(count)
+            .collect()
     }
 }
 
@@ -95,7 +106,7 @@ pub struct NearestSearch(ComparisonBudget);
 
 impl Default for NearestSearch {
     fn default() -> Self {
-        Self(ComparisonBudget(500_000))
+        Self(ComparisonBudget(NEAREST_COMPARISONS_MAX))
     }
 }
 
@@ -107,18 +118,21 @@ impl NearestSearch {
         binding_keys: impl Iterator<Item = &'a Name>,
         is_topic: bool,
     ) -> Option<(usize, Miss)> {
-        let mut nearest: Option<(u32, usize, Miss)> = None;
+        let Self(budget) = self;
+        let mut nearest = None;
+        let mut lowest_cost = u32::MAX;
         for (index, pattern) in binding_keys.enumerate() {
-            if !self.0.spend(1) {
+            if !budget.spend(1) {
                 break;
             }
             if let Some((cost, miss)) =
-                words::find_near_miss(pattern.as_bytes(), key.as_bytes(), is_topic, &mut self.0)
-                && nearest.as_ref().is_none_or(|(least, ..)| cost < *least)
+                words::find_near_miss(pattern.as_bytes(), key.as_bytes(), is_topic, budget)
+                && cost < lowest_cost
             {
-                nearest = Some((cost, index, miss));
+                lowest_cost = cost;
+                nearest = Some((index, miss));
             }
         }
-        nearest.map(|(_, index, miss)| (index, miss))
+        nearest
     }
 }

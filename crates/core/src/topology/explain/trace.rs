@@ -42,14 +42,22 @@ struct Traversal<'a, 'k, 'p> {
     keys: &'a RoutingKeys<'k>,
     properties: &'a Properties<'p>,
     scratch: BindingMatchBuffers,
-    /// The exchanges to visit, each with its slot, how it was reached, and whether the message was
-    /// already delayed.
-    to_visit: Vec<(usize, Arrival, bool)>,
+    /// The exchanges to visit, in the order first reached.
+    to_visit: Vec<PendingVisit>,
     /// The slots in `to_visit`.
     seen: Set<usize>,
     /// The message's `x-delay`, in milliseconds.
     delay: Option<u64>,
     trace: Trace,
+}
+
+/// An exchange that the message has reached.
+#[derive(Clone)]
+struct PendingVisit {
+    slot: usize,
+    from: Arrival,
+    /// Whether an earlier exchange has delayed the message.
+    has_waited: bool,
 }
 
 impl Trace {
@@ -59,10 +67,14 @@ impl Trace {
         let mut queues = Vec::new();
         for step in &self.steps {
             let by_chance = step.by_chance || !certain.contains(&step.node);
-            queues.extend(step.matched.iter().filter_map(|end| match end.destination {
-                Destination::Queue(id) => Some((id, by_chance)),
-                Destination::Exchange(_) => None,
-            }));
+            queues.extend(
+                step.matched
+                    .iter()
+                    .filter_map(|entry| match entry.destination {
+                        Destination::Queue(id) => Some((id, by_chance)),
+                        Destination::Exchange(_) => None,
+                    }),
+            );
         }
         // Of several routes to a queue, a certain one sorts first.
         queues.sort_unstable();
@@ -72,17 +84,17 @@ impl Trace {
 
     /// Returns the slots of the exchanges that the message reaches without a random choice.
     fn certain_exchanges(&self) -> Set<usize> {
-        let mut unreached: Map<_, _> = self.steps.iter().map(|one| (one.node, one)).collect();
-        let mut ahead = Vec::from_iter(self.steps.first());
+        let mut unreached: Map<_, _> = self.steps.iter().map(|step| (step.node, step)).collect();
+        let mut pending = Vec::from_iter(self.steps.first());
         let mut certain = Set::default();
-        while let Some(step) = ahead.pop() {
+        while let Some(step) = pending.pop() {
             if certain.insert(step.node) && !step.by_chance {
                 let next = step
                     .matched
                     .iter()
-                    .map(|end| end.node)
+                    .map(|entry| entry.node)
                     .chain(step.alternate);
-                ahead.extend(next.filter_map(|node| unreached.remove(&node)));
+                pending.extend(next.filter_map(|node| unreached.remove(&node)));
             }
         }
         certain
@@ -100,16 +112,21 @@ impl Topology {
         let Some(start) = self.exchange_names.get(exchange).copied() else {
             return Err(Refusal::NotFound(Object::Exchange(exchange.clone())));
         };
-        let point = self.nodes.get(start).and_then(TopologyNode::exchange);
-        if point.is_some_and(|exchange| exchange.definition.internal) {
+        let source = self.nodes.get(start).and_then(TopologyNode::exchange);
+        if source.is_some_and(|exchange| exchange.definition.internal) {
             return Err(Refusal::InternalExchange(exchange.clone()));
         }
-        let mut walk = Traversal {
+
+        let mut traversal = Traversal {
             topology: self,
             keys,
             properties,
             scratch: BindingMatchBuffers::default(),
-            to_visit: vec![(start, Arrival::Publisher, false)],
+            to_visit: vec![PendingVisit {
+                slot: start,
+                from: Arrival::Publisher,
+                has_waited: false,
+            }],
             seen: Set::from_iter([start]),
             delay: message_delay_ms(properties),
             trace: Trace {
@@ -118,13 +135,17 @@ impl Topology {
             },
         };
         let mut next = 0;
-        while let Some((number, from, has_waited)) = walk.to_visit.get(next).cloned() {
+        while let Some(pending) = traversal.to_visit.get(next).cloned() {
             next += 1;
-            if let Some(exchange) = self.nodes.get(number).and_then(TopologyNode::exchange) {
-                walk.visit_exchange(number, exchange, from, has_waited);
+            if let Some(exchange) = self
+                .nodes
+                .get(pending.slot)
+                .and_then(TopologyNode::exchange)
+            {
+                traversal.visit_exchange(exchange, pending);
             }
         }
-        Ok(walk.trace)
+        Ok(traversal.trace)
     }
 
     /// Describes the binding in a slot, unless its source or destination is deleted.
@@ -151,46 +172,46 @@ pub(super) fn implicit_binding(queue: Name) -> Taken {
 }
 
 impl Traversal<'_, '_, '_> {
-    fn visit_exchange(
-        &mut self,
-        number: usize,
-        exchange: &Exchange,
-        from: Arrival,
-        has_waited: bool,
-    ) {
+    fn visit_exchange(&mut self, exchange: &Exchange, pending: PendingVisit) {
         let topology = self.topology;
         let definition = &exchange.definition;
-        let wait = definition.delays().then_some(match self.delay {
-            None => Wait::NotAsked,
-            Some(_) if has_waited => Wait::Before,
-            Some(delay) => Wait::For(delay),
-        });
-        let has_waited = has_waited || matches!(wait, Some(Wait::For(_)));
+        let wait = self.wait_at(exchange, pending.has_waited);
+        let has_waited = pending.has_waited || matches!(wait, Some(Wait::For(_)));
+
         let is_stopped = exchange.is_broker_only
-            || definition.kind == ExchangeKind::FederationUpstream
-                && !may_forward_message(&definition.arguments, self.properties);
+            || (definition.kind == ExchangeKind::FederationUpstream
+                && !may_forward_message(&definition.arguments, self.properties));
         let (matched, choice) = if is_stopped {
             (Vec::new(), None)
         } else {
             self.find_matches(&exchange.index)
         };
-        let is_random = choice.as_ref().is_some_and(|c| c.by == ChosenBy::Chance);
-        let takes_alternate = matched.is_empty() && !is_stopped;
-        let alternate = exchange
-            .alternate
+        let is_random = choice
             .as_ref()
-            .filter(|_| takes_alternate)
-            .and_then(|name| topology.exchange_names.get(name).copied());
-        for end in &matched {
-            if matches!(end.destination, Destination::Exchange(_)) && self.seen.insert(end.node) {
-                let from = Arrival::Exchange(definition.name.clone());
-                self.to_visit.push((end.node, from, has_waited));
+            .is_some_and(|choice| choice.by == ChosenBy::Chance);
+        let takes_alternate = matched.is_empty() && !is_stopped;
+        let alternate = match &exchange.alternate {
+            Some(name) if takes_alternate => topology.exchange_names.get(name).copied(),
+            _ => None,
+        };
+
+        for entry in &matched {
+            if matches!(entry.destination, Destination::Exchange(_)) {
+                self.schedule_visit(
+                    entry.node,
+                    Arrival::Exchange(definition.name.clone()),
+                    has_waited,
+                );
             }
         }
-        if let Some(to) = alternate.filter(|to| self.seen.insert(*to)) {
-            let from = Arrival::AlternateOf(definition.name.clone());
-            self.to_visit.push((to, from, has_waited));
+        if let Some(slot) = alternate {
+            self.schedule_visit(
+                slot,
+                Arrival::AlternateOf(definition.name.clone()),
+                has_waited,
+            );
         }
+
         let is_listed = self.trace.steps.len() < LISTED_MAX;
         self.trace.is_cut |= !is_listed || matched.len() > LISTED_MAX;
         let listed = is_listed.then(|| {
@@ -199,7 +220,7 @@ impl Traversal<'_, '_, '_> {
                 kind: definition.kind,
                 routes_as: definition.routes_as(),
                 wait,
-                from,
+                from: pending.from,
                 bindings: self.binding_count(exchange),
                 matched_count: matched.len(),
                 matched: self.describe_matches(exchange, &matched),
@@ -210,7 +231,7 @@ impl Traversal<'_, '_, '_> {
             (visit, NearMissSearch::of(topology, exchange))
         });
         self.trace.steps.push(Step {
-            node: number,
+            node: pending.slot,
             by_chance: is_random && matched.len() > 1,
             matched,
             alternate,
@@ -218,42 +239,67 @@ impl Traversal<'_, '_, '_> {
         });
     }
 
+    /// Returns whether the exchange delays the message, or `None` if it is not a delayed exchange.
+    fn wait_at(&self, exchange: &Exchange, has_waited: bool) -> Option<Wait> {
+        if !exchange.definition.delays() {
+            return None;
+        }
+        Some(match self.delay {
+            None => Wait::NotAsked,
+            Some(_) if has_waited => Wait::Before,
+            Some(delay) => Wait::For(delay),
+        })
+    }
+
+    /// Adds an exchange to `to_visit`, unless the message has already reached it.
+    fn schedule_visit(&mut self, slot: usize, from: Arrival, has_waited: bool) {
+        if self.seen.insert(slot) {
+            self.to_visit.push(PendingVisit {
+                slot,
+                from,
+                has_waited,
+            });
+        }
+    }
+
     /// Returns the matching bindings by slot, each once, and how one of them is chosen.
     fn find_matches(&mut self, index: &BindingIndex) -> (Vec<IndexedBinding>, Option<Choice>) {
-        let living = self.topology.destination_filter();
-        let mut ends = Vec::new();
+        let filter = self.topology.destination_filter();
+        let mut entries = Vec::new();
         let mut choice = None;
         match index {
-            BindingIndex::Default => ends.extend(self.default_exchange_matches()),
+            BindingIndex::Default => entries.extend(self.default_exchange_matches()),
             BindingIndex::Single(single) => {
-                let described = choice.insert(single.describe_destination_choice(self.properties));
+                let described = single.describe_destination_choice(self.properties);
                 if described.by == ChosenBy::Chance {
-                    ends.extend(single.live_destinations(living));
+                    entries.extend(single.live_destinations(filter));
                 }
+                choice = Some(described);
             }
             BindingIndex::Direct(_)
             | BindingIndex::Fanout(_)
             | BindingIndex::Topic(_)
             | BindingIndex::Headers(_) => {}
         }
-        if ends.is_empty() {
-            let found = |end| ends.push(end);
-            index.for_each_match(self.keys, self.properties, living, &mut self.scratch, found);
+
+        if entries.is_empty() {
+            let found = |entry| entries.push(entry);
+            index.for_each_match(self.keys, self.properties, filter, &mut self.scratch, found);
         }
-        ends.sort_unstable_by_key(|end| end.binding);
-        ends.dedup_by_key(|end| end.binding);
-        (ends, choice)
+        entries.sort_unstable_by_key(|entry| entry.binding);
+        entries.dedup_by_key(|entry| entry.binding);
+        (entries, choice)
     }
 
     /// Returns the default exchange's implicit bindings to the queues named by the routing keys.
     /// Each has the slot of its queue.
     fn default_exchange_matches(&self) -> impl Iterator<Item = IndexedBinding> {
         self.keys.iter().filter_map(|key| {
-            let number = *self.topology.queue_names.get(key)?;
+            let slot = *self.topology.queue_names.get(key)?;
             Some(IndexedBinding {
-                binding: number,
-                node: number,
-                destination: self.topology.nodes.get(number)?.destination,
+                binding: slot,
+                node: slot,
+                destination: self.topology.nodes.get(slot)?.destination,
             })
         })
     }
@@ -266,12 +312,12 @@ impl Traversal<'_, '_, '_> {
     }
 
     fn describe_matches(&self, exchange: &Exchange, matched: &[IndexedBinding]) -> Vec<Taken> {
-        let described = matched.iter().take(LISTED_MAX).filter_map(|end| {
+        let described = matched.iter().take(LISTED_MAX).filter_map(|entry| {
             if matches!(exchange.index, BindingIndex::Default) {
-                let queue = self.topology.nodes.get(end.node)?.name()?;
+                let queue = self.topology.nodes.get(entry.node)?.name()?;
                 return Some(implicit_binding(queue.clone()));
             }
-            self.topology.describe_binding(end.binding)
+            self.topology.describe_binding(entry.binding)
         });
         described.collect()
     }

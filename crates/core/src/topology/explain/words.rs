@@ -12,6 +12,10 @@ use super::Miss;
 pub(super) struct ComparisonBudget(pub(super) u64);
 
 impl ComparisonBudget {
+    pub(super) fn is_exhausted(self) -> bool {
+        self.0 == 0
+    }
+
     /// Deducts `pairs` comparisons. Returns false if the budget is exhausted.
     pub(super) fn spend(&mut self, pairs: usize) -> bool {
         let left = self.0.checked_sub(pairs as u64);
@@ -39,6 +43,146 @@ enum WordEditKind {
     DifferentWord,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WordKind {
+    Literal,
+    /// The wildcard `*`.
+    OneWord,
+    /// The wildcard `#`.
+    AnyWords,
+}
+
+impl WordKind {
+    fn of(word: &[u8], has_wildcards: bool) -> Self {
+        match word {
+            b"*" if has_wildcards => Self::OneWord,
+            b"#" if has_wildcards => Self::AnyWords,
+            _ => Self::Literal,
+        }
+    }
+}
+
+/// How a prefix of the pattern can match a prefix of the key.
+#[derive(Clone, Copy, Default)]
+struct Cell {
+    /// Whether they match without an edit.
+    is_exact: bool,
+    /// The cheapest single edit with which they match.
+    edit: Option<WordEdit>,
+}
+
+impl Cell {
+    /// Keeps the edit if it is the cheapest so far.
+    fn offer(&mut self, edit: WordEdit) {
+        if self.edit.is_none_or(|best| edit < best) {
+            self.edit = Some(edit);
+        }
+    }
+
+    /// Adds the ways in which `other` matches.
+    fn merge(&mut self, other: Self) {
+        self.is_exact |= other.is_exact;
+        if let Some(edit) = other.edit {
+            self.offer(edit);
+        }
+    }
+}
+
+/// An edit distance table that allows one edit. It has a row for each word of the pattern, and
+/// keeps only the current row.
+struct EditTable<'a> {
+    key: &'a [&'a [u8]],
+    /// The number of literal words in the pattern. At least one must remain after the edit, or
+    /// every key would almost match.
+    literals: usize,
+    /// Cell `n` compares the pattern so far with the key's first `n` words.
+    row: Vec<Cell>,
+}
+
+impl<'a> EditTable<'a> {
+    fn new(key: &'a [&'a [u8]], literals: usize) -> Self {
+        let mut row = vec![Cell::default(); key.len() + 1];
+        if let Some(empty_prefix) = row.first_mut() {
+            empty_prefix.is_exact = true;
+        }
+        Self { key, literals, row }
+    }
+
+    /// Adds the edits that skip one extra word of the key before word `in_pattern` of the pattern.
+    fn add_extra_word_edits(&mut self, in_pattern: usize) {
+        if self.literals == 0 {
+            return;
+        }
+        for in_key in 0..self.key.len() {
+            if self.row.get(in_key).is_some_and(|cell| cell.is_exact)
+                && let Some(next) = self.row.get_mut(in_key + 1)
+            {
+                next.offer(WordEdit {
+                    cost: COST_EXTRA_WORD,
+                    kind: WordEditKind::ExtraWord,
+                    place: Reverse((in_pattern, in_key)),
+                });
+            }
+        }
+    }
+
+    /// Advances past `#`, which extends each match by any number of words.
+    fn advance_past_any_words(&mut self) {
+        let mut reachable = Cell::default();
+        for cell in &mut self.row {
+            reachable.merge(*cell);
+            *cell = reachable;
+        }
+    }
+
+    /// Advances past a literal word or `*`, which is word `in_pattern` of the pattern.
+    fn advance_past_word(
+        &mut self,
+        in_pattern: usize,
+        word: &[u8],
+        word_kind: WordKind,
+        budget: &mut ComparisonBudget,
+    ) {
+        let (missing_cost, other_literals) = if word_kind == WordKind::Literal {
+            (COST_MISSING_LITERAL, self.literals - 1)
+        } else {
+            (COST_MISSING_WILDCARD, self.literals)
+        };
+
+        let mut next_row = vec![Cell::default(); self.row.len()];
+        for (in_key, cell) in self.row.iter().enumerate() {
+            let place = Reverse((in_pattern, in_key));
+
+            // The key may be missing this word of the pattern.
+            if cell.is_exact
+                && other_literals > 0
+                && let Some(next) = next_row.get_mut(in_key)
+            {
+                next.offer(WordEdit {
+                    cost: missing_cost,
+                    kind: WordEditKind::MissingWord,
+                    place,
+                });
+            }
+
+            // The key's next word may match it, or stand in its place.
+            let (Some(&given), Some(next)) = (self.key.get(in_key), next_row.get_mut(in_key + 1))
+            else {
+                continue;
+            };
+            if word_kind == WordKind::OneWord || word == given {
+                next.merge(*cell);
+            } else if cell.is_exact
+                && let Some((cost, kind)) =
+                    word_substitution_cost(word, given, other_literals > 0, budget)
+            {
+                next.offer(WordEdit { cost, kind, place });
+            }
+        }
+        self.row = next_row;
+    }
+}
+
 /// Returns the cheapest edit that makes the key match the pattern, and its cost. Returns `None` if
 /// there is no near miss or the budget is exhausted.
 pub(super) fn find_near_miss(
@@ -50,82 +194,56 @@ pub(super) fn find_near_miss(
     if is_clearly_different(pattern, key) {
         return None;
     }
-    let pattern = split_words(pattern);
-    let key = split_words(key);
-    let is_many = |word: &[u8]| has_wildcards && word == b"#";
-    let is_one = |word: &[u8]| has_wildcards && word == b"*";
-    let is_literal = |word: &[u8]| !is_many(word) && !is_one(word);
-    // At least one literal word must remain after the edit, or every key would almost match.
-    let literals = pattern.iter().filter(|word| is_literal(word)).count();
-    let manies = pattern.iter().filter(|word| is_many(word)).count();
-    let least = pattern.len() - manies;
-    let most = if manies > 0 {
-        usize::MAX
-    } else {
-        pattern.len()
+    let pattern_words = split_words(pattern);
+    let key_words = split_words(key);
+    let edit = cheapest_edit(&pattern_words, &key_words, has_wildcards, budget)?;
+    Some((edit.cost, describe_edit(edit, &pattern_words, &key_words)))
+}
+
+fn cheapest_edit(
+    pattern: &[&[u8]],
+    key: &[&[u8]],
+    has_wildcards: bool,
+    budget: &mut ComparisonBudget,
+) -> Option<WordEdit> {
+    let count_of = |kind| {
+        pattern
+            .iter()
+            .filter(|word| WordKind::of(word, has_wildcards) == kind)
+            .count()
     };
-    if key.len() + 1 < least || key.len().saturating_sub(1) > most {
+
+    // One edit changes the number of words by at most one.
+    let hash_wildcards = count_of(WordKind::AnyWords);
+    let is_too_short = key.len() + 1 < pattern.len() - hash_wildcards;
+    let is_too_long = hash_wildcards == 0 && key.len() > pattern.len() + 1;
+    if is_too_short || is_too_long {
         return None;
     }
     if !budget.spend((pattern.len() + 1) * (key.len() + 1)) {
         return None;
     }
-    // One row of the edit table. Element `n` holds whether the pattern so far matches the key's
-    // first `n` words without an edit, and the cheapest single edit with which it does.
-    let mut row: Vec<(bool, Option<WordEdit>)> = vec![(false, None); key.len() + 1];
-    if let Some(start) = row.first_mut() {
-        start.0 = true;
-    }
-    for (at, word) in pattern.iter().enumerate() {
-        add_extra_word_edits(&mut row, at, &key, literals);
-        let mut next: Vec<(bool, Option<WordEdit>)> = vec![(false, None); key.len() + 1];
-        let mut many = (false, None);
-        for (place, (clean, changed)) in row.iter().copied().enumerate() {
-            if is_many(word) {
-                many = (many.0 || clean, cheaper_edit(many.1, changed));
-                if let Some(here) = next.get_mut(place) {
-                    *here = many;
-                }
-                continue;
-            }
-            // The key is missing this word of the pattern.
-            let is_left = literals > usize::from(is_literal(word));
-            let less = (clean && is_left).then_some(WordEdit {
-                cost: COST_EXTRA_OR_MISSING_WORD + u32::from(is_literal(word)),
-                kind: WordEditKind::MissingWord,
-                place: Reverse((at, place)),
-            });
-            if let Some(here) = next.get_mut(place) {
-                here.1 = cheaper_edit(here.1, less);
-            }
-            let (Some(given), Some(there)) = (key.get(place), next.get_mut(place + 1)) else {
-                continue;
-            };
-            if is_one(word) || word == given {
-                there.0 |= clean;
-                there.1 = cheaper_edit(there.1, changed);
-            } else if clean {
-                let change = word_substitution_cost(word, given, literals > 1, budget).map(
-                    |(cost, kind)| WordEdit {
-                        cost,
-                        kind,
-                        place: Reverse((at, place)),
-                    },
-                );
-                there.1 = cheaper_edit(there.1, change);
-            }
+
+    let mut table = EditTable::new(key, count_of(WordKind::Literal));
+    for (in_pattern, word) in pattern.iter().enumerate() {
+        table.add_extra_word_edits(in_pattern);
+        let kind = WordKind::of(word, has_wildcards);
+        if kind == WordKind::AnyWords {
+            table.advance_past_any_words();
+        } else {
+            table.advance_past_word(in_pattern, word, kind, budget);
         }
-        row = next;
     }
-    add_extra_word_edits(&mut row, pattern.len(), &key, literals);
-    let change = row.last()?.1?;
-    let Reverse((in_pattern, in_key)) = change.place;
-    let wanted = pattern.get(in_pattern).copied().unwrap_or_default();
-    let given = key.get(in_key).copied().unwrap_or_default();
+    table.add_extra_word_edits(pattern.len());
+    table.row.last()?.edit
+}
+
+fn describe_edit(edit: WordEdit, pattern: &[&[u8]], key: &[&[u8]]) -> Miss {
+    let Reverse((in_pattern, in_key)) = edit.place;
+    let wanted = Name::cut(pattern.get(in_pattern).copied().unwrap_or_default());
+    let given = Name::cut(key.get(in_key).copied().unwrap_or_default());
     let place = in_key + 1;
-    let wanted = Name::cut(wanted);
-    let given = Name::cut(given);
-    let miss = match change.kind {
+    match edit.kind {
         WordEditKind::Misspelt | WordEditKind::DifferentWord => Miss::Word {
             place,
             wanted,
@@ -133,68 +251,45 @@ pub(super) fn find_near_miss(
         },
         WordEditKind::ExtraWord => Miss::WordMore { place, given },
         WordEditKind::MissingWord => Miss::WordLess { place, wanted },
-    };
-    Some((change.cost, miss))
+    }
 }
 
 /// Whether the key needs more than one edit to match. This rules out most keys without allocating:
 /// one edit cannot repair both the first and the last word, nor two words of keys that correspond
 /// word by word.
 fn is_clearly_different(pattern: &[u8], key: &[u8]) -> bool {
-    let differs =
-        |(wanted, given): (&[u8], &[u8])| wanted != given && !matches!(wanted, b"*" | b"#");
+    let differs = |wanted: &[u8], given: &[u8]| wanted != given && !matches!(wanted, b"*" | b"#");
     let is_dot = |byte: &u8| *byte == b'.';
     let mut wanted = pattern.split(is_dot);
     let mut given = key.split(is_dot);
     if !pattern.contains(&b'#') && wanted.clone().count() == given.clone().count() {
-        return wanted.zip(given).filter(|pair| differs(*pair)).count() > 1;
+        return wanted
+            .zip(given)
+            .filter(|(wanted, given)| differs(wanted, given))
+            .count()
+            > 1;
     }
-    let first = wanted.next().zip(given.next());
-    let last = wanted.next_back().zip(given.next_back());
-    first.is_some_and(differs) && last.is_some_and(differs)
+
+    let (Some(first_wanted), Some(last_wanted)) = (wanted.next(), wanted.next_back()) else {
+        return false;
+    };
+    let (Some(first_given), Some(last_given)) = (given.next(), given.next_back()) else {
+        return false;
+    };
+    differs(first_wanted, first_given) && differs(last_wanted, last_given)
 }
 
-/// Extends a row of the edit distance table with the edits that skip one extra word in the key.
-fn add_extra_word_edits(
-    row: &mut [(bool, Option<WordEdit>)],
-    at: usize,
-    key: &[&[u8]],
-    literals: usize,
-) {
-    if literals == 0 {
-        return;
-    }
-    for place in 0..key.len() {
-        let more = row
-            .get(place)
-            .is_some_and(|here| here.0)
-            .then_some(WordEdit {
-                cost: COST_EXTRA_OR_MISSING_WORD,
-                kind: WordEditKind::ExtraWord,
-                place: Reverse((at, place)),
-            });
-        if let Some(there) = row.get_mut(place + 1) {
-            there.1 = cheaper_edit(there.1, more);
-        }
-    }
-}
-
-fn cheaper_edit(left: Option<WordEdit>, right: Option<WordEdit>) -> Option<WordEdit> {
-    match (left, right) {
-        (Some(left), Some(right)) => Some(left.min(right)),
-        (left, right) => left.or(right),
-    }
-}
-
+/// Returns the cost and the kind of the edit that replaces one word by another. Unless
+/// `allows_different_word` is set, only a misspelling is accepted.
 fn word_substitution_cost(
     wanted: &[u8],
     given: &[u8],
-    may_be_other: bool,
+    allows_different_word: bool,
     budget: &mut ComparisonBudget,
 ) -> Option<(u32, WordEditKind)> {
     match typo_distance(wanted, given, budget) {
         Some(letters) => Some((letters, WordEditKind::Misspelt)),
-        None => may_be_other.then_some((COST_DIFFERENT_WORD, WordEditKind::DifferentWord)),
+        None => allows_different_word.then_some((COST_DIFFERENT_WORD, WordEditKind::DifferentWord)),
     }
 }
 
@@ -215,31 +310,43 @@ pub(super) fn typo_distance(
     if !budget.spend(left.len() * right.len()) {
         return None;
     }
-    let mut before: Vec<u32> = Vec::new();
-    let mut row: Vec<u32> = (0..).take(right.len() + 1).collect();
-    for (at, letter) in left.iter().enumerate() {
-        let mut next = vec![row.first().map_or(0, |cost| cost + 1)];
-        for (place, other) in right.iter().enumerate() {
-            let cost = |row: &[u32], place: usize| row.get(place).copied().unwrap_or(u32::MAX / 2);
-            let changed = cost(&row, place) + u32::from(letter != other);
-            let mut best = changed
-                .min(cost(&row, place + 1) + 1)
-                .min(cost(&next, place) + 1);
-            if let (Some(last), Some(last_other)) = (
-                at.checked_sub(1).and_then(|at| left.get(at)),
-                place.checked_sub(1).and_then(|place| right.get(place)),
-            ) && last == other
-                && letter == last_other
-            {
-                best = best.min(cost(&before, place - 1) + 1);
-            }
-            next.push(best);
-        }
-        before = std::mem::replace(&mut row, next);
-    }
-    let apart = row.last().copied()?;
+
+    let distance = edit_distance(left, right);
     // More than one edit in three letters is a different word, not a typo.
-    (apart <= TYPOS_MAX && apart as usize * 3 <= longer).then_some(apart)
+    (distance <= TYPOS_MAX && distance as usize * 3 <= longer).then_some(distance)
+}
+
+/// Returns the optimal string alignment distance: the Levenshtein distance, with a swap of two
+/// adjacent letters counted as one edit.
+fn edit_distance(left: &[u8], right: &[u8]) -> u32 {
+    let cost_at = |row: &[u32], column: usize| row.get(column).copied().unwrap_or(u32::MAX / 2);
+    let mut previous_row: Vec<u32> = Vec::new();
+    let mut row: Vec<u32> = (0..).take(right.len() + 1).collect();
+    for (i, letter) in left.iter().enumerate() {
+        let mut next_row = vec![cost_at(&row, 0) + 1];
+        for (j, other) in right.iter().enumerate() {
+            let substitution = if letter == other {
+                cost_at(&row, j)
+            } else {
+                cost_at(&row, j) + 1
+            };
+            let deletion = cost_at(&row, j + 1) + 1;
+            let insertion = cost_at(&next_row, j) + 1;
+            let mut best = substitution.min(deletion).min(insertion);
+
+            let is_swap = i > 0
+                && j > 0
+                && left.get(i - 1) == Some(other)
+                && right.get(j - 1) == Some(letter);
+            if is_swap {
+                best = best.min(cost_at(&previous_row, j - 1) + 1);
+            }
+            next_row.push(best);
+        }
+        previous_row = row;
+        row = next_row;
+    }
+    cost_at(&row, right.len())
 }
 
 /// Splits a key into words, as a topic exchange does.
@@ -254,7 +361,9 @@ fn split_words(text: &[u8]) -> Vec<&[u8]> {
 const TYPOS_MAX: u32 = 2;
 /// Longer words are not checked for typos.
 const LETTERS_MAX: usize = 64;
-const COST_EXTRA_OR_MISSING_WORD: u32 = 3;
+const COST_EXTRA_WORD: u32 = 3;
+const COST_MISSING_WILDCARD: u32 = 3;
+const COST_MISSING_LITERAL: u32 = 4;
 const COST_DIFFERENT_WORD: u32 = 5;
 
 #[cfg(test)]
@@ -281,7 +390,7 @@ mod tests {
 
     #[test]
     fn one_misspelled_different_extra_or_missing_word_is_a_near_miss() {
-        for (pattern, key, what) in [
+        for (pattern, key, expected) in [
             ("order.created", "orders.created", "1: orders for order"),
             (
                 "order.created.*",
@@ -305,7 +414,7 @@ mod tests {
         ] {
             assert_eq!(
                 describe_near_miss(pattern, key),
-                what,
+                expected,
                 "{pattern} and {key}"
             );
         }

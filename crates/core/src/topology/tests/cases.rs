@@ -210,11 +210,11 @@ fn table_with_one_field(name: &str, value: Value<'_>) -> Table {
 }
 
 fn with_match_mode(mode: &str, table: &Table) -> Table {
-    let mut all = TableBuilder::new().field("x-match", Value::LongString(mode.as_bytes()));
+    let mut builder = TableBuilder::new().field("x-match", Value::LongString(mode.as_bytes()));
     for (name, value) in table.fields() {
-        all = all.field(std::str::from_utf8(name).unwrap(), value);
+        builder = builder.field(std::str::from_utf8(name).unwrap(), value);
     }
-    all.build()
+    builder.build()
 }
 
 /// Each row was verified against RabbitMQ 4.3.6.

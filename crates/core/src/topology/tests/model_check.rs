@@ -20,7 +20,7 @@ enum TopologyOperation {
     DeleteQueue(QueueId),
     Bind(Binding),
     Unbind(Binding),
-    ClearAway,
+    Cleanup,
 }
 
 #[derive(Clone, Debug)]
@@ -104,7 +104,7 @@ fn table_strategy(with_match: bool) -> impl Strategy<Value = Table> {
     let modes = prop::sample::select(vec!["all", "any", "all-with-x", "any-with-x", "other"]);
     (fields, prop::option::of(modes)).prop_map(move |(fields, mode)| {
         let mut table = TableBuilder::new();
-        if let Some(mode) = mode.filter(|_| with_match) {
+        if with_match && let Some(mode) = mode {
             table = table.field("x-match", Value::LongString(mode.as_bytes()));
         }
         for (name, value) in fields {
@@ -143,7 +143,7 @@ fn operation_strategy() -> impl Strategy<Value = TopologyOperation> {
         1 => queue().prop_map(TopologyOperation::DeleteQueue),
         14 => binding_strategy().prop_map(TopologyOperation::Bind),
         2 => binding_strategy().prop_map(TopologyOperation::Unbind),
-        1 => Just(TopologyOperation::ClearAway),
+        1 => Just(TopologyOperation::Cleanup),
     ]
 }
 
@@ -170,54 +170,54 @@ fn publish_strategy() -> impl Strategy<Value = TestPublish> {
         })
 }
 
-fn apply_operation(topology: &mut Topology, naive: &mut ReferenceModel, step: &TopologyOperation) {
+fn apply_operation(topology: &mut Topology, model: &mut ReferenceModel, step: &TopologyOperation) {
     match step {
         TopologyOperation::DeclareExchange(definition) => {
             topology.declare_exchange(definition.clone());
-            naive
+            model
                 .exchanges
                 .entry(definition.id)
                 .or_insert_with(|| definition.clone());
         }
         TopologyOperation::DeleteExchange(id) => {
             topology.delete_exchange(*id);
-            naive.delete_destination(Destination::Exchange(*id));
+            model.delete_destination(Destination::Exchange(*id));
         }
         TopologyOperation::DeclareQueue(name, id) => {
             topology.declare_queue_name(name.clone(), *id);
-            naive.queues.entry(*id).or_insert_with(|| name.clone());
+            model.queues.entry(*id).or_insert_with(|| name.clone());
         }
         TopologyOperation::DeleteQueue(id) => {
             topology.delete_queue(*id);
-            naive.delete_destination(Destination::Queue(*id));
+            model.delete_destination(Destination::Queue(*id));
         }
         TopologyOperation::Bind(binding) => {
-            assert_eq!(topology.bind(binding.clone()), naive.bind(binding));
+            assert_eq!(topology.bind(binding.clone()), model.bind(binding));
         }
         TopologyOperation::Unbind(binding) => {
-            assert_eq!(topology.unbind(binding), naive.unbind(binding));
+            assert_eq!(topology.unbind(binding), model.unbind(binding));
         }
-        TopologyOperation::ClearAway => topology.run_cleanup(),
+        TopologyOperation::Cleanup => topology.run_cleanup(),
     }
 }
 
-fn rebuild_topology(naive: &ReferenceModel) -> Topology {
+fn rebuild_topology(model: &ReferenceModel) -> Topology {
     let mut topology = Topology::default();
     // Create the bindings first, because journal facts about different objects may come in any
     // order. Only for a consistent hash exchange does the order of bindings to the same destination
     // matter.
     let ordered = |binding: &&Binding| {
-        let source = naive.exchanges.get(&binding.source);
+        let source = model.exchanges.get(&binding.source);
         source.is_some_and(|source| source.kind == ExchangeKind::ConsistentHash)
     };
-    let in_any_order = naive.bindings.iter().rev().filter(|b| !ordered(b));
-    for binding in in_any_order.chain(naive.bindings.iter().filter(ordered)) {
+    let in_any_order = model.bindings.iter().rev().filter(|b| !ordered(b));
+    for binding in in_any_order.chain(model.bindings.iter().filter(ordered)) {
         topology.bind(binding.clone());
     }
-    for definition in naive.exchanges.values() {
+    for definition in model.exchanges.values() {
         topology.declare_exchange(definition.clone());
     }
-    for (id, name) in &naive.queues {
+    for (id, name) in &model.queues {
         topology.declare_queue_name(name.clone(), *id);
     }
     topology.check_invariants();
@@ -234,8 +234,8 @@ fn queues_in_explanation(topology: &Topology, publish: &TestPublish) -> BTreeSet
         &keys,
         &properties_with_headers(Some(&publish.headers)),
     );
-    let is_there = topology.exchange_by_id(publish.from).is_some();
-    assert_eq!(explanation.refusal.is_none(), is_there);
+    let exists = topology.exchange_by_id(publish.from).is_some();
+    assert_eq!(explanation.refusal.is_none(), exists);
     for visit in &explanation.visits {
         let is_alternate = visit.alternate.as_ref().is_some_and(|a| a.is_taken);
         assert!(!is_alternate || visit.matched.is_empty());
@@ -280,18 +280,18 @@ proptest! {
         has_disposer in any::<bool>(),
     ) {
         let mut topology = Topology::with_disposer(has_disposer.then_some::<Disposer>(drop));
-        let mut naive = ReferenceModel::default();
+        let mut model = ReferenceModel::default();
         for step in &steps {
-            apply_operation(&mut topology, &mut naive, step);
+            apply_operation(&mut topology, &mut model, step);
             topology.check_invariants();
         }
-        prop_assert_eq!(topology.binding_count(), naive.bindings.len());
-        prop_assert_eq!(topology.exchanges().count(), naive.exchanges.len());
-        let rebuilt = rebuild_topology(&naive);
+        prop_assert_eq!(topology.binding_count(), model.bindings.len());
+        prop_assert_eq!(topology.exchanges().count(), model.exchanges.len());
+        let rebuilt = rebuild_topology(&model);
         let mut scratch = Targets::new();
         for publish in &publishes {
             let keys: Vec<&[u8]> = publish.keys.iter().map(|key| key.as_bytes()).collect();
-            let expected = naive.route(publish.from, &keys, &publish.headers);
+            let expected = model.route(publish.from, &keys, &publish.headers);
             prop_assert_eq!(&routed_queues(&topology, publish, &mut scratch), &expected);
             prop_assert_eq!(&routed_queues(&rebuilt, publish, &mut scratch), &expected);
             prop_assert_eq!(&queues_in_explanation(&topology, publish), &expected);
@@ -314,25 +314,28 @@ proptest! {
         messages in prop::collection::vec(table_strategy(false), 1..30),
     ) {
         let mut topology = Topology::default();
-        let mut naive = ReferenceModel::default();
+        let mut model = ReferenceModel::default();
         let declare = TopologyOperation::DeclareExchange(exchange_definition(1, "h", ExchangeKind::Headers));
-        apply_operation(&mut topology, &mut naive, &declare);
+        apply_operation(&mut topology, &mut model, &declare);
         let mut bound = Vec::new();
         for (id, arguments) in (0..).zip(bindings) {
             let name = Name::new(format!("q{id}").as_bytes()).unwrap();
-            apply_operation(&mut topology, &mut naive, &TopologyOperation::DeclareQueue(name, QueueId(id)));
+            apply_operation(&mut topology, &mut model, &TopologyOperation::DeclareQueue(name, QueueId(id)));
             let binding = queue_binding(1, id, "", arguments);
-            apply_operation(&mut topology, &mut naive, &TopologyOperation::Bind(binding.clone()));
+            apply_operation(&mut topology, &mut model, &TopologyOperation::Bind(binding.clone()));
             bound.push(binding);
         }
-        for index in removed.iter().filter(|_| !bound.is_empty()) {
-            apply_operation(&mut topology, &mut naive, &TopologyOperation::Unbind(index.get(&bound).clone()));
+        for index in &removed {
+            if bound.is_empty() {
+                break;
+            }
+            apply_operation(&mut topology, &mut model, &TopologyOperation::Unbind(index.get(&bound).clone()));
             topology.check_invariants();
         }
         let mut scratch = Targets::new();
         for headers in messages {
             let publish = TestPublish { from: ExchangeId(1), keys: vec![""], headers };
-            let expected = naive.route(ExchangeId(1), &[b""], &publish.headers);
+            let expected = model.route(ExchangeId(1), &[b""], &publish.headers);
             prop_assert_eq!(routed_queues(&topology, &publish, &mut scratch), expected);
         }
     }
@@ -344,9 +347,10 @@ proptest! {
     ) {
         let mut orders = Vec::new();
         for _ in 0..2 {
-            let (mut topology, mut naive) = (Topology::default(), ReferenceModel::default());
+            let mut topology = Topology::default();
+            let mut model = ReferenceModel::default();
             for step in &steps {
-                apply_operation(&mut topology, &mut naive, step);
+                apply_operation(&mut topology, &mut model, step);
             }
             let mut scratch = Targets::new();
             routed_queues(&topology, &publish, &mut scratch);

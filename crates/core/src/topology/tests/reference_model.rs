@@ -37,7 +37,9 @@ impl ReferenceModel {
 
     pub(super) fn delete_destination(&mut self, destination: Destination) {
         match destination {
-            Destination::Queue(queue) => drop(self.queues.remove(&queue)),
+            Destination::Queue(queue) => {
+                self.queues.remove(&queue);
+            }
             Destination::Exchange(exchange) => {
                 self.exchanges.remove(&exchange);
                 self.bindings.retain(|binding| binding.source != exchange);
@@ -55,9 +57,9 @@ impl ReferenceModel {
     ) -> BTreeSet<QueueId> {
         let mut queues = BTreeSet::new();
         let mut seen = BTreeSet::from([from]);
-        let mut work = vec![from];
-        while let Some(here) = work.pop() {
-            let Some(exchange) = self.exchanges.get(&here) else {
+        let mut pending = vec![from];
+        while let Some(current) = pending.pop() {
+            let Some(exchange) = self.exchanges.get(&current) else {
                 continue;
             };
             let mut destinations = self.destinations_of(exchange, keys, headers);
@@ -70,10 +72,12 @@ impl ReferenceModel {
             }
             for destination in destinations {
                 match destination {
-                    Destination::Queue(queue) => drop(queues.insert(queue)),
+                    Destination::Queue(queue) => {
+                        queues.insert(queue);
+                    }
                     Destination::Exchange(next) => {
                         if seen.insert(next) {
-                            work.push(next);
+                            pending.push(next);
                         }
                     }
                 }
@@ -95,7 +99,7 @@ impl ReferenceModel {
                 .map(|(queue, _)| Destination::Queue(*queue))
                 .collect();
         }
-        let takes = |binding: &&Binding| match exchange.routes_as() {
+        let is_match = |binding: &&Binding| match exchange.routes_as() {
             ExchangeKind::Direct | ExchangeKind::Delayed => keys.contains(&binding.key.as_bytes()),
             ExchangeKind::Topic => keys
                 .iter()
@@ -109,23 +113,27 @@ impl ReferenceModel {
             | ExchangeKind::Random
             | ExchangeKind::LocalRandom => true,
         };
-        let from_here = self.bindings.iter().filter(|b| b.source == exchange.id);
-        let taking: Vec<&Binding> = from_here
+        let outgoing = self.bindings.iter().filter(|b| b.source == exchange.id);
+        let matching: Vec<&Binding> = outgoing
             .filter(|binding| match binding.destination {
                 Destination::Queue(queue) => self.queues.contains_key(&queue),
                 Destination::Exchange(exchange) => self.exchanges.contains_key(&exchange),
             })
-            .filter(takes)
+            .filter(is_match)
             .collect();
         match exchange.routes_as() {
             ExchangeKind::ConsistentHash => {
-                let on = exchange.arguments.find(b"hash-header");
-                let key = on.map_or(Some(keys[0]), |_| string_header(headers, b"h"));
-                self.choose_by_weight(&taking, key).into_iter().collect()
+                let key = if exchange.arguments.find(b"hash-header").is_some() {
+                    string_header(headers, b"h")
+                } else {
+                    Some(keys[0])
+                };
+                self.choose_by_weight(&matching, key).into_iter().collect()
             }
-            ExchangeKind::ModulusHash => {
-                self.choose_by_modulus(&taking, keys).into_iter().collect()
-            }
+            ExchangeKind::ModulusHash => self
+                .choose_by_modulus(&matching, keys)
+                .into_iter()
+                .collect(),
             ExchangeKind::Direct
             | ExchangeKind::Delayed
             | ExchangeKind::Fanout
@@ -134,7 +142,7 @@ impl ReferenceModel {
             | ExchangeKind::RecentHistory
             | ExchangeKind::FederationUpstream
             | ExchangeKind::Random
-            | ExchangeKind::LocalRandom => taking.iter().map(|b| b.destination).collect(),
+            | ExchangeKind::LocalRandom => matching.iter().map(|b| b.destination).collect(),
         }
     }
 
@@ -193,9 +201,8 @@ impl ReferenceModel {
             seed = XxHash3_64::oneshot_with_seed(seed, key);
         }
         let position = seed.checked_rem(sorted.len() as u64)?;
-        let mut sorted = sorted.into_iter();
-        let found = sorted.nth(usize::try_from(position).unwrap())?;
-        Some(found.2)
+        let (.., destination) = sorted.into_iter().nth(usize::try_from(position).unwrap())?;
+        Some(destination)
     }
 }
 

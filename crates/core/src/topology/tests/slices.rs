@@ -110,14 +110,14 @@ fn the_deletion_of_a_queue_visits_each_source_once() {
 }
 
 /// Changes the topology once, after a number of reads.
-struct Changing<F> {
+struct ChangingTopology<F> {
     topology: RefCell<Topology>,
     reads: Cell<usize>,
     after: usize,
     change: F,
 }
 
-impl<F: Fn(&mut Topology)> TopologyReader for Changing<F> {
+impl<F: Fn(&mut Topology)> TopologyReader for ChangingTopology<F> {
     fn read<T>(&self, read: impl FnOnce(&Topology) -> T) -> T {
         let result = read(&self.topology.borrow());
         self.reads.set(self.reads.get() + 1);
@@ -132,7 +132,7 @@ impl<F: Fn(&mut Topology)> TopologyReader for Changing<F> {
 fn explain_with_change(after: usize, change: impl Fn(&mut Topology)) -> (Explanation, usize) {
     let mut topology = exchange_and_queue(ExchangeKind::Topic);
     bind_keys(&mut topology, 1, "order.step", 20);
-    let reader = Changing {
+    let reader = ChangingTopology {
         topology: RefCell::new(topology),
         reads: Cell::new(0),
         after,
@@ -165,7 +165,10 @@ fn an_explanation_lists_no_binding_that_is_deleted_or_added_meanwhile() {
             topology.bind(queue_binding(1, 1, "order.#", Table::empty()));
         });
         let near = &explanation.visits[0].near;
-        let keys: Vec<_> = near.iter().map(|one| one.binding.key.to_string()).collect();
+        let keys: Vec<_> = near
+            .iter()
+            .map(|miss| miss.binding.key.to_string())
+            .collect();
         assert!(keys.len() >= 4, "{keys:?} after {after}");
         let is_changed = |key: &String| key == "order.step1" || key == "order.#";
         assert!(!keys.iter().any(is_changed), "{keys:?} after {after}");

@@ -1,4 +1,4 @@
-//! Ingest rules on exchanges (taps). Each rule copies matching messages to an ingest queue, an
+//! Ingest rules on exchanges. Each rule copies matching messages to an ingest queue, an
 //! internal queue of messages that wait to be written to a database collection.
 //!
 //! A rule refers to its exchange by name, so it applies whenever an exchange of that name exists.
@@ -18,8 +18,10 @@ pub(crate) struct IngestRouteIndex(Map<Name, Trie<Vec<QueueId>>>);
 
 impl IngestRouteIndex {
     pub(crate) fn add_rule(&mut self, exchange: &Name, binding_key: &Name, backlog: QueueId) {
-        let keys = self.0.entry(exchange.clone());
-        let keys = keys.or_insert_with(|| Trie::new(TopicSyntax::AMQP));
+        let keys = self
+            .0
+            .entry(exchange.clone())
+            .or_insert_with(|| Trie::new(TopicSyntax::AMQP));
         if let Some(backlogs) = keys.get_or_insert_default(binding_key.as_bytes()) {
             backlogs.push(backlog);
         }
@@ -67,14 +69,14 @@ impl Topology {
     /// MQTT topics.
     pub(crate) fn add_ingest_rules(&mut self, bindings: &[(Name, Name)], backlog: QueueId) {
         for (exchange, binding_key) in bindings {
-            self.taps.add_rule(exchange, binding_key, backlog);
+            self.ingest_rules.add_rule(exchange, binding_key, backlog);
         }
         self.invalidate_routes();
     }
 
     /// Replaces all rules that copy messages from exchanges to a database.
-    pub(crate) fn replace_ingest_rules(&mut self, taps: IngestRouteIndex) {
-        self.taps = taps;
+    pub(crate) fn replace_ingest_rules(&mut self, ingest_rules: IngestRouteIndex) {
+        self.ingest_rules = ingest_rules;
         self.invalidate_routes();
     }
 }
