@@ -30,7 +30,7 @@ mod requeued;
 mod runs;
 mod scan;
 mod size;
-mod slice;
+mod snapshot;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -54,8 +54,8 @@ pub(crate) use handoff::{MovedEntry, Placement, RecoveredMarks};
 pub(crate) use oldest::OldestReady;
 pub(crate) use removal::RemovedEntryVisitor;
 pub(crate) use scan::ScannedEntry;
-pub(crate) use slice::EntriesSnapshot;
-pub use slice::EntryState;
+pub(crate) use snapshot::EntriesSnapshot;
+pub use snapshot::EntryState;
 
 /// How many index pages behind the front of the queue are prefetched from disk.
 const PAGES_AHEAD: usize = 3;

@@ -3,6 +3,7 @@
 mod age;
 mod annotations;
 mod arrivals;
+mod commit_wait;
 mod consume_arguments;
 mod consumer_id;
 mod consumer_list;
@@ -10,18 +11,16 @@ mod content_memory;
 mod counters;
 mod dead_letters;
 mod deadlines;
+mod deduplication_key;
+mod deduplication_window;
 mod dormant;
 mod groups;
 mod history;
 mod index;
 mod item;
-mod key;
 mod lag;
 mod limits;
-mod mark;
-mod moved;
 mod order;
-mod overdue;
 mod packed_page;
 mod page;
 mod releases;
@@ -33,7 +32,8 @@ mod settlement;
 pub(crate) mod stream;
 mod table;
 mod unsettled;
-mod window;
+mod wait_lists;
+mod watermarks;
 
 use std::sync::Arc;
 
@@ -45,11 +45,11 @@ use crate::arguments::Retention;
 use crate::memory::IndexMemoryBudget;
 use crate::mqtt::Session;
 use crate::statistics::DeliveryCounters;
+use commit_wait::DeliveryCommitWait;
 use content_memory::QueueMemory;
-use mark::DeliveryWatermarks;
-use moved::DeliveryCommitWait;
 use role::RetentionState;
 use settle_batch::append_to_ranges_by_key;
+use watermarks::DeliveryWatermarks;
 
 pub use age::Oldest;
 pub(crate) use age::OldestEntries;
@@ -61,6 +61,10 @@ pub(crate) use consumer_list::ConsumerList;
 pub(crate) use content_memory::MessageMemory;
 pub use counters::QueueCounters;
 pub(crate) use dead_letters::{DeadLetterAttempt, PendingDeadLetters};
+pub(crate) use deduplication_key::deduplication_key_of;
+pub(crate) use deduplication_window::{
+    DeduplicationEntry, DeduplicationSnapshot, DeduplicationWindows,
+};
 pub(crate) use dormant::DormantSession;
 pub(crate) use groups::{GroupDispatchStep, MessageGroupKey, MessageGroups};
 pub use index::EntryState;
@@ -69,12 +73,10 @@ pub(crate) use index::{
     QueueIndex, RecoveredMarks, RemovedEntryVisitor, ScannedEntry, for_each_journal_record_of,
 };
 pub(crate) use item::{LoadedItem, QueueItem};
-pub(crate) use key::deduplication_key_of;
 pub(crate) use lag::ConsumerLag;
 pub(crate) use order::{
     DeliveryOrder, first_sequence_at_time, mqtt_session_sequence, time_of_sequence,
 };
-pub(crate) use overdue::RefusedMessageLists;
 pub(crate) use packed_page::EncodedIndexPage;
 pub(crate) use page::{IndexPage, IndexPageContent};
 pub(crate) use releases::{JournalReferencesToRelease, RemovedEntryCounter};
@@ -87,7 +89,7 @@ pub(crate) use settings::{
 pub(crate) use settle_batch::{SettleBatch, sequences_to_ranges, single_range};
 pub(crate) use settlement::{SettleContext, sequence_range_ignoring_flags};
 pub(crate) use table::QueueTable;
-pub(crate) use window::{DeduplicationEntry, DeduplicationSnapshot, DeduplicationWindows};
+pub(crate) use wait_lists::RefusedMessageLists;
 
 /// 2^64 divided by the golden ratio, the factor of Fibonacci hashing.
 const FIBONACCI_HASH_FACTOR: u64 = 0x9E37_79B9_7F4A_7C15;

@@ -7,8 +7,8 @@
 //! in one call and one record. There are thus no gaps or duplicates, and a crash leaves all or
 //! nothing. Nothing is removed from the store during a replay.
 
+mod matcher;
 mod matches;
-mod probe;
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,8 @@ use crate::api::{ChannelKey, Object, Reply};
 use crate::arguments::ReplayStart;
 use crate::queue::{ScannedEntry, first_sequence_at_time};
 
+pub(crate) use matcher::BindingMatcher;
 pub(crate) use matches::{MatchedMessages, ReplayMatches};
-pub(crate) use probe::BindingMatcher;
 
 /// The retained messages that match a replay's binding, by target queue and priority.
 pub(crate) type MatchesByQueue = BTreeMap<(QueueId, u8), ReplayMatches>;
