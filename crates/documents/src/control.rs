@@ -44,7 +44,7 @@ pub(crate) struct Memory {
 }
 
 impl Control {
-    /// For a query of `user`.
+    /// Creates the handle for a query of `user`.
     pub fn new(user: &str) -> Self {
         Self(Arc::new(State {
             user: Some(user.into()),
@@ -83,7 +83,7 @@ impl Control {
         CURRENT.with_borrow(Clone::clone).unwrap_or_default()
     }
 
-    /// `None` for the broker's own reads.
+    /// The user who runs the query, or `None` for the broker's own reads.
     pub(crate) fn user(&self) -> Option<Arc<str>> {
         self.0.user.clone()
     }
@@ -101,10 +101,12 @@ impl Control {
 }
 
 impl Memory {
-    /// Holds nothing yet, for the query of this thread.
+    /// Creates an empty reservation for the query that runs on this thread.
     pub(crate) fn new() -> Self {
-        let control = Control::current();
-        Self { control, bytes: 0 }
+        Self {
+            control: Control::current(),
+            bytes: 0,
+        }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -118,10 +120,10 @@ impl Memory {
             return Ok(());
         }
         self.bytes += bytes;
-        let own = state.held_bytes.fetch_add(bytes, Relaxed) + bytes;
-        let all = HELD_BYTES.fetch_add(bytes, Relaxed) + bytes;
-        let is_limited = state.user.is_some() && own > GUARANTEED_BYTES;
-        if is_limited && all > state.shared_bytes_max.load(Relaxed) {
+        let query_bytes = state.held_bytes.fetch_add(bytes, Relaxed) + bytes;
+        let total_bytes = HELD_BYTES.fetch_add(bytes, Relaxed) + bytes;
+        let is_limited = state.user.is_some() && query_bytes > GUARANTEED_BYTES;
+        if is_limited && total_bytes > state.shared_bytes_max.load(Relaxed) {
             return Err(Error::Unavailable(format!(
                 "the query needs more than {} MiB of memory, and too little is free below \
                  memory_high_watermark; narrow the query, try again later, or raise that setting",

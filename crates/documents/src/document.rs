@@ -16,10 +16,12 @@ use self::json::Json;
 /// The size of a document as JSON, without the fields that the broker adds.
 pub const DOCUMENT_BYTES_MAX: usize = 16 << 20;
 
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
 /// How much is kept of a payload that does not fit in a document.
 const TRUNCATED_BYTES: usize = 64 << 10;
 
-/// The fields that a payload cannot set. Its own move to `_original`.
+/// The fields that a payload cannot set. A payload's fields of these names move to `_original`.
 const RESERVED: [&str; 6] = [
     "_id",
     "_topic",
@@ -59,17 +61,18 @@ pub struct Row {
 impl Row {
     /// The row of a message.
     pub fn new(id: u64, received_at: u64, source: Source<'_>, payload: &[u8]) -> Self {
-        let mut doc = parse(payload).map_or_else(
-            || from_other(payload),
-            |json| from_json(json, |key| RESERVED.contains(&key)),
-        );
+        let mut doc = match parse(payload) {
+            Some(json) => from_json(json, |key| RESERVED.contains(&key)),
+            None => from_other(payload),
+        };
+        // A document without fields is only an opening brace.
         if doc.len() > 1 {
             doc.push(',');
         }
         Self::finish(id, received_at, source, doc)
     }
 
-    /// Adds the fields that every document has to one that ends with a brace or a comma.
+    /// Adds the broker's fields and the closing brace to `doc`, which ends with `{` or a comma.
     fn finish(id: u64, received_at: u64, source: Source<'_>, mut doc: String) -> Self {
         let _ = write!(doc, r#""_id":{id},"_received_at":{received_at}"#);
         let topic = match source {
@@ -94,10 +97,11 @@ impl Row {
 
 /// Reads a payload as JSON. An object or array may end with NUL bytes and contain Latin-1.
 fn parse(payload: &[u8]) -> Option<Json> {
-    let payload = payload.strip_prefix(b"\xef\xbb\xbf").unwrap_or(payload);
+    let payload = payload.strip_prefix(BYTE_ORDER_MARK).unwrap_or(payload);
     if let Some(text) = as_text(payload) {
         return Json::parse(text);
     }
+
     let is_composite = matches!(payload.trim_ascii_start().first(), Some(b'{' | b'['));
     if !is_composite || payload.len() > DOCUMENT_BYTES_MAX {
         return None;
@@ -123,6 +127,7 @@ fn from_json(json: Json, is_added: impl Fn(&str) -> bool) -> String {
         doc.pop();
         return doc;
     }
+
     let mut doc = String::from("{");
     let mut original = Vec::new();
     for (key, member) in json.members() {
@@ -148,6 +153,7 @@ fn from_bytes(payload: &[u8]) -> Option<String> {
         Some(text) if json::quoted_bytes(text) <= DOCUMENT_BYTES_MAX => {
             json::push_quoted(&mut doc, text);
         }
+        // Base64 turns 3 bytes into 4.
         None if payload.len() <= DOCUMENT_BYTES_MAX / 4 * 3 => {
             let encoded = Base64::encode_string(payload);
             doc.extend(["\"", &encoded, r#"","encoding":"base64""#]);

@@ -1,4 +1,4 @@
-//! Errors, by who must act.
+//! The crate's error type, whose variants differ in who must act.
 
 use std::fmt;
 

@@ -87,38 +87,47 @@ impl Query {
     /// Parses `{filter, sort, skip, limit, projection}`. `limit` applies if the body has none.
     pub fn find(body: &str, limit: Option<u64>) -> Result<Self, Error> {
         let body = syntax::body(body, &FIND_KEYS)?;
-        let given = |key| {
+        // An empty object is the same as a missing key.
+        let non_empty = |key| {
             body.get(key)
-                .filter(|it| !matches!(it.as_object(), Some([])))
+                .filter(|value| !matches!(value.as_object(), Some([])))
         };
-        let number = |key| body.get(key).map(|it| syntax::natural(key, it)).transpose();
-        let sort = given("sort").map(|keys| Sort::parse("sort", keys));
-        let projection = given("projection").map(|it| Projection::parse("projection", it));
-        let limit = number("limit")?.or(limit).filter(|limit| *limit > 0);
-        let filter = filter_of(&body)?;
-        let near = filter.as_ref().map(Filter::near).transpose()?.flatten();
-        let sort = sort.transpose()?.or_else(|| near.map(Sort::by_distance));
-        let stages = [
-            filter.map(Stage::matching),
-            sort.map(Stage::Sort),
-            number("skip")?.map(Stage::Skip),
-            limit.map(Stage::Limit),
-            projection.transpose()?.map(Stage::Project),
-        ];
-        Ok(Self::new(stages.into_iter().flatten().collect()))
+        let limit = optional_natural(&body, "limit")?.or(limit);
+
+        let mut stages = Vec::new();
+        let mut near = None;
+        if let Some(filter) = filter_of(&body)? {
+            near = filter.near()?;
+            stages.push(Stage::matching(filter));
+        }
+        if let Some(keys) = non_empty("sort") {
+            stages.push(Stage::Sort(Sort::parse("sort", keys)?));
+        } else if let Some(near) = near {
+            stages.push(Stage::Sort(Sort::by_distance(near)));
+        }
+        if let Some(skip) = optional_natural(&body, "skip")? {
+            stages.push(Stage::Skip(skip));
+        }
+        if let Some(limit) = limit
+            && limit > 0
+        {
+            stages.push(Stage::Limit(limit));
+        }
+        if let Some(fields) = non_empty("projection") {
+            stages.push(Stage::Project(Projection::parse("projection", fields)?));
+        }
+        Ok(Self::new(stages))
     }
 
-    /// For the body of a `find`, a query that has a result if `limit` leaves out documents. `None`
-    /// if the body has its own limit.
+    /// Builds a query that returns a document if `limit` cuts off the result of a `find`. Returns
+    /// `None` if the body has its own limit.
     #[doc(hidden)]
     pub fn beyond_limit(body: &str, limit: u64) -> Result<Option<Self>, Error> {
         let body = syntax::body(body, &FIND_KEYS)?;
         if body.get("limit").is_some() {
             return Ok(None);
         }
-        let skip = body
-            .get("skip")
-            .map_or(Ok(0), |it| syntax::natural("skip", it))?;
+        let skip = optional_natural(&body, "skip")?.unwrap_or(0);
         let filter = filter_of(&body)?.map(Stage::matching);
         let next = [Stage::Skip(skip.saturating_add(limit)), Stage::Limit(1)];
         Ok(Some(Self::new(filter.into_iter().chain(next).collect())))
@@ -137,20 +146,22 @@ impl Query {
     /// Parses `{pipeline}`.
     pub fn aggregate(body: &str) -> Result<Self, Error> {
         let body = syntax::body(body, &["pipeline"])?;
-        let stages = body.get("pipeline").and_then(value::Value::as_array);
-        let stages = stages
+        let stages = body
+            .get("pipeline")
+            .and_then(value::Value::as_array)
             .filter(|stages| stages.len() <= STAGES_MAX)
             .ok_or_else(|| {
                 let form = format!("a pipeline, which is an array of at most {STAGES_MAX} stages");
                 syntax::needs("aggregate", &form)
             })?;
-        let stages = stages.iter().map(Stage::parse).collect::<Result<_, _>>();
-        stages.map(Self::new)
+        let parsed = stages.iter().map(Stage::parse).collect::<Result<_, _>>()?;
+        Ok(Self::new(parsed))
     }
 
     fn new(stages: Vec<Stage>) -> Self {
-        let stages = stage::simplify(stages);
-        Self { stages }
+        Self {
+            stages: stage::simplify(stages),
+        }
     }
 
     /// Streams the result in bounded memory. `each` may block: it holds no connection or
@@ -187,8 +198,15 @@ impl Query {
 }
 
 fn filter_of(body: &value::Value) -> Result<Option<Filter>, Error> {
-    let filter = body.get("filter").map(|it| Filter::parse("filter", it));
-    filter.transpose()
+    body.get("filter")
+        .map(|filter| Filter::parse("filter", filter))
+        .transpose()
+}
+
+fn optional_natural(body: &value::Value, key: &str) -> Result<Option<u64>, Error> {
+    body.get(key)
+        .map(|value| syntax::natural(key, value))
+        .transpose()
 }
 
 /// Creates the index of a dotted path. Returns false if it exists.
@@ -199,13 +217,13 @@ pub fn create_index(sink: &dyn Sink, name: &CollectionName, path: &str) -> Resul
         return Err(syntax::needs("an index", &form));
     }
     if translate::column(&parsed).is_some() {
-        let deadline = None;
-        return stored::collection(Table {
+        // A column always has an index, so it is enough to check that the collection exists.
+        stored::collection(Table {
             sink,
             name,
-            deadline,
-        })
-        .map(|_| false);
+            deadline: None,
+        })?;
+        return Ok(false);
     }
     sink.create_index(name, path, &key::of_path(sink.dialect(), &parsed))
 }

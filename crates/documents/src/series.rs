@@ -32,6 +32,10 @@ use crate::sink::pool::READ_TIMEOUT;
 use crate::sink::transaction::Database;
 use crate::sink::{Cursor, Retention};
 
+/// The limits on the documents that one call of [`Series::fill`] counts.
+const FILL_PAGES_MAX: usize = 6;
+const FILL_BYTES_MAX: usize = 4 * tables::PAGE_BYTES;
+
 /// The series of one collection.
 #[derive(Clone, Copy)]
 pub struct Series<'a> {
@@ -40,12 +44,12 @@ pub struct Series<'a> {
 }
 
 impl<'a> Series<'a> {
-    /// It does no I/O.
+    /// Creates a handle on a collection's series, without any I/O.
     pub fn new(database: &'a dyn Database, name: &'a CollectionName) -> Self {
         Self { database, name }
     }
 
-    /// `None` if the collection has never had series.
+    /// Reads the state. Returns `None` if the collection has never had series.
     pub fn state(self) -> Result<Option<State>, Error> {
         #[expect(
             clippy::redundant_closure_for_method_calls,
@@ -54,8 +58,9 @@ impl<'a> Series<'a> {
         self.read(Instant::now() + READ_TIMEOUT, |tables| tables.state())
     }
 
-    /// The same for the node that writes the series, which has every document that no copy has
-    /// counted. It creates missing tables, and also works while that node's file is being fetched.
+    /// Reads the state for the node that writes the series, and creates missing tables. That node
+    /// has every document that no copy has counted, so its series have no gap. This also works
+    /// while its file is being fetched.
     pub fn open(self) -> Result<Option<State>, Error> {
         self.free(|tables, _| {
             let Some(before) = tables.state()? else {
@@ -72,14 +77,15 @@ impl<'a> Series<'a> {
         })
     }
 
-    /// Waits until the series have the documents that are stored now. Unless `is_on`, nothing is
-    /// counting them.
+    /// Waits until the series have counted the documents that are stored now. If `is_on` is false,
+    /// nothing counts them, so the call fails instead of waiting.
     pub fn complete_state(self, is_on: bool, deadline: Instant) -> Result<State, Error> {
         let name = self.name;
         let mut target = None;
         loop {
             let state = self.read(Instant::now() + READ_TIMEOUT, |tables| {
-                target = target.or(Some(tables.db.cursor(name)?.last_id));
+                let last_id = tables.db.cursor(name)?.last_id;
+                target.get_or_insert(last_id);
                 tables.state()
             })?;
             match state {
@@ -142,8 +148,8 @@ impl<'a> Series<'a> {
             let until = until.min(tables.db.cursor(self.name)?.last_id);
             let mut fold = Fold::new(before.clone());
             let mut bytes = 0;
-            for _ in 0..6 {
-                if fold.state.counted_id >= until || bytes >= tables::PAGE_BYTES * 4 {
+            for _ in 0..FILL_PAGES_MAX {
+                if fold.state.counted_id >= until || bytes >= FILL_BYTES_MAX {
                     break;
                 }
                 let (rows, last) =
@@ -174,7 +180,8 @@ impl<'a> Series<'a> {
             let mut state = before.clone();
             state.details.starts = starts;
             let deleted = tables.delete_expired(&mut state, rows_max)?;
-            tables.save_change(&before, state).map(|_| deleted)
+            tables.save_change(&before, state)?;
+            Ok(deleted)
         })
     }
 
@@ -185,26 +192,32 @@ impl<'a> Series<'a> {
     ) -> Result<T, Error> {
         let mut result = None;
         self.database.reading(deadline, &mut |db| {
-            work(&mut Tables::new(db, self.name)).map(|done| result = Some(done))
+            result = Some(work(&mut Tables::new(db, self.name))?);
+            Ok(())
         })?;
         result.ok_or_else(|| tables::no_series(self.name))
     }
 
+    /// Runs a transaction that stores documents or rollups.
     fn add<T>(self, mut work: impl FnMut(&mut Tables<'_>) -> Result<T, Error>) -> Result<T, Error> {
         let mut result = None;
         self.database.adding(&mut |db| {
-            work(&mut Tables::new(db, self.name)).map(|done| result = Some(done))
+            result = Some(work(&mut Tables::new(db, self.name))?);
+            Ok(())
         })?;
         result.ok_or_else(|| tables::no_series(self.name))
     }
 
+    /// Runs a transaction that must also work on a full disk. `work` gets the number of rows that
+    /// it may change.
     fn free<T>(
         self,
         mut work: impl FnMut(&mut Tables<'_>, u64) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let mut result = None;
         self.database.freeing(&mut |db, rows_max| {
-            work(&mut Tables::new(db, self.name), rows_max).map(|done| result = Some(done))
+            result = Some(work(&mut Tables::new(db, self.name), rows_max)?);
+            Ok(())
         })?;
         result.ok_or_else(|| tables::no_series(self.name))
     }

@@ -46,13 +46,13 @@ enum Database {
     Postgres(Arc<postgres::Server>),
 }
 
-/// Tells a broker from the others that may reach its PostgreSQL database.
+/// Distinguishes a broker from the others that may reach its PostgreSQL database.
 #[doc(hidden)]
 #[derive(Clone)]
 pub struct Identity {
-    /// No other data directory has it.
+    /// The unique ID of the broker's data directory.
     pub id: String,
-    /// A restored broker must take over even a schema that records no owner.
+    /// Whether the broker was restored. It must then take over even a schema that records no owner.
     pub is_restored: bool,
 }
 
@@ -98,7 +98,7 @@ pub struct Retention {
     pub bytes_max: Option<u64>,
 }
 
-/// A collection in numbers, which are kept with its cursor.
+/// The size and the indexes of a collection. The size is stored with its cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CollectionInfo {
     /// Its name.
@@ -146,7 +146,7 @@ pub trait Sink: Send + Sync {
     /// Deletes a bounded number of the documents that exceed `retention`, and returns that number.
     fn trim(&self, name: &CollectionName, retention: Retention) -> Result<u64, Error>;
 
-    /// All collections by name. It creates nothing.
+    /// Lists all collections in the order of their names, without creating a file or schema.
     fn collections(&self) -> Result<Vec<CollectionInfo>, Error>;
 
     /// Deletes a collection with its cursor and indexes, if it exists.
@@ -172,7 +172,8 @@ pub trait Sink: Send + Sync {
         each: &mut EachRow<'_>,
     ) -> Result<(), Error>;
 
-    /// Runs one read-only statement of a user, who may read the collections that `may_read` accepts.
+    /// Runs one read-only statement of a user, who may read the collections that `may_read`
+    /// accepts.
     fn sql(
         &self,
         query: &str,
@@ -210,19 +211,20 @@ trait Removable: Sink {
 }
 
 impl Store {
-    /// One SQLite file per virtual host in `directory`. Nothing is created before the first
-    /// collection.
+    /// Returns a store with one SQLite file per virtual host in `directory`. Nothing is created
+    /// before the first collection.
     pub fn sqlite(directory: &Path) -> Self {
         Self::new(Database::Sqlite(directory.to_owned()))
     }
 
-    /// One PostgreSQL schema per virtual host. It checks the URL and does not connect.
+    /// Returns a store with one PostgreSQL schema per virtual host. It checks the URL and does not
+    /// connect.
     pub fn postgres(url: &str) -> Result<Self, Error> {
         let server = Arc::new(postgres::Server::from_url(url)?);
         Ok(Self::new(Database::Postgres(server)))
     }
 
-    /// The same for a broker, which uses only the schemas that it owns.
+    /// Like [`Store::postgres`], for a broker, which uses only the schemas that it owns.
     #[doc(hidden)]
     pub fn postgres_as(url: &str, identity: Identity) -> Result<Self, Error> {
         let mut server = postgres::Server::from_url(url)?;

@@ -55,11 +55,12 @@ pub fn from_epoch(number: f64) -> Option<i64> {
     number.is_finite().then(|| milliseconds.floor() as i64)
 }
 
-/// Parses such a number, or a time in ISO 8601.
+/// Parses a number as [`from_epoch`] reads it, or a time in ISO 8601.
 pub fn parse(text: &str, zone: &TimeZone) -> Option<i64> {
-    text.parse()
-        .ok()
-        .map_or_else(|| parse_iso(text, zone), from_epoch)
+    match text.parse() {
+        Ok(number) => from_epoch(number),
+        Err(_) => parse_iso(text, zone),
+    }
 }
 
 /// Whether a device can have made a reading at `time`, which arrived at `received_at`.

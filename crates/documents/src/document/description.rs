@@ -12,7 +12,8 @@ use crate::time;
 /// A longer array is stored as one document.
 const ELEMENTS_MAX: usize = 10_000;
 
-/// The same if its documents together would repeat this much of the topic and the headers.
+/// An array is also stored as one document if its documents would repeat more bytes of the topic
+/// than this. If they would repeat more bytes of the headers, only the first gets the headers.
 const REPEATED_BYTES_MAX: usize = 8 << 20;
 
 /// What a rule says about its messages. The default adds nothing to a document.
@@ -57,39 +58,38 @@ impl Description {
     pub fn rows(&self, id: u64, arrival: Arrival<'_>, rows: &mut Vec<Row>, flaws: &mut Vec<Flaw>) {
         let json = parse(arrival.payload);
         let headers = arrival.headers.and_then(Json::parse);
-        let (Source::Topic(name)
-        | Source::Exchange {
-            routing_key: name, ..
-        }) = arrival.source;
-        let separator = match arrival.source {
-            Source::Topic(_) => '/',
-            Source::Exchange { .. } => '.',
+        let (name, separator) = match arrival.source {
+            Source::Topic(topic) => (topic, '/'),
+            Source::Exchange { routing_key, .. } => (routing_key, '.'),
         };
         let topic = name_text(name);
         let levels = self.levels.as_ref();
-        let builder = Builder {
+        let mut builder = Builder {
             time_field: self.time_field.as_deref(),
             arrival,
-            levels: levels.map_or_else(Vec::new, |all| all.of(&topic, separator)),
+            levels: levels.map_or_else(Vec::new, |levels| levels.of(&topic, separator)),
             headers: headers.as_ref(),
         };
+
         let elements: Vec<&RawValue> = json
             .as_ref()
             .filter(|json| arrival.splits && json.text.starts_with('['))
             .and_then(|json| serde_json::from_str(&json.text).ok())
             .unwrap_or_default();
-        // It depends on the message alone, so that every leader gives out the same ids.
+        // The decision to split depends on the message alone, so that every leader assigns the same
+        // ids. Each row has the topic twice: in a column and in the document.
         let repeated_bytes = elements.len() * 2 * topic.len();
         if elements.len() > ELEMENTS_MAX || repeated_bytes > REPEATED_BYTES_MAX {
             flaws.push(Flaw::NotSplit);
         } else if !elements.is_empty() {
             let header_bytes = headers.as_ref().map_or(0, |json| json.text.len());
             let repeats_headers = elements.len() * header_bytes <= REPEATED_BYTES_MAX;
-            let mut builder = builder;
             for (number, element) in (0..).zip(elements) {
                 let json = Json::parse(element.get());
                 rows.push(builder.row(id + number, json, Some(number), flaws));
-                builder.headers = builder.headers.filter(|_| repeats_headers);
+                if !repeats_headers {
+                    builder.headers = None;
+                }
             }
             return;
         }
@@ -104,6 +104,7 @@ pub fn element(row: &Row) -> Option<u64> {
     number.parse().ok()
 }
 
+/// Builds the rows of one message.
 struct Builder<'a> {
     time_field: Option<&'a str>,
     arrival: Arrival<'a>,
@@ -120,15 +121,8 @@ impl Builder<'_> {
             ..
         } = self.arrival;
         let time = self.time_field.map(|field| self.time(field, json.as_ref()));
-        let is_added = |key: &str| {
-            RESERVED.contains(&key)
-                || time.is_some() && ["_time", "_time_error"].contains(&key)
-                || self.arrival.headers.is_some() && ["_headers", "_properties"].contains(&key)
-                || self.arrival.splits && key == "_element"
-                || self.levels.iter().any(|(name, _)| *name == key)
-        };
         let mut doc = if let Some(json) = json {
-            from_json(json, is_added)
+            from_json(json, |key| self.adds_field(key))
         } else {
             let is_broken = matches!(payload.trim_ascii_start().first(), Some(b'{' | b'['));
             flaws.push(if is_broken {
@@ -138,6 +132,7 @@ impl Builder<'_> {
             });
             from_other(payload)
         };
+
         if doc.len() > 1 {
             doc.push(',');
         }
@@ -151,9 +146,9 @@ impl Builder<'_> {
         }
         let _ = match time {
             Some(Ok(time)) => write!(doc, r#""_time":{time},"#),
-            Some(Err(why)) => {
+            Some(Err(reason)) => {
                 flaws.push(Flaw::Time);
-                write!(doc, r#""_time":{received_at},"_time_error":"{why}","#)
+                write!(doc, r#""_time":{received_at},"_time_error":"{reason}","#)
             }
             None => Ok(()),
         };
@@ -161,6 +156,15 @@ impl Builder<'_> {
             let _ = write!(doc, r#""_element":{number},"#);
         }
         Row::finish(id, received_at, source, doc)
+    }
+
+    /// Whether the broker adds a field of this name to the document.
+    fn adds_field(&self, key: &str) -> bool {
+        RESERVED.contains(&key)
+            || (self.time_field.is_some() && ["_time", "_time_error"].contains(&key))
+            || (self.arrival.headers.is_some() && ["_headers", "_properties"].contains(&key))
+            || (self.arrival.splits && key == "_element")
+            || self.levels.iter().any(|(name, _)| *name == key)
     }
 
     /// The device's time, or the value of `_time_error`.

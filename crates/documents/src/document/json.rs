@@ -70,10 +70,12 @@ impl Json {
         let key = |member: &Member| (member.colon - member.start, member.key(text));
         let members = self.members.get_mut(first..)?;
         let start = members.first()?.start;
+        // Among equal keys the last member sorts first, so `dedup_by_key` keeps it.
         members.sort_unstable_by(|a, b| key(a).cmp(&key(b)).then(b.start.cmp(&a.start)));
         if members.is_sorted_by(|a, b| key(a) != key(b)) {
             return Some(());
         }
+
         let mut kept = self.members.split_off(first);
         kept.dedup_by_key(|member| key(member));
         kept.sort_unstable_by_key(|member| member.start);
@@ -112,7 +114,9 @@ impl<'a> Parser<'a> {
             b't' => self.copy("true"),
             b'f' => self.copy("false"),
             b'n' if self.rest.starts_with("nu") => self.copy("null"),
-            b'n' | b'N' | b'i' | b'I' | b'-' | b'+' if depth > 0 && self.non_finite() => Some(()),
+            b'n' | b'N' | b'i' | b'I' | b'-' | b'+' if depth > 0 && self.copy_non_finite() => {
+                Some(())
+            }
             _ => self.number(),
         }?;
         self.values += 1;
@@ -191,18 +195,22 @@ impl<'a> Parser<'a> {
 
     fn unicode_escape(&mut self) -> Option<char> {
         let mut code = code_unit(self.take(4)?)?;
+        // A high surrogate and a low surrogate together are one character.
         if let (0xd800..0xdc00, Some(low @ 0xdc00..0xe000)) =
             (code, self.rest.strip_prefix("\\u").and_then(code_unit))
         {
             self.take(6)?;
             code = 0x1_0000 + ((code - 0xd800) << 10) + (low - 0xdc00);
         }
-        let character = char::from_u32(code).filter(|_| code != 0);
-        Some(character.unwrap_or(char::REPLACEMENT_CHARACTER))
+        if code == 0 {
+            return Some(char::REPLACEMENT_CHARACTER);
+        }
+        Some(char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER))
     }
 
-    /// Writes `null` for a NaN or an infinity, as C, Python and JavaScript print them.
-    fn non_finite(&mut self) -> bool {
+    /// Writes `null` for a NaN or an infinity, as C, Python and JavaScript print them. Returns
+    /// whether the input has one.
+    fn copy_non_finite(&mut self) -> bool {
         let unsigned = self.rest.strip_prefix(['-', '+']).unwrap_or(self.rest);
         let rest = ["nan", "infinity", "inf"].into_iter().find_map(|word| {
             let (start, rest) = unsigned.split_at_checked(word.len())?;
@@ -235,7 +243,11 @@ impl<'a> Parser<'a> {
 
     fn digits(&mut self) -> Option<()> {
         let count = self.rest.bytes().take_while(u8::is_ascii_digit).count();
-        self.take(count).filter(|_| count > 0).map(drop)
+        if count == 0 {
+            return None;
+        }
+        self.take(count)?;
+        Some(())
     }
 
     /// Skips white space, and returns the next byte.
@@ -248,6 +260,7 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Copies `token` to the output. Returns `None` if it is not the next token.
     #[inline]
     fn copy(&mut self, token: &str) -> Option<()> {
         self.peek()?;
@@ -256,6 +269,7 @@ impl<'a> Parser<'a> {
         Some(())
     }
 
+    /// Skips the next character if it is one of these, and returns whether it was.
     fn skip(&mut self, one_of: &[char]) -> bool {
         let rest = self.rest.strip_prefix(one_of);
         self.rest = rest.unwrap_or(self.rest);
@@ -273,7 +287,9 @@ impl<'a> Parser<'a> {
 pub(super) fn push_quoted(json: &mut String, text: &str) {
     json.push('"');
     if text.bytes().any(needs_escape) {
-        text.chars().for_each(|one| push_escaped(json, one));
+        for character in text.chars() {
+            push_escaped(json, character);
+        }
     } else {
         json.push_str(text);
     }

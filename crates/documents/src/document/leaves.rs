@@ -28,16 +28,16 @@ impl Leaf<'_> {
 /// Calls `each` with every leaf and its dotted path, for which `path` is the buffer.
 pub(crate) fn visit(json: &str, path: &mut String, each: &mut dyn FnMut(&str, Leaf<'_>)) {
     path.clear();
-    let is_root = true;
-    // A document is valid JSON. If it is damaged, the leaves before the damage count.
-    let _ = Value {
+    let root = Value {
         path,
-        is_root,
+        is_root: true,
         each,
-    }
-    .deserialize(&mut serde_json::Deserializer::from_str(json));
+    };
+    // A document is valid JSON. If it is damaged, the leaves before the damage count.
+    let _ = root.deserialize(&mut serde_json::Deserializer::from_str(json));
 }
 
+/// Visits the leaves of the value at `path`.
 struct Value<'a> {
     path: &'a mut String,
     is_root: bool,

@@ -1,4 +1,4 @@
-//! The state of one output of one group.
+//! The accumulators of `$group`. Each holds the state of one output field of one group.
 
 use std::collections::BTreeSet;
 
@@ -9,6 +9,9 @@ use super::value::Value;
 
 /// The memory that a growing array or tree may have in reserve for each value.
 const SPARE_BYTES: usize = size_of::<Value>();
+
+/// The first node of a `BTreeSet` has room for this many values.
+const NODE_CAPACITY: usize = 11;
 
 pub(super) const NAMES: &str = "$sum, $avg, $min, $max, $first, $last, $push, $addToSet, $top, \
                                 $bottom, $stdDevPop, $stdDevSamp";
@@ -24,12 +27,19 @@ pub(super) enum Accumulator {
     /// The values and their size.
     Push(Vec<Value>, usize),
     Set(BTreeSet<Value>, usize),
-    Top(Option<Box<(Vec<Rank>, Value)>>),
-    Bottom(Option<Box<(Vec<Rank>, Value)>>),
-    Deviation(Spread),
+    Top(Option<Box<Ranked>>),
+    Bottom(Option<Box<Ranked>>),
+    Deviation(Variance),
 }
 
-/// Where a document stands among those that its group has had so far.
+/// A value with the sort keys of its document.
+#[derive(Clone)]
+pub(super) struct Ranked {
+    ranks: Vec<Rank>,
+    value: Value,
+}
+
+/// Whether a document is the first or the last of those that its group has had so far.
 #[derive(Clone, Copy)]
 pub(super) struct Place {
     pub(super) is_first: bool,
@@ -42,12 +52,12 @@ pub(super) struct Total {
     count: u64,
     integers: i128,
     floats: Option<f64>,
-    lost: f64,
+    compensation: f64,
 }
 
 /// A running variance (Welford's method).
 #[derive(Clone, Copy, Default)]
-pub(super) struct Spread {
+pub(super) struct Variance {
     count: f64,
     mean: f64,
     squares: f64,
@@ -67,21 +77,21 @@ impl Accumulator {
             "$addToSet" => Self::Set(BTreeSet::new(), 0),
             "$top" => Self::Top(None),
             "$bottom" => Self::Bottom(None),
-            "$stdDevPop" | "$stdDevSamp" => Self::Deviation(Spread {
+            "$stdDevPop" | "$stdDevSamp" => Self::Deviation(Variance {
                 is_sample: name == "$stdDevSamp",
-                ..Spread::default()
+                ..Variance::default()
             }),
             _ => return None,
         })
     }
 
-    /// `ranks` are those of the `sortBy` of `$top` and `$bottom`.
+    /// Adds the value of one document. `ranks` are its sort keys for `$top` and `$bottom`.
     pub(super) fn add(&mut self, value: Option<Value>, place: Place, ranks: Vec<Rank>) {
         let is_missing = value.is_none();
         let mut value = value.unwrap_or_default();
         match self {
             Self::Sum(total) | Self::Average(total) => total.add(&value),
-            Self::Deviation(spread) => spread.add(&value),
+            Self::Deviation(variance) => variance.add(&value),
             Self::Min(_) | Self::Max(_) if value == Value::Null => {}
             Self::Min(Some(least)) if *least <= value => {}
             Self::Max(Some(most)) if *most >= value => {}
@@ -97,13 +107,15 @@ impl Accumulator {
             }
             Self::Set(values, bytes) => {
                 value.sort_fields();
-                // The first node of a tree has room for 11 values.
-                let size = value.bytes() + SPARE_BYTES * if values.is_empty() { 11 } else { 1 };
-                *bytes += if values.insert(value) { size } else { 0 };
+                let spare_values = if values.is_empty() { NODE_CAPACITY } else { 1 };
+                let size = value.bytes() + spare_values * SPARE_BYTES;
+                if values.insert(value) {
+                    *bytes += size;
+                }
             }
-            Self::Top(Some(kept)) if kept.0 <= ranks => {}
-            Self::Bottom(Some(kept)) if kept.0 >= ranks => {}
-            Self::Top(kept) | Self::Bottom(kept) => *kept = Some(Box::new((ranks, value))),
+            Self::Top(Some(kept)) if kept.ranks <= ranks => {}
+            Self::Bottom(Some(kept)) if kept.ranks >= ranks => {}
+            Self::Top(kept) | Self::Bottom(kept) => *kept = Some(Box::new(Ranked { ranks, value })),
         }
     }
 
@@ -116,7 +128,7 @@ impl Accumulator {
             Self::Push(_, bytes) | Self::Set(_, bytes) => *bytes,
             Self::Top(kept) | Self::Bottom(kept) => kept
                 .as_ref()
-                .map_or(0, |kept| sort::bytes(&kept.0) + kept.1.bytes()),
+                .map_or(0, |kept| sort::bytes(&kept.ranks) + kept.value.bytes()),
         }
     }
 
@@ -124,18 +136,18 @@ impl Accumulator {
         match self {
             Self::Sum(total) => total.sum(),
             Self::Average(total) => total.average(),
-            Self::Deviation(spread) => spread.deviation(),
+            Self::Deviation(variance) => variance.deviation(),
             Self::Min(kept) | Self::Max(kept) | Self::First(kept) | Self::Last(kept) => {
                 kept.unwrap_or_default()
             }
             Self::Push(values, _) => Value::Array(values),
             Self::Set(values, _) => Value::Array(values.into_iter().collect()),
-            Self::Top(kept) | Self::Bottom(kept) => kept.map(|it| it.1).unwrap_or_default(),
+            Self::Top(kept) | Self::Bottom(kept) => kept.map(|kept| kept.value).unwrap_or_default(),
         }
     }
 }
 
-impl Spread {
+impl Variance {
     fn add(&mut self, value: &Value) {
         let Some(number) = value.as_f64() else { return };
         let distance = number - self.mean;
@@ -144,9 +156,13 @@ impl Spread {
         self.squares += distance * (number - self.mean);
     }
 
-    /// Null if there are too few numbers.
+    /// Returns the standard deviation, or null if there are too few numbers.
     fn deviation(self) -> Value {
-        let divisor = (self.count - f64::from(self.is_sample)).max(0.0);
+        let divisor = if self.is_sample {
+            (self.count - 1.0).max(0.0)
+        } else {
+            self.count
+        };
         Value::float((self.squares / divisor).sqrt())
     }
 }
@@ -165,7 +181,7 @@ impl Total {
     fn add_float(&mut self, float: f64) {
         let before = self.floats.unwrap_or_default();
         let after = before + float;
-        self.lost += if before.abs() >= float.abs() {
+        self.compensation += if before.abs() >= float.abs() {
             (before - after) + float
         } else {
             (float - after) + before
@@ -175,13 +191,16 @@ impl Total {
 
     fn float(mut self) -> f64 {
         self.add_float(self.integers as f64);
-        self.floats.unwrap_or_default() + self.lost
+        self.floats.unwrap_or_default() + self.compensation
     }
 
     fn sum(self) -> Value {
-        Number::from_i128(self.integers)
-            .filter(|_| self.floats.is_none())
-            .map_or_else(|| Value::float(self.float()), Value::Number)
+        if self.floats.is_none()
+            && let Some(exact) = Number::from_i128(self.integers)
+        {
+            return Value::Number(exact);
+        }
+        Value::float(self.float())
     }
 
     fn average(self) -> Value {

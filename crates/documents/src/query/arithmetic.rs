@@ -6,6 +6,9 @@ use super::operator::{Call, Outcome};
 use super::value::Value;
 use crate::Error;
 
+/// `$trunc` formats this many extra digits and cuts them off, because formatting rounds.
+const TRUNCATION_GUARD_DIGITS: usize = 34;
+
 /// A number as a float, and also as an integer if it is one.
 #[derive(Clone, Copy)]
 struct Operand {
@@ -29,19 +32,32 @@ impl Operand {
         Ok(Self::new(number.as_i128(), float))
     }
 
-    /// `float` counts only if there is no integer.
+    /// Creates an operand from `integer`, or from `float` if there is no integer.
     #[expect(clippy::cast_precision_loss, reason = "the integer is kept too")]
     fn new(integer: Option<i128>, float: f64) -> Self {
         let float = integer.map_or(float, |integer| integer as f64);
         Self { integer, float }
     }
 
+    /// Applies `exact` if both operands are integers and it has a result, and `rounded` otherwise.
     fn combine(self, other: Self, exact: Exact, rounded: fn(f64, f64) -> f64) -> Self {
-        let integer = self
-            .integer
-            .zip(other.integer)
-            .and_then(|(a, b)| exact(a, b));
+        let integer = match (self.integer, other.integer) {
+            (Some(a), Some(b)) => exact(a, b),
+            _ => None,
+        };
         Self::new(integer, rounded(self.float, other.float))
+    }
+
+    fn plus(self, other: Self) -> Self {
+        self.combine(other, i128::checked_add, |a, b| a + b)
+    }
+
+    fn minus(self, other: Self) -> Self {
+        self.combine(other, i128::checked_sub, |a, b| a - b)
+    }
+
+    fn remainder(self, other: Self) -> Self {
+        self.combine(other, i128::checked_rem, |a, b| a % b)
     }
 
     fn value(self) -> Value {
@@ -123,23 +139,28 @@ fn check_divisor(call: Call<'_>) -> Result<(), Error> {
 impl Rounding {
     pub(super) fn apply(self, call: Call<'_>) -> Outcome {
         let number = Operand::of(call, 0)?;
-        let places = (call.count() == 1)
-            .then_some(0)
-            .or_else(|| call.get(1).as_i64())
-            .filter(|places| (-20..=100).contains(places));
-        let places = places.ok_or_else(|| call.mismatch(1, "-20 to 100 decimal places"))?;
+        let requested = if call.count() == 1 {
+            Some(0)
+        } else {
+            call.get(1).as_i64()
+        };
+        let Some(places @ -20..=100) = requested else {
+            return Err(call.mismatch(1, "-20 to 100 decimal places"));
+        };
         let result = match usize::try_from(places) {
             Ok(places) => Operand::new(number.integer, self.to_places(number.float, places)),
+            // A negative number of places rounds to a multiple of a power of ten.
             Err(_) => self.to_multiple(number, (places..0).map(|_| 10).product()),
         };
         Ok(Some(result.value()))
     }
 
-    /// Formatting uses the float's exact value, which multiplying by a power of ten would change.
+    /// Rounds to decimal places by formatting. That uses the float's exact value, which multiplying
+    /// by a power of ten would change.
     fn to_places(self, float: f64, places: usize) -> f64 {
         let extra = match self {
             Self::HalfToEven => 0,
-            Self::TowardZero => 34,
+            Self::TowardZero => TRUNCATION_GUARD_DIGITS,
         };
         let mut text = format!("{float:.0$}", places + extra);
         text.truncate(text.len() - extra);
@@ -148,21 +169,15 @@ impl Rounding {
 
     fn to_multiple(self, number: Operand, unit: i128) -> Operand {
         let unit = Operand::new(Some(unit), 0.0);
-        let rest = number.combine(unit, i128::checked_rem, |a, b| a % b);
-        let toward_zero = number.combine(rest, i128::checked_sub, |a, b| a - b);
+        let remainder = number.remainder(unit);
+        let toward_zero = number.minus(remainder);
         // Modulo two units, an odd multiple leaves more than one unit.
-        let pair = unit.combine(unit, i128::checked_add, |a, b| a + b);
-        let rest_of_pair = number.combine(pair, i128::checked_rem, |a, b| a % b);
-        let beyond_half = (2.0 * rest.float.abs()).total_cmp(&unit.float);
-        let is_away =
-            beyond_half.is_gt() || beyond_half.is_eq() && rest_of_pair.float.abs() > unit.float;
+        let is_odd_multiple = number.remainder(unit.plus(unit)).float.abs() > unit.float;
+        let against_half = (2.0 * remainder.float.abs()).total_cmp(&unit.float);
+        let rounds_away = against_half.is_gt() || (against_half.is_eq() && is_odd_multiple);
         match self {
-            Self::HalfToEven if is_away && number.float < 0.0 => {
-                toward_zero.combine(unit, i128::checked_sub, |a, b| a - b)
-            }
-            Self::HalfToEven if is_away => {
-                toward_zero.combine(unit, i128::checked_add, |a, b| a + b)
-            }
+            Self::HalfToEven if rounds_away && number.float < 0.0 => toward_zero.minus(unit),
+            Self::HalfToEven if rounds_away => toward_zero.plus(unit),
             Self::HalfToEven | Self::TowardZero => toward_zero,
         }
     }

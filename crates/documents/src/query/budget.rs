@@ -11,7 +11,7 @@ const HELD_MIB_MAX: u64 = 32;
 /// Enough for the parsed form of the largest document.
 const UNWOUND_MIB_MAX: u64 = 64;
 
-/// A step takes at most one pass over a document.
+/// The deadline is checked after this many steps. A step is at most one pass over a document.
 const STEPS_PER_CHECK: u32 = 32;
 
 pub(super) struct Budget {
@@ -82,15 +82,23 @@ impl Clock {
 
     /// Whether `result` is a success. The first error is kept for [`Clock::result`].
     pub(super) fn passes(&self, result: Result<(), Error>) -> bool {
-        result.map_err(|error| self.failure.set(error)).is_ok()
+        let Err(error) = result else {
+            return true;
+        };
+        let _ = self.failure.set(error);
+        false
     }
 
     pub(super) fn result(&self) -> Result<(), Error> {
-        self.failure.get().cloned().map_or(Ok(()), Err)
+        match self.failure.get() {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 }
 
 impl Allowance {
+    /// Reserves memory for a stage. `fix` is the advice in the error if the limit is exceeded.
     pub(super) fn hold(&mut self, bytes: usize, stage: &str, fix: &str) -> Result<(), Error> {
         if self.memory.bytes() + bytes as u64 > self.mib_max << 20 {
             return Err(invalid(format!(

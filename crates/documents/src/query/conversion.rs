@@ -1,5 +1,7 @@
 //! Functions of one value whose options are constants: casts, dates and the key of `$bucket`.
 
+use std::ops::RangeInclusive;
+
 use super::date::{self, Bins};
 use super::date_format::DateFormat;
 use super::expression::Expression;
@@ -18,7 +20,7 @@ pub(super) enum Function {
 }
 
 pub(super) struct Buckets {
-    /// At least two, ascending and of one type.
+    /// At least two boundaries of one type, in ascending order.
     boundaries: Vec<Value>,
     default: Option<Value>,
 }
@@ -40,34 +42,43 @@ impl Function {
     }
 
     pub(super) fn apply(&self, value: &Value) -> Result<Value, Error> {
-        let date = |operator| {
-            let form = "milliseconds since 1970 or an ISO 8601 string";
-            date::of(value).ok_or_else(|| mismatch(operator, form, value))
-        };
-        let whole = |operator, fits: fn(&i64) -> bool| {
-            integer(value)
-                .filter(fits)
-                .ok_or_else(|| mismatch(operator, "a whole number in its range", value))
-        };
-        let integer = match self {
-            Self::Bucket(buckets) => return buckets.key(value),
-            _ if matches!(value, Value::Null) => return Ok(Value::Null),
-            Self::Double => {
-                let form = "a number, or a string that holds one";
-                let float = float(value).ok_or_else(|| mismatch("$toDouble", form, value));
-                return float.map(Value::float);
+        match self {
+            Self::Bucket(buckets) => buckets.key(value),
+            _ if matches!(value, Value::Null) => Ok(Value::Null),
+            Self::Double => float(value).map(Value::float).ok_or_else(|| {
+                mismatch("$toDouble", "a number, or a string that holds one", value)
+            }),
+            Self::Int => to_integer("$toInt", value, i32::MIN.into()..=i32::MAX.into()),
+            Self::Long => to_integer("$toLong", value, i64::MIN..=i64::MAX),
+            Self::Date => Ok(Value::Number(to_date("$toDate", value)?.into())),
+            Self::Truncate(bins) => {
+                let date = to_date("$dateTrunc", value)?;
+                Ok(Value::Number(bins.start(date).into()))
             }
             Self::Format(format) => {
-                let text = format.write(date("$dateToString")?).map(Value::Text);
-                let form = "a date in the years 0 to 9999";
-                return text.ok_or_else(|| mismatch("$dateToString", form, value));
+                let date = to_date("$dateToString", value)?;
+                format.write(date).map(Value::Text).ok_or_else(|| {
+                    mismatch("$dateToString", "a date in the years 0 to 9999", value)
+                })
             }
-            Self::Int => whole("$toInt", |it| i32::try_from(*it).is_ok())?,
-            Self::Long => whole("$toLong", |_| true)?,
-            Self::Date => date("$toDate")?,
-            Self::Truncate(bins) => bins.start(date("$dateTrunc")?),
-        };
-        Ok(Value::Number(integer.into()))
+        }
+    }
+}
+
+fn to_date(operator: &str, value: &Value) -> Result<i64, Error> {
+    date::of(value).ok_or_else(|| {
+        mismatch(
+            operator,
+            "milliseconds since 1970 or an ISO 8601 string",
+            value,
+        )
+    })
+}
+
+fn to_integer(operator: &str, value: &Value, range: RangeInclusive<i64>) -> Result<Value, Error> {
+    match integer(value) {
+        Some(integer) if range.contains(&integer) => Ok(Value::Number(integer.into())),
+        Some(_) | None => Err(mismatch(operator, "a whole number in its range", value)),
     }
 }
 
@@ -84,8 +95,10 @@ fn integer(value: &Value) -> Option<i64> {
     if let Value::Text(text) = value {
         return text.parse().ok();
     }
-    let truncated = || i64::try_from(truncate(float(value)?)).ok();
-    value.as_i64().or_else(truncated)
+    if let Some(integer) = value.as_i64() {
+        return Some(integer);
+    }
+    i64::try_from(truncate(float(value)?)).ok()
 }
 
 impl Buckets {
@@ -98,14 +111,20 @@ impl Buckets {
             .map(constant)
             .collect::<Result<Vec<_>, _>>()?;
         let ascends = boundaries.is_sorted_by(|a, b| a.rank() == b.rank() && a < b);
-        let ([lowest, .., highest], true) = (boundaries.as_slice(), ascends) else {
-            let form = "at least 2 boundaries of one type, in ascending order";
-            return Err(needs("$bucket", form));
+        let (lowest, highest) = match boundaries.as_slice() {
+            [lowest, .., highest] if ascends => (lowest, highest),
+            _ => {
+                return Err(needs(
+                    "$bucket",
+                    "at least 2 boundaries of one type, in ascending order",
+                ));
+            }
         };
+
         let default = options.get("default").map(constant).transpose()?;
         if default
             .as_ref()
-            .is_some_and(|it| lowest <= it && it < highest)
+            .is_some_and(|default| lowest <= default && default < highest)
         {
             return Err(needs("$bucket", "a default outside the boundaries"));
         }
@@ -117,12 +136,15 @@ impl Buckets {
 
     /// The lower boundary of a value's bucket.
     fn key(&self, value: &Value) -> Result<Value, Error> {
-        let above = self.boundaries.partition_point(|it| it <= value);
-        let key = above
-            .checked_sub(1)
-            .filter(|_| above < self.boundaries.len())
-            .and_then(|at| self.boundaries.get(at));
-        key.or(self.default.as_ref()).cloned().ok_or_else(|| {
+        let upper = self
+            .boundaries
+            .partition_point(|boundary| boundary <= value);
+        let key = if upper > 0 && upper < self.boundaries.len() {
+            self.boundaries.get(upper - 1)
+        } else {
+            self.default.as_ref()
+        };
+        key.cloned().ok_or_else(|| {
             invalid(format!(
                 "$bucket needs a default, because {} is outside its boundaries",
                 syntax::shown(value)

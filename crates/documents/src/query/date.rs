@@ -28,6 +28,7 @@ const WEEKDAYS: [&str; 7] = [
 const BIN_SIZE_MAX: i64 = 100_000_000_000;
 const DATE_MAX: i64 = 8_640_000_000_000_000;
 
+/// The intervals to whose start `$dateTrunc` truncates a date.
 pub(super) struct Bins {
     length: Length,
     /// The zone whose calendar `length` applies to. `None` for UTC.
@@ -47,9 +48,10 @@ impl Bins {
         let zone = zone("$dateTrunc", options)?;
         let unit = options.get("unit").and_then(Value::as_str);
         let is_local = !matches!(unit, Some("millisecond" | "second" | "minute" | "hour"));
+        let needs_calendar = is_local && zone != TimeZone::UTC;
         Ok(Self {
             length: Length::parse(options, from_local(&zone, ORIGIN))?,
-            calendar: Some(zone).filter(|zone| is_local && *zone != TimeZone::UTC),
+            calendar: needs_calendar.then_some(zone),
         })
     }
 
@@ -63,10 +65,12 @@ impl Bins {
 }
 
 impl Length {
-    /// `midnight` is the date at which the year 2000 began in the time zone.
+    /// Parses the unit and size of the bins. `midnight` is the date at which the year 2000 began in
+    /// the time zone.
     fn parse(options: &Value, midnight: i64) -> Result<Self, Error> {
-        let size = options.get("binSize").map_or(Some(1), Value::as_i64);
-        let size = size
+        let size = options
+            .get("binSize")
+            .map_or(Some(1), Value::as_i64)
             .filter(|size| (1..=BIN_SIZE_MAX).contains(size))
             .ok_or_else(|| needs("$dateTrunc", "a binSize that is a positive whole number"))?;
         let fixed = |origin, unit: i64| Self::Fixed {
@@ -122,7 +126,7 @@ pub(super) fn is_time_field(path: &Path) -> bool {
 
 /// The number that an ISO string stands for.
 pub(super) fn of_text(value: &Value) -> Option<Value> {
-    let date = value.as_str().and_then(|_| of(value))?;
+    let date = time::parse_iso(value.as_str()?, &TimeZone::UTC)?;
     Some(Value::Number(date.into()))
 }
 
@@ -142,8 +146,8 @@ pub(super) fn of(value: &Value) -> Option<i64> {
     if let Value::Text(text) = value {
         return time::parse_iso(text, &TimeZone::UTC);
     }
-    let date = i64::try_from(truncate(value.as_f64()?)).ok();
-    date.filter(|date| (-DATE_MAX..=DATE_MAX).contains(date))
+    let date = i64::try_from(truncate(value.as_f64()?)).ok()?;
+    (-DATE_MAX..=DATE_MAX).contains(&date).then_some(date)
 }
 
 /// The start of a month, counted from January 2000.
@@ -152,18 +156,24 @@ fn month_start(month: i64) -> i64 {
     let year = (month - 2).div_euclid(12);
     let month = (month - 2).rem_euclid(12);
     let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
-    ORIGIN + (60 + 365 * year + leap_days + (153 * month + 2) / 5) * DAY
+    let days_before_march_2000 = 31 + 29;
+    let days_since_march = (153 * month + 2) / 5;
+    ORIGIN + (days_before_march_2000 + 365 * year + leap_days + days_since_march) * DAY
 }
 
+/// Returns the start of the first full week of 2000, for the option `startOfWeek`.
 fn first_week(start: Option<&Value>) -> Result<i64, Error> {
-    let name = start.map_or(Some("sunday"), Value::as_str).unwrap_or("");
-    let name = name.to_ascii_lowercase();
-    let named = |day: &str| day == name || name.len() == 3 && day.starts_with(&name);
-    let (days, _) = (0..)
-        .zip(WEEKDAYS)
-        .find(|(_, day)| named(day))
-        .ok_or_else(|| needs("$dateTrunc", "a startOfWeek such as \"monday\""))?;
-    Ok(ORIGIN + days * DAY)
+    let name = start
+        .map_or(Some("sunday"), Value::as_str)
+        .unwrap_or("")
+        .to_ascii_lowercase();
+    for (days, weekday) in (0..).zip(WEEKDAYS) {
+        let is_abbreviation = name.len() == 3 && weekday.starts_with(&name);
+        if weekday == name || is_abbreviation {
+            return Ok(ORIGIN + days * DAY);
+        }
+    }
+    Err(needs("$dateTrunc", "a startOfWeek such as \"monday\""))
 }
 
 /// The `timezone` among the options of an operator.

@@ -1,4 +1,4 @@
-//! `$dateToString`.
+//! Formats dates for `$dateToString`.
 
 use std::fmt::Write as _;
 
@@ -23,30 +23,42 @@ impl DateFormat {
         let name = "$dateToString";
         syntax::options(name, options, &["date", "format", "timezone", "onNull"])?;
         let zone = date::zone(name, options)?;
-        let default = if zone.to_fixed_offset().is_ok_and(|it| it.seconds() == 0) {
+        let default = if zone
+            .to_fixed_offset()
+            .is_ok_and(|offset| offset.seconds() == 0)
+        {
             "%Y-%m-%dT%H:%M:%S.%LZ"
         } else {
             "%Y-%m-%dT%H:%M:%S.%L"
         };
-        let format = options
-            .get("format")
-            .map_or(Some(default), Value::as_str)
-            .filter(|it| it.len() <= FORMAT_BYTES_MAX);
-        let parsed = format
-            .map(str::to_owned)
-            .map(|format| Self { format, zone });
-        parsed.filter(|it| it.write(0).is_some()).ok_or_else(|| {
-            let form = "a format of at most 1024 bytes, with the specifiers %Y %m %d %H %M %S %L \
-                        %b %B %j %u %w %U %V %G %z %Z and %%";
-            needs(name, form)
-        })
+        let format = options.get("format").map_or(Some(default), Value::as_str);
+        if let Some(format) = format
+            && format.len() <= FORMAT_BYTES_MAX
+        {
+            let parsed = Self {
+                format: format.to_owned(),
+                zone,
+            };
+            // Formatting any date shows whether all specifiers are known.
+            if parsed.write(0).is_some() {
+                return Ok(parsed);
+            }
+        }
+        Err(needs(
+            name,
+            "a format of at most 1024 bytes, with the specifiers %Y %m %d %H %M %S %L \
+             %b %B %j %u %w %U %V %G %z %Z and %%",
+        ))
     }
 
-    /// `None` if the year does not have four digits, or a specifier is unknown.
+    /// Formats a date. Returns `None` if the year is outside 0 to 9999, or a specifier is unknown.
     pub(super) fn write(&self, date: i64) -> Option<String> {
         let time = Timestamp::from_millisecond(date).ok()?;
         let offset = self.zone.to_offset(time);
-        let local = Some(offset.to_datetime(time)).filter(|it| it.year() >= 0)?;
+        let local = offset.to_datetime(time);
+        if local.year() < 0 {
+            return None;
+        }
         let mut text = String::new();
         let mut format = self.format.chars();
         while let Some(character) = format.next() {

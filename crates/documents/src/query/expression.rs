@@ -3,7 +3,7 @@
 use super::conversion::Function;
 use super::date::{self, Bins};
 use super::date_format::DateFormat;
-use super::json::Needs;
+use super::json::NeededFields;
 use super::operator::Operator;
 use super::path::Path;
 use super::syntax::{self, needs, unknown};
@@ -70,12 +70,12 @@ impl Expression {
         options.get(key).map(Self::parse).transpose()
     }
 
-    /// One argument needs no array around it.
+    /// Parses the arguments of an operator. A single argument needs no array around it.
     fn arguments(operand: &Value) -> Result<Vec<Self>, Error> {
-        let all = operand
+        let arguments = operand
             .as_array()
             .unwrap_or_else(|| std::slice::from_ref(operand));
-        all.iter().map(Self::parse).collect()
+        arguments.iter().map(Self::parse).collect()
     }
 
     fn reference(text: &str) -> Result<Self, Error> {
@@ -107,7 +107,7 @@ impl Expression {
             "$cond" => Self::condition(operand),
             "$switch" => Self::switch(operand),
             "$ifNull" => match Self::arguments(operand)? {
-                all if all.len() >= 2 => Ok(Self::IfNull(all)),
+                arguments if arguments.len() >= 2 => Ok(Self::IfNull(arguments)),
                 _ => Err(needs(name, "an array of at least 2 arguments")),
             },
             "$getField" => Self::member(operand),
@@ -134,16 +134,19 @@ impl Expression {
             unknown("expression", name, &known)
         })?;
         operator.check_count(arguments.len())?;
-        if let ("$eq" | "$ne" | "$gt" | "$gte" | "$lt" | "$lte" | "$cmp", [a, b]) =
-            (name, arguments.as_mut_slice())
-        {
+        let is_comparison = matches!(
+            name,
+            "$eq" | "$ne" | "$gt" | "$gte" | "$lt" | "$lte" | "$cmp"
+        );
+        if is_comparison && let [a, b] = arguments.as_mut_slice() {
             a.read_as_time(b)?;
             b.read_as_time(a)?;
         }
         Ok(Self::Call(operator, arguments))
     }
 
-    /// Makes an ISO string a number wherever the time field that it is compared with is one.
+    /// If this is an ISO string and `other` is a time field, makes the string evaluate to its time
+    /// in the documents in which that field is a number.
     fn read_as_time(&mut self, other: &Self) -> Result<(), Error> {
         if let (Self::Literal(text), Self::Field(path)) = (&*self, other)
             && date::is_time_field(path)
@@ -158,44 +161,49 @@ impl Expression {
 
     fn condition(operand: &Value) -> Result<Self, Error> {
         let keys = ["if", "then", "else"];
-        let all = if operand.as_object().is_some() {
+        let arguments = if operand.as_object().is_some() {
             syntax::options("$cond", operand, &keys)?;
-            let all = keys.iter().map(|key| Self::required("$cond", operand, key));
-            all.collect::<Result<_, _>>()?
+            keys.iter()
+                .map(|key| Self::required("$cond", operand, key))
+                .collect::<Result<_, _>>()?
         } else {
             Self::arguments(operand)?
         };
         let [test, then, otherwise] =
-            <[Self; 3]>::try_from(all).map_err(|_| needs("$cond", "[if, then, else]"))?;
+            <[Self; 3]>::try_from(arguments).map_err(|_| needs("$cond", "[if, then, else]"))?;
         Ok(Self::Switch(vec![(test, then)], Some(Box::new(otherwise))))
     }
 
     fn switch(operand: &Value) -> Result<Self, Error> {
         syntax::options("$switch", operand, &["branches", "default"])?;
-        let branches = operand.get("branches").and_then(Value::as_array);
-        let branches = branches.ok_or_else(|| needs("$switch", "an array of branches"))?;
-        let branches = branches.iter().map(|branch| {
+        let branches = operand
+            .get("branches")
+            .and_then(Value::as_array)
+            .ok_or_else(|| needs("$switch", "an array of branches"))?;
+        let mut cases = Vec::new();
+        for branch in branches {
             let name = "a branch of $switch";
             syntax::options(name, branch, &["case", "then"])?;
             let test = Self::required(name, branch, "case")?;
-            Ok((test, Self::required(name, branch, "then")?))
-        });
+            let result = Self::required(name, branch, "then")?;
+            cases.push((test, result));
+        }
         Ok(Self::Switch(
-            branches.collect::<Result<_, Error>>()?,
+            cases,
             Self::optional(operand, "default")?.map(Box::new),
         ))
     }
 
     fn member(operand: &Value) -> Result<Self, Error> {
         let name = "$getField";
-        let both = if operand.as_object().is_none() || syntax::is_operator(operand) {
+        let (field, input) = if operand.as_object().is_none() || syntax::is_operator(operand) {
             (Self::parse(operand)?, Self::Root)
         } else {
             syntax::options(name, operand, &["field", "input"])?;
             let input = Self::optional(operand, "input")?.unwrap_or(Self::Root);
             (Self::required(name, operand, "field")?, input)
         };
-        match both {
+        match (field, input) {
             (Self::Literal(Value::Text(field)), Self::Root) => Ok(Self::Member(field)),
             (field, input) => Self::call(name, vec![field, input]),
         }
@@ -235,36 +243,36 @@ impl Expression {
             Self::Literal(_) | Self::Missing | Self::Root | Self::Field(_) | Self::Member(_) => {
                 Vec::new()
             }
-            Self::Object(fields) => fields.iter().map(|(_, it)| it).collect(),
-            Self::Array(all)
-            | Self::Call(_, all)
-            | Self::And(all)
-            | Self::Or(all)
-            | Self::IfNull(all) => all.iter().collect(),
+            Self::Object(fields) => fields.iter().map(|(_, value)| value).collect(),
+            Self::Array(arguments)
+            | Self::Call(_, arguments)
+            | Self::And(arguments)
+            | Self::Or(arguments)
+            | Self::IfNull(arguments) => arguments.iter().collect(),
             Self::Switch(branches, default) => branches
                 .iter()
                 .flat_map(|(test, then)| [test, then])
                 .chain(default.as_deref())
                 .collect(),
-            Self::Convert(it) => it
+            Self::Convert(conversion) => conversion
                 .on_null
                 .iter()
-                .chain(&it.on_error)
-                .chain([&it.input])
+                .chain(&conversion.on_error)
+                .chain([&conversion.input])
                 .collect(),
         }
     }
 
-    pub(super) fn add_needs(&self, needs: &mut Needs) {
+    pub(super) fn add_needed_fields(&self, needs: &mut NeededFields) {
         if let Self::Root = self {
-            *needs = Needs::ALL;
+            *needs = NeededFields::ALL;
         } else if let Self::Field(path) = self {
             needs.add(path.first());
         } else if let Self::Member(name) = self {
             needs.add(name);
         }
         for child in self.children() {
-            child.add_needs(needs);
+            child.add_needed_fields(needs);
         }
     }
 

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use super::date;
 use super::expression::Expression;
 use super::geo::{Near, Shape};
-use super::json::Needs;
+use super::json::NeededFields;
 use super::path::Path;
 use super::pattern::Pattern;
 use super::syntax::{self, invalid, needs, unknown};
@@ -56,19 +56,22 @@ pub(super) enum Test {
 }
 
 impl<T> Logic<T> {
+    /// Evaluates the combination, with `test` for each condition.
+    ///
     /// An error counts only if the result depends on it. So it makes no difference in which order
     /// the conditions are tested, or whether the database has already tested some.
     pub(super) fn holds(&self, test: &dyn Fn(&T) -> Result<bool, Error>) -> Result<bool, Error> {
-        let (parts, deciding) = match self {
+        // One false part decides `$and`, and one true part decides `$or`.
+        let (parts, decisive) = match self {
             Self::All(parts) => (parts, false),
             Self::Any(parts) => (parts, true),
             Self::Not(part) => return part.holds(test).map(|holds| !holds),
             Self::Is(condition) => return test(condition),
         };
-        let mut result = Ok(!deciding);
+        let mut result = Ok(!decisive);
         for part in parts {
             match part.holds(test) {
-                Ok(holds) if holds == deciding => return Ok(deciding),
+                Ok(holds) if holds == decisive => return Ok(decisive),
                 other => result = result.and(other),
             }
         }
@@ -99,10 +102,10 @@ impl<T> Logic<T> {
     }
 
     fn map<U>(self, change: &dyn Fn(T) -> U) -> Logic<U> {
-        let all = |parts: Vec<Self>| parts.into_iter().map(|part| part.map(change)).collect();
+        let map_parts = |parts: Vec<Self>| parts.into_iter().map(|part| part.map(change)).collect();
         match self {
-            Self::All(parts) => Logic::All(all(parts)),
-            Self::Any(parts) => Logic::Any(all(parts)),
+            Self::All(parts) => Logic::All(map_parts(parts)),
+            Self::Any(parts) => Logic::Any(map_parts(parts)),
             Self::Not(part) => part.map(change).negated(),
             Self::Is(condition) => Logic::Is(change(condition)),
         }
@@ -138,16 +141,25 @@ impl Filter {
     }
 
     fn list(operator: &str, operand: &Value) -> Result<Vec<Self>, Error> {
-        let filters = operand.as_array().filter(|filters| !filters.is_empty());
-        let filters = filters.ok_or_else(|| needs(operator, "an array of one or more filters"))?;
-        let each = format!("each element of {operator}");
-        filters.iter().map(|one| Self::parse(&each, one)).collect()
+        let filters = operand
+            .as_array()
+            .filter(|filters| !filters.is_empty())
+            .ok_or_else(|| needs(operator, "an array of one or more filters"))?;
+        let context = format!("each element of {operator}");
+        filters
+            .iter()
+            .map(|filter| Self::parse(&context, filter))
+            .collect()
     }
 
     fn field(path: &Path, operand: &Value) -> Result<Self, Error> {
         let is_time = date::is_time_field(path);
-        let dated = is_time.then(|| without_dates(operand)).transpose()?;
-        let operand = dated.as_ref().unwrap_or(operand);
+        let converted = if is_time {
+            Some(without_dates(operand)?)
+        } else {
+            None
+        };
+        let operand = converted.as_ref().unwrap_or(operand);
         let tests = if syntax::is_operator(operand) {
             Test::parse_all(operand)?
         } else {
@@ -164,7 +176,7 @@ impl Filter {
         }))
     }
 
-    pub(super) fn add_needs(&self, needs: &mut Needs) {
+    pub(super) fn add_needed_fields(&self, needs: &mut NeededFields) {
         for condition in self.conditions() {
             match condition {
                 Condition::Field(path, _) => needs.add(path.first()),
@@ -173,7 +185,7 @@ impl Filter {
                         needs.add(name);
                     }
                 }
-                Condition::Expression(expression) => expression.add_needs(needs),
+                Condition::Expression(expression) => expression.add_needed_fields(needs),
             }
         }
     }
@@ -181,22 +193,23 @@ impl Filter {
     pub(super) fn has_expression(&self) -> bool {
         self.conditions()
             .into_iter()
-            .any(|it| matches!(it, Condition::Expression(_)))
+            .any(|condition| matches!(condition, Condition::Expression(_)))
     }
 
-    /// The order that its `$near` asks for.
+    /// Returns the sort order of the filter's `$near`, if it has one.
     pub(super) fn near(&self) -> Result<Option<Near>, Error> {
         let near = |condition: &Condition| {
             let Condition::Within(path, Shape::Near(ring)) = condition else {
                 return None;
             };
-            let path = path.clone();
-            let ring = *ring;
-            Some(Near { path, ring })
+            Some(Near {
+                path: path.clone(),
+                ring: *ring,
+            })
         };
         let required = self.required().into_iter().find_map(near);
-        if self.conditions().into_iter().filter_map(near).count() > usize::from(required.is_some())
-        {
+        let count = self.conditions().into_iter().filter_map(near).count();
+        if count > 1 || (count == 1 && required.is_none()) {
             return Err(invalid(
                 "a filter may have one $near, and not under $or, $nor or $not; use $geoWithin \
                  there",
@@ -216,7 +229,7 @@ fn without_dates(operand: &Value) -> Result<Value, Error> {
     } else if let Value::Object(fields) = operand {
         let fields = fields
             .iter()
-            .map(|(name, it)| Ok((name.clone(), without_dates(it)?)));
+            .map(|(name, value)| Ok((name.clone(), without_dates(value)?)));
         fields.collect::<Result<_, _>>().map(Value::Object)
     } else {
         Ok(operand.clone())
@@ -224,8 +237,8 @@ fn without_dates(operand: &Value) -> Result<Value, Error> {
 }
 
 impl Test {
-    /// Also compares numbers with the times that ISO strings stand for. A payload's own `_time` can
-    /// be a string.
+    /// Extends the test to compare numbers with the times that its ISO strings stand for. The
+    /// comparison with strings remains, because a payload's own `_time` can be a string.
     fn with_times(mut self) -> Self {
         if let Self::In(values) = &mut self {
             let times: Vec<_> = values.iter().filter_map(date::of_text).collect();
@@ -238,12 +251,10 @@ impl Test {
         } = &self
             && let Some(operand) = date::of_text(operand)
         {
-            let side = *side;
-            let or_equal = *or_equal;
             let numbers = Self::Compare {
                 operand,
-                side,
-                or_equal,
+                side: *side,
+                or_equal: *or_equal,
             };
             return Self::Time(Box::new(numbers), Box::new(self));
         }

@@ -11,6 +11,16 @@ use crate::Error;
 /// The radius of the earth that MongoDB uses.
 const RADIUS_METRES: f64 = 6_378_100.0;
 
+/// The margin by which a range of latitudes is widened, to allow for rounding.
+pub(super) const MARGIN_DEGREES: f64 = 1e-5;
+
+/// A range of latitudes in degrees.
+#[derive(Clone, Copy)]
+pub(super) struct Latitudes {
+    pub(super) south: f64,
+    pub(super) north: f64,
+}
+
 /// A position in degrees.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct Point {
@@ -32,8 +42,8 @@ pub(super) enum Shape {
 #[derive(Clone, Copy)]
 pub(super) struct Ring {
     centre: Point,
-    least: f64,
-    most: f64,
+    distance_min: f64,
+    distance_max: f64,
 }
 
 /// The order of `$near`, on a field or on `lat` and `lon`.
@@ -61,8 +71,10 @@ impl Point {
     }
 
     fn of_geojson(value: &Value) -> Option<Self> {
+        if value.get("type")?.as_str()? != "Point" {
+            return None;
+        }
         Self::of_pair(value.get("coordinates")?)
-            .filter(|_| value.get("type").and_then(Value::as_str) == Some("Point"))
     }
 
     fn new(lon: &Value, lat: &Value) -> Option<Self> {
@@ -87,12 +99,12 @@ impl Point {
 impl Ring {
     fn parse(name: &str, operand: &Value) -> Result<Self, Error> {
         let radians = |key, default| match operand.get(key) {
-            Some(metres) => Some(metres.as_f64().filter(|it| *it >= 0.0)? / RADIUS_METRES),
+            Some(metres) => Some(metres.as_f64().filter(|metres| *metres >= 0.0)? / RADIUS_METRES),
             None => Some(default),
         };
         let centre = operand.get("$geometry").and_then(Point::of_geojson);
-        let (Some(centre), Some(least), Some(most)) = (
-            centre.filter(|it| it.is_on_earth()),
+        let (Some(centre), Some(distance_min), Some(distance_max)) = (
+            centre.filter(|point| point.is_on_earth()),
             radians("$minDistance", 0.0),
             radians("$maxDistance", f64::MAX),
         ) else {
@@ -107,15 +119,16 @@ impl Ring {
         )?;
         Ok(Self {
             centre,
-            least,
-            most,
+            distance_min,
+            distance_max,
         })
     }
 
-    /// `None` if the point is outside.
+    /// Returns the distance of a point from the centre, or `None` if it is outside the ring.
     fn distance(self, point: Point) -> Option<f64> {
         let distance = self.centre.distance(point);
-        (point.is_on_earth() && (self.least..=self.most).contains(&distance)).then_some(distance)
+        (point.is_on_earth() && (self.distance_min..=self.distance_max).contains(&distance))
+            .then_some(distance)
     }
 }
 
@@ -129,6 +142,7 @@ impl Near {
                     let items = value.as_array().unwrap_or_default().iter();
                     values.extend(items.chain([value]).map(Point::of));
                 }
+                // Continue with the other values at the path.
                 false
             });
         }
@@ -138,7 +152,7 @@ impl Near {
         values
             .into_iter()
             .flatten()
-            .filter_map(|it| self.ring.distance(it))
+            .filter_map(|point| self.ring.distance(point))
             .reduce(f64::min)
     }
 }
@@ -193,30 +207,44 @@ impl Shape {
     }
 
     fn contains_point(&self, point: Point) -> bool {
-        let between = |a: f64, b: f64, it: f64| (a.min(b)..=a.max(b)).contains(&it);
+        let between = |a: f64, b: f64, degrees: f64| (a.min(b)..=a.max(b)).contains(&degrees);
         match self {
             Self::Box(a, b) => between(a.lon, b.lon, point.lon) && between(a.lat, b.lat, point.lat),
             Self::Sphere(centre, radius) => {
                 point.is_on_earth() && centre.distance(point) <= *radius
             }
-            Self::Polygons(all) => all.iter().any(|polygon| polygon.contains(point)),
+            Self::Polygons(polygons) => polygons.iter().any(|polygon| polygon.contains(point)),
             Self::Near(ring) => ring.distance(point).is_some(),
         }
     }
 
     /// A range that includes the latitude of every point in the shape.
-    pub(super) fn latitudes(&self) -> (f64, f64) {
+    pub(super) fn latitudes(&self) -> Latitudes {
         match self {
-            Self::Box(a, b) => (a.lat.min(b.lat), a.lat.max(b.lat)),
-            Self::Sphere(centre, most) | Self::Near(Ring { centre, most, .. }) => {
-                let reach = most.to_degrees().min(180.0) + 1e-5;
-                (centre.lat - reach, centre.lat + reach)
+            Self::Box(a, b) => Latitudes {
+                south: a.lat.min(b.lat),
+                north: a.lat.max(b.lat),
+            },
+            Self::Sphere(centre, distance_max)
+            | Self::Near(Ring {
+                centre,
+                distance_max,
+                ..
+            }) => {
+                let radius = distance_max.to_degrees().min(180.0) + MARGIN_DEGREES;
+                Latitudes {
+                    south: centre.lat - radius,
+                    north: centre.lat + radius,
+                }
             }
-            Self::Polygons(all) => {
-                let widen = |(a, b): (f64, f64), it: &Polygon| {
-                    (a.min(it.latitudes.0), b.max(it.latitudes.1))
-                };
-                all.iter().fold((f64::MAX, f64::MIN), widen)
+            Self::Polygons(polygons) => {
+                let mut south = f64::MAX;
+                let mut north = f64::MIN;
+                for polygon in polygons.iter() {
+                    south = south.min(polygon.latitudes.south);
+                    north = north.max(polygon.latitudes.north);
+                }
+                Latitudes { south, north }
             }
         }
     }

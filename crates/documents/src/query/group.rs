@@ -1,4 +1,4 @@
-//! `$group` and `$bucket`. Groups leave in the order of their keys.
+//! The stages `$group` and `$bucket`, which return their groups in the order of their keys.
 //!
 //! A `$group` can take over the `$sort` before it. Each group then remembers the sort keys of its
 //! first and last document, so no documents are held.
@@ -10,7 +10,7 @@ use super::accumulator::{self, Accumulator, Place};
 use super::budget::{Allowance, Budget};
 use super::conversion::{Buckets, Function};
 use super::expression::Expression;
-use super::json::{Document, Needs};
+use super::json::{Document, NeededFields};
 use super::scope::Scope;
 use super::sort::{self, Rank, Sort};
 use super::syntax::{self, needs, unknown};
@@ -19,22 +19,31 @@ use crate::Error;
 
 /// The memory that the tree needs for an entry, besides its contents.
 const ENTRY_BYTES: usize = 96;
-const FIX: &str = "narrow the $match, or use fewer groups, for example with a larger binSize";
+const MEMORY_ADVICE: &str =
+    "narrow the $match, or use fewer groups, for example with a larger binSize";
 
 pub(super) struct Group {
     pub(super) key: Expression,
     /// The order of `$first` and `$last`, if it is not that of the input.
     pub(super) order: Option<Sort>,
     outputs: Vec<Output>,
-    needs: Needs,
+    needs: NeededFields,
 }
 
+/// The one document of each group that determines all outputs.
+#[derive(Clone, Copy)]
+pub(super) enum DecidingDocument {
+    First,
+    Last,
+}
+
+/// One output field of a `$group`.
 struct Output {
     name: String,
     argument: Expression,
     /// The `sortBy` of `$top` and `$bottom`.
     order: Option<Sort>,
-    start: Accumulator,
+    initial: Accumulator,
 }
 
 /// A `$group` in progress.
@@ -85,12 +94,12 @@ impl Group {
         let outputs: Vec<_> = outputs
             .map(|(name, value)| Output::parse(name, value))
             .collect::<Result<_, _>>()?;
-        let mut needs = Needs::default();
-        for expression in outputs.iter().map(|it| &it.argument).chain([&key]) {
-            expression.add_needs(&mut needs);
+        let mut needs = NeededFields::default();
+        for expression in outputs.iter().map(|output| &output.argument).chain([&key]) {
+            expression.add_needed_fields(&mut needs);
         }
-        for order in outputs.iter().filter_map(|it| it.order.as_ref()) {
-            order.add_needs(&mut needs);
+        for order in outputs.iter().filter_map(|output| output.order.as_ref()) {
+            order.add_needed_fields(&mut needs);
         }
         Ok(Self {
             key,
@@ -102,30 +111,39 @@ impl Group {
 
     /// Takes over the sort before it, or returns it if an output needs all of its order.
     pub(super) fn absorb(&mut self, sort: Sort) -> Option<Sort> {
-        let needs_all =
-            |it: &Output| it.order.is_some() || matches!(it.start, Accumulator::Push(..));
-        if self.outputs.iter().any(needs_all) {
+        let needs_full_order = |output: &Output| {
+            output.order.is_some() || matches!(output.initial, Accumulator::Push(..))
+        };
+        if self.outputs.iter().any(needs_full_order) {
             return Some(sort);
         }
-        sort.add_needs(&mut self.needs);
+        sort.add_needed_fields(&mut self.needs);
         self.order = Some(sort);
         None
     }
 
-    /// `Some` if one document of each group decides the result: the first, or if true the last.
-    pub(super) fn deciding_end(&self) -> Option<bool> {
-        let all = |test: fn(&Accumulator) -> bool| {
-            self.outputs
-                .iter()
-                .all(|it| test(&it.start) && !it.argument.can_fail())
-        };
-        if all(|it| matches!(it, Accumulator::First(_))) {
-            return Some(false);
+    /// Returns the document of each group that determines the result, or `None` if all are needed.
+    pub(super) fn deciding_document(&self) -> Option<DecidingDocument> {
+        let outputs = &self.outputs;
+        if outputs.iter().any(|output| output.argument.can_fail()) {
+            None
+        } else if outputs
+            .iter()
+            .all(|output| matches!(output.initial, Accumulator::First(_)))
+        {
+            Some(DecidingDocument::First)
+        } else if outputs
+            .iter()
+            .all(|output| matches!(output.initial, Accumulator::Last(_)))
+        {
+            Some(DecidingDocument::Last)
+        } else {
+            None
         }
-        all(|it| matches!(it, Accumulator::Last(_))).then_some(true)
     }
 
-    /// As in MongoDB, a missing value becomes null unless the key has several fields.
+    /// Evaluates the group's key. As in MongoDB, a missing value becomes null unless the key has
+    /// several fields.
     fn key_in(&self, scope: &mut Scope<'_>) -> Result<Value, Error> {
         if let Expression::Object(fields) = &self.key
             && let [(name, only)] = fields.as_slice()
@@ -145,9 +163,9 @@ impl Output {
             let form = format!("one accumulator for {name:?}, such as {{\"$sum\": 1}}");
             needs("$group", &form)
         })?;
-        let start = Accumulator::named(operator)
+        let initial = Accumulator::named(operator)
             .ok_or_else(|| unknown("accumulator", operator, accumulator::NAMES))?;
-        let (argument, order) = if matches!(start, Accumulator::Top(_) | Accumulator::Bottom(_)) {
+        let (argument, order) = if matches!(initial, Accumulator::Top(_) | Accumulator::Bottom(_)) {
             syntax::options(operator, operand, &["sortBy", "output"])?;
             let keys = operand.get("sortBy").unwrap_or(&Value::Null);
             let order = Sort::parse(&format!("the sortBy of {operator}"), keys)?;
@@ -164,7 +182,7 @@ impl Output {
             name: syntax::field_name("$group", name)?,
             argument,
             order,
-            start,
+            initial,
         })
     }
 }
@@ -194,7 +212,7 @@ impl State {
             .as_deref()
             .into_iter()
             .flatten()
-            .map(|it| size_of::<Vec<Rank>>() + sort::bytes(it))
+            .map(|ranks| size_of::<Vec<Rank>>() + sort::bytes(ranks))
             .sum()
     }
 }
@@ -217,30 +235,42 @@ impl<'a> Grouper<'a> {
         let group = self.group;
         let fields = document.read(&self.group.needs)?;
         let mut scope = Scope::new(&fields, &budget.clock);
-        let budget = &mut budget.held;
+        let memory = &mut budget.held;
+
         let entry = self.held.entry(group.key_in(&mut scope)?);
         let mut place = Place {
             is_first: matches!(entry, Entry::Vacant(_)),
             is_last: true,
         };
         if place.is_first {
-            budget.hold(entry_bytes(entry.key(), group), "$group", FIX)?;
+            memory.hold(entry_bytes(entry.key(), group), "$group", MEMORY_ADVICE)?;
         }
         let state = entry.or_insert_with(|| State {
-            accumulators: group.outputs.iter().map(|it| it.start.clone()).collect(),
+            accumulators: group
+                .outputs
+                .iter()
+                .map(|output| output.initial.clone())
+                .collect(),
             ends: None,
         });
-        if let Some(order) = group.order.as_ref().filter(|_| !self.is_sorted) {
-            budget.release(state.ends_bytes());
+
+        if !self.is_sorted
+            && let Some(order) = &group.order
+        {
+            memory.release(state.ends_bytes());
             place = state.place(order.ranks(&fields, self.ties_by_id));
-            budget.hold(state.ends_bytes(), "$group", FIX)?;
+            memory.hold(state.ends_bytes(), "$group", MEMORY_ADVICE)?;
         }
+
         for (accumulator, output) in state.accumulators.iter_mut().zip(&group.outputs) {
             let value = scope.evaluate(&output.argument)?;
-            let ranks = output.order.as_ref().map(|it| it.ranks(&fields, false));
-            budget.release(accumulator.bytes());
+            let ranks = output
+                .order
+                .as_ref()
+                .map(|order| order.ranks(&fields, false));
+            memory.release(accumulator.bytes());
             accumulator.add(value, place, ranks.unwrap_or_default());
-            budget.hold(accumulator.bytes(), "$group", FIX)?;
+            memory.hold(accumulator.bytes(), "$group", MEMORY_ADVICE)?;
         }
         Ok(())
     }

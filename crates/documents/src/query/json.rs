@@ -9,6 +9,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::value::Value;
 use crate::Error;
 
+/// A stage that needs more fields reads all. A longer list would take more time to search than it
+/// saves.
+const NEEDED_NAMES_MAX: usize = 32;
+
 /// A document on its way through a pipeline.
 pub(super) enum Document<'a> {
     Text(Cow<'a, str>),
@@ -17,47 +21,48 @@ pub(super) enum Document<'a> {
 
 /// The top-level fields that a stage reads.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Needs {
-    all: bool,
+pub(super) struct NeededFields {
+    includes_all: bool,
     names: Vec<String>,
 }
 
-impl Needs {
+impl NeededFields {
     pub(super) const ALL: Self = Self {
-        all: true,
+        includes_all: true,
         names: Vec::new(),
     };
 
     pub(super) fn of(name: &str) -> Self {
         Self {
-            all: false,
+            includes_all: false,
             names: vec![name.to_owned()],
         }
     }
 
     pub(super) fn add(&mut self, name: &str) {
-        // A longer list would take more time to search than it saves.
-        self.all |= self.names.len() == 32;
+        if self.names.len() == NEEDED_NAMES_MAX {
+            self.includes_all = true;
+        }
         if !self.has(name) {
             self.names.push(name.to_owned());
         }
     }
 
     fn has(&self, name: &str) -> bool {
-        self.all || self.names.iter().any(|needed| needed == name)
+        self.includes_all || self.names.iter().any(|needed| needed == name)
     }
 }
 
 impl Document<'_> {
     /// The document with at least the fields in `needs`.
-    pub(super) fn read(&self, needs: &Needs) -> Result<Cow<'_, Value>, Error> {
+    pub(super) fn read(&self, needs: &NeededFields) -> Result<Cow<'_, Value>, Error> {
         match self {
             Self::Text(text) => parse_stored(text, needs).map(Cow::Owned),
             Self::Value(value) => Ok(Cow::Borrowed(value)),
         }
     }
 
-    pub(super) fn into_value(self, needs: &Needs) -> Result<Value, Error> {
+    pub(super) fn into_value(self, needs: &NeededFields) -> Result<Value, Error> {
         match self {
             Self::Text(text) => parse_stored(&text, needs),
             Self::Value(value) => Ok(value),
@@ -86,7 +91,7 @@ impl Document<'_> {
     }
 }
 
-fn parse_stored(text: &str, needs: &Needs) -> Result<Value, Error> {
+fn parse_stored(text: &str, needs: &NeededFields) -> Result<Value, Error> {
     let mut value = serde_json::Deserializer::from_str(text)
         .deserialize_any(Reader(needs))
         .map_err(|error| Error::Unavailable(format!("a stored document is unreadable: {error}")))?;
@@ -94,8 +99,8 @@ fn parse_stored(text: &str, needs: &Needs) -> Result<Value, Error> {
     Ok(value)
 }
 
-/// Reads a value. Of an object, it keeps the needed fields.
-struct Reader<'a>(&'a Needs);
+/// Reads a value. If it is an object, only the needed fields are kept.
+struct Reader<'a>(&'a NeededFields);
 
 impl<'de> Visitor<'de> for Reader<'_> {
     type Value = Value;
@@ -149,13 +154,13 @@ impl<'de> Visitor<'de> for Reader<'_> {
 }
 
 /// Reads a field name, and copies it only if the field is needed.
-struct Name<'a>(&'a Needs);
+struct Name<'a>(&'a NeededFields);
 
 impl<'de> DeserializeSeed<'de> for Name<'_> {
     type Value = Option<String>;
 
-    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Self::Value, D::Error> {
-        from.deserialize_str(self)
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        deserializer.deserialize_str(self)
     }
 }
 
@@ -172,22 +177,22 @@ impl Visitor<'_> for Name<'_> {
 }
 
 impl<'de> Deserialize<'de> for Value {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_any(Reader(&Needs::ALL))
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Reader(&NeededFields::ALL))
     }
 }
 
 impl Serialize for Value {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Null => to.serialize_unit(),
-            Self::Number(number) => number.serialize(to),
-            Self::Text(text) => to.serialize_str(text),
+            Self::Null => serializer.serialize_unit(),
+            Self::Number(number) => number.serialize(serializer),
+            Self::Text(text) => serializer.serialize_str(text),
             Self::Object(fields) => {
-                to.collect_map(fields.iter().map(|(name, value)| (name, value)))
+                serializer.collect_map(fields.iter().map(|(name, value)| (name, value)))
             }
-            Self::Array(items) => to.collect_seq(items),
-            Self::Bool(value) => to.serialize_bool(*value),
+            Self::Array(items) => serializer.collect_seq(items),
+            Self::Bool(value) => serializer.serialize_bool(*value),
         }
     }
 }

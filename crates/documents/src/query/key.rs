@@ -9,7 +9,8 @@ use sea_query::{Expr, ExprTrait};
 use super::path::Path;
 use crate::sink::Dialect;
 
-/// At most 1 KiB, which fits in a row of a PostgreSQL index.
+/// The characters of a string that its key keeps. They take at most 1 KiB, which fits in a row of a
+/// PostgreSQL index.
 pub(super) const TEXT_CHARS_MAX: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, PartialOrd)]
@@ -25,11 +26,14 @@ pub(super) enum Key {
 
 /// Fills each `{}` of a template with an expression.
 pub(super) fn sql<const N: usize>(dialect: Dialect, template: &str, parts: [Expr; N]) -> Expr {
-    let template = (1..=N).fold(format!("({template})"), |text, number| match dialect {
-        Dialect::Sqlite => text.replacen("{}", "?", 1),
-        Dialect::Postgres => text.replacen("{}", &format!("${number}"), 1),
-    });
-    Expr::cust_with_exprs(template, parts)
+    let mut text = format!("({template})");
+    for number in 1..=N {
+        text = match dialect {
+            Dialect::Sqlite => text.replacen("{}", "?", 1),
+            Dialect::Postgres => text.replacen("{}", &format!("${number}"), 1),
+        };
+    }
+    Expr::cust_with_exprs(text, parts)
 }
 
 impl Key {
@@ -43,6 +47,7 @@ impl Key {
                 return sql(dialect, "json_extract({}, '$') + 0.0", [bound(text)]);
             }
             (Self::Number(number), Dialect::Postgres) => {
+                // This is the encoding of `postgres_number`.
                 let bits = number.abs().to_bits();
                 return bound(if *number < 0.0 {
                     format!("m{:016x}", !bits)
@@ -51,6 +56,7 @@ impl Key {
                 });
             }
             (Self::Text(text), _) => return text_key(dialect, bound(text.clone())),
+            // The other keys are single letters, which sort after all numbers and strings.
             (Self::Missing, _) => b't',
             (Self::Null, _) => b'u',
             (Self::Bool(false), _) => b'v',
@@ -82,18 +88,17 @@ pub(super) fn of_path(dialect: Dialect, path: &Path) -> Expr {
     }
 }
 
+/// Returns the key of the value at a path that leads through no array.
+///
 /// In SQLite, numbers sort before text and text before blobs. In PostgreSQL, every key is text
 /// whose first letter is its type.
 fn of_value(dialect: Dialect, parts: &[String]) -> Expr {
-    let [missing, null, no, yes, object, array] = [
-        Key::Missing,
-        Key::Null,
-        Key::Bool(false),
-        Key::Bool(true),
-        Key::Object,
-        Key::Array,
-    ]
-    .map(|key| key.to_sql(dialect));
+    let missing = Key::Missing.to_sql(dialect);
+    let null = Key::Null.to_sql(dialect);
+    let false_key = Key::Bool(false).to_sql(dialect);
+    let true_key = Key::Bool(true).to_sql(dialect);
+    let object = Key::Object.to_sql(dialect);
+    let array = Key::Array.to_sql(dialect);
     let kind = type_at(dialect, parts);
     let others = "WHEN 'null' THEN {} WHEN 'object' THEN {} WHEN 'array' THEN {} ELSE {} END";
     match dialect {
@@ -106,10 +111,10 @@ fn of_value(dialect: Dialect, parts: &[String]) -> Expr {
                  WHEN 'false' THEN {{}} WHEN 'true' THEN {{}} {others}"
             );
             let real = number.clone();
-            let all = [
-                kind, number, real, text, no, yes, null, object, array, missing,
+            let arguments = [
+                kind, number, real, text, false_key, true_key, null, object, array, missing,
             ];
-            sql(dialect, &template, all)
+            sql(dialect, &template, arguments)
         }
         Dialect::Postgres => {
             let value = postgres_value(parts);
@@ -119,10 +124,10 @@ fn of_value(dialect: Dialect, parts: &[String]) -> Expr {
                 "CASE {{}} WHEN 'number' THEN {{}} WHEN 'string' THEN {{}} \
                  WHEN 'boolean' THEN CASE WHEN CAST({{}} AS boolean) THEN {{}} ELSE {{}} END {others}"
             );
-            let all = [
-                kind, number, text, value, yes, no, null, object, array, missing,
+            let arguments = [
+                kind, number, text, value, true_key, false_key, null, object, array, missing,
             ];
-            sql(dialect, &template, all)
+            sql(dialect, &template, arguments)
         }
     }
 }

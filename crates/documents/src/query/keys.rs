@@ -24,6 +24,20 @@ pub(super) struct End {
     pub(super) included: bool,
 }
 
+/// An inclusive range of values of the column `id` or `received_at`.
+#[derive(Clone, Copy)]
+pub(super) struct Span {
+    pub(super) first: i64,
+    pub(super) last: i64,
+}
+
+impl Span {
+    pub(super) const ALL: Self = Self {
+        first: 0,
+        last: i64::MAX,
+    };
+}
+
 impl End {
     pub(super) fn new(key: Key, included: bool) -> Self {
         Self { key, included }
@@ -39,8 +53,11 @@ impl Keys {
                 operand,
                 side,
                 or_equal,
-            } => Self::beside(operand, *side, *or_equal),
-            Test::Regex(pattern) => Some(Self::starting_with(&pattern.prefix.0, pattern.prefix.1)),
+            } => Self::compared_with(operand, *side, *or_equal),
+            Test::Regex(pattern) => Some(Self::starting_with(
+                &pattern.prefix.text,
+                pattern.prefix.is_sufficient,
+            )),
             Test::Topic(filter) => match filter.exact() {
                 Some(topic) => Self::equal_to(&[Value::Text(topic.to_owned())]),
                 None => Some(Self::starting_with(filter.prefix(), false)),
@@ -57,9 +74,13 @@ impl Keys {
         Self::Range(end(low), end(high))
     }
 
-    /// All strings if `texts` is true, and otherwise all numbers.
-    pub(super) fn numbers_or_texts(texts: bool) -> Self {
-        let (low, high) = type_range(texts);
+    pub(super) fn all_numbers() -> Self {
+        let (low, high) = number_range();
+        Self::Range(low, high)
+    }
+
+    pub(super) fn all_texts() -> Self {
+        let (low, high) = text_range();
         Self::Range(low, high)
     }
 
@@ -67,18 +88,20 @@ impl Keys {
     fn starting_with(prefix: &str, exact: bool) -> (Self, bool) {
         let usable = prefix
             .chars()
-            .take_while(|it| !matches!(*it, '\0' | char::MAX));
+            .take_while(|character| !matches!(*character, '\0' | char::MAX));
         let first: String = usable.take(TEXT_CHARS_MAX).collect();
         let exact = exact && first == prefix;
-        let mut beyond = first.clone();
-        let next = beyond.pop().and_then(|last| (last..=char::MAX).nth(1));
-        let beyond = next.map_or(Key::Missing, |next| Key::Text(format!("{beyond}{next}")));
+        // The range ends at the prefix with its last character incremented.
+        let mut stem = first.clone();
+        let next = stem.pop().and_then(|last| (last..=char::MAX).nth(1));
+        let beyond = next.map_or(Key::Missing, |next| Key::Text(format!("{stem}{next}")));
         (
             Self::Range(End::new(Key::Text(first), true), End::new(beyond, false)),
             exact,
         )
     }
 
+    /// Returns the keys of some values, and whether only equal values have those keys.
     pub(super) fn equal_to<'a>(
         values: impl IntoIterator<Item = &'a Value>,
     ) -> Option<(Self, bool)> {
@@ -97,11 +120,16 @@ impl Keys {
         Some((Self::Points(keys), all_exact))
     }
 
-    fn beside(operand: &Value, side: Ordering, or_equal: bool) -> Option<(Self, bool)> {
+    /// Returns the keys on one side of an operand, and whether they decide the comparison.
+    fn compared_with(operand: &Value, side: Ordering, or_equal: bool) -> Option<(Self, bool)> {
         let (key, exact) = key_of(operand)?;
         let all_of_type = match key {
             Key::Number(_) | Key::Text(_) => {
-                let (low, high) = type_range(matches!(key, Key::Text(_)));
+                let (low, high) = if matches!(key, Key::Text(_)) {
+                    text_range()
+                } else {
+                    number_range()
+                };
                 let end = End::new(key, or_equal || !exact);
                 let (low, high) = if side.is_gt() {
                     (end, high)
@@ -115,11 +143,11 @@ impl Keys {
             Key::Missing | Key::Null => vec![Value::Null],
             Key::Bool(_) => vec![Value::Bool(false), Value::Bool(true)],
         };
-        let passes = |value: &Value| value.cmp(operand) == side || or_equal && value == operand;
+        let passes = |value: &Value| value.cmp(operand) == side || (or_equal && value == operand);
         Self::equal_to(&all_of_type.into_iter().filter(passes).collect::<Vec<_>>())
     }
 
-    /// The number of values that SQL needs for it.
+    /// The number of values that these keys add to a statement.
     pub(super) fn values(&self) -> usize {
         match self {
             Self::Points(keys) => keys.len(),
@@ -128,11 +156,16 @@ impl Keys {
     }
 
     /// The first and last of the keys as values of the column `id` or `received_at`.
-    pub(super) fn span(&self) -> (i64, i64) {
+    pub(super) fn span(&self) -> Span {
         match self {
             Self::Points(keys) => {
-                let widen = |(first, last): (i64, i64), it| (first.min(it), last.max(it));
-                keys.iter().filter_map(integer).fold((i64::MAX, 0), widen)
+                let mut first = i64::MAX;
+                let mut last = 0;
+                for value in keys.iter().filter_map(integer) {
+                    first = first.min(value);
+                    last = last.max(value);
+                }
+                Span { first, last }
             }
             Self::Range(low, high) => integers(low, high),
         }
@@ -182,17 +215,22 @@ pub(super) fn value_of(key: &Key) -> Option<Value> {
         Key::Bool(flag) => Value::Bool(*flag),
         Key::Object | Key::Array => return None,
     };
-    key_of(&value)?.1.then_some(value)
+    let (_, is_exact) = key_of(&value)?;
+    is_exact.then_some(value)
 }
 
-/// All strings if `texts` is true, and otherwise all numbers.
-fn type_range(texts: bool) -> (End, End) {
-    let (first, next) = if texts {
-        (Key::Text(String::new()), Key::Missing)
-    } else {
-        (Key::Number(f64::NEG_INFINITY), Key::Text(String::new()))
-    };
-    (End::new(first, true), End::new(next, false))
+fn number_range() -> (End, End) {
+    (
+        End::new(Key::Number(f64::NEG_INFINITY), true),
+        End::new(Key::Text(String::new()), false),
+    )
+}
+
+fn text_range() -> (End, End) {
+    (
+        End::new(Key::Text(String::new()), true),
+        End::new(Key::Missing, false),
+    )
 }
 
 /// The key as a value of the column `id` or `received_at`.
@@ -204,7 +242,7 @@ pub(super) fn integer(key: &Key) -> Option<i64> {
 }
 
 /// The first and last integer in a range.
-pub(super) fn integers(low: &End, high: &End) -> (i64, i64) {
+pub(super) fn integers(low: &End, high: &End) -> Span {
     // Every other key sorts after the numbers.
     let [from, to] = [low, high].map(|end| {
         if let Key::Number(number) = end.key {
@@ -223,7 +261,7 @@ pub(super) fn integers(low: &End, high: &End) -> (i64, i64) {
     } else {
         saturate(to.ceil()).saturating_sub(1)
     };
-    (first, last)
+    Span { first, last }
 }
 
 fn saturate(number: f64) -> i64 {

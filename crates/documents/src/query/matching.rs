@@ -13,19 +13,23 @@ impl Filter {
         clock.result().and(matches)
     }
 
-    /// The result has no meaning once the clock has failed.
+    /// Evaluates the filter. The result has no meaning once the clock has ended the query.
     fn accepts(&self, document: &Value, clock: &Clock) -> Result<bool, Error> {
-        self.holds(&|condition| match condition {
-            _ if !clock.step() => Ok(false),
-            Condition::Field(path, test) => {
-                Ok(path.any(document, &mut |found| test.finds(found, clock)))
+        self.holds(&|condition| {
+            if !clock.step() {
+                return Ok(false);
             }
-            Condition::Within(Some(path), shape) if exists(path, document) => {
-                let test = Test::Within(shape.clone());
-                Ok(path.any(document, &mut |found| test.finds(found, clock)))
+            match condition {
+                Condition::Field(path, test) => {
+                    Ok(path.any(document, &mut |found| test.accepts_found(found, clock)))
+                }
+                Condition::Within(Some(path), shape) if exists(path, document) => {
+                    let test = Test::Within(shape.clone());
+                    Ok(path.any(document, &mut |found| test.accepts_found(found, clock)))
+                }
+                Condition::Within(_, shape) => Ok(shape.contains_fields(document)),
+                Condition::Expression(expression) => Scope::new(document, clock).holds(expression),
             }
-            Condition::Within(_, shape) => Ok(shape.contains_fields(document)),
-            Condition::Expression(expression) => Scope::new(document, clock).holds(expression),
         })
     }
 }
@@ -35,14 +39,14 @@ fn exists(path: &Path, document: &Value) -> bool {
 }
 
 impl Test {
-    fn finds(&self, found: Found<'_>, clock: &Clock) -> bool {
-        let whole = matches!(
+    fn accepts_found(&self, found: Found<'_>, clock: &Clock) -> bool {
+        let tests_whole_array = matches!(
             self,
             Self::Size(_) | Self::Element(_) | Self::ElementFields(_)
         );
         match found {
             Found::Missing => !matches!(self, Self::Exists) && self.accepts(&Value::Null, clock),
-            Found::Field(value @ Value::Array(items)) if !whole => {
+            Found::Field(value @ Value::Array(items)) if !tests_whole_array => {
                 items.iter().any(|item| self.accepts(item, clock)) || self.accepts(value, clock)
             }
             Found::Field(value) | Found::Element(value) => self.accepts(value, clock),
@@ -50,9 +54,11 @@ impl Test {
     }
 
     fn accepts(&self, value: &Value, clock: &Clock) -> bool {
+        if !clock.step() {
+            return false;
+        }
         let mut elements = value.as_array().unwrap_or_default().iter();
         match self {
-            _ if !clock.step() => false,
             Self::In(values) => values.binary_search(&value.sorted()).is_ok(),
             Self::Compare {
                 operand,
@@ -60,22 +66,25 @@ impl Test {
                 or_equal,
             } => {
                 let order = value.sorted().as_ref().cmp(operand);
-                value.rank() == operand.rank() && (order == *side || *or_equal && order.is_eq())
+                value.rank() == operand.rank() && (order == *side || (*or_equal && order.is_eq()))
             }
             Self::Time(numbers, texts) => {
                 numbers.accepts(value, clock) || texts.accepts(value, clock)
             }
             Self::Exists => true,
-            Self::Topic(filter) => value.as_str().is_some_and(|it| filter.matches(it)),
-            Self::Regex(pattern) => value.as_str().is_some_and(|it| pattern.finds(it, clock)),
-            Self::Size(size) => value.as_array().is_some_and(|it| it.len() as u64 == *size),
+            Self::Topic(filter) => value.as_str().is_some_and(|text| filter.matches(text)),
+            Self::Regex(pattern) => value
+                .as_str()
+                .is_some_and(|text| pattern.is_match(text, clock)),
+            Self::Size(size) => value
+                .as_array()
+                .is_some_and(|items| items.len() as u64 == *size),
             Self::ElementFields(filter) => elements.any(|element| {
                 matches!(element, Value::Object(_) | Value::Array(_))
                     && filter.accepts(element, clock) == Ok(true)
             }),
-            Self::Element(tests) => {
-                elements.any(|it| tests.holds(&|test| Ok(test.accepts(it, clock))) == Ok(true))
-            }
+            Self::Element(tests) => elements
+                .any(|element| tests.holds(&|test| Ok(test.accepts(element, clock))) == Ok(true)),
             Self::Within(shape) => shape.contains(value),
         }
     }

@@ -8,13 +8,12 @@ use super::syntax::{mismatch, needs};
 use super::value::Value;
 use crate::Error;
 
-/// `None` is a missing field.
+/// The result of an operator, in which `None` is a missing field.
 pub(super) type Outcome = Result<Option<Value>, Error>;
 
 pub(super) struct Operator {
     name: &'static str,
-    /// The least and the greatest number of arguments.
-    arguments: (usize, usize),
+    arity: Arity,
     /// Whether the result is null if an argument is null or missing.
     passes_null: bool,
     function: fn(Call<'_>) -> Outcome,
@@ -27,57 +26,86 @@ pub(super) struct Call<'a> {
     arguments: &'a [Option<Value>],
 }
 
-const ONE: (usize, usize) = (1, 1);
-const TWO: (usize, usize) = (2, 2);
-const ANY: (usize, usize) = (0, usize::MAX);
+/// The number of arguments that an operator takes.
+#[derive(Clone, Copy)]
+enum Arity {
+    One,
+    Two,
+    OneOrTwo,
+    Any,
+}
 
 static OPERATORS: &[Operator] = &[
-    Operator::new("$add", ANY, arithmetic::add),
-    Operator::new("$multiply", ANY, arithmetic::multiply),
-    Operator::passing_null("$subtract", TWO, arithmetic::subtract),
-    Operator::passing_null("$divide", TWO, arithmetic::divide),
-    Operator::passing_null("$mod", TWO, arithmetic::remainder),
-    Operator::passing_null("$pow", TWO, arithmetic::power),
-    Operator::passing_null("$sqrt", ONE, arithmetic::square_root),
-    Operator::passing_null("$abs", ONE, |it| arithmetic::map(it, i128::abs, f64::abs)),
-    Operator::passing_null("$floor", ONE, |it| arithmetic::map(it, |n| n, f64::floor)),
-    Operator::passing_null("$ceil", ONE, |it| arithmetic::map(it, |n| n, f64::ceil)),
-    Operator::passing_null("$round", (1, 2), |it| Rounding::HalfToEven.apply(it)),
-    Operator::passing_null("$trunc", (1, 2), |it| Rounding::TowardZero.apply(it)),
-    Operator::new("$eq", TWO, |it| Ok(Some(it.is(Ordering::is_eq)))),
-    Operator::new("$ne", TWO, |it| Ok(Some(it.is(Ordering::is_ne)))),
-    Operator::new("$gt", TWO, |it| Ok(Some(it.is(Ordering::is_gt)))),
-    Operator::new("$gte", TWO, |it| Ok(Some(it.is(Ordering::is_ge)))),
-    Operator::new("$lt", TWO, |it| Ok(Some(it.is(Ordering::is_lt)))),
-    Operator::new("$lte", TWO, |it| Ok(Some(it.is(Ordering::is_le)))),
-    Operator::new("$cmp", TWO, |it| {
-        Ok(Some(Value::Number((it.order() as i8).into())))
+    Operator::new("$add", Arity::Any, arithmetic::add),
+    Operator::new("$multiply", Arity::Any, arithmetic::multiply),
+    Operator::passing_null("$subtract", Arity::Two, arithmetic::subtract),
+    Operator::passing_null("$divide", Arity::Two, arithmetic::divide),
+    Operator::passing_null("$mod", Arity::Two, arithmetic::remainder),
+    Operator::passing_null("$pow", Arity::Two, arithmetic::power),
+    Operator::passing_null("$sqrt", Arity::One, arithmetic::square_root),
+    Operator::passing_null("$abs", Arity::One, |call| {
+        arithmetic::map(call, i128::abs, f64::abs)
     }),
-    Operator::new("$not", ONE, |it| Ok(Some(Value::Bool(!is_true(it.get(0)))))),
-    Operator::new("$isNumber", ONE, |it| {
-        Ok(Some(Value::Bool(matches!(it.get(0), Value::Number(_)))))
+    Operator::passing_null("$floor", Arity::One, |call| {
+        arithmetic::map(call, |n| n, f64::floor)
     }),
-    Operator::new("$in", TWO, contains),
-    Operator::new("$size", ONE, |it| {
-        Ok(Some(Value::Number(it.array(0)?.len().into())))
+    Operator::passing_null("$ceil", Arity::One, |call| {
+        arithmetic::map(call, |n| n, f64::ceil)
     }),
-    Operator::passing_null("$arrayElemAt", TWO, element),
-    Operator::passing_null("$first", ONE, |it| Ok(it.array(0)?.first().cloned())),
-    Operator::passing_null("$last", ONE, |it| Ok(it.array(0)?.last().cloned())),
-    Operator::passing_null("$split", TWO, split),
-    Operator::new("$concat", ANY, concatenate),
-    Operator::new("$getField", TWO, member),
+    Operator::passing_null("$round", Arity::OneOrTwo, |call| {
+        Rounding::HalfToEven.apply(call)
+    }),
+    Operator::passing_null("$trunc", Arity::OneOrTwo, |call| {
+        Rounding::TowardZero.apply(call)
+    }),
+    Operator::new("$eq", Arity::Two, |call| {
+        Ok(Some(call.compare(Ordering::is_eq)))
+    }),
+    Operator::new("$ne", Arity::Two, |call| {
+        Ok(Some(call.compare(Ordering::is_ne)))
+    }),
+    Operator::new("$gt", Arity::Two, |call| {
+        Ok(Some(call.compare(Ordering::is_gt)))
+    }),
+    Operator::new("$gte", Arity::Two, |call| {
+        Ok(Some(call.compare(Ordering::is_ge)))
+    }),
+    Operator::new("$lt", Arity::Two, |call| {
+        Ok(Some(call.compare(Ordering::is_lt)))
+    }),
+    Operator::new("$lte", Arity::Two, |call| {
+        Ok(Some(call.compare(Ordering::is_le)))
+    }),
+    Operator::new("$cmp", Arity::Two, |call| {
+        Ok(Some(Value::Number((call.order() as i8).into())))
+    }),
+    Operator::new("$not", Arity::One, |call| {
+        Ok(Some(Value::Bool(!is_true(call.get(0)))))
+    }),
+    Operator::new("$isNumber", Arity::One, |call| {
+        Ok(Some(Value::Bool(matches!(call.get(0), Value::Number(_)))))
+    }),
+    Operator::new("$in", Arity::Two, contains),
+    Operator::new("$size", Arity::One, |call| {
+        Ok(Some(Value::Number(call.array(0)?.len().into())))
+    }),
+    Operator::passing_null("$arrayElemAt", Arity::Two, element),
+    Operator::passing_null("$first", Arity::One, |call| {
+        Ok(call.array(0)?.first().cloned())
+    }),
+    Operator::passing_null("$last", Arity::One, |call| {
+        Ok(call.array(0)?.last().cloned())
+    }),
+    Operator::passing_null("$split", Arity::Two, split),
+    Operator::new("$concat", Arity::Any, concatenate),
+    Operator::new("$getField", Arity::Two, member),
 ];
 
 impl Operator {
-    const fn new(
-        name: &'static str,
-        arguments: (usize, usize),
-        function: fn(Call<'_>) -> Outcome,
-    ) -> Self {
+    const fn new(name: &'static str, arity: Arity, function: fn(Call<'_>) -> Outcome) -> Self {
         Self {
             name,
-            arguments,
+            arity,
             passes_null: false,
             function,
         }
@@ -85,12 +113,12 @@ impl Operator {
 
     const fn passing_null(
         name: &'static str,
-        arguments: (usize, usize),
+        arity: Arity,
         function: fn(Call<'_>) -> Outcome,
     ) -> Self {
         Self {
             passes_null: true,
-            ..Self::new(name, arguments, function)
+            ..Self::new(name, arity, function)
         }
     }
 
@@ -104,22 +132,26 @@ impl Operator {
     }
 
     pub(super) fn check_count(&self, count: usize) -> Result<(), Error> {
-        let form = match self.arguments {
-            (least, most) if (least..=most).contains(&count) => return Ok(()),
-            ONE => "one argument",
-            TWO => "an array of 2 arguments",
-            _ => "an array of 1 or 2 arguments",
+        let form = match (self.arity, count) {
+            (Arity::One, 1) | (Arity::Two, 2) | (Arity::OneOrTwo, 1 | 2) | (Arity::Any, _) => {
+                return Ok(());
+            }
+            (Arity::One, _) => "one argument",
+            (Arity::Two, _) => "an array of 2 arguments",
+            (Arity::OneOrTwo, _) => "an array of 1 or 2 arguments",
         };
         Err(needs(self.name, form))
     }
 
     pub(super) fn apply(&self, arguments: &[Option<Value>]) -> Outcome {
-        let is_null = |it: &Option<Value>| matches!(it, None | Some(Value::Null));
+        let is_null = |argument: &Option<Value>| matches!(argument, None | Some(Value::Null));
         if self.passes_null && arguments.iter().any(is_null) {
             return Ok(Some(Value::Null));
         }
-        let name = self.name;
-        (self.function)(Call { name, arguments })
+        (self.function)(Call {
+            name: self.name,
+            arguments,
+        })
     }
 }
 
@@ -143,8 +175,9 @@ impl<'a> Call<'a> {
     }
 
     fn array(self, position: usize) -> Result<&'a [Value], Error> {
-        let array = self.get(position).as_array();
-        array.ok_or_else(|| self.mismatch(position, "an array"))
+        self.get(position)
+            .as_array()
+            .ok_or_else(|| self.mismatch(position, "an array"))
     }
 
     fn text(self, position: usize) -> Result<&'a str, Error> {
@@ -153,13 +186,15 @@ impl<'a> Call<'a> {
             .ok_or_else(|| self.mismatch(position, "a string"))
     }
 
-    /// Unlike in a filter, types are compared too, and a missing field is less than null.
+    /// Compares the two arguments. Unlike in a filter, types are compared too, and a missing field
+    /// is less than null.
     fn order(self) -> Ordering {
-        let [a, b] = [0, 1].map(|position| self.present(position).map(Value::sorted));
-        a.cmp(&b)
+        let left = self.present(0).map(Value::sorted);
+        let right = self.present(1).map(Value::sorted);
+        left.cmp(&right)
     }
 
-    fn is(self, test: fn(Ordering) -> bool) -> Value {
+    fn compare(self, test: fn(Ordering) -> bool) -> Value {
         Value::Bool(test(self.order()))
     }
 }
@@ -178,8 +213,11 @@ fn contains(call: Call<'_>) -> Outcome {
 
 fn element(call: Call<'_>) -> Outcome {
     let items = call.array(0)?;
-    let position = call.get(1).as_i64().and_then(|it| i32::try_from(it).ok());
-    let position = position.ok_or_else(|| call.mismatch(1, "a whole number as the position"))?;
+    let position = call
+        .get(1)
+        .as_i64()
+        .and_then(|number| i32::try_from(number).ok())
+        .ok_or_else(|| call.mismatch(1, "a whole number as the position"))?;
     let distance = position.unsigned_abs() as usize;
     let found = if position < 0 {
         items.iter().nth_back(distance - 1)
@@ -197,7 +235,9 @@ fn split(call: Call<'_>) -> Outcome {
     }
     // Each part needs far more memory than its separator did.
     check_size(text.matches(separator).count() * size_of::<Value>())?;
-    let parts = text.split(separator).map(|it| Value::Text(it.to_owned()));
+    let parts = text
+        .split(separator)
+        .map(|part| Value::Text(part.to_owned()));
     Ok(Some(Value::Array(parts.collect())))
 }
 

@@ -66,7 +66,10 @@ impl Path {
 
     /// The value in a document without arrays on the path, or null if it is missing.
     pub(super) fn value<'a>(&self, document: &'a Value) -> &'a Value {
-        let found = self.0.iter().try_fold(document, |it, part| it.get(part));
+        let found = self
+            .0
+            .iter()
+            .try_fold(document, |value, part| value.get(part));
         found.unwrap_or(&Value::Null)
     }
 
@@ -74,7 +77,11 @@ impl Path {
     pub(super) fn any(&self, document: &Value, test: &mut dyn FnMut(Found<'_>) -> bool) -> bool {
         // `$elemMatch` treats a nested array as an object whose field names are the positions.
         if let (Value::Array(items), Some((part, rest))) = (document, self.0.split_first()) {
-            return any(position(part).and_then(|at| items.get(at)), rest, test);
+            return any(
+                position(part).and_then(|index| items.get(index)),
+                rest,
+                test,
+            );
         }
         any(Some(document), &self.0, test)
     }
@@ -82,8 +89,11 @@ impl Path {
 
 /// The array position that a part of a path names.
 pub(super) fn position(part: &str) -> Option<usize> {
-    let canonical = part == "0" || !part.starts_with(['0', '+']);
-    part.parse().ok().filter(|_| canonical)
+    let is_canonical = part == "0" || !part.starts_with(['0', '+']);
+    if !is_canonical {
+        return None;
+    }
+    part.parse().ok()
 }
 
 fn any(value: Option<&Value>, parts: &[String], test: &mut dyn FnMut(Found<'_>) -> bool) -> bool {
@@ -96,11 +106,13 @@ fn any(value: Option<&Value>, parts: &[String], test: &mut dyn FnMut(Found<'_>) 
     let Value::Array(items) = value else {
         return any(value.get(part), rest, test);
     };
+
+    // In an array, a part names a field of each object, and may also name a position.
     let mut objects = items.iter().filter(|item| item.as_object().is_some());
     if objects.any(|item| any(Some(item), parts, test)) {
         return true;
     }
-    match position(part).and_then(|at| items.get(at)) {
+    match position(part).and_then(|index| items.get(index)) {
         Some(item) if rest.is_empty() => test(Found::Element(item)),
         Some(item @ (Value::Object(_) | Value::Array(_))) => any(Some(item), rest, test),
         _ => false,

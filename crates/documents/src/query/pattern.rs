@@ -1,4 +1,5 @@
-//! `$regex`. A search cannot be interrupted, so its work and memory are limited before it starts.
+//! The `$regex` operator. A search cannot be interrupted, so its work and memory are limited before
+//! it starts.
 
 use regex_lite::{Regex, RegexBuilder};
 
@@ -24,22 +25,30 @@ const GROUP_STATES_MAX: usize = 1 << 16;
 
 pub(super) struct Pattern {
     regex: Regex,
-    /// Rounded up to a power of two.
+    /// The number of states of the automaton, rounded up to a power of two.
     states: usize,
-    /// What every matching string starts with, and whether all strings that do so match.
-    pub(super) prefix: (String, bool),
+    pub(super) prefix: Prefix,
+}
+
+/// The text that every matching string starts with.
+#[derive(Default)]
+pub(super) struct Prefix {
+    pub(super) text: String,
+    /// Whether all strings that start with the text match.
+    pub(super) is_sufficient: bool,
 }
 
 impl Pattern {
     pub(super) fn parse(pattern: &Value, options: Option<&Value>) -> Result<Self, Error> {
         let pattern = pattern
             .as_str()
-            .filter(|it| it.len() <= BYTES_MAX)
+            .filter(|text| text.len() <= BYTES_MAX)
             .ok_or_else(|| needs("$regex", "a string of at most 4096 bytes"))?;
-        let options = options.map_or(Some(""), Value::as_str);
         let options = options
+            .map_or(Some(""), Value::as_str)
             .filter(|options| options.chars().all(|option| "imsxu".contains(option)))
             .ok_or_else(|| needs("$options", "a string of the letters i, m, s, x and u"))?;
+
         let mut builder = RegexBuilder::new(pattern);
         builder
             .case_insensitive(options.contains('i'))
@@ -53,6 +62,7 @@ impl Pattern {
                 "$regex cannot use the pattern {start:?}{rest}: {reason}"
             ))
         };
+
         // The library reports a pattern's size only by refusing it.
         let mut states = STATES_MIN;
         let regex = loop {
@@ -68,6 +78,7 @@ impl Pattern {
                 Err(error) => return Err(unusable(error.to_string())),
             }
         };
+
         let groups_max = GROUP_STATES_MAX / states;
         if regex.captures_len() - 1 > groups_max {
             return Err(unusable(format!(
@@ -75,18 +86,28 @@ impl Pattern {
                  instead of (...)"
             )));
         }
-        let is_literal = !options.contains(['i', 'm', 'x']);
+
+        // These options change the meaning of a literal or of the anchor.
+        let prefix = if options.contains(['i', 'm', 'x']) {
+            Prefix::default()
+        } else {
+            prefix(pattern).unwrap_or_default()
+        };
         Ok(Self {
             regex,
             states,
-            prefix: prefix(pattern).filter(|_| is_literal).unwrap_or_default(),
+            prefix,
         })
     }
 
-    /// False if the query must end; the clock then has the reason.
-    pub(super) fn finds(&self, text: &str, clock: &Clock) -> bool {
+    /// Whether the pattern matches a text. Also returns false if the query must end, in which case
+    /// the clock has the reason.
+    pub(super) fn is_match(&self, text: &str, clock: &Clock) -> bool {
         let is_short = text.len() <= UNCHECKED_VISITS_MAX / self.states;
-        (is_short || clock.passes(self.check(text, clock))) && self.regex.is_match(text)
+        if !is_short && !clock.passes(self.check(text, clock)) {
+            return false;
+        }
+        self.regex.is_match(text)
     }
 
     fn check(&self, text: &str, clock: &Clock) -> Result<(), Error> {
@@ -103,8 +124,8 @@ impl Pattern {
     }
 }
 
-/// The literal text after an anchor at the start, and whether that is the whole pattern.
-fn prefix(pattern: &str) -> Option<(String, bool)> {
+/// Returns the literal text that follows an anchor at the start of a pattern.
+fn prefix(pattern: &str) -> Option<Prefix> {
     let anchored = pattern
         .strip_prefix('^')
         .or_else(|| pattern.strip_prefix(r"\A"));
@@ -113,11 +134,16 @@ fn prefix(pattern: &str) -> Option<(String, bool)> {
     loop {
         let mut characters = rest.chars();
         let literal = match characters.next() {
-            None => return Some((prefix, true)),
-            Some('\\') => characters
-                .next()
-                .filter(|it| it.is_ascii_punctuation() && !matches!(it, '<' | '>')),
-            other => other.filter(|it| !".+*?()|[]{}^$".contains(*it)),
+            None => {
+                return Some(Prefix {
+                    text: prefix,
+                    is_sufficient: true,
+                });
+            }
+            Some('\\') => characters.next().filter(|character| {
+                character.is_ascii_punctuation() && !matches!(character, '<' | '>')
+            }),
+            other => other.filter(|character| !".+*?()|[]{}^$".contains(*character)),
         };
         let Some(literal) = literal else { break };
         prefix.push(literal);
@@ -127,7 +153,10 @@ fn prefix(pattern: &str) -> Option<(String, bool)> {
     if rest.starts_with(['*', '+', '?', '{']) || rest.starts_with("(?") {
         prefix.pop();
     }
-    Some((prefix, false))
+    Some(Prefix {
+        text: prefix,
+        is_sufficient: false,
+    })
 }
 
 /// Whether a pattern may have a `|` outside all groups.

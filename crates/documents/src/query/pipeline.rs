@@ -1,4 +1,5 @@
-//! Runs stages. Each document is pushed as far as it goes; only sorts and groups hold any.
+//! Runs the stages of a query. Each document is pushed through as many stages as possible; only
+//! sorts and groups hold documents back.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Instant;
@@ -7,7 +8,7 @@ use super::EachDocument;
 use super::budget::{Allowance, Budget};
 use super::filter::Filter;
 use super::group::Grouper;
-use super::json::{Document, Needs};
+use super::json::{Document, NeededFields};
 use super::projection::Projection;
 use super::sort::Sorter;
 use super::stage::{self, Stage};
@@ -30,7 +31,7 @@ struct Output<'a, 'b> {
 
 /// A stage with its state.
 enum Step<'a> {
-    Match(&'a Filter, &'a Needs),
+    Match(&'a Filter, &'a NeededFields),
     Sort(Sorter<'a>),
     Skip(u64),
     Limit(u64),
@@ -61,14 +62,17 @@ impl<'a, 'b> Pipeline<'a, 'b> {
         push(&mut self.steps, document, &mut self.output)
     }
 
-    /// Adds documents that the database has counted to a first stage that counts.
+    /// If the first stage is a count, adds the documents that the database has counted.
     pub(super) fn add_count(&mut self, documents: u64) {
-        if let (Some(Step::Count(_, count)), 1..) = (self.steps.first_mut(), documents) {
+        if documents > 0
+            && let Some(Step::Count(_, count)) = self.steps.first_mut()
+        {
             *count.get_or_insert(0) += documents;
         }
     }
 
-    /// Tells a first stage that sorts that its documents do not arrive in the order of `_id`.
+    /// Makes a leading sort or group break ties by `_id`, for documents that arrive in another
+    /// order.
     pub(super) fn order_ties_by_id(&mut self) {
         match self.steps.first_mut() {
             Some(Step::Sort(sorter)) => sorter.ties_by_id = true,
@@ -77,7 +81,7 @@ impl<'a, 'b> Pipeline<'a, 'b> {
         }
     }
 
-    /// Tells a first stage that groups that its documents arrive in the order of its sort.
+    /// Tells a leading group that its documents already arrive in the order of its sort.
     pub(super) fn skip_group_sort(&mut self) {
         if let Some(Step::Group(grouper)) = self.steps.first_mut() {
             grouper.is_sorted = true;
@@ -91,7 +95,9 @@ impl<'a, 'b> Pipeline<'a, 'b> {
             let mut wanted = true;
             // Unwanted documents are taken too, which releases their memory for later stages.
             while let Some(document) = step.pop(&mut self.output.budget.held) {
-                wanted = wanted && push(later, document, &mut self.output)?.is_continue();
+                if wanted {
+                    wanted = push(later, document, &mut self.output)?.is_continue();
+                }
             }
             steps = later;
         }
@@ -124,7 +130,7 @@ fn push(steps: &mut [Step<'_>], document: Document<'_>, output: &mut Output<'_, 
             return push(later, Document::Value(document), output);
         }
         Step::Unwind(unwind) => {
-            let document = document.into_value(&Needs::ALL)?;
+            let document = document.into_value(&NeededFields::ALL)?;
             let bytes = unwind.held_bytes(&document);
             let fix = "remove large fields with $project first, or use fewer $unwind stages";
             output.budget.unwound.hold(bytes, "$unwind", fix)?;

@@ -4,19 +4,20 @@
 //! primary key even where an index has the few documents that match.
 
 use super::filter::{Condition, Filter, Test};
-use super::keys::{self, Keys};
+use super::geo::Latitudes;
+use super::keys::{self, Keys, Span};
 use super::path::Path;
 use super::sort::SortKey;
 use super::stage::Stage;
 use super::translate;
 
-/// Indexes that one query tries.
+/// The most indexes that one query tries.
 const LOOKUPS_MAX: usize = 3;
 
 /// An order that the columns' indexes provide.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Order {
-    /// `Some` if `received_at` comes before `id`, and true if it descends.
+    /// Whether `received_at` descends, or `None` if the order is by `id` alone.
     pub(super) time_descending: Option<bool>,
     pub(super) id_descending: bool,
 }
@@ -34,8 +35,8 @@ pub(super) struct Plan<'a> {
     pub(super) filter: Option<&'a Filter>,
     pub(super) order: Order,
     /// The first and last `_id` that can match.
-    pub(super) ids: (i64, i64),
-    /// The most promising first.
+    pub(super) ids: Span,
+    /// The lookups that an index can answer, with the most promising first.
     pub(super) lookups: Vec<Lookup>,
     /// The stages after the filter and the order.
     pub(super) rest: &'a [Stage],
@@ -43,19 +44,24 @@ pub(super) struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     pub(super) fn new(stages: &'a [Stage], indexes: &[String]) -> Self {
-        let (filter, rest) = match stages {
+        let (filter, mut rest) = match stages {
             [Stage::Match(filter, _), rest @ ..] => (Some(filter), rest),
             _ => (None, stages),
         };
-        let (order, rest) = match rest {
-            [Stage::Sort(sort), later @ ..] if !sort.keys.is_empty() => {
-                Order::of(&sort.keys).map(|order| (order, later))
-            }
-            _ => None,
+
+        // A sort that the columns' indexes provide needs no stage.
+        let mut order = Order::default();
+        if let [Stage::Sort(sort), later @ ..] = rest
+            && !sort.keys.is_empty()
+            && let Some(index_order) = Order::of(&sort.keys)
+        {
+            order = index_order;
+            rest = later;
         }
-        .unwrap_or_else(|| (Order::default(), rest));
+
         let mut lookups = filter.map_or_else(Vec::new, |filter| lookups(filter, indexes));
-        let mut ids = (0, i64::MAX);
+        // A range of `_id` limits every statement, instead of being a lookup.
+        let mut ids = Span::ALL;
         lookups.retain(|lookup| match &lookup.keys {
             Keys::Range(low, high) if lookup.path.is("_id") => {
                 ids = keys::integers(low, high);
@@ -73,24 +79,29 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// The order of a first stage that groups, if the columns' indexes provide it.
+    /// Returns the sort order of a leading group, if the columns' indexes provide it.
     pub(super) fn group_order(&self) -> Option<Order> {
         let [Stage::Group(group), ..] = self.rest else {
             return None;
         };
-        Order::of(&group.order.as_ref()?.keys).filter(|_| self.order == Order::default())
+        if self.order != Order::default() {
+            return None;
+        }
+        Order::of(&group.order.as_ref()?.keys)
     }
 }
 
 impl Order {
-    /// `_id` is unique, so keys after it have no effect.
+    /// Returns the order of some sort keys, or `None` if the columns do not provide it. `_id` is
+    /// unique, so keys after it have no effect.
     pub(super) fn of(keys: &[SortKey]) -> Option<Self> {
         let (time_descending, rest) = match keys {
             [time, rest @ ..] if time.path.is("_received_at") => (Some(time.descending), rest),
             keys => (None, keys),
         };
         let id_descending = match rest.first() {
-            Some(id) => id.path.is("_id").then_some(id.descending)?,
+            Some(key) if key.path.is("_id") => key.descending,
+            Some(_) => return None,
             None => false,
         };
         Some(Self {
@@ -115,6 +126,7 @@ fn lookups(filter: &Filter, indexes: &[String]) -> Vec<Lookup> {
             None => {}
         }
     }
+    // Equality on `_id` comes first, then other equalities by their number of keys, then ranges.
     lookups.sort_by_key(|lookup| match &lookup.keys {
         Keys::Points(keys) => (!lookup.path.is("_id"), keys.len()),
         Keys::Range(..) => (true, usize::MAX),
@@ -137,20 +149,24 @@ impl Lookup {
     }
 
     fn of(condition: &Condition) -> Option<Self> {
-        let (path, keys) = match condition {
+        match condition {
             Condition::Field(path, Test::Time(numbers, _)) => {
-                return Some(Self {
+                let (keys, _) = Keys::of(numbers)?;
+                Some(Self {
+                    path: path.clone(),
+                    keys,
                     includes_texts: true,
-                    ..Self::new(path.clone(), Keys::of(numbers)?.0)
-                });
+                })
             }
-            Condition::Field(path, test) => (path.clone(), Keys::of(test)?.0),
+            Condition::Field(path, test) => {
+                let (keys, _) = Keys::of(test)?;
+                Some(Self::new(path.clone(), keys))
+            }
             Condition::Within(None, shape) => {
-                let (south, north) = shape.latitudes();
-                (Path::field("lat"), Keys::numbers(south, north))
+                let Latitudes { south, north } = shape.latitudes();
+                Some(Self::new(Path::field("lat"), Keys::numbers(south, north)))
             }
-            Condition::Within(Some(_), _) | Condition::Expression(_) => return None,
-        };
-        Some(Self::new(path, keys))
+            Condition::Within(Some(_), _) | Condition::Expression(_) => None,
+        }
     }
 }

@@ -3,7 +3,7 @@
 //! The edges of a `$geometry` are arcs of great circles. The gnomonic projection around the
 //! polygon's centre makes them straight, so the same test serves for both kinds.
 
-use super::geo::Point;
+use super::geo::{Latitudes, MARGIN_DEGREES, Point};
 use super::syntax::needs;
 use super::value::Value;
 use crate::Error;
@@ -12,49 +12,58 @@ const CORNERS_MAX: usize = 10_000;
 /// How far from an edge rounding may have moved a point, in degrees or radians.
 const TOLERANCE: f64 = 1e-12;
 /// The projection needs all corners in one hemisphere.
-const REACH_DEGREES_MAX: f64 = 89.0;
+const RADIUS_DEGREES_MAX: f64 = 89.0;
 
 pub(super) struct Polygon {
     /// The centre of the projection. `None` if longitude and latitude are a plane.
     centre: Option<Point>,
     /// The outline and the holes.
     rings: Vec<Vec<[f64; 2]>>,
-    pub(super) latitudes: (f64, f64),
+    pub(super) latitudes: Latitudes,
 }
 
 impl Polygon {
     /// Parses `$polygon`.
     pub(super) fn flat(operand: &Value) -> Result<Self, Error> {
-        let corners = ring(operand).filter(|it| (3..=CORNERS_MAX).contains(&it.len()));
-        let corners =
-            corners.ok_or_else(|| needs("$polygon", "3 to 10000 corners: [[lon, lat], ...]"))?;
+        let corners = parse_ring(operand)
+            .filter(|corners| (3..=CORNERS_MAX).contains(&corners.len()))
+            .ok_or_else(|| needs("$polygon", "3 to 10000 corners: [[lon, lat], ...]"))?;
         let latitudes = || corners.iter().map(|corner| corner.lat);
         Ok(Self {
             centre: None,
-            rings: vec![corners.iter().map(|it| [it.lon, it.lat]).collect()],
-            latitudes: (
-                latitudes().fold(f64::MAX, f64::min) - 1e-5,
-                latitudes().fold(f64::MIN, f64::max) + 1e-5,
-            ),
+            rings: vec![
+                corners
+                    .iter()
+                    .map(|corner| [corner.lon, corner.lat])
+                    .collect(),
+            ],
+            latitudes: Latitudes {
+                south: latitudes().fold(f64::MAX, f64::min) - MARGIN_DEGREES,
+                north: latitudes().fold(f64::MIN, f64::max) + MARGIN_DEGREES,
+            },
         })
     }
 
     /// Parses `$geometry`.
     pub(super) fn of_geojson(geometry: &Value) -> Result<Vec<Self>, Error> {
         let coordinates = geometry.get("coordinates").unwrap_or(&Value::Null);
-        let all = match geometry.get("type").and_then(Value::as_str) {
+        let polygons = match geometry.get("type").and_then(Value::as_str) {
             Some("Polygon") => std::slice::from_ref(coordinates),
             Some("MultiPolygon") => coordinates.as_array().unwrap_or_default(),
             _ => &[],
         };
-        let corners = all
+        let corners = polygons
             .iter()
             .flat_map(Value::children)
             .flat_map(Value::children);
         let is_valid =
             (1..=CORNERS_MAX).contains(&corners.count()) && geometry.get("crs").is_none();
-        let polygons = is_valid.then(|| all.iter().map(Self::spherical).collect());
-        polygons.flatten().ok_or_else(|| {
+        let parsed = if is_valid {
+            polygons.iter().map(Self::spherical).collect()
+        } else {
+            None
+        };
+        parsed.ok_or_else(|| {
             let form = "a GeoJSON Polygon or MultiPolygon within one hemisphere, without crs and \
                         with at most 10000 corners [lon, lat]; each ring has at least 4, and ends \
                         with its first";
@@ -63,54 +72,80 @@ impl Polygon {
     }
 
     fn spherical(rings: &Value) -> Option<Self> {
-        let is_closed = |it: &Vec<Point>| {
-            it.len() >= 4 && it.first() == it.last() && it.iter().all(|it| it.is_on_earth())
-        };
         let rings: Vec<_> = rings
             .as_array()?
             .iter()
-            .map(|it| ring(it).filter(is_closed))
+            .map(parse_closed_ring)
             .collect::<Option<_>>()?;
         let centre = centre(rings.first()?.get(1..)?);
-        let distances = rings.iter().flatten().map(|it| centre.distance(*it));
-        let reach = distances.fold(0.0, f64::max).to_degrees() + 1e-5;
-        let projected = |ring: &Vec<Point>| ring.iter().map(|it| project(centre, *it)).collect();
-        (reach < REACH_DEGREES_MAX).then_some(Self {
+        let distances = rings
+            .iter()
+            .flatten()
+            .map(|corner| centre.distance(*corner));
+        let radius = distances.fold(0.0, f64::max).to_degrees() + MARGIN_DEGREES;
+        let projected =
+            |ring: &Vec<Point>| ring.iter().map(|corner| project(centre, *corner)).collect();
+        (radius < RADIUS_DEGREES_MAX).then_some(Self {
             centre: Some(centre),
             rings: rings.iter().map(projected).collect::<Option<_>>()?,
-            latitudes: (centre.lat - reach, centre.lat + reach),
+            latitudes: Latitudes {
+                south: centre.lat - radius,
+                north: centre.lat + radius,
+            },
         })
     }
 
-    /// A ray from a point inside crosses an odd number of edges.
+    /// Whether a point is inside, which is the case if a ray from it crosses an odd number of
+    /// edges.
     pub(super) fn contains(&self, point: Point) -> bool {
         let projected = match self.centre {
-            Some(centre) => project(centre, point).filter(|_| point.is_on_earth()),
+            Some(_) if !point.is_on_earth() => None,
+            Some(centre) => project(centre, point),
             None => Some([point.lon, point.lat]),
         };
         let Some([x, y]) = projected else {
             return false;
         };
+
         let mut is_inside = false;
         for ring in &self.rings {
-            for (from, to) in ring.iter().zip(ring.iter().cycle().skip(1)) {
-                let [[ax, ay], [bx, by]] = [from, to].map(|[u, v]| [u - x, v - y]);
+            for ([from_x, from_y], [to_x, to_y]) in ring.iter().zip(ring.iter().cycle().skip(1)) {
+                // The edge runs from a to b, in coordinates whose origin is the point.
+                let ax = from_x - x;
+                let ay = from_y - y;
+                let bx = to_x - x;
+                let by = to_y - y;
                 let cross = ax * by - ay * bx;
                 let is_near = |a: f64, b: f64| a.min(b) <= TOLERANCE && a.max(b) >= -TOLERANCE;
-                if is_near(ax, bx)
+                let is_on_edge = is_near(ax, bx)
                     && is_near(ay, by)
-                    && cross.abs() <= TOLERANCE * (bx - ax).hypot(by - ay)
-                {
+                    && cross.abs() <= TOLERANCE * (bx - ax).hypot(by - ay);
+                if is_on_edge {
                     return true;
                 }
-                is_inside ^= (ay > 0.0) != (by > 0.0) && (cross > 0.0) == (by > ay);
+
+                // The ray is the positive half of the x axis.
+                let crosses_axis = (ay > 0.0) != (by > 0.0);
+                let is_to_the_right = (cross > 0.0) == (by > ay);
+                if crosses_axis && is_to_the_right {
+                    is_inside = !is_inside;
+                }
             }
         }
         is_inside
     }
 }
 
-fn ring(corners: &Value) -> Option<Vec<Point>> {
+/// Parses a ring of `$geometry`, which has at least four corners and ends with its first.
+fn parse_closed_ring(corners: &Value) -> Option<Vec<Point>> {
+    let ring = parse_ring(corners)?;
+    let is_valid = ring.len() >= 4
+        && ring.first() == ring.last()
+        && ring.iter().all(|corner| corner.is_on_earth());
+    is_valid.then_some(ring)
+}
+
+fn parse_ring(corners: &Value) -> Option<Vec<Point>> {
     corners.as_array()?.iter().map(Point::of_pair).collect()
 }
 
@@ -131,7 +166,8 @@ fn centre(corners: &[Point]) -> Point {
     }
 }
 
-/// `None` for the far hemisphere.
+/// Projects a point onto the plane that touches the earth at `centre`. Returns `None` for a point
+/// in the far hemisphere or very close to it.
 fn project(centre: Point, point: Point) -> Option<[f64; 2]> {
     let (centre_sin, centre_cos) = centre.lat.to_radians().sin_cos();
     let (lat_sin, lat_cos) = point.lat.to_radians().sin_cos();

@@ -1,8 +1,8 @@
-//! `projection`, `$project`, `$addFields` and `$replaceRoot`.
+//! Reshapes documents for `projection`, `$project`, `$addFields` and `$replaceRoot`.
 
 use super::budget::Clock;
 use super::expression::Expression;
-use super::json::{Document, Needs};
+use super::json::{Document, NeededFields};
 use super::path::Path;
 use super::scope::Scope;
 use super::syntax::{self, invalid, mismatch, needs};
@@ -13,7 +13,7 @@ const PATHS_MAX: usize = 1000;
 
 pub(super) struct Projection {
     change: Change,
-    needs: Needs,
+    needs: NeededFields,
 }
 
 enum Change {
@@ -23,6 +23,7 @@ enum Change {
     Replace(Expression),
 }
 
+/// The paths of a projection, with one level for each part.
 #[derive(Default)]
 struct Tree {
     nodes: Vec<(String, Node)>,
@@ -36,29 +37,57 @@ enum Node {
     Nested(Tree),
 }
 
+/// One dotted path of a projection, with its flag or expression.
+struct Leaf<'a> {
+    path: Path,
+    value: &'a Value,
+}
+
+impl Leaf<'_> {
+    fn is_empty_object(&self) -> bool {
+        matches!(self.value.as_object(), Some([]))
+    }
+
+    fn is_id_flag(&self) -> bool {
+        self.path.is("_id") && syntax::flag(self.value).is_some()
+    }
+
+    fn is_included(&self) -> bool {
+        syntax::flag(self.value) != Some(false)
+    }
+}
+
 impl Projection {
     pub(super) fn parse(operator: &str, operand: &Value) -> Result<Self, Error> {
         let mut leaves = Vec::new();
         flatten(operator, "", operand, &mut leaves)?;
-        let is_empty = |it: &Value| matches!(it.as_object(), Some([]));
-        if leaves.is_empty() || leaves.iter().any(|(_, it)| is_empty(it)) {
+        if leaves.is_empty() || leaves.iter().any(Leaf::is_empty_object) {
             return Err(needs(operator, "at least one field in each object"));
         }
-        let is_id = |(path, it): &(Path, &Value)| path.is("_id") && syntax::flag(it).is_some();
-        let keeps = |(_, value): &(Path, &Value)| syntax::flag(value) != Some(false);
-        let deciding = leaves
+
+        // The first field other than `_id` decides whether the listed fields are included or
+        // excluded.
+        let inclusive = leaves
             .iter()
-            .find(|leaf| !is_id(leaf))
-            .or_else(|| leaves.first());
-        let inclusive = deciding.is_some_and(keeps);
-        let mut tree = Tree::default();
-        let mut read = Needs::default();
-        if inclusive && !leaves.iter().any(|(path, _)| path.first() == "_id") {
-            leaves.insert(0, (Path::field("_id"), &Value::Bool(true)));
+            .find(|leaf| !leaf.is_id_flag())
+            .or_else(|| leaves.first())
+            .is_some_and(Leaf::is_included);
+        if inclusive && !leaves.iter().any(|leaf| leaf.path.first() == "_id") {
+            leaves.insert(
+                0,
+                Leaf {
+                    path: Path::field("_id"),
+                    value: &Value::Bool(true),
+                },
+            );
         }
-        for leaf @ (path, value) in &leaves {
-            if keeps(leaf) != inclusive {
-                if is_id(leaf) {
+
+        let mut tree = Tree::default();
+        let mut read = NeededFields::default();
+        for leaf in &leaves {
+            let Leaf { path, value } = leaf;
+            if leaf.is_included() != inclusive {
+                if leaf.is_id_flag() {
                     continue;
                 }
                 return Err(invalid(format!(
@@ -72,7 +101,7 @@ impl Projection {
         let (change, needs) = if inclusive {
             (Change::Include(tree), read)
         } else {
-            (Change::Exclude(tree), Needs::ALL)
+            (Change::Exclude(tree), NeededFields::ALL)
         };
         Ok(Self { change, needs })
     }
@@ -81,19 +110,22 @@ impl Projection {
         let mut leaves = Vec::new();
         let mut tree = Tree::default();
         flatten(operator, "", operand, &mut leaves)?;
-        for (path, value) in leaves {
+        for Leaf { path, value } in leaves {
             tree.add(operator, &path, Node::Computed(Expression::parse(value)?))?;
         }
-        let change = Change::Add(tree);
-        let needs = Needs::ALL;
-        Ok(Self { change, needs })
+        Ok(Self {
+            change: Change::Add(tree),
+            needs: NeededFields::ALL,
+        })
     }
 
     pub(super) fn replacing(root: Expression) -> Self {
-        let mut needs = Needs::default();
-        root.add_needs(&mut needs);
-        let change = Change::Replace(root);
-        Self { change, needs }
+        let mut needs = NeededFields::default();
+        root.add_needed_fields(&mut needs);
+        Self {
+            change: Change::Replace(root),
+            needs,
+        }
     }
 
     pub(super) fn apply(&self, document: Document<'_>, clock: &Clock) -> Result<Value, Error> {
@@ -101,7 +133,7 @@ impl Projection {
         let mut scope = Scope::new(&document, clock);
         let (tree, mut result) = match &self.change {
             Change::Include(tree) => (tree, tree.include(&document).unwrap_or_default()),
-            // The copy is counted, so that several stages cannot add more than one may.
+            // The copy counts towards the size limit, so that a chain of stages cannot exceed it.
             Change::Add(tree) => (tree, scope.evaluate_or_null(&Expression::Root)?),
             Change::Exclude(tree) => {
                 tree.exclude(&mut document);
@@ -125,7 +157,7 @@ fn flatten<'a>(
     operator: &str,
     prefix: &str,
     operand: &'a Value,
-    leaves: &mut Vec<(Path, &'a Value)>,
+    leaves: &mut Vec<Leaf<'a>>,
 ) -> Result<(), Error> {
     for (name, value) in syntax::object(operator, operand)? {
         let name = format!("{prefix}{name}");
@@ -133,7 +165,7 @@ fn flatten<'a>(
         if matches!(value.as_object(), Some([_, ..])) && !syntax::is_operator(value) {
             flatten(operator, &format!("{name}."), value, leaves)?;
         } else if leaves.len() < PATHS_MAX {
-            leaves.push((path, value));
+            leaves.push(Leaf { path, value });
         } else {
             return Err(needs(operator, "at most 1000 fields"));
         }
@@ -142,12 +174,12 @@ fn flatten<'a>(
 }
 
 impl Node {
-    fn parse(value: &Value, needs: &mut Needs) -> Result<Self, Error> {
+    fn parse(value: &Value, needs: &mut NeededFields) -> Result<Self, Error> {
         if syntax::flag(value).is_some() {
             return Ok(Self::Listed);
         }
         let expression = Expression::parse(value)?;
-        expression.add_needs(needs);
+        expression.add_needed_fields(needs);
         Ok(Self::Computed(expression))
     }
 }
@@ -157,7 +189,7 @@ impl Tree {
         self.nodes
             .iter()
             .find(|(key, _)| key == name)
-            .map(|(_, it)| it)
+            .map(|(_, node)| node)
     }
 
     fn add(&mut self, operator: &str, path: &Path, node: Node) -> Result<(), Error> {
@@ -169,7 +201,7 @@ impl Tree {
         })
     }
 
-    /// Returns `None` if the path overlaps another.
+    /// Inserts a node at a path. Returns `None` if the path overlaps another.
     fn insert(&mut self, parts: &[String], node: Node) -> Option<()> {
         let (part, rest) = parts.split_first()?;
         self.computes |= matches!(node, Node::Computed(_));
@@ -202,6 +234,7 @@ impl Tree {
         }
     }
 
+    /// Returns the listed fields of an object or an array, and `None` for any other value.
     fn include(&self, value: &Value) -> Option<Value> {
         if let Value::Array(items) = value {
             // `compute` turns an element without fields into an object.
@@ -211,6 +244,7 @@ impl Tree {
                 .filter_map(|item| self.include(item).or_else(placeholder));
             return Some(Value::Array(items.collect()));
         }
+        value.as_object()?;
         let kept = self.nodes.iter().filter_map(|(name, node)| {
             let value = match node {
                 Node::Listed => value.get(name)?.clone(),
@@ -219,13 +253,15 @@ impl Tree {
             };
             Some((name.clone(), value))
         });
-        value.as_object().map(|_| Value::Object(kept.collect()))
+        Some(Value::Object(kept.collect()))
     }
 
     /// Adds the computed fields to a document, or to what `include` kept of it.
     fn compute(&self, value: &mut Value, scope: &mut Scope<'_>) -> Result<(), Error> {
         if let Value::Array(items) = value {
-            return items.iter_mut().try_for_each(|it| self.compute(it, scope));
+            return items
+                .iter_mut()
+                .try_for_each(|value| self.compute(value, scope));
         }
         let mut fields = if let Value::Object(fields) = value {
             std::mem::take(fields)
@@ -237,7 +273,9 @@ impl Tree {
                 Node::Computed(expression) => scope.evaluate(expression)?,
                 Node::Nested(tree) if tree.computes => {
                     let kept = fields.iter_mut().find(|(key, _)| key == name);
-                    let mut nested = kept.map(|(_, it)| std::mem::take(it)).unwrap_or_default();
+                    let mut nested = kept
+                        .map(|(_, value)| std::mem::take(value))
+                        .unwrap_or_default();
                     tree.compute(&mut nested, scope)?;
                     Some(nested)
                 }

@@ -7,9 +7,9 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use sea_query::{Expr, ExprTrait, SelectStatement};
 
-use super::json::{Document, Needs};
+use super::json::{Document, NeededFields};
 use super::key::Key;
-use super::keys::Keys;
+use super::keys::{Keys, Span};
 use super::path::Path;
 use super::pipeline::Flow;
 use super::plan::{Lookup, Order};
@@ -23,11 +23,12 @@ const FIRST_PAGE_ROWS_MAX: u64 = 256;
 const PAGE_ROWS_MAX: u64 = 8192;
 /// A page ends with the document that exceeds this.
 const PAGE_BYTES_MAX: usize = 2 << 20;
-/// The ids in one statement.
+/// The most ids that one statement lists.
 const BATCH_IDS_MAX: usize = 1000;
 /// An equality with up to this many keys is read in order from its index.
 const MERGED_KEYS_MAX: usize = 8;
-/// Unless it has at most this many ids: PostgreSQL takes 2 ms to plan the ordered read.
+/// If such an equality has at most this many ids, they are sorted in memory instead, because
+/// PostgreSQL takes 2 ms to plan the ordered read.
 const UNMERGED_IDS_MAX: u64 = 32;
 /// Other lookups sort their ids in memory. With more ids, they scan the table.
 const PROBED_IDS_MAX: u64 = 250_000;
@@ -39,12 +40,18 @@ pub(super) struct Scan<'a> {
     order: Order,
     condition: Option<Expr>,
     /// The first and last id that remain to be read.
-    ids: (i64, i64),
-    /// In the order of time, the first and last `received_at` that remain to be read.
-    times: (i64, i64),
-    /// In the order of time, `received_at` and `id` of the last document that was read.
-    position: Option<(i64, i64)>,
+    ids: Span,
+    /// In a scan by time, the values of `received_at` that remain to be read.
+    times: Span,
+    /// In a scan by time, the last document that was read.
+    position: Option<Position>,
     page_rows: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Position {
+    received_at: i64,
+    id: i64,
 }
 
 impl<'a> Scan<'a> {
@@ -52,7 +59,7 @@ impl<'a> Scan<'a> {
         table: Table<'a>,
         order: Order,
         condition: Option<Expr>,
-        ids: (i64, i64),
+        ids: Span,
         documents_wanted: u64,
     ) -> Self {
         Self {
@@ -60,7 +67,7 @@ impl<'a> Scan<'a> {
             order,
             condition,
             ids,
-            times: (0, i64::MAX),
+            times: Span::ALL,
             position: None,
             page_rows: documents_wanted.clamp(1, FIRST_PAGE_ROWS_MAX),
         }
@@ -68,7 +75,7 @@ impl<'a> Scan<'a> {
 
     pub(super) fn run(mut self, lookups: &[Lookup], each: &mut Each<'_>) -> Flow {
         if self.order.time_descending.is_some() {
-            return self.by_time(lookups, each);
+            return self.read_by_time(lookups, each);
         }
         for lookup in lookups {
             let merged = if let Keys::Points(keys) = &lookup.keys
@@ -79,23 +86,27 @@ impl<'a> Scan<'a> {
             } else {
                 None
             };
-            let ids_max = merged.map_or(PROBED_IDS_MAX, |_| UNMERGED_IDS_MAX);
+            let ids_max = if merged.is_some() {
+                UNMERGED_IDS_MAX
+            } else {
+                PROBED_IDS_MAX
+            };
             if let Some(mut ids) = self.table.probe(lookup, self.ids, ids_max)? {
                 ids.sort_unstable();
                 if self.order.id_descending {
                     ids.reverse();
                 }
-                return self.listed(&ids, each);
+                return self.read_ids(&ids, each);
             }
             if let Some(keys) = merged {
-                return self.merged(&lookup.path, keys, each);
+                return self.read_merged(&lookup.path, keys, each);
             }
         }
-        self.pages(None, each)
+        self.read_pages(None, each)
     }
 
     /// Sorts a few documents from another index, or follows the index of `received_at`.
-    fn by_time(&mut self, lookups: &[Lookup], each: &mut Each<'_>) -> Flow {
+    fn read_by_time(&mut self, lookups: &[Lookup], each: &mut Each<'_>) -> Flow {
         for lookup in lookups {
             if lookup.path.is("_received_at") {
                 self.times = lookup.keys.span();
@@ -103,40 +114,43 @@ impl<'a> Scan<'a> {
                 if ids.is_empty() {
                     return Ok(Continue(()));
                 }
-                return self.pages(Some(&Expr::col("id").is_in(ids)), each);
+                return self.read_pages(Some(&Expr::col("id").is_in(ids)), each);
             }
         }
-        self.pages(None, each)
+        self.read_pages(None, each)
     }
 
-    fn merged(&mut self, path: &Path, keys: &[Key], each: &mut Each<'_>) -> Flow {
+    /// Reads the documents with one of a few keys, by merging their ids from the index.
+    fn read_merged(&mut self, path: &Path, keys: &[Key], each: &mut Each<'_>) -> Flow {
         let descending = self.order.id_descending;
         let mut limit = self.page_rows;
         loop {
             let ids = self.table.merge(path, keys, self.ids, descending, limit)?;
-            let flow = self.listed(&ids, each)?;
+            let flow = self.read_ids(&ids, each)?;
             match ids.last() {
-                Some(last) if flow.is_continue() && ids.len() as u64 == limit => self.pass(*last),
+                Some(last) if flow.is_continue() && ids.len() as u64 == limit => {
+                    self.skip_past(*last);
+                }
                 _ => return Ok(flow),
             }
             limit = BATCH_IDS_MAX as u64;
         }
     }
 
-    fn listed(&mut self, ids: &[i64], each: &mut Each<'_>) -> Flow {
+    fn read_ids(&mut self, ids: &[i64], each: &mut Each<'_>) -> Flow {
         for batch in ids.chunks(BATCH_IDS_MAX) {
             let listed = Expr::col("id").is_in(batch.iter().copied());
-            if self.pages(Some(&listed), each)?.is_break() {
+            if self.read_pages(Some(&listed), each)?.is_break() {
                 return Ok(Break(()));
             }
         }
         Ok(Continue(()))
     }
 
-    fn pages(&mut self, among: Option<&Expr>, each: &mut Each<'_>) -> Flow {
+    fn read_pages(&mut self, id_filter: Option<&Expr>, each: &mut Each<'_>) -> Flow {
         loop {
-            let (page, more) = self.page(among)?;
-            // The text, its parsed form, and the result.
+            let (page, has_more) = self.page(id_filter)?;
+            // A document is in memory three times: as text, parsed, and in the result.
             let mut memory = Memory::new();
             memory.grow(3 * page.iter().map(String::len).sum::<usize>())?;
             for text in page {
@@ -144,66 +158,72 @@ impl<'a> Scan<'a> {
                     return Ok(Break(()));
                 }
             }
-            if !more {
+            if !has_more {
                 return Ok(Continue(()));
             }
         }
     }
 
     /// The next documents, and whether more may follow.
-    fn page(&mut self, among: Option<&Expr>) -> Result<(Vec<String>, bool), Error> {
+    fn page(&mut self, id_filter: Option<&Expr>) -> Result<(Vec<String>, bool), Error> {
         let mut page = Vec::new();
         let mut bytes = 0;
         let mut last_id = 0;
-        self.table.select(&self.statement(among), &mut |id, text| {
-            page.push(text.to_owned());
-            bytes = bytes + text.len();
-            last_id = id.cast_signed();
-            if bytes > PAGE_BYTES_MAX {
-                Break(())
-            } else {
-                Continue(())
-            }
-        })?;
-        let more = bytes > PAGE_BYTES_MAX || page.len() as u64 == self.page_rows;
+        self.table
+            .select(&self.statement(id_filter), &mut |id, text| {
+                page.push(text.to_owned());
+                bytes += text.len();
+                last_id = id.cast_signed();
+                if bytes > PAGE_BYTES_MAX {
+                    Break(())
+                } else {
+                    Continue(())
+                }
+            })?;
+
+        let has_more = bytes > PAGE_BYTES_MAX || page.len() as u64 == self.page_rows;
         if let Some(last) = page.last() {
             if let Some(descending) = self.order.time_descending {
                 let time = received_at(last)?;
-                self.times = if descending {
-                    (self.times.0, time)
+                if descending {
+                    self.times.last = time;
                 } else {
-                    (time, self.times.1)
-                };
-                self.position = Some((time, last_id));
+                    self.times.first = time;
+                }
+                self.position = Some(Position {
+                    received_at: time,
+                    id: last_id,
+                });
             } else {
-                self.pass(last_id);
+                self.skip_past(last_id);
             }
-            // Rows that are requested but not read still cost PostgreSQL their transfer.
+            // Request only the rows that would fit if they were a quarter larger. PostgreSQL also
+            // transfers the rows that are not read.
             let fitting = PAGE_BYTES_MAX * page.len() / (1 + bytes + bytes / 4);
             self.page_rows = (fitting as u64).clamp(1, Ord::min(PAGE_ROWS_MAX, self.page_rows * 8));
         }
-        Ok((page, more))
+        Ok((page, has_more))
     }
 
     /// Continues after an id.
-    fn pass(&mut self, id: i64) {
+    fn skip_past(&mut self, id: i64) {
         if self.order.id_descending {
-            self.ids.1 = id - 1;
+            self.ids.last = id - 1;
         } else {
-            self.ids.0 = id + 1;
+            self.ids.first = id + 1;
         }
     }
 
-    fn statement(&self, among: Option<&Expr>) -> SelectStatement {
-        let by_id = among.is_none() && self.order.time_descending.is_none();
+    fn statement(&self, id_filter: Option<&Expr>) -> SelectStatement {
+        let by_id = id_filter.is_none() && self.order.time_descending.is_none();
         let mut query = self.table.statement();
         query.column("id").expr(self.table.text());
         query.and_where(id_within(self.ids, by_id));
-        query.and_where_option(among.cloned());
+        query.and_where_option(id_filter.cloned());
         if let Some(descending) = self.order.time_descending {
-            let time = column("received_at", among.is_none());
+            let time = column("received_at", id_filter.is_none());
             query.and_where(within(time.clone(), self.times));
-            query.and_where_option(self.position.map(|at| self.after(at)));
+            query.and_where_option(self.position.map(|position| self.after(position)));
             query.order_by_expr(time, direction(descending));
         }
         query.and_where_option(self.condition.clone());
@@ -211,20 +231,20 @@ impl<'a> Scan<'a> {
         query.limit(self.page_rows).take()
     }
 
-    /// Excludes the documents of the same millisecond that were read.
-    fn after(&self, (time, id): (i64, i64)) -> Expr {
+    /// Excludes the documents of the position's millisecond that have already been read.
+    fn after(&self, position: Position) -> Expr {
         let column = column("id", false);
         let beyond = if self.order.id_descending {
-            column.lt(id)
+            column.lt(position.id)
         } else {
-            column.gt(id)
+            column.gt(position.id)
         };
-        Expr::col("received_at").ne(time).or(beyond)
+        Expr::col("received_at").ne(position.received_at).or(beyond)
     }
 }
 
 fn received_at(text: &str) -> Result<i64, Error> {
-    let document = Document::Text(text.into()).into_value(&Needs::of("_received_at"))?;
+    let document = Document::Text(text.into()).into_value(&NeededFields::of("_received_at"))?;
     document
         .get("_received_at")
         .and_then(Value::as_i64)

@@ -39,20 +39,20 @@ impl<'a> Scope<'a> {
             Expression::Field(path) => field(self.root, path.parts()),
             Expression::Member(name) => self.root.get(name).cloned(),
             Expression::Call(operator, arguments) => {
-                let arguments = arguments.iter().map(|it| self.evaluate(it));
+                let arguments = arguments.iter().map(|argument| self.evaluate(argument));
                 operator.apply(&arguments.collect::<Result<Vec<_>, _>>()?)?
             }
-            Expression::And(all) => Some(Value::Bool(!self.any_is(false, all)?)),
-            Expression::Or(all) => Some(Value::Bool(self.any_is(true, all)?)),
+            Expression::And(expressions) => Some(Value::Bool(!self.any_is(false, expressions)?)),
+            Expression::Or(expressions) => Some(Value::Bool(self.any_is(true, expressions)?)),
             Expression::Object(fields) => return self.object(fields).map(Some),
             Expression::Array(items) => return self.array(items).map(Some),
             Expression::Switch(branches, default) => {
                 return self.switch(branches, default.as_deref());
             }
-            Expression::IfNull(all) => return self.first_present(all),
+            Expression::IfNull(expressions) => return self.first_present(expressions),
             Expression::Convert(conversion) => return self.convert(conversion),
         };
-        value.map(|value| self.copied(value)).transpose()
+        value.map(|value| self.charge_copy(value)).transpose()
     }
 
     pub(super) fn evaluate_or_null(&mut self, expression: &Expression) -> Result<Value, Error> {
@@ -67,7 +67,9 @@ impl<'a> Scope<'a> {
         let mut object = Vec::with_capacity(fields.len());
         for (name, expression) in fields {
             self.charge(name.len())?;
-            object.extend(self.evaluate(expression)?.map(|it| (name.clone(), it)));
+            if let Some(value) = self.evaluate(expression)? {
+                object.push((name.clone(), value));
+            }
         }
         Ok(Value::Object(object))
     }
@@ -78,8 +80,9 @@ impl<'a> Scope<'a> {
         items.collect::<Result<_, _>>().map(Value::Array)
     }
 
-    fn any_is(&mut self, truth: bool, all: &[Expression]) -> Result<bool, Error> {
-        for expression in all {
+    /// Whether any of the expressions has this truth value. Later ones are not evaluated.
+    fn any_is(&mut self, truth: bool, expressions: &[Expression]) -> Result<bool, Error> {
+        for expression in expressions {
             if self.holds(expression)? == truth {
                 return Ok(true);
             }
@@ -102,9 +105,9 @@ impl<'a> Scope<'a> {
     }
 
     /// The first value that is neither null nor missing, or else the last.
-    fn first_present(&mut self, all: &[Expression]) -> Result<Option<Value>, Error> {
+    fn first_present(&mut self, expressions: &[Expression]) -> Result<Option<Value>, Error> {
         let mut value = None;
-        for expression in all {
+        for expression in expressions {
             value = self.evaluate(expression)?;
             if !matches!(value, None | Some(Value::Null)) {
                 break;
@@ -120,11 +123,11 @@ impl<'a> Scope<'a> {
         }
         match (conversion.function.apply(&input), &conversion.on_error) {
             (Err(_), Some(replacement)) => self.evaluate(replacement),
-            (result, _) => self.copied(result?).map(Some),
+            (result, _) => self.charge_copy(result?).map(Some),
         }
     }
 
-    fn copied(&mut self, value: Value) -> Result<Value, Error> {
+    fn charge_copy(&mut self, value: Value) -> Result<Value, Error> {
         if value.depth() > COPIED_DEPTH_MAX {
             return Err(invalid(format!(
                 "an expression is nested more than {COPIED_DEPTH_MAX} levels deep; simplify the \
@@ -152,7 +155,8 @@ pub(super) fn check_size(bytes: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// A path through an array gives the array of what its objects have at the rest of the path.
+/// Returns the value at a path. A path through an array gives an array of what its objects have at
+/// the rest of the path.
 fn field(value: &Value, parts: &[String]) -> Option<Value> {
     let Some((part, rest)) = parts.split_first() else {
         return Some(value.clone());

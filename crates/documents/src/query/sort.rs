@@ -1,11 +1,11 @@
-//! Sorting. Invariant: documents with equal keys keep their order.
+//! Sorts documents. Invariant: documents with equal keys keep their order.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::budget::Allowance;
 use super::geo::Near;
-use super::json::{Document, Needs};
+use super::json::{Document, NeededFields};
 use super::path::{self, Path};
 use super::syntax::{self, needs};
 use super::value::Value;
@@ -16,10 +16,10 @@ const KEYS_MAX: usize = 32;
 const ENTRY_BYTES: usize = 160;
 
 pub(super) struct Sort {
-    /// Empty if it sorts by distance.
+    /// The keys, which are empty in a sort by distance.
     pub(super) keys: Vec<SortKey>,
     near: Option<Near>,
-    needs: Needs,
+    needs: NeededFields,
 }
 
 pub(super) struct SortKey {
@@ -27,7 +27,7 @@ pub(super) struct SortKey {
     pub(super) descending: bool,
 }
 
-/// What a document has for one key. `None` is an empty array, which comes before null.
+/// A document's value for one sort key. `None` is an empty array, which comes before null.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
     Ascending(Option<Value>),
@@ -41,7 +41,7 @@ pub(super) struct Sorter<'a> {
     arrivals: u64,
     /// Whether `_id` orders documents with equal keys, instead of their arrival.
     pub(super) ties_by_id: bool,
-    /// Each document with its size in memory.
+    /// The documents with their sizes in memory, ordered by their ranks and then by arrival.
     held: BTreeMap<(Vec<Rank>, u64), (Document<'static>, usize)>,
 }
 
@@ -69,18 +69,17 @@ impl Sort {
     }
 
     fn new(keys: Vec<SortKey>, near: Option<Near>) -> Self {
-        let mut needs = Needs::default();
-        let unset = Needs::default();
+        let mut needs = NeededFields::default();
         let sort = Self {
             keys,
             near,
-            needs: unset,
+            needs: NeededFields::default(),
         };
-        sort.add_needs(&mut needs);
+        sort.add_needed_fields(&mut needs);
         Self { needs, ..sort }
     }
 
-    pub(super) fn add_needs(&self, needs: &mut Needs) {
+    pub(super) fn add_needed_fields(&self, needs: &mut NeededFields) {
         needs.add("_id");
         for key in &self.keys {
             needs.add(key.path.first());
@@ -92,15 +91,18 @@ impl Sort {
         }
     }
 
-    /// What a document is sorted by.
+    /// Returns the values by which a document is sorted.
     pub(super) fn ranks(&self, document: &Value, ties_by_id: bool) -> Vec<Rank> {
         let distance = self
             .near
             .as_ref()
-            .map(|it| it.distance(document).map(Value::float));
-        let id = ties_by_id.then(|| document.get("_id").cloned());
-        let keys = self.keys.iter().map(|key| key.rank(document));
-        keys.chain(distance.into_iter().chain(id).map(Rank::Ascending))
+            .map(|near| Rank::Ascending(near.distance(document).map(Value::float)));
+        let id = ties_by_id.then(|| Rank::Ascending(document.get("_id").cloned()));
+        self.keys
+            .iter()
+            .map(|key| key.rank(document))
+            .chain(distance)
+            .chain(id)
             .collect()
     }
 }
@@ -118,6 +120,7 @@ impl SortKey {
     }
 }
 
+/// Collects the values at a path, with `None` for an empty array and null for a missing field.
 fn collect<'a>(value: &'a Value, parts: &[String], found: &mut Vec<Option<&'a Value>>) {
     const NULL: &Value = &Value::Null;
     match (value.as_array(), parts.split_first()) {
@@ -127,7 +130,7 @@ fn collect<'a>(value: &'a Value, parts: &[String], found: &mut Vec<Option<&'a Va
         (Some([]), Some(_)) => found.push(Some(NULL)),
         (Some(items), None) => found.extend(items.iter().map(Some)),
         (Some(items), Some((part, rest))) => {
-            match path::position(part).and_then(|at| items.get(at)) {
+            match path::position(part).and_then(|index| items.get(index)) {
                 Some(item @ Value::Array(nested)) if rest.is_empty() && !nested.is_empty() => {
                     found.push(Some(item));
                 }
@@ -172,11 +175,18 @@ impl<'a> Sorter<'a> {
         let fields = document.read(&self.sort.needs)?;
         let ranks = self.sort.ranks(&fields, self.ties_by_id);
         if self.held.len() as u64 >= self.keep {
-            match self.held.last_entry() {
-                Some(last) if ranks < last.key().0 => budget.release(last.remove().1),
-                _ => return Ok(()),
+            // The document replaces the last one, if it sorts before it.
+            let Some(last) = self.held.last_entry() else {
+                return Ok(());
+            };
+            let (last_ranks, _) = last.key();
+            if ranks >= *last_ranks {
+                return Ok(());
             }
+            let (_, last_bytes) = last.remove();
+            budget.release(last_bytes);
         }
+
         let bytes = ENTRY_BYTES + document.bytes() + bytes(&ranks);
         budget.hold(
             bytes,

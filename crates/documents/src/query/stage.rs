@@ -3,7 +3,7 @@
 use super::expression::Expression;
 use super::filter::Filter;
 use super::group::Group;
-use super::json::Needs;
+use super::json::NeededFields;
 use super::projection::Projection;
 use super::sort::Sort;
 use super::syntax::{self, invalid, needs, unknown};
@@ -12,16 +12,16 @@ use super::value::Value;
 use crate::Error;
 
 pub(super) enum Stage {
-    Match(Filter, Needs),
+    Match(Filter, NeededFields),
     Sort(Sort),
     Skip(u64),
     Limit(u64),
     Project(Projection),
     Unwind(Unwind),
     Group(Group),
-    /// `$count` has no result if there are no documents, but `count` has.
     Count {
         name: String,
+        /// Whether a count of zero gives a document. It does for `count`, but not for `$count`.
         report_zero: bool,
     },
 }
@@ -52,16 +52,19 @@ impl Stage {
                 let root = Expression::required(name, operand, "newRoot")?;
                 Ok(Self::Project(Projection::replacing(root)))
             }
-            "$replaceWith" => Ok(Self::Project(Projection::replacing(Expression::parse(
-                operand,
-            )?))),
+            "$replaceWith" => {
+                let root = Expression::parse(operand)?;
+                Ok(Self::Project(Projection::replacing(root)))
+            }
             "$bucket" => Group::parse_buckets(operand).map(Self::Group),
             "$unwind" => Unwind::parse(operand).map(Self::Unwind),
             "$group" => Group::parse(operand).map(Self::Group),
             "$count" => {
-                let field = operand.as_str().ok_or_else(|| needs(name, "a field name"));
+                let field = operand
+                    .as_str()
+                    .ok_or_else(|| needs(name, "a field name"))?;
                 Ok(Self::Count {
-                    name: syntax::field_name(name, field?)?,
+                    name: syntax::field_name(name, field)?,
                     report_zero: false,
                 })
             }
@@ -74,8 +77,8 @@ impl Stage {
     }
 
     pub(super) fn matching(filter: Filter) -> Self {
-        let mut needs = Needs::default();
-        filter.add_needs(&mut needs);
+        let mut needs = NeededFields::default();
+        filter.add_needed_fields(&mut needs);
         Self::Match(filter, needs)
     }
 }
@@ -83,27 +86,36 @@ impl Stage {
 /// Joins filters and moves them before sorts, so that the database gets all that come first. A
 /// group takes over the sort before it if it can.
 pub(super) fn simplify(stages: Vec<Stage>) -> Vec<Stage> {
-    let mut simple = Vec::new();
+    let mut simplified = Vec::new();
     let mut conditions = Vec::new();
     let mut sorts = Vec::new();
-    for mut stage in stages.into_iter().map(Some).chain([None]) {
-        match stage {
-            Some(Stage::Match(Filter::All(more), _)) => conditions.extend(more),
-            Some(Stage::Sort(sort)) => sorts.push(sort),
-            _ => {
-                if !conditions.is_empty() {
-                    let filter = Filter::All(std::mem::take(&mut conditions));
-                    simple.push(Stage::matching(filter));
-                }
-                if let Some(Stage::Group(group)) = &mut stage {
-                    let kept = sorts.pop().and_then(|sort| group.absorb(sort));
-                    sorts.extend(kept);
-                }
-                simple.extend(sorts.drain(..).map(Stage::Sort).chain(stage));
+    for mut stage in stages {
+        if let Stage::Match(Filter::All(more), _) = stage {
+            conditions.extend(more);
+        } else if let Stage::Sort(sort) = stage {
+            sorts.push(sort);
+        } else {
+            if let Stage::Group(group) = &mut stage
+                && let Some(sort) = sorts.pop()
+            {
+                let rejected = group.absorb(sort);
+                sorts.extend(rejected);
             }
+            flush(&mut conditions, &mut sorts, &mut simplified);
+            simplified.push(stage);
         }
     }
-    simple
+    flush(&mut conditions, &mut sorts, &mut simplified);
+    simplified
+}
+
+/// Moves the pending conditions to `stages` as one filter, followed by the pending sorts.
+fn flush(conditions: &mut Vec<Filter>, sorts: &mut Vec<Sort>, stages: &mut Vec<Stage>) {
+    if !conditions.is_empty() {
+        let filter = Filter::All(std::mem::take(conditions));
+        stages.push(Stage::matching(filter));
+    }
+    stages.extend(sorts.drain(..).map(Stage::Sort));
 }
 
 /// How many documents `stages` read at most.

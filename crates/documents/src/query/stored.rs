@@ -4,8 +4,9 @@ use std::ops::ControlFlow::Continue;
 
 use super::EachDocument;
 use super::budget::Clock;
-use super::json::{Document, Needs};
+use super::json::{Document, NeededFields};
 use super::key::sql;
+use super::keys::Span;
 use super::pipeline::Pipeline;
 use super::plan::Plan;
 use super::scan::Scan;
@@ -24,10 +25,13 @@ pub(super) fn run(
     let collection = collection(table)?;
     let plan = Plan::new(stages, &collection.indexes);
     let mut pipeline = Pipeline::new(plan.rest, table.deadline, each);
-    if plan.filter.is_none() && counts(&plan) {
+    if plan.filter.is_none() && starts_with_count(&plan) {
         pipeline.add_count(collection.count);
     } else if let Some(last_id) = table.last_id()? {
-        let ids = (plan.ids.0, plan.ids.1.min(last_id));
+        let ids = Span {
+            first: plan.ids.first,
+            last: plan.ids.last.min(last_id),
+        };
         feed(table, &collection, &plan, ids, &mut pipeline)?;
     }
     pipeline.finish()
@@ -42,24 +46,26 @@ pub(super) fn collection(table: Table<'_>) -> Result<CollectionInfo, Error> {
         .ok_or_else(|| Error::NotFound(format!("collection {} does not exist", table.name)))
 }
 
-fn counts(plan: &Plan<'_>) -> bool {
+fn starts_with_count(plan: &Plan<'_>) -> bool {
     matches!(plan.rest.first(), Some(Stage::Count { .. }))
 }
 
+/// Reads the documents that match the plan's filter, and pushes them into the pipeline.
 fn feed(
     table: Table<'_>,
     collection: &CollectionInfo,
     plan: &Plan<'_>,
-    ids: (i64, i64),
+    ids: Span,
     pipeline: &mut Pipeline<'_, '_>,
 ) -> Result<(), Error> {
     let dialect = table.dialect();
-    let mut needs = Needs::default();
+    let mut needs = NeededFields::default();
     let mut condition = None;
     if let Some(filter) = plan.filter {
-        filter.add_needs(&mut needs);
+        filter.add_needed_fields(&mut needs);
         let verdict = Verdict::of(dialect, filter);
-        condition = Some(if verdict.exact && counts(plan) {
+        condition = Some(if verdict.exact && starts_with_count(plan) {
+            // The database counts what it can decide, and only the other documents are read.
             let tally = table.count(&verdict, plan.lookups.first(), ids)?;
             pipeline.add_count(tally.matching);
             if tally.undecided == 0 {
@@ -71,6 +77,7 @@ fn feed(
             verdict.possible(dialect)
         });
     }
+
     let clock = Clock::new(table.deadline);
     let matches = |document: &Document<'_>| match plan.filter {
         Some(filter) if !filter.matches(&*document.read(&needs)?, &clock)? => {
@@ -78,6 +85,7 @@ fn feed(
         }
         _ => Ok(true),
     };
+
     let source = Source {
         table,
         collection,
@@ -88,10 +96,19 @@ fn feed(
     if let Some(walk) = Walk::new(source)? {
         pipeline.order_ties_by_id();
         return walk.run(&mut |document| {
-            Ok(matches(&document)? && pipeline.push(document).map(|_| true)?)
+            let is_match = matches(&document)?;
+            if is_match {
+                // The first stage is a sort or a group, which never ends the input.
+                let _ = pipeline.push(document)?;
+            }
+            Ok(is_match)
         });
     }
-    let order = plan.group_order().inspect(|_| pipeline.skip_group_sort());
+
+    let order = plan.group_order();
+    if order.is_some() {
+        pipeline.skip_group_sort();
+    }
     let mut each = |document: Document<'_>| {
         if matches(&document)? {
             pipeline.push(document)

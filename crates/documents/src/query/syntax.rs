@@ -20,12 +20,12 @@ pub(super) fn body(text: &str, keys: &[&str]) -> Result<Value, Error> {
             "the query is nested more than {DEPTH_MAX} levels deep; simplify it"
         )));
     }
-    if regexes(&body) > REGEXES_MAX {
+    if count_regexes(&body) > REGEXES_MAX {
         return Err(invalid(format!(
             "the query has more than {REGEXES_MAX} $regex operators; combine them with |"
         )));
     }
-    no_duplicates(&body)?;
+    check_duplicates(&body)?;
     options("the query", &body, keys)?;
     if let Value::Object(fields) = &mut body {
         fields.retain(|(_, value)| *value != Value::Null);
@@ -33,11 +33,16 @@ pub(super) fn body(text: &str, keys: &[&str]) -> Result<Value, Error> {
     Ok(body)
 }
 
-fn regexes(value: &Value) -> usize {
-    usize::from(value.get("$regex").is_some()) + value.children().map(regexes).sum::<usize>()
+fn count_regexes(value: &Value) -> usize {
+    let nested: usize = value.children().map(count_regexes).sum();
+    if value.get("$regex").is_some() {
+        nested + 1
+    } else {
+        nested
+    }
 }
 
-fn no_duplicates(value: &Value) -> Result<(), Error> {
+fn check_duplicates(value: &Value) -> Result<(), Error> {
     let mut seen = std::collections::BTreeSet::new();
     for (name, _) in value.as_object().unwrap_or_default() {
         if !seen.insert(name) {
@@ -46,7 +51,7 @@ fn no_duplicates(value: &Value) -> Result<(), Error> {
             )));
         }
     }
-    value.children().try_for_each(no_duplicates)
+    value.children().try_for_each(check_duplicates)
 }
 
 pub(super) fn invalid(text: impl Into<String>) -> Error {
@@ -98,10 +103,9 @@ pub(super) fn single(value: &Value) -> Option<(&str, &Value)> {
     }
 }
 
-/// Whether it is an object whose first key is an operator.
+/// Whether a value is an object whose first key is an operator.
 pub(super) fn is_operator(value: &Value) -> bool {
-    let first = value.as_object().and_then(<[_]>::first);
-    first.is_some_and(|(name, _)| name.starts_with('$'))
+    matches!(value.as_object(), Some([(name, _), ..]) if name.starts_with('$'))
 }
 
 /// Checks that `value` is an object with no keys other than `keys`.
@@ -117,8 +121,9 @@ pub(super) fn options(operator: &str, value: &Value, keys: &[&str]) -> Result<()
 }
 
 pub(super) fn natural(operator: &str, value: &Value) -> Result<u64, Error> {
-    let number = value.as_u64();
-    number.ok_or_else(|| needs(operator, "a whole number that is not negative"))
+    value
+        .as_u64()
+        .ok_or_else(|| needs(operator, "a whole number that is not negative"))
 }
 
 /// A boolean, or a number that stands for one.

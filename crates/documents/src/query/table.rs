@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use menzil_model::CollectionName;
 use sea_query::{Expr, ExprTrait, Order, Query, SelectStatement, UnionType};
 
-use super::json::{Document, Needs};
+use super::json::{Document, NeededFields};
 use super::key::{self, Key, sql};
-use super::keys::Keys;
+use super::keys::{Keys, Span};
 use super::path::Path;
 use super::plan::Lookup;
 use super::translate::{self, Verdict};
@@ -59,11 +59,13 @@ impl Table<'_> {
         query: &SelectStatement,
         each: &mut EachRow<'_>,
     ) -> Result<(), Error> {
-        let default = || Instant::now() + STATEMENT_TIME_MAX;
-        self.sink
-            .select(query, self.deadline.unwrap_or_else(default), each)
+        let deadline = self
+            .deadline
+            .unwrap_or_else(|| Instant::now() + STATEMENT_TIME_MAX);
+        self.sink.select(query, deadline, each)
     }
 
+    /// Selects only the ids of a statement. The sink expects a second column, which stays empty.
     fn ids(self, query: &mut SelectStatement) -> Result<Vec<i64>, Error> {
         let mut ids = Vec::new();
         self.select(query.column("id").expr(Expr::cust("''")), &mut |id, _| {
@@ -82,16 +84,18 @@ impl Table<'_> {
     pub(super) fn probe(
         self,
         lookup: &Lookup,
-        ids: (i64, i64),
+        ids: Span,
         max: u64,
     ) -> Result<Option<Vec<i64>>, Error> {
         let mut query = self.statement();
         query.and_where(translate::lookup(self.dialect(), lookup));
-        let ids = self.ids(query.and_where(id_within(ids, false)).limit(max + 1))?;
-        Ok((ids.len() as u64 <= max).then_some(ids))
+        query.and_where(id_within(ids, false)).limit(max + 1);
+        let found = self.ids(&mut query)?;
+        Ok((found.len() as u64 <= max).then_some(found))
     }
 
-    /// The value at a path in the document that its index has at `offset` within `keys`.
+    /// Finds the document at `offset` among `keys` in the index of a path, and returns its value at
+    /// that path.
     pub(super) fn value_at(
         self,
         path: &Path,
@@ -100,19 +104,24 @@ impl Table<'_> {
         offset: u64,
     ) -> Result<Option<Value>, Error> {
         let dialect = self.dialect();
-        let mut id = self.statement();
+        let mut id_query = self.statement();
         let mut query = self.statement();
-        id.column("id")
+        id_query
+            .column("id")
             .and_where(translate::among(dialect, path, keys));
-        id.order_by_expr(translate::indexed(dialect, path), direction(descending));
+        id_query.order_by_expr(translate::indexed(dialect, path), direction(descending));
         query.column("id").expr(self.text());
-        query.and_where(Expr::col("id").eq(id.limit(1).offset(offset).take()));
+        query.and_where(Expr::col("id").eq(id_query.limit(1).offset(offset).take()));
+
         let mut document = None;
         self.select(&query, &mut |_, text| {
-            document = Some(Document::Text(text.into()).into_value(&Needs::of(path.first())));
+            document =
+                Some(Document::Text(text.into()).into_value(&NeededFields::of(path.first())));
             ControlFlow::Continue(())
         })?;
-        Ok(document.transpose()?.map(|it| path.value(&it).clone()))
+        Ok(document
+            .transpose()?
+            .map(|document| path.value(&document).clone()))
     }
 
     /// The first ids with one of `keys` or an array. An index has the ids of each key in order.
@@ -120,7 +129,7 @@ impl Table<'_> {
         self,
         path: &Path,
         keys: &[Key],
-        ids: (i64, i64),
+        ids: Span,
         descending: bool,
         limit: u64,
     ) -> Result<Vec<i64>, Error> {
@@ -145,12 +154,13 @@ impl Table<'_> {
                 .from_subquery(query, "_key")
                 .take()
         };
-        let mut all = branch(&Key::Array);
-        all.unions(keys.iter().map(|key| (UnionType::Distinct, branch(key))));
+
+        let mut branches = branch(&Key::Array);
+        branches.unions(keys.iter().map(|key| (UnionType::Distinct, branch(key))));
         let mut query = Query::select();
         self.ids(
             query
-                .from_subquery(all, "_keys")
+                .from_subquery(branches, "_keys")
                 .order_by("id", order)
                 .limit(limit),
         )
@@ -160,7 +170,7 @@ impl Table<'_> {
         self,
         verdict: &Verdict,
         lookup: Option<&Lookup>,
-        ids: (i64, i64),
+        ids: Span,
     ) -> Result<Tally, Error> {
         let dialect = self.dialect();
         let mut query = self.statement();
@@ -171,13 +181,14 @@ impl Table<'_> {
         );
         query
             .exprs([Expr::cust("count(*)"), decided])
-            .and_where_option(lookup.map(|it| translate::lookup(dialect, it)))
+            .and_where_option(lookup.map(|lookup| translate::lookup(dialect, lookup)))
             .and_where(id_within(ids, lookup.is_none()))
             .and_where(verdict.possible(dialect));
+
         let mut possible = 0;
         let mut matching = 0;
-        self.select(&query, &mut |all, decided| {
-            possible = all;
+        self.select(&query, &mut |count, decided| {
+            possible = count;
             matching = decided.parse().unwrap_or(0);
             ControlFlow::Continue(())
         })?;
@@ -197,13 +208,16 @@ pub(super) fn column(name: &'static str, use_index: bool) -> Expr {
     }
 }
 
-/// A range of a column. SQLite cannot evaluate the sums in advance, so it takes the range for a
-/// narrow one in every index, whether or not it has statistics.
-pub(super) fn within(column: Expr, (first, last): (i64, i64)) -> Expr {
-    column.between(plus_zero(Expr::val(first)), plus_zero(Expr::val(last)))
+/// Restricts a column to a range. SQLite cannot evaluate `bound + 0` in advance, so it assumes that
+/// the range is narrow in every index, whether or not it has statistics.
+pub(super) fn within(column: Expr, span: Span) -> Expr {
+    column.between(
+        plus_zero(Expr::val(span.first)),
+        plus_zero(Expr::val(span.last)),
+    )
 }
 
-pub(super) fn id_within(ids: (i64, i64), use_index: bool) -> Expr {
+pub(super) fn id_within(ids: Span, use_index: bool) -> Expr {
     within(column("id", use_index), ids)
 }
 

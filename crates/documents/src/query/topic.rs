@@ -10,15 +10,7 @@ pub(super) struct TopicFilter(String);
 
 impl TopicFilter {
     pub(super) fn parse(operand: &Value) -> Result<Self, Error> {
-        let is_valid = |filter: &&str| {
-            let last = filter.split('/').count() - 1;
-            let mut levels = filter.split('/').enumerate();
-            (1..=BYTES_MAX).contains(&filter.len())
-                && levels.all(|(at, level)| {
-                    level == "+" || level == "#" && at == last || !level.contains(['+', '#', '\0'])
-                })
-        };
-        let filter = operand.as_str().filter(is_valid).ok_or_else(|| {
+        let filter = operand.as_str().filter(|text| is_valid(text)).ok_or_else(|| {
             let form = "an MQTT topic filter such as \"site/+/temp\" or \"site/s1/#\", in which + \
                         and # are whole levels and # is the last";
             needs("$topic", form)
@@ -27,7 +19,7 @@ impl TopicFilter {
     }
 
     pub(super) fn matches(&self, topic: &str) -> bool {
-        // MQTT-4.7.2-1
+        // A leading wildcard does not match a topic name that starts with `$` (MQTT-4.7.2-1).
         if topic.starts_with('$') && self.0.starts_with(['+', '#']) {
             return false;
         }
@@ -44,7 +36,11 @@ impl TopicFilter {
 
     /// The only topic that matches, if there are no wildcards.
     pub(super) fn exact(&self) -> Option<&str> {
-        Some(self.0.as_str()).filter(|filter| !filter.contains(['+', '#']))
+        if self.0.contains(['+', '#']) {
+            None
+        } else {
+            Some(&self.0)
+        }
     }
 
     /// What every matching topic starts with. `a/#` also matches `a`.
@@ -52,4 +48,19 @@ impl TopicFilter {
         let filter = self.0.strip_suffix("/#").unwrap_or(&self.0);
         filter.split(['+', '#']).next().unwrap_or("")
     }
+}
+
+fn is_valid(filter: &str) -> bool {
+    if filter.is_empty() || filter.len() > BYTES_MAX {
+        return false;
+    }
+    let last = filter.split('/').count() - 1;
+    filter
+        .split('/')
+        .enumerate()
+        .all(|(index, level)| match level {
+            "+" => true,
+            "#" => index == last,
+            _ => !level.contains(['+', '#', '\0']),
+        })
 }

@@ -6,7 +6,7 @@
 use sea_query::{Expr, ExprTrait};
 
 use super::filter::{Condition, Filter, Logic, Test};
-use super::geo::Shape;
+use super::geo::{Latitudes, Shape};
 use super::key::{self, Key, sql};
 use super::keys::{self, Keys};
 use super::path::Path;
@@ -80,13 +80,13 @@ impl Translator {
         }
         let joined = terms
             .into_iter()
-            .reduce(|all, term| sql(self.dialect, template, [all, term]));
+            .reduce(|left, term| sql(self.dialect, template, [left, term]));
         joined.unwrap_or_else(|| Expr::cust(empty))
     }
 
     fn test(&mut self, path: &Path, test: &Test) -> Expr {
         if matches!(test, Test::Exists) {
-            let missing = self.has(path, &Keys::Points(vec![Key::Missing]));
+            let missing = self.has_key(path, &Keys::Points(vec![Key::Missing]));
             return sql(self.dialect, "NOT {}", [missing]);
         }
         if let Test::Time(numbers, texts) = test {
@@ -94,27 +94,27 @@ impl Translator {
             return sql(self.dialect, "{} OR {}", either);
         }
         match Keys::of(test) {
-            Some((keys, true)) => self.has(path, &keys),
+            Some((keys, true)) => self.has_key(path, &keys),
             Some((keys, false)) => {
-                let necessary = self.has(path, &keys);
-                self.at_most(necessary)
+                let necessary = self.has_key(path, &keys);
+                self.undecided_if(necessary)
             }
             None => self.undecided(),
         }
     }
 
     fn within(&mut self, path: Option<&Path>, shape: &Shape) -> Expr {
-        let (south, north) = shape.latitudes();
-        let mut necessary = self.has(&Path::field("lat"), &Keys::numbers(south, north));
+        let Latitudes { south, north } = shape.latitudes();
+        let mut necessary = self.has_key(&Path::field("lat"), &Keys::numbers(south, north));
         if let Some(path) = path {
             let exists = self.test(path, &Test::Exists);
             necessary = sql(self.dialect, "{} OR {}", [necessary, exists]);
         }
-        self.at_most(necessary)
+        self.undecided_if(necessary)
     }
 
     /// Whether the key of a path is among `keys`; NULL if there is an array on the path.
-    fn has(&mut self, path: &Path, keys: &Keys) -> Expr {
+    fn has_key(&mut self, path: &Path, keys: &Keys) -> Expr {
         self.path_parts += path.parts().len();
         self.values += keys.values();
         if self.path_parts > PATH_PARTS_MAX || self.values > VALUES_MAX {
@@ -134,7 +134,8 @@ impl Translator {
         )
     }
 
-    fn at_most(&mut self, necessary: Expr) -> Expr {
+    /// Returns an expression that is FALSE where a necessary condition fails, and NULL elsewhere.
+    fn undecided_if(&mut self, necessary: Expr) -> Expr {
         sql(self.dialect, "{} AND {}", [necessary, self.undecided()])
     }
 
@@ -146,9 +147,13 @@ impl Translator {
 
 /// The column that repeats a field.
 pub(super) fn column(path: &Path) -> Option<&'static str> {
-    let columns = [("_id", "id"), ("_received_at", "received_at")];
-    let found = columns.into_iter().find(|(field, _)| path.is(field));
-    found.map(|(_, column)| column)
+    if path.is("_id") {
+        Some("id")
+    } else if path.is("_received_at") {
+        Some("received_at")
+    } else {
+        None
+    }
 }
 
 /// What the index of a column or path is ordered by.
@@ -174,17 +179,17 @@ pub(super) fn lookup(dialect: Dialect, lookup: &Lookup) -> Expr {
     let key = key::of_path(dialect, path);
     if let Keys::Points(points) = keys {
         // With `OR`, PostgreSQL would read all of the index's matches before it applies a limit.
-        let all = points.iter().chain([&Key::Array]);
+        let wanted = points.iter().chain([&Key::Array]);
         return sql(
             dialect,
             "{}",
-            [key.is_in(all.map(|one| one.to_sql(dialect)))],
+            [key.is_in(wanted.map(|point| point.to_sql(dialect)))],
         );
     }
     let array = key.clone().eq(Key::Array.to_sql(dialect));
     let range = key_in(dialect, key.clone(), keys);
     if lookup.includes_texts {
-        let texts = key_in(dialect, key, &Keys::numbers_or_texts(true));
+        let texts = key_in(dialect, key, &Keys::all_texts());
         return sql(dialect, "{} OR {} OR {}", [array, range, texts]);
     }
     sql(dialect, "{} OR {}", [array, range])
@@ -200,8 +205,8 @@ fn column_in(dialect: Dialect, column: &'static str, keys: &Keys) -> Expr {
             Expr::col(column).is_in(values)
         }
         Keys::Range(low, high) => {
-            let (first, last) = keys::integers(low, high);
-            Expr::col(column).between(first, last)
+            let span = keys::integers(low, high);
+            Expr::col(column).between(span.first, span.last)
         }
     };
     sql(dialect, "{}", [condition])

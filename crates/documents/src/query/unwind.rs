@@ -10,9 +10,9 @@ use crate::Error;
 
 pub(super) struct Unwind {
     path: Path,
-    /// `includeArrayIndex`.
+    /// The field that gets the element's position (`includeArrayIndex`).
     position: Option<Path>,
-    /// `preserveNullAndEmptyArrays`.
+    /// Whether documents without elements are kept (`preserveNullAndEmptyArrays`).
     preserve: bool,
 }
 
@@ -22,8 +22,10 @@ impl Unwind {
             let keys = ["path", "includeArrayIndex", "preserveNullAndEmptyArrays"];
             syntax::options("$unwind", operand, &keys)?;
         }
-        let path = operand.get("path").unwrap_or(operand).as_str();
-        let path = path
+        let path = operand
+            .get("path")
+            .unwrap_or(operand)
+            .as_str()
             .and_then(|path| path.strip_prefix('$'))
             .ok_or_else(|| needs("$unwind", "a path that starts with $, such as \"$items\""))?;
         let position = match operand.get("includeArrayIndex") {
@@ -63,6 +65,7 @@ impl Unwind {
             }
             each(document)
         };
+
         let parts = self.path.parts();
         let items = match find(&mut document, parts) {
             Some(Value::Array(items)) => std::mem::take(items),
@@ -73,6 +76,7 @@ impl Unwind {
             set(&mut document, parts, None);
             return emit(document, Value::Null);
         }
+
         for (position, item) in items.into_iter().enumerate() {
             let mut copy = document.clone();
             set(&mut copy, parts, Some(item));
@@ -112,6 +116,10 @@ fn set(target: &mut Value, parts: &[String], value: Option<Value>) {
     if let Value::Object(fields) = target {
         set_field(fields, part, value);
     } else {
-        *target = Value::Object(value.map(|it| (part.clone(), it)).into_iter().collect());
+        let fields = match value {
+            Some(value) => vec![(part.clone(), value)],
+            None => Vec::new(),
+        };
+        *target = Value::Object(fields);
     }
 }

@@ -8,6 +8,10 @@ use std::cmp::Ordering;
 
 use serde_json::Number;
 
+/// Estimates of the memory that a field name and a string use besides their characters.
+const NAME_OVERHEAD_BYTES: usize = 48;
+const TEXT_OVERHEAD_BYTES: usize = 16;
+
 /// The fields of an object.
 pub(super) type Fields = Vec<(String, Value)>;
 
@@ -77,8 +81,11 @@ impl Value {
         let Self::Number(number) = self else {
             return None;
         };
-        let whole = || number.as_f64().filter(|float| float.fract() == 0.0);
-        i64::try_from(number.as_i128().or_else(|| whole().map(truncate))?).ok()
+        if let Some(integer) = number.as_i128() {
+            return i64::try_from(integer).ok();
+        }
+        let whole = number.as_f64().filter(|float| float.fract() == 0.0)?;
+        i64::try_from(truncate(whole)).ok()
     }
 
     pub(super) fn as_u64(&self) -> Option<u64> {
@@ -102,8 +109,13 @@ impl Value {
     /// An estimate of the memory that it uses, including the allocator's overhead.
     pub(super) fn bytes(&self) -> usize {
         let fields = self.as_object().unwrap_or_default();
-        let names: usize = fields.iter().map(|(name, _)| name.len() + 48).sum();
-        let text = self.as_str().map_or(0, |text| text.len() + 16);
+        let names: usize = fields
+            .iter()
+            .map(|(name, _)| name.len() + NAME_OVERHEAD_BYTES)
+            .sum();
+        let text = self
+            .as_str()
+            .map_or(0, |text| text.len() + TEXT_OVERHEAD_BYTES);
         size_of::<Self>() + names + text + self.children().map(Self::bytes).sum::<usize>()
     }
 

@@ -3,8 +3,8 @@
 //!
 //! An index does not have the exact order: it rounds keys, and has one key for all arrays. So the
 //! documents with arrays are read first, then *bands* of keys of growing size, and the pipeline
-//! still sorts them. Invariant: each document of a band sorts before all of later bands, and no
-//! document is read twice.
+//! still sorts them. Invariant: each document of a band sorts before those of all later bands, and
+//! no document is read twice.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow::{Break, Continue};
@@ -13,10 +13,10 @@ use sea_query::{Expr, ExprTrait};
 
 use super::expression::Expression;
 use super::filter::Filter;
-use super::group::Group;
-use super::json::{Document, Needs};
+use super::group::{DecidingDocument, Group};
+use super::json::{Document, NeededFields};
 use super::key::{Key, sql};
-use super::keys::{self, End, Keys};
+use super::keys::{self, End, Keys, Span};
 use super::path::Path;
 use super::plan::{Lookup, Order, Plan};
 use super::scan::Scan;
@@ -27,14 +27,16 @@ use super::value::Value;
 use crate::Error;
 use crate::sink::CollectionInfo;
 
-/// Instead of a larger band, all remaining documents are read.
+/// Each band is this many times as large as the previous one.
+const BAND_GROWTH_FACTOR: u64 = 8;
+/// The size of the largest band. Beyond it, all remaining documents are read.
 const BAND_DOCUMENTS_MAX: u64 = 200_000;
 /// A probe for this many ids costs little.
 const FEW_IDS: u64 = 1000;
 /// Finding one group in its index costs about as much as reading this many documents.
 const DOCUMENTS_PER_GROUP_MIN: u64 = 100;
 const GROUPS_MAX: u64 = 10_000;
-/// The groups in one statement.
+/// The most groups that one statement lists.
 const LOOKUP_GROUPS_MAX: usize = 2000;
 
 /// Passes a document to the pipeline if it matches the filter, and returns whether it does.
@@ -47,14 +49,14 @@ pub(super) struct Source<'a> {
     pub(super) collection: &'a CollectionInfo,
     pub(super) plan: &'a Plan<'a>,
     pub(super) condition: Option<&'a Expr>,
-    pub(super) ids: (i64, i64),
+    pub(super) ids: Span,
 }
 
 pub(super) struct Walk<'a> {
     source: Source<'a>,
     path: &'a Path,
     descending: bool,
-    /// The order of documents with equal values, if it is one of `_id`.
+    /// The order of documents with equal values, if the sort orders them by `_id`.
     ties: Option<Order>,
     goal: Goal<'a>,
 }
@@ -67,12 +69,14 @@ enum Goal<'a> {
 }
 
 impl<'a> Walk<'a> {
-    /// `None` if no index helps.
+    /// Plans a walk. Returns `None` if no index helps.
     pub(super) fn new(source: Source<'a>) -> Result<Option<Self>, Error> {
         // With a filter that can fail, skipping documents would hide errors.
         let can_fail = source.plan.filter.is_some_and(Filter::has_expression);
+        if can_fail || source.plan.order != Order::default() {
+            return Ok(None);
+        }
         match source.plan.rest {
-            _ if can_fail || source.plan.order != Order::default() => Ok(None),
             [Stage::Sort(sort), later @ ..] => {
                 let wanted = stage::documents_wanted(later);
                 let Some((key, rest)) = sort.keys.split_first() else {
@@ -83,7 +87,7 @@ impl<'a> Walk<'a> {
                     source,
                     path: &key.path,
                     descending: key.descending,
-                    ties: Order::of(rest).filter(|it| it.time_descending.is_none()),
+                    ties: Order::of(rest).filter(|order| order.time_descending.is_none()),
                     goal: Goal::Documents(wanted),
                 }))
             }
@@ -93,7 +97,7 @@ impl<'a> Walk<'a> {
     }
 
     fn of_group(source: Source<'a>, group: &'a Group) -> Result<Option<Self>, Error> {
-        let (Some(sort), Some(from_end)) = (&group.order, group.deciding_end()) else {
+        let (Some(sort), Some(deciding)) = (&group.order, group.deciding_document()) else {
             return Ok(None);
         };
         let mut value = &group.key;
@@ -102,26 +106,35 @@ impl<'a> Walk<'a> {
         {
             value = only;
         }
-        let by = if let Expression::Field(path) = value {
+        let group_path = if let Expression::Field(path) = value {
             Some(path)
         } else if let Expression::Literal(_) = value {
             None
         } else {
             return Ok(None);
         };
-        // All documents of a group have the same value at `by`.
-        let Some(key) = sort.keys.iter().find(|key| Some(&key.path) != by) else {
+
+        // All documents of a group have the same value at `group_path`.
+        let Some(key) = sort.keys.iter().find(|key| Some(&key.path) != group_path) else {
             return Ok(None);
         };
-        let goal = match by {
-            _ if !source.can_follow(&key.path)? => None,
-            Some(path) => source.groups(path)?.map(|all| Goal::Groups(path, all)),
+        if !source.can_follow(&key.path)? {
+            return Ok(None);
+        }
+
+        let goal = match group_path {
+            Some(path) => source
+                .groups(path)?
+                .map(|values| Goal::Groups(path, values)),
             None => Some(Goal::Documents(1)),
         };
         Ok(goal.map(|goal| Self {
             source,
             path: &key.path,
-            descending: key.descending != from_end,
+            descending: match deciding {
+                DecidingDocument::First => key.descending,
+                DecidingDocument::Last => !key.descending,
+            },
             ties: None,
             goal,
         }))
@@ -131,32 +144,37 @@ impl<'a> Walk<'a> {
         if translate::column(self.path).is_none() {
             let arrays = Lookup::arrays(self.path);
             let scan = self.scan(std::slice::from_ref(&arrays.keys), None);
-            _ = scan.run(&[arrays], &mut |it| offer(it).map(|_| Continue(())))?;
+            let _ = scan.run(&[arrays], &mut |document| {
+                offer(document)?;
+                Ok(Continue(()))
+            })?;
         }
-        let mut left = self.types();
+
+        let mut remaining = self.types();
         let mut size = self.goal.size();
-        // Until some groups are found, their lookup has all documents.
+        // Other lookups are tried once for each band size. For groups the first size is skipped:
+        // until some groups are found, their lookup has all documents.
         let mut tried_size = if matches!(self.goal, Goal::Groups(..)) {
             size
         } else {
             0
         };
-        while self.goal.size() > 0 && !left.is_empty() {
-            if std::mem::replace(&mut tried_size, size) < size
-                && let Some(lookups) = self.shortcut(size)?
-            {
-                return self.read(left.make_contiguous(), &lookups, None, offer);
+        while self.goal.size() > 0 && !remaining.is_empty() {
+            let has_grown = size > tried_size;
+            tried_size = size;
+            if has_grown && let Some(lookups) = self.lookups_for_rest(size)? {
+                return self.read(remaining.make_contiguous(), &lookups, None, offer);
             }
-            match left.pop_front() {
+            match remaining.pop_front() {
                 Some(Keys::Range(low, high)) => {
-                    if let Some(rest) = self.range(low, high, size, offer)? {
-                        left.push_front(rest);
-                        size *= 8;
+                    if let Some(rest) = self.read_range(low, high, size, offer)? {
+                        remaining.push_front(rest);
+                        size *= BAND_GROWTH_FACTOR;
                     }
                 }
                 Some(Keys::Points(keys)) => {
                     let is_tie = !keys.contains(&Key::Object);
-                    self.band(Keys::Points(keys), is_tie, offer)?;
+                    self.read_band(Keys::Points(keys), is_tie, offer)?;
                 }
                 None => {}
             }
@@ -166,50 +184,56 @@ impl<'a> Walk<'a> {
 
     /// The keys that can match, by type in the order of the sort.
     fn types(&self) -> VecDeque<Keys> {
-        let mut numbers = Keys::numbers_or_texts(false);
-        let mut texts = Keys::numbers_or_texts(true);
-        let own = self.source.lookup(self.path);
-        if let Some(own) = own {
-            numbers.narrow(own.keys.clone());
-            if !own.includes_texts {
-                texts.narrow(own.keys.clone());
+        let mut numbers = Keys::all_numbers();
+        let mut texts = Keys::all_texts();
+        let lookup = self.source.lookup(self.path);
+        if let Some(lookup) = lookup {
+            numbers.narrow(lookup.keys.clone());
+            if !lookup.includes_texts {
+                texts.narrow(lookup.keys.clone());
             }
         }
-        let mut all = if translate::column(self.path).is_some() {
+        let mut types = if translate::column(self.path).is_some() {
             vec![numbers]
-        } else if own.is_some() {
+        } else if lookup.is_some() {
             vec![numbers, texts]
         } else {
-            let nulls = Keys::Points(vec![Key::Missing, Key::Null]);
-            let others = [Key::Object, Key::Bool(false), Key::Bool(true)];
-            let others = others.map(|key| Keys::Points(vec![key]));
-            [nulls, numbers, texts].into_iter().chain(others).collect()
+            vec![
+                Keys::Points(vec![Key::Missing, Key::Null]),
+                numbers,
+                texts,
+                Keys::Points(vec![Key::Object]),
+                Keys::Points(vec![Key::Bool(false)]),
+                Keys::Points(vec![Key::Bool(true)]),
+            ]
         };
         if self.descending {
-            all.reverse();
+            types.reverse();
         }
-        all.into()
+        types.into()
     }
 
     /// Reads about `size` documents at the start of a range, and returns the rest of it.
-    fn range(
+    fn read_range(
         &mut self,
         low: End,
         high: End,
         size: u64,
         offer: &mut Offer<'_>,
     ) -> Result<Option<Keys>, Error> {
-        let all = Keys::Range(low.clone(), high.clone());
-        let value = self
-            .source
-            .table
-            .value_at(self.path, &all, self.descending, size - 1)?;
+        let whole_range = Keys::Range(low.clone(), high.clone());
+        let value =
+            self.source
+                .table
+                .value_at(self.path, &whole_range, self.descending, size - 1)?;
         let boundary = value.as_ref().and_then(keys::key_of).filter(|(key, _)| {
             (low.included || *key > low.key) && (high.included || *key < high.key)
         });
         let Some((key, is_exact)) = boundary else {
-            return self.band(all, false, offer).map(|()| None);
+            self.read_band(whole_range, false, offer)?;
+            return Ok(None);
         };
+
         let end = End::new(key.clone(), false);
         let below = Keys::Range(low, end.clone());
         let above = Keys::Range(end, high);
@@ -218,14 +242,14 @@ impl<'a> Walk<'a> {
         } else {
             (below, above)
         };
-        self.band(near, false, offer)?;
-        self.band(Keys::Points(vec![key]), is_exact, offer)?;
+        self.read_band(near, false, offer)?;
+        self.read_band(Keys::Points(vec![key]), is_exact, offer)?;
         Ok(Some(far))
     }
 
     /// The lookups with which to read all remaining documents, if that is cheaper than a band.
-    fn shortcut(&self, size: u64) -> Result<Option<Vec<Lookup>>, Error> {
-        let (first, last) = self.source.ids;
+    fn lookups_for_rest(&self, size: u64) -> Result<Option<Vec<Lookup>>, Error> {
+        let Span { first, last } = self.source.ids;
         let others = self.other_lookups();
         if size > BAND_DOCUMENTS_MAX || last.saturating_sub(first) < size.cast_signed() {
             return Ok(Some(others));
@@ -245,7 +269,7 @@ impl<'a> Walk<'a> {
             .plan
             .lookups
             .iter()
-            .filter(|it| it.path != *self.path)
+            .filter(|lookup| lookup.path != *self.path)
             .cloned()
             .collect();
         if let Goal::Groups(path, values) = &self.goal
@@ -257,23 +281,25 @@ impl<'a> Walk<'a> {
         lookups
     }
 
-    /// `is_tie` says that all documents with these keys have equal values.
-    fn band(&mut self, keys: Keys, is_tie: bool, offer: &mut Offer<'_>) -> Result<(), Error> {
+    /// Reads the documents of one band. `is_tie` says that they all have equal values.
+    fn read_band(&mut self, keys: Keys, is_tie: bool, offer: &mut Offer<'_>) -> Result<(), Error> {
         if self.goal.size() == 0 {
             return Ok(());
         }
-        let own = Lookup::new(self.path.clone(), keys.clone());
+        let band_lookup = Lookup::new(self.path.clone(), keys.clone());
         let mut lookups = self.other_lookups();
         // One key may have most of the collection.
         let is_points = matches!(keys, Keys::Points(_));
-        if !is_points || lookups.is_empty() || self.source.has_at_most(&own, FEW_IDS)? {
+        if !is_points || lookups.is_empty() || self.source.has_at_most(&band_lookup, FEW_IDS)? {
             lookups.clear();
         }
-        lookups.push(own);
-        self.read(&[keys], &lookups, self.ties.filter(|_| is_tie), offer)
+        lookups.push(band_lookup);
+        let order = if is_tie { self.ties } else { None };
+        self.read(&[keys], &lookups, order, offer)
     }
 
-    /// With an `order`, documents arrive as they sort, so it stops at the goal.
+    /// Reads the documents with these keys. With an `order` they arrive sorted, so reading stops at
+    /// the goal.
     fn read(
         &mut self,
         keys: &[Keys],
@@ -295,14 +321,18 @@ impl<'a> Walk<'a> {
         let dialect = table.dialect();
         let among = keys
             .iter()
-            .map(|it| translate::among(dialect, self.path, it));
+            .map(|keys| translate::among(dialect, self.path, keys));
         // `CASE` keeps the planners from choosing the index.
         let template = "CASE WHEN {} THEN TRUE ELSE FALSE END";
         let among = among
             .reduce(ExprTrait::or)
-            .map(|it| sql(dialect, template, [it]));
+            .map(|condition| sql(dialect, template, [condition]));
         let conditions = among.into_iter().chain(self.source.condition.cloned());
-        let wanted = order.map_or(u64::MAX, |_| self.goal.size());
+        let wanted = if order.is_some() {
+            self.goal.size()
+        } else {
+            u64::MAX
+        };
         let condition = conditions.reduce(ExprTrait::and);
         Scan::new(table, order.unwrap_or_default(), condition, ids, wanted)
     }
@@ -311,7 +341,7 @@ impl<'a> Walk<'a> {
 impl<'a> Source<'a> {
     /// The filter's lookup on a path.
     fn lookup(self, path: &Path) -> Option<&'a Lookup> {
-        self.plan.lookups.iter().find(|it| it.path == *path)
+        self.plan.lookups.iter().find(|lookup| lookup.path == *path)
     }
 
     fn has_at_most(self, lookup: &Lookup, ids_max: u64) -> Result<bool, Error> {
@@ -326,12 +356,12 @@ impl<'a> Source<'a> {
     fn can_follow(self, path: &Path) -> Result<bool, Error> {
         if self
             .lookup(path)
-            .is_some_and(|it| matches!(it.keys, Keys::Points(_)))
+            .is_some_and(|lookup| matches!(lookup.keys, Keys::Points(_)))
         {
             return Ok(false);
         }
         Ok(translate::column(path).is_some()
-            || self.has_index(path) && self.has_at_most(&Lookup::arrays(path), FEW_IDS)?)
+            || (self.has_index(path) && self.has_at_most(&Lookup::arrays(path), FEW_IDS)?))
     }
 
     /// The values at a path that may match. `None` if its index cannot tell them all apart, or if
@@ -340,17 +370,18 @@ impl<'a> Source<'a> {
         if !self.has_index(path) || !self.has_at_most(&Lookup::arrays(path), 0)? {
             return Ok(None);
         }
-        let documents = self.ids.1.saturating_sub(self.ids.0).unsigned_abs();
-        let documents = Ord::min(documents, self.collection.count);
+        let id_count = self.ids.last.saturating_sub(self.ids.first).unsigned_abs();
+        let documents = Ord::min(id_count, self.collection.count);
         let groups_max = (documents / DOCUMENTS_PER_GROUP_MIN).clamp(16, GROUPS_MAX);
         for lookup in &self.plan.lookups {
             if self.has_at_most(lookup, groups_max)? {
                 return Ok(None);
             }
         }
+
         let mut low = End::new(Key::Number(f64::NEG_INFINITY), true);
         let mut high = End::new(Key::Array, false);
-        if let Some(lookup) = self.lookup(path).filter(|it| !it.includes_texts) {
+        if let Some(lookup) = self.lookup(path).filter(|lookup| !lookup.includes_texts) {
             match &lookup.keys {
                 Keys::Range(from, to) => {
                     low = from.clone();
@@ -359,6 +390,8 @@ impl<'a> Source<'a> {
                 Keys::Points(keys) => return Ok(keys.iter().map(keys::value_of).collect()),
             }
         }
+
+        // Skip through the index from each value to the next.
         let mut values = BTreeSet::new();
         for _ in 0..=groups_max {
             let rest = Keys::Range(low, high.clone());
@@ -385,10 +418,14 @@ impl Goal<'_> {
 
     fn count(&mut self, document: Document<'_>, offer: &mut Offer<'_>) -> Result<(), Error> {
         match self {
-            Self::Documents(count) => *count = count.saturating_sub(offer(document)?.into()),
+            Self::Documents(count) => {
+                if offer(document)? {
+                    *count = count.saturating_sub(1);
+                }
+            }
             Self::Groups(path, values) => {
                 let value = path
-                    .value(&*document.read(&Needs::of(path.first()))?)
+                    .value(&*document.read(&NeededFields::of(path.first()))?)
                     .clone();
                 if offer(document)? {
                     values.remove(&value);

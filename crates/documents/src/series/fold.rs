@@ -18,7 +18,9 @@ const FIELDS_MAX: usize = 1000;
 const FIELD_BYTES_MAX: usize = 255;
 const TOPIC_BYTES_MAX: usize = 1024;
 
+/// The number of topics in [`Skipped`], and the length of each.
 const EXAMPLES_MAX: usize = 3;
+const EXAMPLE_CHARS_MAX: usize = 200;
 
 /// Readings that belong to no series, because of a limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,17 +31,21 @@ pub struct Skipped {
     pub topics: BTreeSet<String>,
 }
 
+/// The readings that have been counted but not yet written.
 pub(super) struct Fold {
     pub(super) state: State,
-    /// For each topic, its positions in `series` in the order of its first document.
+    /// For each topic, the positions of its fields in `series`, in the order in which they
+    /// appeared.
     topics: HashMap<String, Vec<usize>>,
     series: Vec<Pending>,
+    /// The number of series and summaries in memory, for [`HELD_MAX`].
     held: usize,
     /// Whether readings stay apart, because a rollup may have some of them already.
     is_replay: bool,
     skipped: Skipped,
     /// The earliest time of the readings in `series`.
     first_time: Option<i64>,
+    /// A buffer for the path of a reading.
     path: String,
     /// The positions and values of one document's readings.
     values: Vec<(usize, f64)>,
@@ -48,16 +54,33 @@ pub(super) struct Fold {
 struct Pending {
     topic: String,
     field: String,
-    /// For the quarter hours, in the order of their documents.
+    /// The summaries of the series' quarter hours.
     summaries: Vec<Summary>,
     last_id: u64,
+}
+
+impl Pending {
+    /// Returns the series with its latest reading, or `None` if it has no readings.
+    fn entry(&self) -> Option<Entry<'_>> {
+        let latest = self
+            .summaries
+            .iter()
+            .map(|summary| summary.last)
+            .reduce(|a, b| if b.supersedes(a) { b } else { a })?;
+        Some(Entry {
+            topic: &self.topic,
+            field: &self.field,
+            latest,
+        })
+    }
 }
 
 impl Skipped {
     fn add(&mut self, topic: &str, readings: u64) {
         self.readings += readings;
         if readings > 0 && self.topics.len() < EXAMPLES_MAX {
-            self.topics.insert(topic.chars().take(200).collect());
+            self.topics
+                .insert(topic.chars().take(EXAMPLE_CHARS_MAX).collect());
         }
     }
 }
@@ -81,25 +104,31 @@ impl Fold {
         let series = &mut self.series;
         let values = &mut self.values;
         let topic = &row.topic;
-        let own = match self.topics.get_mut(topic) {
-            Some(own) => own,
+        let positions = match self.topics.get_mut(topic) {
+            Some(positions) => positions,
             None => self.topics.entry(topic.clone()).or_default(),
         };
         let before = series.len();
         let mut skipped = 0;
         let time = readings::visit(row, &self.state, &mut self.path, &mut |field, value| {
-            let is_field = |at: &usize| series.get(*at).is_some_and(|one| one.field == field);
+            let is_field = |position: &usize| {
+                series
+                    .get(*position)
+                    .is_some_and(|pending| pending.field == field)
+            };
             // A device usually sends its fields in the same order.
-            let usual = own.get(values.len()).copied().filter(is_field);
+            let expected = positions.get(values.len()).copied().filter(is_field);
             if values.len() == FIELDS_MAX
                 || field.len() > FIELD_BYTES_MAX
                 || topic.len() > TOPIC_BYTES_MAX
             {
                 skipped += 1;
-            } else if let Some(at) = usual.or_else(|| own.iter().copied().find(is_field)) {
-                values.push((at, value));
+            } else if let Some(position) =
+                expected.or_else(|| positions.iter().copied().find(is_field))
+            {
+                values.push((position, value));
             } else {
-                own.push(series.len());
+                positions.push(series.len());
                 values.push((series.len(), value));
                 series.push(Pending {
                     topic: topic.clone(),
@@ -109,24 +138,35 @@ impl Fold {
                 });
             }
         });
+
         // The search above is linear, so a topic with ever new fields ends the fold early.
-        self.held += (series.len() - before) * (1 + own.len() / 32);
+        self.held += (series.len() - before) * (1 + positions.len() / 32);
         self.skipped.add(topic, skipped);
         if !values.is_empty() && self.first_time.is_none_or(|first| time < first) {
             self.first_time = Some(time);
         }
-        for (at, value) in values.drain(..) {
+
+        for (position, value) in values.drain(..) {
             // A key with a dot can repeat the path of a nested field.
-            if let Some(one) = series.get_mut(at).filter(|one| one.last_id != row.id) {
-                one.last_id = row.id;
-                let summary = Summary::of(Reading(value, time, row.id.cast_signed()));
+            if let Some(pending) = series
+                .get_mut(position)
+                .filter(|pending| pending.last_id != row.id)
+            {
+                pending.last_id = row.id;
+                let summary = Summary::of(Reading {
+                    value,
+                    time,
+                    id: row.id.cast_signed(),
+                });
                 let is_new = merge(
-                    &mut one.summaries,
+                    &mut pending.summaries,
                     &summary,
                     Resolution::QuarterHour,
                     self.is_replay,
                 );
-                self.held += usize::from(is_new);
+                if is_new {
+                    self.held += 1;
+                }
             }
         }
     }
@@ -139,27 +179,20 @@ impl Fold {
     }
 
     pub(super) fn finish(mut self, tables: &mut Tables<'_>) -> Result<(State, Skipped), Error> {
-        self.flush(tables).map(|()| (self.state, self.skipped))
+        self.flush(tables)?;
+        Ok((self.state, self.skipped))
     }
 
     fn flush(&mut self, tables: &mut Tables<'_>) -> Result<(), Error> {
         let series = std::mem::take(&mut self.series);
         self.topics = HashMap::new();
         self.held = 0;
-        let entries: Vec<_> = series
-            .iter()
-            .filter_map(|one| {
-                let all = one.summaries.iter().map(|summary| summary.last);
-                Some(Entry {
-                    topic: &one.topic,
-                    field: &one.field,
-                    latest: all.reduce(|a, b| if b.supersedes(a) { b } else { a })?,
-                })
-            })
-            .collect();
+        let entries: Vec<_> = series.iter().filter_map(Pending::entry).collect();
         let series_max = self.state.details.series_max;
         let numbers = tables.register(&mut self.state, &entries, series_max)?;
-        // Without an earlier row to look for, PostgreSQL inserts much faster.
+
+        // Rollups after this time cannot exist yet. PostgreSQL inserts them much faster if it need
+        // not look for a conflict.
         let newest = match (tables.db.dialect(), self.state.details.times) {
             (Dialect::Postgres, times) => times.map_or(i64::MIN, |(_, last)| last),
             (Dialect::Sqlite, _) => i64::MAX,
@@ -167,35 +200,52 @@ impl Fold {
         if let Some(time) = self.first_time.take() {
             self.state.include_time(time);
         }
+
         let mut numbered = Vec::new();
-        for (one, number) in series.into_iter().zip(numbers) {
+        for (pending, number) in series.into_iter().zip(numbers) {
             if let Some(number) = number {
-                one.summaries
-                    .iter()
-                    .for_each(|summary| self.state.include_time(summary.time()));
-                numbered.push((number, one.summaries));
+                for summary in &pending.summaries {
+                    self.state.include_time(summary.time());
+                }
+                numbered.push((number, pending.summaries));
             } else {
-                let count: i64 = one.summaries.iter().map(|summary| summary.count).sum();
-                self.skipped.add(&one.topic, count.cast_unsigned());
+                let count: i64 = pending.summaries.iter().map(|summary| summary.count).sum();
+                self.skipped.add(&pending.topic, count.cast_unsigned());
             }
         }
         numbered.sort_unstable_by_key(|(number, _)| *number);
+        self.write_rollups(tables, numbered, newest)
+    }
+
+    /// Writes the summaries of each numbered series at every resolution. Periods that start after
+    /// `newest` are known to be new.
+    fn write_rollups(
+        &self,
+        tables: &mut Tables<'_>,
+        mut numbered: Vec<(i64, Vec<Summary>)>,
+        newest: i64,
+    ) -> Result<(), Error> {
         for resolution in Resolution::ALL {
             let mut rollups = Vec::new();
             for (number, summaries) in &mut numbered {
+                // Each resolution is merged from the previous, finer one.
                 for summary in std::mem::take(summaries) {
                     merge(summaries, &summary, resolution, self.is_replay);
                 }
-                let period = |summary: &Summary| resolution.start(summary.time());
-                rollups.extend(summaries.iter().map(|one| (period(one), *number, *one)));
+                rollups.extend(
+                    summaries
+                        .iter()
+                        .map(|summary| Rollup::new(resolution, *number, *summary)),
+                );
             }
-            rollups.sort_by_key(|(time, _, _)| *time);
+            rollups.sort_by_key(|rollup| rollup.time);
+
             if self.is_replay {
                 replay(tables, resolution, &rollups)?;
                 continue;
             }
-            let (old, new) =
-                rollups.split_at(rollups.partition_point(|(time, _, _)| *time <= newest));
+            let old_count = rollups.partition_point(|rollup| rollup.time <= newest);
+            let (old, new) = rollups.split_at(old_count);
             tables.add_rollups(resolution, old)?;
             tables.insert_rollups(resolution, new, "")?;
         }
@@ -205,7 +255,7 @@ impl Fold {
 
 /// Adds sorted readings in rounds, because a statement of PostgreSQL can change a row only once.
 fn replay(tables: &mut Tables<'_>, resolution: Resolution, rows: &[Rollup]) -> Result<(), Error> {
-    let runs = rows.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1));
+    let runs = rows.chunk_by(|a, b| a.time == b.time && a.series == b.series);
     let mut rounds: Vec<Vec<Rollup>> = Vec::new();
     for (round, row) in runs.flat_map(|run| run.iter().enumerate()) {
         match rounds.get_mut(round) {
@@ -218,24 +268,31 @@ fn replay(tables: &mut Tables<'_>, resolution: Resolution, rows: &[Rollup]) -> R
         .try_for_each(|rows| tables.add_rollups(resolution, rows))
 }
 
-/// Adds a summary to that of its period, and returns whether it is the first. A replay keeps all
-/// apart. Otherwise they are in the order of time, so most belong to the last or after it.
-fn merge(all: &mut Vec<Summary>, new: &Summary, resolution: Resolution, is_replay: bool) -> bool {
+/// Merges a summary into that of its period, or inserts it. Returns whether it was inserted.
+///
+/// A replay always appends. Otherwise `summaries` is ordered by time, and most new ones belong to
+/// the last period or follow it.
+fn merge(
+    summaries: &mut Vec<Summary>,
+    new: &Summary,
+    resolution: Resolution,
+    is_replay: bool,
+) -> bool {
     let period = |summary: &Summary| resolution.start(summary.time());
-    let found = match all.last().map(period) {
-        Some(last) if !is_replay && last == period(new) => Ok(all.len() - 1),
+    let found = match summaries.last().map(period) {
+        Some(last) if !is_replay && last == period(new) => Ok(summaries.len() - 1),
         Some(last) if !is_replay && last > period(new) => {
-            all.binary_search_by_key(&period(new), period)
+            summaries.binary_search_by_key(&period(new), period)
         }
-        Some(_) | None => Err(all.len()),
+        Some(_) | None => Err(summaries.len()),
     };
     match found {
-        Ok(at) => all
-            .iter_mut()
-            .skip(at)
-            .take(1)
-            .for_each(|one| one.merge(new)),
-        Err(at) => all.insert(at, *new),
+        Ok(position) => {
+            if let Some(summary) = summaries.get_mut(position) {
+                summary.merge(new);
+            }
+        }
+        Err(position) => summaries.insert(position, *new),
     }
     found.is_err()
 }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::state::State;
 use super::step::Step;
 use super::summary::{Reading, Resolution, Summary};
-use super::tables::{self, LATEST, SUMMARY};
+use super::tables::{self, LATEST, SUMMARY, SUMMARY_COLUMNS};
 use super::{Series, readings};
 use crate::Error;
 use crate::control::{Control, Memory};
@@ -32,11 +32,14 @@ const PERIODS_MAX: usize = 2000;
 /// Up to this many topics are named in the statement that reads documents.
 const TOPICS_MAX: usize = 200;
 
-/// No step that needs documents is chosen for a longer time.
-const CHOSEN_FOR_DOCUMENTS_MAX: i64 = 86_400_000;
+/// The documents that one statement reads.
+const PAGE_ROWS: u64 = 5000;
 
-/// The first and last time that a query can name: the years 1970 and 9000.
-const TIMES: (i64, i64) = (0, 221_845_392_000_000);
+/// For a range longer than this, a step that needs documents is never chosen by default.
+const DOCUMENT_SPAN_MS_MAX: i64 = 86_400_000;
+
+/// The last time that a query can name, in the year 9000.
+const TIME_MAX: i64 = 221_845_392_000_000;
 
 /// A series with its latest reading.
 #[derive(Clone, Debug, PartialEq)]
@@ -54,13 +57,13 @@ pub struct Latest {
 
 /// The time that a query asks for.
 pub struct Range {
-    /// By default, the first reading.
+    /// The start of the range. The default is the time of the first reading.
     pub from: Option<i64>,
-    /// Not included. By default, all later readings are.
+    /// The end of the range, which is not included. By default, all later readings are included.
     pub to: Option<i64>,
-    /// By default, the shortest usual one that gives at most `buckets`.
+    /// The length of a bucket. The default is the shortest usual step that gives at most `buckets`.
     pub step: Option<Step>,
-    /// See `step`.
+    /// The most buckets that a default step gives.
     pub buckets: i64,
     /// The clock that buckets follow.
     pub zone: TimeZone,
@@ -92,8 +95,9 @@ pub struct Plan<'a> {
     /// Whether retention has deleted readings that this step needs.
     pub is_truncated: bool,
     reader: Reader<'a>,
+    /// The start of each bucket, and the end of the last.
     bounds: Vec<i64>,
-    /// `None` for the documents.
+    /// The rollups to read, or `None` to read the documents.
     source: Option<Resolution>,
 }
 
@@ -109,7 +113,7 @@ struct Reader<'a> {
 impl<'a> Series<'a> {
     /// The series of one field or of all, by topic and field.
     pub fn latest(self, field: Option<&str>, deadline: Instant) -> Result<Vec<Latest>, Error> {
-        let mut all = Vec::new();
+        let mut series = Vec::new();
         let mut memory = Memory::new();
         self.read(deadline, |tables| {
             let condition = if field.is_some() { "WHERE field" } else { "" };
@@ -119,14 +123,15 @@ impl<'a> Series<'a> {
             );
             // PostgreSQL refuses a NUL, which no stored name has.
             let field = field.map(|field| field.replace('\0', "\u{fffd}"));
+            let keys = field.as_deref().map(|field| [field]);
             tables.db.select(
                 &select,
-                field.as_deref().map(|it| [it]).as_ref().map(|it| &it[..]),
+                keys.as_ref().map(<[&str; 1]>::as_slice),
                 &mut |row| {
-                    let Reading(value, time, _) = tables::reading(row, 0)?;
+                    let Reading { value, time, .. } = tables::reading(row, 0)?;
                     let topic = row.text(4)?;
                     let field = row.text(5)?;
-                    all.push(Latest {
+                    series.push(Latest {
                         topic: topic.to_owned(),
                         field: field.to_owned(),
                         time,
@@ -137,8 +142,8 @@ impl<'a> Series<'a> {
                 },
             )
         })?;
-        all.sort_unstable_by(|a, b| (&a.topic, &a.field).cmp(&(&b.topic, &b.field)));
-        Ok(all)
+        series.sort_unstable_by(|a, b| (&a.topic, &a.field).cmp(&(&b.topic, &b.field)));
+        Ok(series)
     }
 
     /// Prepares a query of some series of one field, each with the number of its group.
@@ -161,8 +166,9 @@ impl<'a> Series<'a> {
             members,
             groups,
         };
-        let times = range.times(state)?;
-        let span = (times.1 - times.0).max(1);
+
+        let (from, to) = range.times(state)?;
+        let span = (to - from).max(1);
         let buckets_max = BUCKETS_MAX
             .min(CELLS_MAX / i64::try_from(groups).unwrap_or(i64::MAX))
             .max(1);
@@ -173,14 +179,18 @@ impl<'a> Series<'a> {
             Some(_) => Vec::new(),
             None => fitting(range.buckets.clamp(1, buckets_max)).collect(),
         };
+
+        // Take the first step for which retention has deleted nothing. Beyond a day, longer steps
+        // do not help.
         let mut best = None;
         for step in candidates {
-            let bounds = step
-                .bounds(&range.zone, times)
-                .filter(|_| times.0 < times.1)
-                .unwrap_or_default();
+            let bounds = if from < to {
+                step.bounds(&range.zone, from, to).unwrap_or_default()
+            } else {
+                Vec::new()
+            };
             let source = reader.source(&bounds);
-            if range.step.is_none() && source.is_none() && span > CHOSEN_FOR_DOCUMENTS_MAX {
+            if range.step.is_none() && source.is_none() && span > DOCUMENT_SPAN_MS_MAX {
                 continue;
             }
             let is_truncated = reader.is_truncated(source, &bounds)?;
@@ -189,20 +199,13 @@ impl<'a> Series<'a> {
                 break;
             }
         }
-        let (step, bounds, source, is_truncated) = best.ok_or_else(|| {
-            let fix = fitting(buckets_max)
-                .next()
-                .map(|step| format!("use step={step} or a longer one, or "));
-            Error::Invalid(format!(
-                "the query asks for more than {buckets_max} buckets{}: {}narrow from and to",
-                if groups > 1 {
-                    format!(" for each of {groups} groups")
-                } else {
-                    String::new()
-                },
-                fix.unwrap_or_default()
-            ))
-        })?;
+        let Some((step, bounds, source, is_truncated)) = best else {
+            return Err(too_many_buckets(
+                buckets_max,
+                groups,
+                fitting(buckets_max).next(),
+            ));
+        };
         Ok(Plan {
             step,
             is_truncated,
@@ -211,6 +214,21 @@ impl<'a> Series<'a> {
             source,
         })
     }
+}
+
+fn too_many_buckets(buckets_max: i64, groups: usize, suggestion: Option<Step>) -> Error {
+    let scope = if groups > 1 {
+        format!(" for each of {groups} groups")
+    } else {
+        String::new()
+    };
+    let fix = match suggestion {
+        Some(step) => format!("use step={step} or a longer one, or "),
+        None => String::new(),
+    };
+    Error::Invalid(format!(
+        "the query asks for more than {buckets_max} buckets{scope}: {fix}narrow from and to"
+    ))
 }
 
 impl Latest {
@@ -233,29 +251,30 @@ impl Bucket {
             json,
             r#"{{"time":{time},"count":{count},"min":{min},"max":{max},"avg":{avg},"last":{last}"#
         );
-        json.extend(label.into_iter().flat_map(|label| [",", label]));
+        if let Some(label) = label {
+            json.push(',');
+            json.push_str(label);
+        }
         json.push('}');
     }
 }
 
 impl Range {
+    /// Returns the start and the end of the range, with the defaults filled in.
     fn times(&self, state: &State) -> Result<(i64, i64), Error> {
-        if self.from.zip(self.to).is_some_and(|(from, to)| from > to) {
+        if let (Some(from), Some(to)) = (self.from, self.to)
+            && from > to
+        {
             return Err(Error::Invalid(
                 "from is later than to: swap them".to_owned(),
             ));
         }
         let stored = state.times();
-        let from = self
-            .from
-            .or_else(|| Some(stored?.0))
-            .or(self.to)
-            .unwrap_or(0);
-        let to = self.to.or_else(|| Some(stored?.1 + 1)).unwrap_or(from);
-        Ok((
-            from.min(to).clamp(TIMES.0, TIMES.1),
-            to.clamp(TIMES.0, TIMES.1),
-        ))
+        let stored_start = stored.map(|(first, _)| first);
+        let stored_end = stored.map(|(_, last)| last + 1);
+        let from = self.from.or(stored_start).or(self.to).unwrap_or(0);
+        let to = self.to.or(stored_end).unwrap_or(from);
+        Ok((from.min(to).clamp(0, TIME_MAX), to.clamp(0, TIME_MAX)))
     }
 }
 
@@ -268,29 +287,13 @@ impl Plan<'_> {
         let at_once = (HELD_MAX / groups).max(1);
         let mut memory = Memory::new();
         memory.grow(at_once * groups * size_of::<Option<Summary>>())?;
-        while let Some(bounds) = rest
-            .get(..rest.len().min(at_once + 1))
-            .filter(|it| it.len() > 1)
-        {
-            let mut cells: Vec<Option<Summary>> = vec![None; (bounds.len() - 1) * groups];
-            let mut add = |group: usize, summary: &Summary| {
-                let period = bounds.partition_point(|start| *start <= summary.time());
-                match period
-                    .checked_sub(1)
-                    .and_then(|at| cells.get_mut(at * groups + group))
-                {
-                    Some(Some(cell)) => cell.merge(summary),
-                    Some(cell) => *cell = Some(*summary),
-                    None => {}
-                }
-            };
-            match self.source {
-                Some(resolution) => self.reader.rollups(resolution, bounds, &mut add)?,
-                None => self.reader.documents(bounds, &mut add)?,
-            }
+        while rest.len() > 1 {
+            let bounds = rest.get(..=at_once).unwrap_or(rest);
+            let cells = self.read_cells(bounds)?;
             for (time, cells) in bounds.iter().zip(cells.chunks(groups)) {
                 for (group, cell) in cells.iter().enumerate() {
-                    if cell.is_some_and(|summary| each(bucket(*time, group, &summary)).is_break()) {
+                    let Some(summary) = cell else { continue };
+                    if each(bucket(*time, group, summary)).is_break() {
                         return Ok(());
                     }
                 }
@@ -299,16 +302,39 @@ impl Plan<'_> {
         }
         Ok(())
     }
+
+    /// Reads the summary of each bucket and group, ordered by bucket and then by group.
+    fn read_cells(&self, bounds: &[i64]) -> Result<Vec<Option<Summary>>, Error> {
+        let groups = self.reader.groups;
+        let mut cells: Vec<Option<Summary>> = vec![None; (bounds.len() - 1) * groups];
+        let mut add = |group: usize, summary: &Summary| {
+            let next_bucket = bounds.partition_point(|start| *start <= summary.time());
+            let Some(bucket) = next_bucket.checked_sub(1) else {
+                return;
+            };
+            match cells.get_mut(bucket * groups + group) {
+                Some(Some(cell)) => cell.merge(summary),
+                Some(cell) => *cell = Some(*summary),
+                None => {}
+            }
+        };
+        match self.source {
+            Some(resolution) => self.reader.rollups(resolution, bounds, &mut add)?,
+            None => self.reader.documents(bounds, &mut add)?,
+        }
+        Ok(cells)
+    }
 }
 
 impl Reader<'_> {
     /// The coarsest resolution that makes up the buckets, preferably one that has all of them.
     fn source(&self, bounds: &[i64]) -> Option<Resolution> {
-        let fits = |it: &Resolution| bounds.iter().all(|time| it.start(*time) == *time);
+        let fits =
+            |resolution: &Resolution| bounds.iter().all(|time| resolution.start(*time) == *time);
         Resolution::ALL
             .into_iter()
             .filter(fits)
-            .max_by_key(|it| -self.start_of(*it, bounds))
+            .max_by_key(|resolution| -self.start_of(*resolution, bounds))
     }
 
     /// The time from which a resolution has all readings of the buckets.
@@ -319,7 +345,7 @@ impl Reader<'_> {
     }
 
     fn is_truncated(&self, source: Option<Resolution>, bounds: &[i64]) -> Result<bool, Error> {
-        let resolution = source.unwrap_or_else(|| self.guide(bounds));
+        let resolution = source.unwrap_or_else(|| self.resolution_for_ids(bounds));
         let first = self
             .state
             .details
@@ -339,20 +365,24 @@ impl Reader<'_> {
     }
 
     /// The finest resolution that goes back furthest.
-    fn guide(&self, bounds: &[i64]) -> Resolution {
+    fn resolution_for_ids(&self, bounds: &[i64]) -> Resolution {
         let finest = Resolution::ALL
             .into_iter()
-            .min_by_key(|it| self.start_of(*it, bounds));
+            .min_by_key(|resolution| self.start_of(*resolution, bounds));
         finest.unwrap_or(Resolution::Day)
     }
 
     /// The lowest and highest id of the documents that can have readings in the buckets.
     fn ids(&self, bounds: &[i64]) -> Result<Option<(i64, i64)>, Error> {
         let mut ids: Option<(i64, i64)> = None;
-        self.rollups(self.guide(bounds), bounds, &mut |_, summary| {
-            let (min, max) = ids.unwrap_or((i64::MAX, 0));
-            ids = Some((min.min(summary.min_id), max.max(summary.max_id)));
-        })?;
+        self.rollups(
+            self.resolution_for_ids(bounds),
+            bounds,
+            &mut |_, summary| {
+                let (min, max) = ids.unwrap_or((i64::MAX, 0));
+                ids = Some((min.min(summary.min_id), max.max(summary.max_id)));
+            },
+        )?;
         Ok(ids)
     }
 
@@ -363,23 +393,29 @@ impl Reader<'_> {
         bounds: &[i64],
         each: &mut dyn FnMut(usize, &Summary),
     ) -> Result<(), Error> {
-        let (Some(from), Some(to), Some((first, last)), false) = (
-            bounds.first(),
-            bounds.last(),
-            self.state.times(),
-            self.members.is_empty(),
-        ) else {
+        let (Some(from), Some(to)) = (bounds.first(), bounds.last()) else {
             return Ok(());
         };
+        let Some((first, last)) = self.state.times() else {
+            return Ok(());
+        };
+        if self.members.is_empty() {
+            return Ok(());
+        }
+
         let groups: BTreeMap<_, _> = self
             .members
             .iter()
-            .map(|(one, group)| (one.number, *group))
+            .map(|(series, group)| (series.number, *group))
             .collect();
         let numbers = list(groups.keys().copied());
         let length = resolution.milliseconds();
-        let periods = resolution.start(first.max(*from)) / length..=last.min(to - 1) / length;
-        let mut periods = periods.map(|period| period * length).peekable();
+        let first_period = resolution.start(first.max(*from)) / length;
+        let last_period = last.min(to - 1) / length;
+        let mut periods = (first_period..=last_period)
+            .map(|period| period * length)
+            .peekable();
+
         // Each statement looks up a bounded number of rows.
         let at_once = (HELD_MAX * 4 / groups.len()).clamp(1, PERIODS_MAX);
         while periods.peek().is_some() {
@@ -387,9 +423,12 @@ impl Reader<'_> {
             let times = list(periods.by_ref().take(at_once));
             self.series.read(self.deadline, |tables| {
                 let table = tables.rollups(resolution);
-                let select = format!("SELECT {SUMMARY}, series FROM {table} WHERE time IN ({times}) AND series IN ({numbers})");
+                let select = format!(
+                    "SELECT {SUMMARY}, series FROM {table} \
+                     WHERE time IN ({times}) AND series IN ({numbers})"
+                );
                 tables.db.select(&select, None, &mut |row| {
-                    if let Some(group) = groups.get(&row.integer(9)?) {
+                    if let Some(group) = groups.get(&row.integer(SUMMARY_COLUMNS)?) {
                         each(*group, &tables::summary(row)?);
                     }
                     Ok(())
@@ -404,38 +443,47 @@ impl Reader<'_> {
         bounds: &[i64],
         each: &mut dyn FnMut(usize, &Summary),
     ) -> Result<(), Error> {
-        let (Some((min_id, max_id)), Some((first, _))) = (self.ids(bounds)?, self.members.first())
-        else {
+        let Some((min_id, max_id)) = self.ids(bounds)? else {
+            return Ok(());
+        };
+        let Some((first, _)) = self.members.first() else {
             return Ok(());
         };
         let groups: HashMap<_, _> = self
             .members
             .iter()
-            .map(|(one, group)| (&*one.topic, *group))
+            .map(|(series, group)| (&*series.topic, *group))
             .collect();
         let topics =
             (groups.len() <= TOPICS_MAX).then(|| groups.keys().copied().collect::<Vec<_>>());
+
         let mut after = (min_id - 1).cast_unsigned();
         let last = max_id.cast_unsigned();
         let mut path = String::new();
         while after < last {
             self.check()?;
-            let rows;
-            (rows, after) = self.series.read(self.deadline, |tables| {
-                tables.documents(after, last, 5000, topics.as_deref())
+            let (rows, reached_id) = self.series.read(self.deadline, |tables| {
+                tables.documents(after, last, PAGE_ROWS, topics.as_deref())
             })?;
-            for (row, group) in rows
-                .iter()
-                .filter_map(|row| Some((row, groups.get(&*row.topic)?)))
-            {
+            after = reached_id;
+            for row in &rows {
+                let Some(group) = groups.get(row.topic.as_str()) else {
+                    continue;
+                };
                 let mut found = None;
                 let time = readings::visit(row, self.state, &mut path, &mut |field, value| {
-                    found = found.or_else(|| (field == first.field).then_some(value));
+                    if found.is_none() && field == first.field {
+                        found = Some(value);
+                    }
                 });
                 if let Some(value) = found {
                     each(
                         *group,
-                        &Summary::of(Reading(value, time, row.id.cast_signed())),
+                        &Summary::of(Reading {
+                            value,
+                            time,
+                            id: row.id.cast_signed(),
+                        }),
                     );
                 }
             }
@@ -462,9 +510,9 @@ fn bucket(time: i64, group: usize, summary: &Summary) -> Bucket {
         count: summary.count,
         min: summary.min,
         max: summary.max,
-        // Rounding must not put the mean of equal values beside them.
+        // Rounding must not move the mean outside the range of the values.
         avg: mean.max(summary.min).min(summary.max),
-        last: summary.last.0,
+        last: summary.last.value,
     }
 }
 

@@ -9,7 +9,7 @@ use crate::time;
 const MAGNITUDE_MAX: f64 = 1e100;
 
 /// The fields of the broker that can have numbers.
-const ADDED: [&str; 6] = [
+const BROKER_FIELDS: [&str; 6] = [
     "_id",
     "_received_at",
     "_element",
@@ -26,31 +26,36 @@ pub(super) fn visit(
     each: &mut dyn FnMut(&str, f64),
 ) -> i64 {
     let time_fields = state.time_fields(row.id);
-    let mut stated = None;
-    let mut found = None;
+    let mut document_time = None;
+    // The time in the first of `time_fields` that has one, with that field's position.
+    let mut field_time = None;
     let plausible = |leaf: Leaf<'_>| {
         leaf.time()
-            .filter(|it| time::is_plausible(*it, row.received_at))
+            .filter(|time| time::is_plausible(*time, row.received_at))
     };
     leaves::visit(&row.doc, buffer, &mut |path, leaf| {
         if path == "_time" {
-            stated = plausible(leaf);
+            document_time = plausible(leaf);
         } else if let Some(rank) = time_fields.iter().position(|field| field == path) {
             // The sinks return keys in different orders, so the order of the fields decides.
-            if stated.is_none() && found.is_none_or(|(other, _)| rank < other) {
-                found = plausible(leaf).map(|time| (rank, time)).or(found);
+            if document_time.is_none()
+                && field_time.is_none_or(|(best_rank, _)| rank < best_rank)
+                && let Some(time) = plausible(leaf)
+            {
+                field_time = Some((rank, time));
             }
         } else if let Leaf::Number(value) = leaf
             && value.abs() <= MAGNITUDE_MAX
-            && !is_added(path)
+            && !is_broker_field(path)
         {
             each(path, value);
         }
     });
-    let time = stated.or_else(|| found.map(|(_, time)| time));
-    time.unwrap_or_else(|| row.received_at.cast_signed())
+    document_time
+        .or_else(|| field_time.map(|(_, time)| time))
+        .unwrap_or_else(|| row.received_at.cast_signed())
 }
 
-fn is_added(path: &str) -> bool {
-    path.starts_with('_') && ADDED.contains(&path.split('.').next().unwrap_or(path))
+fn is_broker_field(path: &str) -> bool {
+    path.starts_with('_') && BROKER_FIELDS.contains(&path.split('.').next().unwrap_or(path))
 }

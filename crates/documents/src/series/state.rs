@@ -1,14 +1,15 @@
-//! How far the series of a collection have been written. It is stored with them.
+//! The progress and the settings of a collection's series, which are stored with them.
 
 use serde::{Deserialize, Serialize};
 
-/// Older settings are forgotten. They matter only for steps that are computed from documents.
+/// The number of earlier settings that are kept. They matter only for steps that are computed from
+/// documents.
 const HISTORY_MAX: usize = 16;
 
 /// What the rules of a collection say about its series.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The paths of the device's time, for documents without `_time`. They are no series.
+    /// The paths of the device's time, for documents without `_time`. These fields get no series.
     pub time_fields: Vec<String>,
     /// The limit on the number of series.
     pub series_max: u64,
@@ -29,7 +30,7 @@ pub struct State {
 /// The part of the state that is stored as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Details {
-    /// [`Settings::time_fields`], each for the documents after an id.
+    /// The history of [`Settings::time_fields`]. Each value applies to the documents after its id.
     pub(super) time_fields: Vec<(u64, Vec<String>)>,
     pub(super) series_max: u64,
     pub(super) series_count: u64,
@@ -39,7 +40,8 @@ pub(super) struct Details {
     pub(super) times: Option<(i64, i64)>,
     /// For each resolution, the time before which retention deletes rollups.
     pub(super) starts: [i64; 3],
-    /// The time before which it has deleted some. It stays if the retention is lengthened.
+    /// For each resolution, the time before which rollups have been deleted. It stays if the
+    /// retention is lengthened.
     pub(super) deleted_before: [i64; 3],
 }
 
@@ -82,11 +84,12 @@ impl State {
         self.details.deleted_before = source.details.deleted_before;
     }
 
+    /// Returns the time fields that apply to the document with this id.
     pub(super) fn time_fields(&self, id: u64) -> &[String] {
-        let all = &self.details.time_fields;
-        let found = all.iter().rfind(|(after, _)| *after < id);
+        let history = &self.details.time_fields;
+        let found = history.iter().rfind(|(after, _)| *after < id);
         found
-            .or_else(|| all.first())
+            .or_else(|| history.first())
             .map_or(&[], |(_, fields)| fields)
     }
 

@@ -10,7 +10,7 @@ use crate::Error;
 
 const DAY: i64 = 86_400_000;
 
-/// From the longest. A month is given its average length.
+/// The units with their lengths in milliseconds, from the longest. A month has its average length.
 const UNITS: [(&str, i64); 8] = [
     ("y", 12 * MONTH),
     ("mo", MONTH),
@@ -23,6 +23,9 @@ const UNITS: [(&str, i64); 8] = [
 ];
 const MONTH: i64 = 2_629_746_000;
 
+/// The longest step, which is 100 years.
+const LENGTH_MAX: i64 = 1200 * MONTH;
+
 /// The steps that are chosen or suggested.
 const USUAL: &str = "1s 5s 10s 30s 1m 2m 5m 15m 30m 1h 3h 6h 12h 1d 1w 1mo 1y 10y";
 
@@ -31,7 +34,8 @@ const USUAL: &str = "1s 5s 10s 30s 1m 2m 5m 15m 30m 1h 3h 6h 12h 1d 1w 1mo 1y 10
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
     count: i64,
-    unit: (&'static str, i64),
+    unit: &'static str,
+    unit_ms: i64,
 }
 
 /// Parses a length such as `90s` or `2d` into milliseconds. `name` is for the error.
@@ -44,11 +48,13 @@ impl Step {
     pub fn parse(name: &str, text: &str) -> Result<Self, Error> {
         let digits = text.bytes().take_while(u8::is_ascii_digit).count();
         let step = text.split_at_checked(digits).and_then(|(count, unit)| {
-            let unit = UNITS.into_iter().find(|(known, _)| *known == unit)?;
+            let (unit, unit_ms) = UNITS.into_iter().find(|(known, _)| *known == unit)?;
             let count = count.parse().ok()?;
-            (1..=1200 * MONTH / unit.1)
-                .contains(&count)
-                .then_some(Self { count, unit })
+            (1..=LENGTH_MAX / unit_ms).contains(&count).then_some(Self {
+                count,
+                unit,
+                unit_ms,
+            })
         });
         step.ok_or_else(|| {
             Error::Invalid(format!(
@@ -64,20 +70,14 @@ impl Step {
             .filter_map(|text| Self::parse("", text).ok())
     }
 
-    /// Its usual length.
+    /// The nominal length of a bucket. Months and changes of the clock make some buckets differ.
     pub(super) fn milliseconds(self) -> i64 {
-        self.count * self.unit.1
+        self.count * self.unit_ms
     }
 
     /// The start of each bucket that overlaps `from..to`, and the end of the last.
-    pub(super) fn bounds(self, zone: &TimeZone, (from, to): (i64, i64)) -> Option<Vec<i64>> {
-        // A bucket is longer than its step if the clock is set back during it.
-        let earlier = (1..32).map(|power| self.next(zone, from - (self.milliseconds() << power)));
-        let mut bounds = vec![
-            earlier
-                .map_while(|start| start)
-                .find(|start| *start <= from)?,
-        ];
+    pub(super) fn bounds(self, zone: &TimeZone, from: i64, to: i64) -> Option<Vec<i64>> {
+        let mut bounds = vec![self.earlier_start(zone, from)?];
         while let Some(&last) = bounds.last().filter(|last| **last < to) {
             let next = self.next(zone, last).filter(|next| *next > last)?;
             if next <= from {
@@ -88,36 +88,66 @@ impl Step {
         Some(bounds)
     }
 
+    /// Returns the start of some bucket that is not later than `time`.
+    fn earlier_start(self, zone: &TimeZone, time: i64) -> Option<i64> {
+        // A bucket is longer than its step if the clock is set back during it, so the distance
+        // doubles until it is enough.
+        for power in 1..32 {
+            let start = self.next(zone, time - (self.milliseconds() << power))?;
+            if start <= time {
+                return Some(start);
+            }
+        }
+        None
+    }
+
     /// The first start of a bucket after a time.
     fn next(self, zone: &TimeZone, time: i64) -> Option<i64> {
-        let instant = |time| Timestamp::from_millisecond(time).ok();
-        let length = self.milliseconds();
-        if self.unit.1 >= MONTH {
-            let local = zone.to_datetime(instant(time)?);
-            let months = length / MONTH;
-            let month = i64::from(local.year() - 1970) * 12 + i64::from(local.month() - 1);
-            let next = (month.div_euclid(months) + 1) * months;
-            let year = next.div_euclid(12) + 1970;
-            let month = next.rem_euclid(12) + 1;
-            let date = Date::new(year.try_into().ok()?, month.try_into().ok()?, 1).ok()?;
-            return Some(zone.to_timestamp(date.into()).ok()?.as_millisecond());
+        if self.unit_ms >= MONTH {
+            self.next_by_months(zone, time)
+        } else {
+            self.next_by_length(zone, time)
         }
-        // 1 January 1970 was a Thursday.
-        let origin = if self.unit.0 == "w" { 4 * DAY } else { 0 };
-        let offset = |time| Some(i64::from(zone.to_offset(instant(time)?).seconds()) * 1000);
-        let past = |time: i64, offset: i64| (time + offset - origin).rem_euclid(length);
-        let before = offset(time)?;
-        let end = time - past(time, before) + length;
-        let after = offset(end)?;
-        let moved = end + before - after;
-        let is_moved = past(end, after) != 0 && moved > time && offset(moved)? == after;
-        Some(if is_moved { moved } else { end })
     }
+
+    fn next_by_months(self, zone: &TimeZone, time: i64) -> Option<i64> {
+        let local = zone.to_datetime(Timestamp::from_millisecond(time).ok()?);
+        let months = self.milliseconds() / MONTH;
+        let current = i64::from(local.year() - 1970) * 12 + i64::from(local.month() - 1);
+        let next = (current.div_euclid(months) + 1) * months;
+        let year = next.div_euclid(12) + 1970;
+        let month = next.rem_euclid(12) + 1;
+        let date = Date::new(year.try_into().ok()?, month.try_into().ok()?, 1).ok()?;
+        Some(zone.to_timestamp(date.into()).ok()?.as_millisecond())
+    }
+
+    fn next_by_length(self, zone: &TimeZone, time: i64) -> Option<i64> {
+        let length = self.milliseconds();
+        // 1 January 1970 was a Thursday.
+        let origin = if self.unit == "w" { 4 * DAY } else { 0 };
+        let time_in_bucket = |time: i64, offset: i64| (time + offset - origin).rem_euclid(length);
+        let offset_before = offset_ms(zone, time)?;
+        let end = time - time_in_bucket(time, offset_before) + length;
+
+        // If the zone's offset changes during the bucket, its end moves with the local clock.
+        let offset_after = offset_ms(zone, end)?;
+        let moved_end = end + offset_before - offset_after;
+        let is_moved = time_in_bucket(end, offset_after) != 0
+            && moved_end > time
+            && offset_ms(zone, moved_end)? == offset_after;
+        Some(if is_moved { moved_end } else { end })
+    }
+}
+
+/// Returns how far a zone is ahead of UTC at a time.
+fn offset_ms(zone: &TimeZone, time: i64) -> Option<i64> {
+    let timestamp = Timestamp::from_millisecond(time).ok()?;
+    Some(i64::from(zone.to_offset(timestamp).seconds()) * 1000)
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.count, self.unit.0)
+        write!(f, "{}{}", self.count, self.unit)
     }
 }
 
@@ -187,8 +217,9 @@ mod tests {
             ),
         ] {
             let zone = time::zone(zone).unwrap();
-            let range = [from, to].map(|text| time::parse(text, &zone).unwrap());
-            let bounds = Step::parse("", step).unwrap().bounds(&zone, range.into());
+            let start = time::parse(from, &zone).unwrap();
+            let end = time::parse(to, &zone).unwrap();
+            let bounds = Step::parse("", step).unwrap().bounds(&zone, start, end);
             let text = |time| {
                 Timestamp::from_millisecond(time)
                     .unwrap()

@@ -1,4 +1,4 @@
-//! What a rollup keeps of the readings in its period.
+//! The resolutions of rollups, and the summary that a rollup keeps of its period's readings.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,8 @@ pub enum Resolution {
 }
 
 impl Resolution {
-    /// From the finest to the coarsest, which is the order of every array of three.
+    /// All resolutions from the finest to the coarsest. Arrays with a value for each resolution
+    /// have this order.
     pub const ALL: [Self; 3] = [Self::QuarterHour, Self::Hour, Self::Day];
 
     /// The start of the period that contains a time.
@@ -26,6 +27,7 @@ impl Resolution {
         self.select([900_000, 3_600_000, 86_400_000])
     }
 
+    /// Picks this resolution's value from an array in the order of [`Resolution::ALL`].
     pub(super) fn select<T>(self, [quarter_hour, hour, day]: [T; 3]) -> T {
         match self {
             Self::QuarterHour => quarter_hour,
@@ -36,23 +38,33 @@ impl Resolution {
 }
 
 /// A value, with its device time and the id of its document.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct Reading(pub(super) f64, pub(super) i64, pub(super) i64);
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Reading {
+    pub(super) value: f64,
+    pub(super) time: i64,
+    pub(super) id: i64,
+}
 
-/// How far after its arrival a reading can keep a series' latest value.
-const LEAD_MAX: i64 = 300_000;
+/// How long after its arrival a reading with a future time can remain a series' latest value.
+const LEAD_MS_MAX: i64 = 300_000;
 
 impl Reading {
-    /// Whether it replaces `other` as the latest value. One time from the future must not hide the
-    /// readings that follow. An id is the arrival time in microseconds.
+    /// Whether this reading replaces `other` as the latest value.
     pub(super) fn supersedes(self, other: Self) -> bool {
-        let key = |Self(_, time, id)| (time.min(id / 1000 + LEAD_MAX), time, id);
-        key(self) > key(other)
+        (self.capped_time(), self.time, self.id) > (other.capped_time(), other.time, other.id)
     }
 
-    /// Of two readings with the same time, the one that arrived later is the later one.
+    /// The device time, limited so that a time in the future does not hide the readings that
+    /// follow.
+    fn capped_time(self) -> i64 {
+        // An id is the arrival time in microseconds.
+        let arrival_ms = self.id / 1000;
+        self.time.min(arrival_ms + LEAD_MS_MAX)
+    }
+
+    /// Compares by device time, and then by arrival.
     fn is_later_than(self, other: Self) -> bool {
-        (self.1, self.2) > (other.1, other.2)
+        (self.time, self.id) > (other.time, other.id)
     }
 }
 
@@ -70,15 +82,24 @@ pub(super) struct Summary {
     pub(super) max_id: i64,
 }
 
-type Compact = (i64, f64, f64, f64, Reading, i64, i64);
+/// A [`Summary`] as it is serialized: an array of its fields, in their order.
+type Compact = (i64, f64, f64, f64, (f64, i64, i64), i64, i64);
 
 impl Summary {
-    pub(super) fn of(reading @ Reading(value, _, id): Reading) -> Self {
-        (1, value, value, value, reading, id, id).into()
+    pub(super) fn of(reading: Reading) -> Self {
+        Self {
+            count: 1,
+            min: reading.value,
+            max: reading.value,
+            sum: reading.value,
+            last: reading,
+            min_id: reading.id,
+            max_id: reading.id,
+        }
     }
 
     pub(super) fn time(&self) -> i64 {
-        self.last.1
+        self.last.time
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
@@ -95,13 +116,14 @@ impl Summary {
 }
 
 impl From<Compact> for Summary {
-    fn from((count, min, max, sum, last, min_id, max_id): Compact) -> Self {
+    fn from(compact: Compact) -> Self {
+        let (count, min, max, sum, (value, time, id), min_id, max_id) = compact;
         Self {
             count,
             min,
             max,
             sum,
-            last,
+            last: Reading { value, time, id },
             min_id,
             max_id,
         }
@@ -109,9 +131,16 @@ impl From<Compact> for Summary {
 }
 
 impl From<Summary> for Compact {
-    fn from(it: Summary) -> Self {
+    fn from(summary: Summary) -> Self {
+        let Reading { value, time, id } = summary.last;
         (
-            it.count, it.min, it.max, it.sum, it.last, it.min_id, it.max_id,
+            summary.count,
+            summary.min,
+            summary.max,
+            summary.sum,
+            (value, time, id),
+            summary.min_id,
+            summary.max_id,
         )
     }
 }

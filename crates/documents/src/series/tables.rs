@@ -17,14 +17,26 @@ use crate::sink::transaction::{Column, Record, Transaction};
 /// A page of documents ends with the one that reaches this size.
 pub(super) const PAGE_BYTES: usize = 2 << 20;
 
+/// The rollups that one statement inserts.
+const INSERT_ROWS_MAX: usize = 16_384;
+
 /// The columns that [`summary`] reads.
 pub(super) const SUMMARY: &str = "count, min, max, sum, last, last_time, last_id, min_id, max_id";
+pub(super) const SUMMARY_COLUMNS: usize = 9;
 
 /// The columns that [`reading`] reads.
 pub(super) const LATEST: &str = "latest_value, latest_time, latest_id";
+pub(super) const LATEST_COLUMNS: usize = 3;
 
-/// The start of a period, the number of a series, and its readings in that period.
-pub(super) type Rollup = (i64, i64, Summary);
+/// The readings of one series in one period.
+#[derive(Clone, Copy)]
+pub(super) struct Rollup {
+    /// The start of the period.
+    pub(super) time: i64,
+    /// The number of the series.
+    pub(super) series: i64,
+    summary: Summary,
+}
 
 pub(super) struct Tables<'a> {
     pub(super) db: &'a mut dyn Transaction,
@@ -38,6 +50,16 @@ pub(super) struct Entry<'a> {
     pub(super) topic: &'a str,
     pub(super) field: &'a str,
     pub(super) latest: Reading,
+}
+
+impl Rollup {
+    pub(super) fn new(resolution: Resolution, series: i64, summary: Summary) -> Self {
+        Self {
+            time: resolution.start(summary.time()),
+            series,
+            summary,
+        }
+    }
 }
 
 impl<'a> Tables<'a> {
@@ -83,7 +105,8 @@ impl<'a> Tables<'a> {
         self.state()?.ok_or_else(|| no_series(self.name))
     }
 
-    /// New series have a gap until they are configured or copied.
+    /// Reads the state, or creates the series. New series have a gap until they are configured or
+    /// copied.
     pub(super) fn state_or_create(&mut self) -> Result<State, Error> {
         if let Some(state) = self.state()? {
             return Ok(state);
@@ -97,14 +120,26 @@ impl<'a> Tables<'a> {
 
     /// Whether all tables exist. Someone may have dropped one in PostgreSQL.
     pub(super) fn are_present(&mut self) -> Result<bool, Error> {
-        let mut tables = names::series_tables(self.name).into_iter();
-        tables.try_fold(true, |all, table| Ok(all && self.db.has_table(&table)?))
+        for table in names::series_tables(self.name) {
+            if !self.db.has_table(&table)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Creates the missing tables. The documents are then counted from the start, and skipped
     /// where a remaining rollup has them.
     pub(super) fn create(&mut self, mut state: State) -> Result<State, Error> {
         let last_id = self.db.cursor(self.name)?.last_id;
+        self.create_tables()?;
+        self.include_remaining_rows(&mut state, last_id)?;
+        state.counted_id = 0;
+        self.save(&state)?;
+        Ok(state)
+    }
+
+    fn create_tables(&mut self) -> Result<(), Error> {
         let integer = "bigint NOT NULL";
         let float = "double precision NOT NULL";
         // The free space lets PostgreSQL update a row without changing its index.
@@ -143,10 +178,15 @@ impl<'a> Tables<'a> {
                 key(kind)
             ));
         }
-        statements
-            .iter()
-            .try_for_each(|sql| self.db.execute(sql).map(drop))?;
-        self.db.mark_series()?;
+        for statement in &statements {
+            self.db.execute(statement)?;
+        }
+        self.db.mark_series()
+    }
+
+    /// Updates the state with the series and rollups that the tables already have.
+    fn include_remaining_rows(&mut self, state: &mut State, last_id: u64) -> Result<(), Error> {
+        let series = &self.series;
         let select = format!("SELECT count(*), coalesce(max(series), 0) FROM {series}");
         self.db.select(&select, None, &mut |row| {
             state.details.series_count = row.integer(0)?.cast_unsigned();
@@ -165,8 +205,7 @@ impl<'a> Tables<'a> {
                 Ok(())
             })?;
         }
-        state.counted_id = 0;
-        self.save(&state).map(|()| state)
+        Ok(())
     }
 
     pub(super) fn save_change(&mut self, before: &State, state: State) -> Result<State, Error> {
@@ -185,7 +224,7 @@ impl<'a> Tables<'a> {
             Column::Integers(vec![state.has_gap.into()]),
             Column::Texts(vec![&details]),
         ];
-        let conflict = replacing("collection", "counted_id, replay_id, has_gap, details");
+        let conflict = replace_on_conflict("collection", "counted_id, replay_id, has_gap, details");
         self.db
             .insert(&self.db.table(SERIES_STATE), &columns, &conflict)
     }
@@ -202,10 +241,6 @@ impl<'a> Tables<'a> {
             return Ok(Vec::new());
         }
         let topics: BTreeSet<_> = entries.iter().map(|entry| entry.topic).collect();
-        let keys = entries
-            .iter()
-            .map(|entry| ((entry.topic, entry.field), None));
-        let mut stored: HashMap<_, Option<(i64, Reading)>> = keys.collect();
         let select = format!(
             "SELECT {LATEST}, series, topic, field FROM {} WHERE topic",
             self.series
@@ -217,11 +252,11 @@ impl<'a> Tables<'a> {
                 found.push((key, (row.integer(3)?, reading(row, 0)?)));
                 Ok(())
             })?;
-        stored.extend(
-            found
-                .iter()
-                .map(|((topic, field), one)| ((&**topic, &**field), Some(*one))),
-        );
+        let mut stored = HashMap::with_capacity(entries.len());
+        for ((topic, field), (number, latest)) in &found {
+            stored.insert((topic.as_str(), field.as_str()), Some((*number, *latest)));
+        }
+
         let mut numbers = Vec::new();
         let mut changed = HashMap::new();
         let details = &mut state.details;
@@ -242,19 +277,27 @@ impl<'a> Tables<'a> {
             }
             numbers.push(slot.map(|(number, _)| number));
         }
+        self.save_latest(changed)?;
+        Ok(numbers)
+    }
+
+    /// Stores the latest readings of some series, by their numbers.
+    fn save_latest(&mut self, changed: HashMap<i64, &Entry<'_>>) -> Result<(), Error> {
         let mut rows = Vec::from_iter(changed);
         rows.sort_unstable_by_key(|(number, _)| *number);
         let columns = [
             Column::Integers(rows.iter().map(|(number, _)| *number).collect()),
-            Column::Texts(rows.iter().map(|(_, it)| it.topic).collect()),
-            Column::Texts(rows.iter().map(|(_, it)| it.field).collect()),
-            Column::Floats(rows.iter().map(|(_, it)| it.latest.0).collect()),
-            Column::Integers(rows.iter().map(|(_, it)| it.latest.1).collect()),
-            Column::Integers(rows.iter().map(|(_, it)| it.latest.2).collect()),
+            Column::Texts(rows.iter().map(|(_, entry)| entry.topic).collect()),
+            Column::Texts(rows.iter().map(|(_, entry)| entry.field).collect()),
+            Column::Floats(rows.iter().map(|(_, entry)| entry.latest.value).collect()),
+            Column::Integers(rows.iter().map(|(_, entry)| entry.latest.time).collect()),
+            Column::Integers(rows.iter().map(|(_, entry)| entry.latest.id).collect()),
         ];
-        self.db
-            .insert(&self.series, &columns, &replacing("series", LATEST))?;
-        Ok(numbers)
+        self.db.insert(
+            &self.series,
+            &columns,
+            &replace_on_conflict("series", LATEST),
+        )
     }
 
     /// Adds readings to rollups that do not have them yet.
@@ -283,13 +326,14 @@ impl<'a> Tables<'a> {
         self.insert_rollups(resolution, rows, &conflict)
     }
 
-    /// Stores the rollups of another copy, unless these have later documents.
+    /// Stores the rollups of another copy, except where the stored rollup has later documents.
     pub(super) fn replace_rollups(
         &mut self,
         resolution: Resolution,
         rows: &[Rollup],
     ) -> Result<(), Error> {
-        let conflict = replacing("time, series", SUMMARY) + " WHERE excluded.max_id >= own.max_id";
+        let conflict =
+            replace_on_conflict("time, series", SUMMARY) + " WHERE excluded.max_id >= own.max_id";
         self.insert_rollups(resolution, rows, &conflict)
     }
 
@@ -299,21 +343,23 @@ impl<'a> Tables<'a> {
         rows: &[Rollup],
         conflict: &str,
     ) -> Result<(), Error> {
-        rows.chunks(16_384).try_for_each(|rows| {
-            let integers = |of: fn(&Rollup) -> i64| Column::Integers(rows.iter().map(of).collect());
-            let floats = |of: fn(&Rollup) -> f64| Column::Floats(rows.iter().map(of).collect());
+        rows.chunks(INSERT_ROWS_MAX).try_for_each(|rows| {
+            let integers =
+                |field: fn(&Rollup) -> i64| Column::Integers(rows.iter().map(field).collect());
+            let floats =
+                |field: fn(&Rollup) -> f64| Column::Floats(rows.iter().map(field).collect());
             let columns = [
-                integers(|(time, _, _)| *time),
-                integers(|(_, series, _)| *series),
-                integers(|(_, _, it)| it.count),
-                floats(|(_, _, it)| it.min),
-                floats(|(_, _, it)| it.max),
-                floats(|(_, _, it)| it.sum),
-                floats(|(_, _, it)| it.last.0),
-                integers(|(_, _, it)| it.last.1),
-                integers(|(_, _, it)| it.last.2),
-                integers(|(_, _, it)| it.min_id),
-                integers(|(_, _, it)| it.max_id),
+                integers(|row| row.time),
+                integers(|row| row.series),
+                integers(|row| row.summary.count),
+                floats(|row| row.summary.min),
+                floats(|row| row.summary.max),
+                floats(|row| row.summary.sum),
+                floats(|row| row.summary.last.value),
+                integers(|row| row.summary.last.time),
+                integers(|row| row.summary.last.id),
+                integers(|row| row.summary.min_id),
+                integers(|row| row.summary.max_id),
             ];
             self.db
                 .insert(&self.rollups(resolution), &columns, conflict)
@@ -328,12 +374,12 @@ impl<'a> Tables<'a> {
     ) -> Result<u64, Error> {
         let starts = state.details.starts;
         let mut deleted = 0;
-        let all = self
-            .rollups
-            .iter()
-            .zip(starts)
-            .zip(&mut state.details.deleted_before);
-        for ((table, start), deleted_before) in all.filter(|((_, start), _)| *start > 0) {
+        for resolution in Resolution::ALL {
+            let start = resolution.select(starts);
+            if start <= 0 {
+                continue;
+            }
+            let table = resolution.select(self.rollups.each_ref());
             let expired = format!("FROM {table} WHERE time < {start}");
             let count = self.db.execute(&format!(
                 "DELETE {expired} AND (time, series) IN \
@@ -341,10 +387,12 @@ impl<'a> Tables<'a> {
                 rows_max - deleted
             ))?;
             if count > 0 {
-                deleted = deleted + count;
+                deleted += count;
+                let deleted_before = resolution.select(state.details.deleted_before.each_mut());
                 *deleted_before = start.max(*deleted_before);
             }
         }
+
         let start = starts.into_iter().min().unwrap_or(0);
         if start > 0 && (1..rows_max).contains(&deleted) {
             let delete = format!("DELETE FROM {} WHERE latest_time < {start}", self.series);
@@ -354,8 +402,8 @@ impl<'a> Tables<'a> {
         Ok(deleted)
     }
 
-    /// A page of the documents whose ids are above `after` and at most `last`, and the id that it
-    /// reaches. `topics` leaves out others, but not necessarily all.
+    /// Reads a page of the documents whose ids are above `after` and at most `last`, and returns it
+    /// with the id that it reaches. With `topics`, documents of other topics may be left out.
     pub(super) fn documents(
         &mut self,
         after: u64,
@@ -382,18 +430,22 @@ impl<'a> Tables<'a> {
         });
         let range =
             |last| format!("FROM {table} WHERE id > {after} AND id <= {last} {wanted} ORDER BY id");
+
+        // The sizes are read first, to find the end of the page.
         let mut end = last;
         let mut count = 0;
         let mut bytes = 0;
         let sizes = format!("SELECT id, {size} {} LIMIT {rows_max}", range(last));
         self.db.select(&sizes, None, &mut |row| {
             let was_full = bytes >= PAGE_BYTES as u64;
-            (count, bytes) = (count + 1, bytes + row.integer(1)?.cast_unsigned());
+            count += 1;
+            bytes += row.integer(1)?.cast_unsigned();
             if !was_full && (count == rows_max || bytes >= PAGE_BYTES as u64) {
                 end = row.integer(0)?.cast_unsigned();
             }
             Ok(())
         })?;
+
         let mut rows = Vec::new();
         if count > 0 {
             let select = format!("SELECT id, topic, received_at, {text} {}", range(end));
@@ -417,7 +469,8 @@ pub(super) fn first_id(tables: &mut Tables<'_>) -> Result<i64, Error> {
     let mut first = i64::MAX;
     let select = format!("SELECT id FROM {table} ORDER BY id LIMIT 1");
     tables.db.select(&select, None, &mut |row| {
-        row.integer(0).map(|id| first = id)
+        first = row.integer(0)?;
+        Ok(())
     })?;
     Ok(first)
 }
@@ -436,11 +489,11 @@ pub(super) fn summary(row: &dyn Record) -> Result<Summary, Error> {
 }
 
 pub(super) fn reading(row: &dyn Record, first: usize) -> Result<Reading, Error> {
-    Ok(Reading(
-        row.float(first)?,
-        row.integer(first + 1)?,
-        row.integer(first + 2)?,
-    ))
+    Ok(Reading {
+        value: row.float(first)?,
+        time: row.integer(first + 1)?,
+        id: row.integer(first + 2)?,
+    })
 }
 
 pub(super) fn no_series(name: &CollectionName) -> Error {
@@ -449,12 +502,12 @@ pub(super) fn no_series(name: &CollectionName) -> Error {
     ))
 }
 
-fn replacing(key: &str, columns: &str) -> String {
-    let all = columns
+fn replace_on_conflict(key: &str, columns: &str) -> String {
+    let assignments = columns
         .split(", ")
-        .map(|it| format!("{it} = excluded.{it}"));
+        .map(|column| format!("{column} = excluded.{column}"));
     format!(
         "ON CONFLICT ({key}) DO UPDATE SET {}",
-        all.collect::<Vec<_>>().join(", ")
+        assignments.collect::<Vec<_>>().join(", ")
     )
 }

@@ -1,7 +1,8 @@
 //! Copies series to another node or to a backup, page by page while they change.
 //!
-//! The pages of one transfer have every document that the source had counted at its first page, and
-//! some rollups have later ones. The receiver counts those documents again, which skips them there.
+//! The pages of one transfer cover every document that the source had counted at its first page,
+//! and some rollups also cover later ones. The receiver counts the later documents again, and each
+//! rollup skips those that it already has.
 
 use std::time::Instant;
 
@@ -10,7 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::Series;
 use super::state::State;
 use super::summary::{Resolution, Summary};
-use super::tables::{self, Entry, LATEST, SUMMARY};
+use super::tables::{
+    self, Entry, LATEST, LATEST_COLUMNS, Rollup, SUMMARY, SUMMARY_COLUMNS, Tables,
+};
 use crate::Error;
 use crate::sink::pool::READ_TIMEOUT;
 
@@ -24,7 +27,7 @@ pub struct Position {
     since: u64,
     /// What the source had counted at the first page.
     counted_id: Option<u64>,
-    /// 0 for the latest values, and then the resolutions.
+    /// The table that is being read: 0 for the latest values, and 1 to 3 for the resolutions.
     table: usize,
     /// The time and series of the last row.
     after: Option<(i64, i64)>,
@@ -35,9 +38,10 @@ pub struct Position {
 pub struct Page {
     source: State,
     position: Position,
-    /// Each with its topic and field, because the copies number their series separately.
+    /// The topic, field and summary of each row. Names are sent because each copy numbers its
+    /// series separately.
     rows: Vec<(String, String, Summary)>,
-    /// `None` in the last page.
+    /// The position of the next page, or `None` in the last page.
     pub next: Option<Position>,
 }
 
@@ -53,7 +57,7 @@ pub struct Rewind {
 }
 
 impl Position {
-    /// The start, for a receiver in that state.
+    /// Returns the start of a transfer to a receiver in that state.
     pub fn start(receiver: Option<&State>) -> Self {
         let since = receiver.map_or(0, |state| state.counted_id);
         Self {
@@ -65,22 +69,53 @@ impl Position {
     fn resolution(self) -> Option<Resolution> {
         Resolution::ALL.get(self.table.checked_sub(1)?).copied()
     }
+
+    /// Returns the start of the next table, or `None` after the last.
+    fn next_table(self) -> Option<Self> {
+        if self.table >= Resolution::ALL.len() {
+            return None;
+        }
+        Some(Self {
+            table: self.table + 1,
+            after: None,
+            ..self
+        })
+    }
+
+    /// Returns the statement that reads the page. The columns of a summary or a reading are
+    /// followed by the time, the series, the topic and the field.
+    fn statement(self, tables: &Tables<'_>) -> String {
+        let series = &tables.series;
+        let (time, number) = self.after.unwrap_or((i64::MIN + 1, 0));
+        match self.resolution() {
+            Some(resolution) => format!(
+                "SELECT {SUMMARY}, time, series, topic, field FROM {} CROSS JOIN {series} USING (series) \
+                 WHERE (time, series) > ({time}, {number}) ORDER BY time, series LIMIT {PAGE_ROWS}",
+                tables.rollups(resolution)
+            ),
+            None => format!(
+                "SELECT {LATEST}, 0, series, topic, field FROM {series} WHERE series > {number} \
+                 ORDER BY series LIMIT {PAGE_ROWS}"
+            ),
+        }
+    }
 }
 
 impl Page {
-    /// Whether the receiver can do without it.
+    /// Whether the page need not be sent, because it is empty and not the last.
     pub fn is_redundant(&self) -> bool {
         self.rows.is_empty() && self.next.is_some()
     }
 
-    /// The highest id that it can have counted.
+    /// The highest id of a document that the page can cover.
     fn last_id(&self) -> u64 {
         self.source.counted_id.max(self.source.replay_id)
     }
 }
 
 impl Rewind {
-    /// For a collection whose restored documents have the ids from `first_id` to `last_id`.
+    /// Creates the rewind of a collection whose restored documents have the ids from `first_id` to
+    /// `last_id`.
     pub fn new(first_id: u64, last_id: u64) -> Self {
         Self {
             first_id: first_id.cast_signed(),
@@ -90,18 +125,23 @@ impl Rewind {
         }
     }
 
-    /// Call it with each page in order.
+    /// Removes the readings after the restore point from a page. Call it with each page in order.
     pub fn apply(&mut self, page: &mut Page) {
         page.rows.retain(|(_, _, summary)| {
-            if summary.max_id <= self.last_id || summary.min_id > self.last_id {
-                return summary.max_id <= self.last_id;
+            if summary.max_id <= self.last_id {
+                return true;
             }
-            let has_documents = summary.min_id >= self.first_id;
-            if has_documents {
+            if summary.min_id > self.last_id {
+                return false;
+            }
+            // The rollup spans the restore point. It is counted again if its documents remain.
+            if summary.min_id >= self.first_id {
                 self.counted_id = self.counted_id.min(summary.min_id - 1);
+                false
+            } else {
+                self.is_inexact = true;
+                true
             }
-            self.is_inexact |= !has_documents;
-            !has_documents
         });
         let counted_id = &mut page.position.counted_id;
         *counted_id = counted_id.map(|id| id.min(self.counted_id.cast_unsigned()));
@@ -120,42 +160,32 @@ impl Series<'_> {
                 counted_id,
                 ..position
             };
-            let series = &tables.series;
-let (time, number) = position.after.unwrap_or((i64::MIN + 1, 0));
-            let select = match position.resolution() {
-                Some(resolution) => format!(
-                    "SELECT {SUMMARY}, time, series, topic, field FROM {} CROSS JOIN {series} USING (series) \
-                     WHERE (time, series) > ({time}, {number}) ORDER BY time, series LIMIT {PAGE_ROWS}",
-                    tables.rollups(resolution)
-                ),
-                None => format!(
-                    "SELECT {LATEST}, 0, series, topic, field FROM {series} WHERE series > {number} \
-                     ORDER BY series LIMIT {PAGE_ROWS}"
-                ),
-            };
+            let select = position.statement(tables);
+
             let mut rows = Vec::new();
-let mut count = 0;
-let mut after = None;
+            let mut count = 0;
+            let mut after = None;
             tables.db.select(&select, None, &mut |row| {
-                let (summary, key) = match position.resolution() {
-                    Some(_) => (tables::summary(row)?, 9),
-                    None => (Summary::of(tables::reading(row, 0)?), 3),
+                let (summary, time_column) = match position.resolution() {
+                    Some(_) => (tables::summary(row)?, SUMMARY_COLUMNS),
+                    None => (Summary::of(tables::reading(row, 0)?), LATEST_COLUMNS),
                 };
-                (count, after) = (count + 1, Some((row.integer(key)?, row.integer(key + 1)?)));
+                count += 1;
+                after = Some((row.integer(time_column)?, row.integer(time_column + 1)?));
                 if summary.max_id.cast_unsigned() > position.since {
-                    let topic = row.text(key + 2)?;
-let field = row.text(key + 3)?;
+                    let topic = row.text(time_column + 2)?;
+                    let field = row.text(time_column + 3)?;
                     rows.push((topic.to_owned(), field.to_owned(), summary));
                 }
                 Ok(())
             })?;
-            let after = after.filter(|_| count == PAGE_ROWS);
-            let table = position.table + usize::from(after.is_none());
-            let next = (table <= Resolution::ALL.len()).then_some(Position {
-                table,
-                after,
-                ..position
-            });
+
+            let has_more_rows = count == PAGE_ROWS && position.table <= Resolution::ALL.len();
+            let next = if has_more_rows {
+                Some(Position { after, ..position })
+            } else {
+                position.next_table()
+            };
             Ok(Some(Page {
                 source,
                 position,
@@ -177,18 +207,18 @@ let field = row.text(key + 3)?;
             });
             let numbers = tables.register(&mut state, &entries.collect::<Vec<_>>(), u64::MAX)?;
             if let Some(resolution) = page.position.resolution() {
-                let rollups =
-                    page.rows
-                        .iter()
-                        .zip(numbers)
-                        .filter_map(|((_, _, summary), number)| {
-                            Some((resolution.start(summary.time()), number?, *summary))
-                        });
-                tables.replace_rollups(resolution, &rollups.collect::<Vec<_>>())?;
+                let mut rollups = Vec::new();
+                for ((_, _, summary), number) in page.rows.iter().zip(numbers) {
+                    if let Some(number) = number {
+                        rollups.push(Rollup::new(resolution, number, *summary));
+                    }
+                }
+                tables.replace_rollups(resolution, &rollups)?;
             }
-            page.rows
-                .iter()
-                .for_each(|(_, _, summary)| state.include_time(summary.time()));
+
+            for (_, _, summary) in &page.rows {
+                state.include_time(summary.time());
+            }
             if !page.rows.is_empty() {
                 state.replay_id = state.replay_id.max(page.last_id());
             }
@@ -198,11 +228,9 @@ let field = row.text(key + 3)?;
                 let counted_id = page.position.counted_id.unwrap_or(0);
                 state.counted_id = state.counted_id.max(counted_id);
                 state.has_gap = false;
-                page.source
-                    .details
-                    .times
-                    .iter()
-                    .for_each(|(first, _)| state.include_time(*first));
+                if let Some((first, _)) = page.source.details.times {
+                    state.include_time(first);
+                }
             }
             tables.save_change(&before, state)
         })
@@ -215,7 +243,9 @@ let field = row.text(key + 3)?;
             let before = tables.state_or_create()?;
             let mut state = before.clone();
             state.follow(source);
-            state.has_gap &= state.counted_id < source.counted_id;
+            if state.counted_id >= source.counted_id {
+                state.has_gap = false;
+            }
             let deleted = tables.delete_expired(&mut state, rows_max)?;
             Ok((tables.save_change(&before, state)?, deleted))
         })?;
@@ -223,7 +253,8 @@ let field = row.text(key + 3)?;
             return Ok((state, deleted > 0));
         }
         let (filled, _) = self.fill(source.counted_id)?;
-        let has_more = (state.counted_id + 1..source.counted_id).contains(&filled.counted_id);
+        let has_advanced = filled.counted_id > state.counted_id;
+        let has_more = has_advanced && filled.counted_id < source.counted_id;
         Ok((filled, has_more || deleted > 0))
     }
 }

@@ -5,6 +5,9 @@ use menzil_model::CollectionName;
 use super::SERIES_SCHEMA_VERSION;
 use crate::Error;
 
+const FOREIGN: &str = "belongs to another broker";
+const DAMAGE_PREFIX: &str = "the SQLite file ";
+
 pub(super) fn no_collection(name: &CollectionName) -> Error {
     Error::NotFound(format!("collection {name} does not exist"))
 }
@@ -37,8 +40,6 @@ pub fn is_foreign(error: &str) -> bool {
     error.contains(FOREIGN)
 }
 
-const FOREIGN: &str = "belongs to another broker";
-
 pub(super) fn locked() -> Error {
     Error::Unavailable(
         "another PostgreSQL session has locked the collection's table: find it in pg_locks, and \
@@ -54,21 +55,20 @@ pub(super) fn full() -> Error {
     )
 }
 
-/// Damage that was just found. `why` follows the file's name in a sentence.
-pub(super) fn damage(why: &str) -> Error {
-    Error::Unavailable(format!("{DAMAGE}{why}"))
+/// The error for damage that was just found. `reason` follows the file's name in a sentence.
+pub(super) fn damage(reason: &str) -> Error {
+    Error::Unavailable(format!("{DAMAGE_PREFIX}{reason}"))
 }
 
+/// Returns the reason of an error that [`damage`] made.
 pub(super) fn as_damage(error: &Error) -> Option<&str> {
     match error {
-        Error::Unavailable(text) => text.strip_prefix(DAMAGE),
+        Error::Unavailable(text) => text.strip_prefix(DAMAGE_PREFIX),
         Error::Invalid(_) | Error::NotFound(_) | Error::Denied(_) => None,
     }
 }
 
-const DAMAGE: &str = "the SQLite file ";
-
-/// Damage that has been recorded.
+/// The error for a file whose damage has been recorded.
 pub(super) fn damaged_file(description: &str) -> Error {
     Error::Unavailable(format!(
         "{description}; `menzil doctor` says how to recover"

@@ -7,15 +7,19 @@ use menzil_model::CollectionName;
 use sea_query::{Query, QueryBuilder, SimpleExpr};
 use sha2::{Digest, Sha256};
 
-/// What PostgreSQL's 63 bytes leave after `menzil_`.
+/// The longest virtual host name that is used unchanged: PostgreSQL's 63 bytes, less `menzil_`.
 const PLAIN_BYTES_MAX: usize = 56;
 
-/// What remains of those beside `__` and a hash.
+/// How much of any other name is kept before `__` and a hash of 32 digits.
 const PREFIX_BYTES_MAX: usize = PLAIN_BYTES_MAX - 2 - 32;
+
+/// In the names of series tables, a longer collection name is replaced by a prefix and a hash.
+const SERIES_NAME_BYTES_MAX: usize = 50;
+const SERIES_PREFIX_BYTES: usize = 18;
 
 /// The schema or file name of a virtual host. Only names with a hash contain `__`.
 pub(super) fn of_vhost(vhost: &str) -> String {
-    let is_plain = |one: char| matches!(one, 'a'..='z' | '0'..='9' | '_' | '-');
+    let is_plain = |character: char| matches!(character, 'a'..='z' | '0'..='9' | '_' | '-');
     if vhost == "/" {
         return "menzil".to_owned();
     }
@@ -26,8 +30,8 @@ pub(super) fn of_vhost(vhost: &str) -> String {
     let prefix: String = vhost
         .chars()
         .take(PREFIX_BYTES_MAX)
-        .map(|one| one.to_ascii_lowercase())
-        .map(|one| if is_plain(one) { one } else { '_' })
+        .map(|character| character.to_ascii_lowercase())
+        .map(|character| if is_plain(character) { character } else { '_' })
         .collect();
     format!("menzil_{prefix}__{:032x}", hash(vhost))
 }
@@ -42,8 +46,8 @@ pub(crate) const SERIES_STATE: &str = "_rollups";
 
 /// The tables of a collection's series, and of their rollups from the finest to the coarsest.
 pub(crate) fn series_tables(name: &CollectionName) -> [String; 4] {
-    let short = match name.as_str().split_at_checked(18) {
-        Some((start, _)) if name.as_str().len() > 50 => {
+    let short = match name.as_str().split_at_checked(SERIES_PREFIX_BYTES) {
+        Some((start, _)) if name.as_str().len() > SERIES_NAME_BYTES_MAX => {
             format!("{start}~{:032x}", hash(name.as_str()))
         }
         Some(_) | None => name.to_string(),

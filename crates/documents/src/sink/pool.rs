@@ -18,7 +18,7 @@ const READERS_OF_USER_MAX: usize = READERS_MAX - 1;
 /// The time limit of a read that has no deadline of its own.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// `None` is the broker itself.
+/// The user of a slot, or `None` for the broker itself.
 type User = Option<Arc<str>>;
 
 pub(super) struct Pool<T> {
@@ -29,9 +29,9 @@ pub(super) struct Pool<T> {
 struct Slots<T> {
     /// The slots that are not in use, each with its connection if it has one.
     free: Vec<Option<T>>,
-    /// The user of each other slot.
+    /// The user of each slot that is in use.
     holders: Vec<User>,
-    /// In the order of their tickets.
+    /// The waiting users, in the order of their tickets.
     waiting: Vec<(u64, User)>,
     last_ticket: u64,
 }
@@ -63,15 +63,21 @@ impl<T> Pool<T> {
         slots.last_ticket += 1;
         let ticket = slots.last_ticket;
         slots.waiting.push((ticket, user.clone()));
-        while slots.next() != Some(ticket) && !control.is_stopped() && Instant::now() < deadline {
+        while slots.next_ticket() != Some(ticket)
+            && !control.is_stopped()
+            && Instant::now() < deadline
+        {
             let until = deadline.min(Instant::now() + CHECK_INTERVAL);
             self.changed.wait_until(&mut slots, until);
         }
-        let is_next = slots.next() == Some(ticket);
+
+        let is_next = slots.next_ticket() == Some(ticket);
         slots.waiting.retain(|(other, _)| *other != ticket);
         self.changed.notify_all();
         control.check()?;
-        let connection = slots.free.pop_if(|_| is_next).ok_or_else(|| {
+
+        let slot = if is_next { slots.free.pop() } else { None };
+        let connection = slot.ok_or_else(|| {
             Error::Unavailable(format!(
                 "a virtual host runs {READERS_MAX} queries at once, and at most \
                  {READERS_OF_USER_MAX} of one user: try again later"
@@ -93,7 +99,7 @@ impl<T> Pool<T> {
 
 impl<T> Slots<T> {
     /// The ticket that may take a slot now.
-    fn next(&self) -> Option<u64> {
+    fn next_ticket(&self) -> Option<u64> {
         let (_, ticket) = self
             .waiting
             .iter()
@@ -108,11 +114,14 @@ impl<T> Slots<T> {
 
 impl<T> Drop for Lease<'_, T> {
     fn drop(&mut self) {
-        let connection = self.connection.take().filter(|_| !std::thread::panicking());
+        let mut connection = self.connection.take();
+        if std::thread::panicking() {
+            connection = None;
+        }
         let mut slots = self.pool.slots.lock();
         slots.free.push(connection);
-        if let Some(at) = slots.holders.iter().position(|user| *user == self.user) {
-            slots.holders.swap_remove(at);
+        if let Some(index) = slots.holders.iter().position(|user| *user == self.user) {
+            slots.holders.swap_remove(index);
         }
         self.pool.changed.notify_all();
     }

@@ -21,7 +21,7 @@ use sea_query::{SelectStatement, SimpleExpr};
 use tokio_postgres::error::SqlState;
 
 use self::connection::Connection;
-use self::owner::{Begun, Intent, Owner};
+use self::owner::{ClaimStatus, Intent, Owner};
 pub(super) use self::server::Server;
 use self::session::Session;
 use super::pool::{Pool, READ_TIMEOUT};
@@ -36,6 +36,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long after a query's deadline the broker waits for the server to cancel it.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a reader waits for the rest of an abandoned result before it closes the connection.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 
 pub(super) struct Postgres {
     server: Arc<Server>,
@@ -79,7 +82,7 @@ impl Postgres {
         })
     }
 
-    /// The same for work that makes several calls.
+    /// Runs one transaction of the writer, in which `work` can make several blocking calls.
     fn transaction<T>(
         &self,
         intent: Intent,
@@ -92,13 +95,13 @@ impl Postgres {
             slot,
             || self.connect(role),
             |connection| {
-                let begun =
+                let status =
                     connection.run(WRITE_TIMEOUT, async |db| owner.begin(db, intent).await)?;
-                if !matches!(begun, Begun::Claimed) {
+                if !matches!(status, ClaimStatus::Claimed) {
                     owner.check_leadership()?;
                 }
                 connection.run(WRITE_TIMEOUT, async |db| {
-                    owner.claim(db, begun, intent).await
+                    owner.claim(db, status, intent).await
                 })?;
                 let result = work(connection)?;
                 connection.run(WRITE_TIMEOUT, async |db| {
@@ -138,10 +141,10 @@ impl Postgres {
         connect: impl FnOnce() -> Result<Connection, Error>,
         work: impl FnOnce(&mut Connection) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let mut connection = slot
-            .take()
-            .filter(Connection::is_open)
-            .map_or_else(connect, Ok)?;
+        let mut connection = match slot.take().filter(Connection::is_open) {
+            Some(connection) => connection,
+            None => connect()?,
+        };
         let result = work(&mut connection);
         let is_usable = match &result {
             Ok(_) => true,
@@ -173,7 +176,8 @@ impl Postgres {
                 })?;
             }
         }
-        owner.check_leadership().map(|()| connection)
+        owner.check_leadership()?;
+        Ok(connection)
     }
 }
 
@@ -257,9 +261,11 @@ impl Sink for Postgres {
         )?;
         if flow.is_break() {
             // The server still sends the remaining rows. Only closing stops a long result.
-            lease
-                .connection
-                .take_if(|one| !one.becomes_idle(Duration::from_millis(50)));
+            if let Some(connection) = &lease.connection
+                && !connection.becomes_idle(DRAIN_TIMEOUT)
+            {
+                lease.connection = None;
+            }
         }
         Ok(())
     }
@@ -285,7 +291,7 @@ impl Sink for Postgres {
 }
 
 impl Removable for Postgres {
-    /// A schema of another broker has nothing to delete.
+    /// Deletes the schema step by step. A schema of another broker is left alone, without an error.
     fn remove(&self) -> Result<(), Error> {
         loop {
             match self.write(Intent::Use, WRITE_TIMEOUT, schema::remove_some) {

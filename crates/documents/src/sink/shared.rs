@@ -1,6 +1,8 @@
-//! What the nodes of a cluster need of a store, besides [`super::Copies`].
+//! The operations of a store that a cluster needs, besides [`super::Copies`]: fencing for
+//! PostgreSQL, and listing and deleting SQLite files.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
@@ -18,7 +20,8 @@ pub struct Fence {
 }
 
 impl Store {
-    /// Where the collections are, without credentials. All nodes of a cluster must have the same.
+    /// Describes where the collections are, without credentials. All nodes of a cluster must agree
+    /// on it.
     pub fn location(&self) -> String {
         match &self.database {
             Database::Sqlite(_) => "SQLite files".to_owned(),
@@ -56,13 +59,9 @@ impl Store {
         let Database::Sqlite(directory) = &self.database else {
             return Ok(Vec::new());
         };
-        let list = || -> io::Result<Vec<_>> {
-            let names = fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name()));
-            names.collect()
-        };
-        let names = match list() {
+        let mut names = match sqlite_file_names(directory) {
             Ok(names) => names,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
             Err(error) => {
                 let directory = directory.display();
                 return Err(Error::Unavailable(format!(
@@ -70,16 +69,12 @@ impl Store {
                 )));
             }
         };
-        let names = names.into_iter().filter_map(|name| name.into_string().ok());
-        let is_ours = |name: &String| name.starts_with("menzil") && name.ends_with(".sqlite");
-        let all: BTreeSet<_> = names
-            .filter(is_ours)
-            .chain(self.inventory.names())
-            .collect();
-        Ok(all.into_iter().collect())
+        names.extend(self.inventory.names());
+        Ok(names.into_iter().collect())
     }
 
-    /// Deletes one of [`Store::files`] if `is_unwanted`, which is asked while nothing can write to it.
+    /// Deletes one of [`Store::files`] if `is_unwanted` returns true. Nothing can write to the file
+    /// during that call.
     pub fn remove_file(&self, file: &str, is_unwanted: &dyn Fn() -> bool) -> Result<(), Error> {
         let Database::Sqlite(directory) = &self.database else {
             return Ok(());
@@ -87,17 +82,33 @@ impl Store {
         let mut sinks = self.sinks.lock();
         let found = sinks
             .iter()
-            .find(|(vhost, _)| Self::sqlite_file_name(vhost) == file);
-        if let Some((vhost, sink)) = found.map(|(vhost, sink)| (vhost.clone(), Arc::clone(sink))) {
-            if Arc::strong_count(&sink) > 2 {
-                // It waits for running queries, which must not delay other virtual hosts.
+            .find(|(vhost, _)| Self::sqlite_file_name(vhost) == file)
+            .map(|(vhost, sink)| (vhost.clone(), Arc::clone(sink)));
+        if let Some((vhost, sink)) = found {
+            // The map and this function each hold one reference.
+            let is_in_use = Arc::strong_count(&sink) > 2;
+            if is_in_use {
+                // The removal waits for running queries, which must not delay other virtual hosts.
                 drop(sinks);
                 return sink
                     .as_sqlite()
-                    .map_or(Ok(()), |one| one.remove_if(is_unwanted));
+                    .map_or(Ok(()), |sqlite| sqlite.remove_if(is_unwanted));
             }
             sinks.remove(&vhost);
         }
         sqlite::Sqlite::new(directory, file, &self.inventory).remove_if(is_unwanted)
     }
+}
+
+fn sqlite_file_names(directory: &Path) -> io::Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    for entry in fs::read_dir(directory)? {
+        if let Ok(name) = entry?.file_name().into_string()
+            && name.starts_with("menzil")
+            && name.ends_with(".sqlite")
+        {
+            names.insert(name);
+        }
+    }
+    Ok(names)
 }

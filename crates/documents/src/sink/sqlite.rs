@@ -36,6 +36,9 @@ use crate::Error;
 use crate::control::Control;
 use crate::document::Row;
 
+/// SQLite asks whether to interrupt a read after this many instructions.
+const INSTRUCTIONS_PER_CHECK: i32 = 1000;
+
 pub(super) struct Sqlite {
     path: PathBuf,
     /// The last part of `path`.
@@ -92,7 +95,7 @@ impl Sqlite {
         change()
     }
 
-    /// Whether there is a file. It fails if there should be one.
+    /// Whether the file exists. Fails if it is known to be damaged, or is listed but missing.
     fn exists(&self) -> Result<bool, Error> {
         let _writer = self.writer.lock();
         self.check_writable()?;
@@ -116,7 +119,8 @@ impl Sqlite {
                 .inventory
                 .update(&self.name, |entry| entry.commits = writer.commits)
             {
-                // The first entry needs space, which only a deletion can make.
+                // A file's first entry in the inventory needs space. On a full disk only a deletion
+                // can free it, so the write must not fail.
                 Err(error) if error == errors::full() => Ok(result),
                 listed => listed.map(|()| result),
             }
@@ -131,7 +135,8 @@ impl Sqlite {
             }
             writer => writer?,
         };
-        self.check_commits(writer.commits).map(|()| writer)
+        self.check_commits(writer.commits)?;
+        Ok(writer)
     }
 
     /// Runs one transaction on a collection that must exist.
@@ -146,7 +151,7 @@ impl Sqlite {
         self.write(change)
     }
 
-    /// Lends a reader. Returns `None` if there is no database yet.
+    /// Runs `read` on a connection from the pool. Returns `None` if there is no database yet.
     fn read<T>(
         &self,
         deadline: Instant,
@@ -162,8 +167,8 @@ impl Sqlite {
             return Ok(None);
         };
         let control = Control::current();
-        let interrupts = move || control.is_stopped() || Instant::now() >= deadline;
-        connection.progress_handler(1000, Some(interrupts))?;
+        let should_interrupt = move || control.is_stopped() || Instant::now() >= deadline;
+        connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(should_interrupt))?;
         self.noting_damage(|| read(connection)).map(Some)
     }
 }

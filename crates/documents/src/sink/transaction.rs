@@ -1,4 +1,5 @@
-//! Transactions in the SQL that both sinks understand, so that series are written once for both.
+//! A common interface to the transactions of both sinks, so that series need only one
+//! implementation.
 
 use std::time::Instant;
 
@@ -10,20 +11,21 @@ use crate::document::Row;
 
 /// Runs transactions.
 pub trait Database {
-    /// One that changes nothing.
+    /// Runs a transaction that changes nothing.
     fn reading(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error>;
 
-    /// One that stores documents or rollups.
+    /// Runs a transaction that stores documents or rollups.
     fn adding(&self, work: &mut Work<'_>) -> Result<(), Error>;
 
-    /// One that must also work on a full disk. It is repeated with fewer rows until it fits.
+    /// Runs a transaction that must also work on a full disk. It is repeated with fewer rows until
+    /// it fits.
     fn freeing(&self, work: &mut Freeing<'_>) -> Result<(), Error>;
 }
 
 /// The statements of a transaction.
 pub type Work<'a> = dyn FnMut(&mut dyn Transaction) -> Result<(), Error> + 'a;
 
-/// The same, with the number of rows that they may change.
+/// The statements of a transaction that are also given the number of rows that they may change.
 pub type Freeing<'a> = dyn FnMut(&mut dyn Transaction, u64) -> Result<(), Error> + 'a;
 
 /// Receives the rows of a statement.
@@ -43,7 +45,8 @@ pub trait Transaction {
     /// Runs one statement, and returns the number of rows that it changed.
     fn execute(&mut self, sql: &str) -> Result<u64, Error>;
 
-    /// Runs a query. With `keys`, it must end with a column, which is compared with each of them.
+    /// Runs a query. If `keys` is given, `sql` must end with `WHERE column`, and selects the rows
+    /// in which that column equals one of the keys.
     fn select(
         &mut self,
         sql: &str,
@@ -51,7 +54,8 @@ pub trait Transaction {
         each: &mut EachRecord<'_>,
     ) -> Result<(), Error>;
 
-    /// Inserts rows in order. `conflict` calls the table `own`.
+    /// Inserts rows in order. `conflict` is an optional `ON CONFLICT` clause, in which the table
+    /// has the alias `own`.
     fn insert(&mut self, table: &str, columns: &[Column<'_>], conflict: &str) -> Result<(), Error>;
 
     /// Raises the schema version, so that a release without series refuses the database.

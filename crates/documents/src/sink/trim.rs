@@ -14,15 +14,15 @@ pub(super) struct Trim {
     /// The documents to delete, and their size.
     pub(super) ids: Vec<i64>,
     pub(super) bytes: u64,
-    /// It is complete when it has both this many documents and this many bytes.
+    /// The selection is complete when it has both this many documents and this many bytes.
     documents_wanted: u64,
     bytes_wanted: u64,
-    /// Later documents stay, because the series do not have them yet.
+    /// The highest id to delete. The series have not counted later documents yet.
     id_max: i64,
 }
 
 impl Trim {
-    /// `None` if a collection in this state cannot exceed `retention`.
+    /// Starts a selection. Returns `None` if a collection in this state cannot exceed `retention`.
     pub(super) fn new(
         retention: Retention,
         state: &State,
@@ -33,14 +33,15 @@ impl Trim {
         let excess = |value: u64, max: Option<u64>| max.map_or(0, |max| value.saturating_sub(max));
         let mut documents_wanted = excess(count, retention.documents_max);
         let bytes_wanted = excess(bytes, retention.bytes_max);
+
         let average_bytes = bytes.checked_div(count)?.max(1);
         let batch = (BYTES_MAX / average_bytes).clamp(1, documents_max);
         let estimate = documents_wanted.max(bytes_wanted.div_ceil(average_bytes));
         let candidates = if estimate > 0 {
             format!("ORDER BY id LIMIT {}", estimate.min(batch))
         } else {
-            // Not in the order of `id`: after a clock error, a document from the future would
-            // keep all later ones.
+            // Only the age is left to check. The order is not that of `id`, because after a clock
+            // error a document from the future would keep all later ones.
             let min = i64::try_from(retention.received_at_min?).unwrap_or(i64::MAX);
             documents_wanted = batch;
             format!("WHERE received_at < {min} ORDER BY received_at LIMIT {batch}")

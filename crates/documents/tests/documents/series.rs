@@ -162,7 +162,7 @@ fn series_that_change_while_they_are_copied_count_each_reading_once() {
             let page = own.page(position).unwrap().unwrap();
             other.put(&page).unwrap();
             next = page.next;
-            pages = pages + 1;
+            pages += 1;
             append(300);
         }
         assert!(pages > 4, "a table has several pages");

@@ -9,7 +9,8 @@ use super::{CANCEL_TIMEOUT, Server};
 use crate::Error;
 use crate::control::{CHECK_INTERVAL, Control};
 
-/// Runs a statement of `client`. The error after a stop closes the connection.
+/// Runs a statement of `client`, and cancels it if the query is stopped. The resulting error makes
+/// the caller close the connection.
 pub(super) async fn unless_stopped<T>(
     server: &Server,
     client: &Client,

@@ -27,8 +27,11 @@ impl Connection {
                 "cannot connect to PostgreSQL at {address}: {reason}"
             ))
         };
-        let runtime = Builder::new_current_thread().enable_all().build();
-        let driver = Driver(Some(runtime.map_err(|error| failed(error.to_string()))?));
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|error| failed(error.to_string()))?;
+        let driver = Driver(Some(runtime));
         let client = driver
             .run(server.connect_timeout(), connect(server))
             .ok_or_else(|| failed(no_answer(server.connect_timeout())))?
@@ -70,7 +73,7 @@ impl Connection {
         matches!(answer, Some(Ok(())))
     }
 
-    /// Waits until the server has answered all earlier requests.
+    /// Waits until the server has answered all earlier requests. Returns whether it did so in time.
     pub(super) fn becomes_idle(&self, limit: Duration) -> bool {
         let answer = self.driver.run(limit, self.client.check_connection());
         matches!(answer, Some(Ok(())))
@@ -89,19 +92,21 @@ async fn connect(server: &Server) -> Result<Client, String> {
         Ok(client) => return Ok(client),
         Err(error) => error,
     };
-    let why = login_failure(&first);
-    let rejected = SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
-    let Some(fallback) = server
-        .fallback
-        .as_ref()
-        .filter(|_| first.code() == Some(&rejected))
-    else {
-        return Err(why);
+    let reason = login_failure(&first);
+    if first.code() != Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION) {
+        return Err(reason);
+    }
+    let Some(fallback) = &server.fallback else {
+        return Err(reason);
     };
-    let second = attempt(fallback).await;
-    second.map_err(|error| match login_failure(&error) {
-        second if second == why => second,
-        second => format!("{why}; then {second}"),
+
+    attempt(fallback).await.map_err(|error| {
+        let second_reason = login_failure(&error);
+        if second_reason == reason {
+            second_reason
+        } else {
+            format!("{reason}; then {second_reason}")
+        }
     })
 }
 
@@ -114,7 +119,7 @@ fn login_failure(error: &tokio_postgres::Error) -> String {
 }
 
 impl Driver {
-    /// Returns `None` if the time is up.
+    /// Blocks until `work` completes. Returns `None` if the time is up first.
     fn run<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         self.0
             .as_ref()?
@@ -123,7 +128,8 @@ impl Driver {
 }
 
 impl Drop for Driver {
-    /// A plain drop waits for a name lookup that timed out, and panics inside an async task.
+    /// Shuts the runtime down in the background. A plain drop would wait for a name lookup that
+    /// timed out, and would panic inside an async task.
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();

@@ -20,7 +20,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_hours(1);
 /// The fields that repeat the column `topic`. While one has an index, the column has one too.
 const TOPIC_PATHS: [&str; 2] = ["_topic", "_routing_key"];
 
-/// Lifts the server's time limits. Behind a pooler, that would affect its other clients.
+/// Lifts the server's time limits, except behind a pooler, where that would affect other clients.
 pub(super) async fn prepare(client: &Session) -> Result<(), Error> {
     if client.is_direct {
         let settings = format!(
@@ -34,12 +34,14 @@ pub(super) async fn prepare(client: &Session) -> Result<(), Error> {
     Ok(())
 }
 
+/// Creates the index of a path. Returns false if it exists.
 pub(super) async fn create(
     client: &Session,
     name: &CollectionName,
     path: &str,
     key: &SimpleExpr,
 ) -> Result<bool, Error> {
+    // This fails if the collection does not exist.
     read::state(client, name).await?;
     let schema = &client.schema;
     if TOPIC_PATHS.contains(&path) {
@@ -48,6 +50,7 @@ pub(super) async fn create(
     if is_listed(client, name, path).await? {
         return Ok(false);
     }
+
     let table = client.table(name);
     let index = names::path_index(name, path);
     let key = names::key(key, PostgresQueryBuilder);
@@ -55,7 +58,7 @@ pub(super) async fn create(
     build(client, &index, &format!("{table} (({key}), id)")).await?;
     let insert = format!("INSERT INTO {schema}._indexes VALUES ($1, $2)");
     touches_row(client, &insert, name, path).await?;
-    // The planner has no statistics of the key until then.
+    // Give the planner statistics of the new key.
     client.batch_execute(&format!("ANALYZE {table}")).await?;
     Ok(true)
 }
@@ -70,6 +73,7 @@ pub(super) async fn remove(
     let delete = format!("DELETE FROM {schema}._indexes WHERE collection = $1 AND path = $2");
     let was_listed = !path.contains('\0') && touches_row(client, &delete, name, path).await?;
     drop_index(client, &names::path_index(name, path)).await?;
+
     let [topic, routing_key] = TOPIC_PATHS;
     if TOPIC_PATHS.contains(&path)
         && !is_listed(client, name, topic).await?
@@ -77,22 +81,22 @@ pub(super) async fn remove(
     {
         drop_index(client, &names::column_index(name, "topic")).await?;
     }
-    was_listed
-        .then_some(())
-        .ok_or_else(|| errors::no_index(name, path))
+    if !was_listed {
+        return Err(errors::no_index(name, path));
+    }
+    Ok(())
 }
 
-/// The index for users' SQL. The broker's queries do not need it, and release 0.2.0 did not create
-/// it.
+/// Creates the index of the column `topic` for users' SQL. The broker's queries do not need it, and
+/// release 0.2.0 did not create it.
 async fn create_topic_index(client: &Session, name: &CollectionName) -> Result<(), Error> {
     let index = names::column_index(name, "topic");
     let select = "SELECT FROM pg_index WHERE indexrelid = to_regclass($1) AND indisvalid";
     let qualified = format!("{}.{index}", client.schema);
-    if client
+    let valid_indexes = client
         .execute_typed(select, &[(&qualified, Type::TEXT)])
-        .await?
-        > 0
-    {
+        .await?;
+    if valid_indexes > 0 {
         return Ok(());
     }
     // A B-tree would refuse a document whose topic has more than about 2,700 bytes.
@@ -135,6 +139,6 @@ async fn touches_row(
 ) -> Result<bool, Error> {
     let rows = client
         .execute_typed(sql, &[(&name.as_str(), Type::TEXT), (&path, Type::TEXT)])
-        .await;
-    Ok(rows? > 0)
+        .await?;
+    Ok(rows > 0)
 }

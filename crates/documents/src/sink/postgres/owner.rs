@@ -20,7 +20,7 @@ pub(super) struct Owner {
     identity: Option<Identity>,
     /// `None` on a single node.
     fence: Option<Fence>,
-    /// 0 before the first write.
+    /// The epoch that this writer has recorded in the schema, or 0 before its first write.
     epoch: AtomicI64,
 }
 
@@ -34,11 +34,10 @@ pub(super) enum Intent {
 
 impl Owner {
     pub(super) fn new(identity: Option<Identity>, fence: Option<Fence>) -> Self {
-        let epoch = AtomicI64::new(0);
         Self {
             identity,
             fence,
-            epoch,
+            epoch: AtomicI64::new(0),
         }
     }
 
@@ -83,7 +82,7 @@ impl Owner {
         if !db.is_direct {
             return Ok(());
         }
-        // It waits, because this broker's previous session may still be ending.
+        // Wait for the lock, because this broker's previous session may still be ending.
         let lock = format!(
             "SET LOCAL lock_timeout = '3s'; SELECT pg_advisory_lock({})",
             db.lock_key()
@@ -94,12 +93,12 @@ impl Owner {
     }
 
     /// Begins a transaction that may write once [`Owner::claim`] has succeeded.
-    pub(super) async fn begin(&self, db: &Session, intent: Intent) -> Result<Begun, Error> {
+    pub(super) async fn begin(&self, db: &Session, intent: Intent) -> Result<ClaimStatus, Error> {
         db.begin_write()
             .await
             .map_err(|error| lock_error(db, error))?;
         let Some(found) = schema::claim(db).await? else {
-            return Ok(Begun::Absent);
+            return Ok(ClaimStatus::Absent);
         };
         let epoch = self.epoch.load(Ordering::Relaxed);
         if intent != Intent::TakeOver {
@@ -107,38 +106,41 @@ impl Owner {
                 return Err(errors::foreign_schema(&db.schema));
             }
             if found.epoch == Some(epoch) {
-                return Ok(Begun::Claimed);
+                return Ok(ClaimStatus::Claimed);
             }
             // A clone of this node's disk has the same identity.
             if self.fence.is_none() && epoch > 0 && found.epoch > Some(epoch) {
                 return Err(errors::foreign_schema(&db.schema));
             }
         }
-        Ok(Begun::Unclaimed(found))
+        Ok(ClaimStatus::Unclaimed(found))
     }
 
     /// Records this writer in the transaction. Call [`Owner::check_leadership`] first.
     pub(super) async fn claim(
         &self,
         db: &Session,
-        begun: Begun,
+        status: ClaimStatus,
         intent: Intent,
     ) -> Result<(), Error> {
-        let before = match begun {
-            Begun::Unclaimed(found) => found,
-            Begun::Absent if intent == Intent::Create => {
+        let before = match status {
+            ClaimStatus::Unclaimed(found) => found,
+            ClaimStatus::Absent if intent == Intent::Create => {
                 schema::create(db).await?;
                 Claim {
                     owner: None,
                     epoch: Some(0),
                 }
             }
-            Begun::Absent | Begun::Claimed => return Ok(()),
+            ClaimStatus::Absent | ClaimStatus::Claimed => return Ok(()),
         };
-        // With the time, an epoch that was rolled back is not given to another writer.
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let now = i64::try_from(now.unwrap_or_default().as_micros()).unwrap_or(0);
-        let epoch = now.max(before.epoch.unwrap_or(0).saturating_add(1));
+        // The epoch is at least the current time, so that one that was rolled back is not given to
+        // another writer.
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
+        let now_micros = i64::try_from(now.as_micros()).unwrap_or(0);
+        let epoch = now_micros.max(before.epoch.unwrap_or(0).saturating_add(1));
         let claim = Claim {
             owner: self.ids().next().cloned(),
             epoch: Some(epoch),
@@ -148,7 +150,8 @@ impl Owner {
         Ok(())
     }
 
-    /// The ID to record, and then that which a cluster's first node had before it was converted.
+    /// Returns the IDs under which this broker can own a schema. The first is the one to record. In
+    /// a cluster the node's own ID follows, because the first node used it before it was converted.
     fn ids(&self) -> impl Iterator<Item = &String> {
         let cluster = self.fence.iter().map(|fence| &fence.cluster);
         cluster.chain(self.identity.iter().map(|identity| &identity.id))
@@ -157,17 +160,21 @@ impl Owner {
     fn owns(&self, claim: &Claim) -> bool {
         match &claim.owner {
             Some(owner) => self.ids().any(|id| id == owner),
-            None => !self.identity.as_ref().is_some_and(|own| own.is_restored),
+            None => !self
+                .identity
+                .as_ref()
+                .is_some_and(|identity| identity.is_restored),
         }
     }
 }
 
 /// What a new transaction has found in the schema.
-pub(super) enum Begun {
+pub(super) enum ClaimStatus {
     /// The broker's tables do not exist.
     Absent,
-    /// The claim of an earlier writer.
+    /// The schema has the claim of an earlier writer.
     Unclaimed(Claim),
+    /// The schema already has this writer's claim.
     Claimed,
 }
 

@@ -43,7 +43,7 @@ pub(super) async fn collections(client: &Session) -> Result<Vec<CollectionInfo>,
     Ok(collections)
 }
 
-/// The same inside a transaction.
+/// Lists the collections inside an open transaction.
 pub(super) async fn list(client: &Session) -> Result<Vec<CollectionInfo>, Error> {
     let select = format!(
         r#"SELECT name, count, bytes, ARRAY(SELECT path FROM {schema}._indexes
@@ -69,7 +69,8 @@ pub(super) async fn list(client: &Session) -> Result<Vec<CollectionInfo>, Error>
     rows.iter().map(info).collect()
 }
 
-/// Breaks if `each` did. The socket is read only as fast as `each` takes the rows.
+/// Streams the rows of a query to `each`, and returns `Break` if `each` did. The socket is read
+/// only as fast as `each` takes the rows.
 pub(super) async fn select(
     client: &Session,
     query: &SelectStatement,
@@ -82,19 +83,23 @@ pub(super) async fn select(
         .map(parameter)
         .collect::<Result<Vec<_>, _>>()?;
     client.begin_read(deadline).await.map_err(query_error)?;
-    let rows = client.query_typed_raw(&sql, parameters).await;
-    let mut rows = pin!(rows.map_err(query_error)?);
-    // It is sent now, so that the transaction does not wait for `each`.
-    let mut end = pin!(client.batch_execute("ROLLBACK"));
-    let ended = (&mut end).now_or_never();
+    let stream = client
+        .query_typed_raw(&sql, parameters)
+        .await
+        .map_err(query_error)?;
+    let mut rows = pin!(stream);
+
+    // Polling the rollback once sends it now, so that the transaction does not wait for `each`.
+    let mut rollback = pin!(client.batch_execute("ROLLBACK"));
+    let early_result = (&mut rollback).now_or_never();
     while let Some(row) = rows.try_next().await.map_err(query_error)? {
         if each(unsigned(&row, 0)?, row.try_get(1)?).is_break() {
             return Ok(ControlFlow::Break(()));
         }
     }
-    match ended {
-        Some(ended) => ended?,
-        None => end.await?,
+    match early_result {
+        Some(result) => result?,
+        None => rollback.await?,
     }
     Ok(ControlFlow::Continue(()))
 }

@@ -9,7 +9,7 @@ use crate::Error;
 use crate::sink::names::SERIES_STATE;
 use crate::sink::{SCHEMA_VERSION, errors};
 
-/// Who writes to a schema. Release 0.2.0 did not record it.
+/// The record of who writes to a schema. Release 0.2.0 did not store it.
 pub(super) struct Claim {
     /// The ID of a single node or of a cluster.
     pub(super) owner: Option<String>,
@@ -17,12 +17,12 @@ pub(super) struct Claim {
     pub(super) epoch: Option<i64>,
 }
 
-/// `None` if the broker's tables do not exist.
+/// Reads the schema's claim. Returns `None` if the broker's tables do not exist.
 pub(super) async fn claim(db: &Session) -> Result<Option<Claim>, Error> {
     if !has_table(db, "_schema").await? {
         return Ok(None);
     }
-    // As JSON, the columns need not exist.
+    // The row is read as JSON, because a schema of release 0.2.0 lacks these columns.
     let select = format!(
         "SELECT version, to_jsonb(s) ->> 'owner', (to_jsonb(s) ->> 'epoch')::bigint \
          FROM {}._schema s",
@@ -59,7 +59,8 @@ pub(super) async fn record(db: &Session, before: &Claim, claim: &Claim) -> Resul
     Ok(())
 }
 
-/// Unlike `to_regclass`, it sees what was committed while the transaction waited for its lock.
+/// Whether a table exists. Unlike `to_regclass`, this query sees what was committed while the
+/// transaction waited for its lock.
 pub(super) async fn has_table(db: &Session, table: &str) -> Result<bool, Error> {
     let select = "SELECT FROM pg_tables WHERE schemaname = $1::name AND tablename = $2::name";
     let found = db
@@ -101,8 +102,10 @@ pub(super) async fn create(db: &Session) -> Result<(), Error> {
     Ok(db.batch_execute(&create).await?)
 }
 
-/// Deletes one collection and returns false. If there is none, it deletes the broker's tables, and
-/// the schema unless it contains something else. One transaction could not lock many tables.
+/// Takes one step in deleting the schema, and returns whether it was the last.
+///
+/// Each step deletes one collection, because one transaction could not lock many tables. The last
+/// step deletes the broker's tables, and the schema unless it contains something else.
 pub(super) async fn remove_some(db: &Session) -> Result<bool, Error> {
     let schema = &db.schema;
     if !has_table(db, "_schema").await? {
@@ -118,12 +121,16 @@ pub(super) async fn remove_some(db: &Session) -> Result<bool, Error> {
          SAVEPOINT emptied"
     ))
     .await?;
-    let kept = [
+    let reasons_to_keep = [
         SqlState::DEPENDENT_OBJECTS_STILL_EXIST,
         SqlState::INSUFFICIENT_PRIVILEGE,
     ];
     match db.batch_execute(&format!("DROP SCHEMA {schema}")).await {
-        Err(error) if error.code().is_some_and(|code| kept.contains(code)) => {
+        Err(error)
+            if error
+                .code()
+                .is_some_and(|code| reasons_to_keep.contains(code)) =>
+        {
             db.batch_execute("ROLLBACK TO emptied").await?;
         }
         dropped => dropped?,

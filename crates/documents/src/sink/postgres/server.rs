@@ -38,6 +38,7 @@ impl Server {
                 "in a name or password, write @ as %40 and ? as %3F",
             ));
         }
+
         // tokio-postgres knows neither `sslrootcert` nor the modes that verify.
         let mut mode = None;
         let mut roots = None;
@@ -51,20 +52,31 @@ impl Server {
                 _ => others.push(parameter),
             }
         }
-        let (first, verification) = tls_mode(mode, roots.as_deref())?;
+
+        let (first_mode, verification) = tls_mode(mode, roots.as_deref())?;
         let mut config = parse(&format!("{base}?{}", others.join("&")))?;
         // As in libpq, a Unix socket is never encrypted.
         let is_unix = |host: &Host| matches!(host, Host::Unix(_));
         let is_local = config.get_hosts().iter().all(is_unix) && config.get_hostaddrs().is_empty();
-        config.ssl_mode(if is_local { SslMode::Disable } else { first });
+        config.ssl_mode(if is_local {
+            SslMode::Disable
+        } else {
+            first_mode
+        });
         check_usable(&config)?;
-        let second = match mode {
-            Some("allow") => Some(SslMode::Require),
-            _ => (first == SslMode::Prefer).then_some(SslMode::Disable),
+
+        let fallback_mode = if is_local {
+            None
+        } else if mode == Some("allow") {
+            Some(SslMode::Require)
+        } else if first_mode == SslMode::Prefer {
+            Some(SslMode::Disable)
+        } else {
+            None
         };
-        let fallback = second.filter(|_| !is_local).map(|second| {
+        let fallback = fallback_mode.map(|fallback_mode| {
             let mut config = config.clone();
-            config.ssl_mode(second);
+            config.ssl_mode(fallback_mode);
             config
         });
         let tls = Tls::new(verification, roots.as_deref())?;
@@ -79,11 +91,11 @@ impl Server {
     /// The time for a login, in which every host can be tried.
     pub(super) fn connect_timeout(&self) -> Duration {
         let hosts = u32::try_from(self.config.get_hosts().len()).unwrap_or(1);
-        let each = self
+        let per_host = self
             .config
             .get_connect_timeout()
             .unwrap_or(&CONNECT_TIMEOUT);
-        each.saturating_mul(hosts.max(1))
+        per_host.saturating_mul(hosts.max(1))
     }
 
     /// The database and its first host.
@@ -151,7 +163,7 @@ fn check_usable(config: &Config) -> Result<(), Error> {
         && config.get_ssl_mode() == SslMode::Prefer
     {
         Err(invalid("sslnegotiation=direct needs sslmode=require"))
-    } else if ports > 1 && ports != hosts || addresses > 0 && addresses != hosts {
+    } else if (ports > 1 && ports != hosts) || (addresses > 0 && addresses != hosts) {
         Err(invalid("port and hostaddr need one value for each host"))
     } else {
         Ok(())
@@ -160,7 +172,11 @@ fn check_usable(config: &Config) -> Result<(), Error> {
 
 /// libpq's meaning of `sslmode` and `sslrootcert`.
 fn tls_mode(mode: Option<&str>, roots: Option<&str>) -> Result<(SslMode, Verification), Error> {
-    let if_given = roots.map_or(Verification::None, |_| Verification::Issuer);
+    let verification = if roots.is_some() {
+        Verification::Issuer
+    } else {
+        Verification::None
+    };
     match (mode, roots) {
         (Some("disable"), _) => Ok((SslMode::Disable, Verification::None)),
         (Some("verify-full"), _) | (None, Some("system")) => {
@@ -169,9 +185,9 @@ fn tls_mode(mode: Option<&str>, roots: Option<&str>) -> Result<(SslMode, Verific
         // Anybody can get a certificate from one of the system's authorities.
         (Some(_), Some("system")) => Err(invalid("sslrootcert=system needs sslmode=verify-full")),
         (Some("verify-ca"), None) => Err(invalid("sslmode=verify-ca needs sslrootcert=FILE")),
-        (Some("require" | "verify-ca"), _) => Ok((SslMode::Require, if_given)),
-        (Some("allow"), _) => Ok((SslMode::Disable, if_given)),
-        (Some("prefer") | None, _) => Ok((SslMode::Prefer, if_given)),
+        (Some("require" | "verify-ca"), _) => Ok((SslMode::Require, verification)),
+        (Some("allow"), _) => Ok((SslMode::Disable, verification)),
+        (Some("prefer") | None, _) => Ok((SslMode::Prefer, verification)),
         (Some(_), _) => Err(invalid(
             "sslmode must be disable, allow, prefer, require, verify-ca or verify-full",
         )),

@@ -38,7 +38,7 @@ const KEEPALIVES: &str = "
 pub(super) struct Session {
     client: Client,
     pub(super) schema_name: String,
-    /// The name in quotes.
+    /// The schema's name in quotes, for use in SQL.
     pub(super) schema: String,
     /// Whether no pooler is between the client and the server.
     pub(super) is_direct: bool,
@@ -82,11 +82,11 @@ impl Session {
     pub(super) async fn begin_read(&self, deadline: Instant) -> Result<(), tokio_postgres::Error> {
         let left = deadline.saturating_duration_since(Instant::now());
         // 0 would mean no limit.
-        let left = i32::try_from(left.as_millis()).unwrap_or(i32::MAX).max(1);
+        let left_ms = i32::try_from(left.as_millis()).unwrap_or(i32::MAX).max(1);
         // Under a small `LIMIT`, a wrong estimate would make a lookup read the whole table.
         let settings = format!(
             "SET LOCAL enable_seqscan = off; SET LOCAL lock_timeout = {};
-             SET LOCAL statement_timeout = {left}",
+             SET LOCAL statement_timeout = {left_ms}",
             LOCK_TIMEOUT.as_millis()
         );
         self.begin("READ ONLY", &settings).await
@@ -103,7 +103,7 @@ impl Session {
         self.begin("READ WRITE", &settings).await
     }
 
-    /// The key of the schema's advisory lock.
+    /// The key of the schema's advisory lock: 63 bits of a hash, which fit in a `bigint`.
     pub(super) fn lock_key(&self) -> u128 {
         names::hash(&self.schema_name) >> 65
     }
@@ -117,7 +117,8 @@ impl Session {
         self.batch_execute(&begin).await
     }
 
-    /// tokio-postgres reveals the ID only in a cancel request, so this writes one to memory.
+    /// Returns the process ID that the server announced at login. tokio-postgres reveals it only in
+    /// a cancel request, so this writes one to memory.
     async fn announced_process_id(&self) -> Option<i32> {
         let (stream, mut peer) = tokio::io::duplex(1024);
         // The answer to a request for TLS.
@@ -126,7 +127,7 @@ impl Session {
         token.cancel_query_raw(stream, Unencrypted).await.ok()?;
         let mut request = Vec::new();
         peer.read_to_end(&mut request).await.ok()?;
-        // It ends with the process ID and the secret key.
+        // The request ends with the process ID and the secret key, of 4 bytes each.
         let id = request.last_chunk::<8>()?.first_chunk()?;
         Some(i32::from_be_bytes(*id))
     }

@@ -37,7 +37,8 @@ pub(super) struct Stream<S = tokio_rustls::client::TlsStream<Socket>>(S);
 pub(super) struct Unencrypted;
 
 impl Tls {
-    /// `roots` is `sslrootcert`: a PEM file, or `system`, which is the default.
+    /// Creates a connector. `roots` is the value of `sslrootcert`: a PEM file, or `system`, which
+    /// is the default.
     pub(super) fn new(verification: Verification, roots: Option<&str>) -> Result<Self, Error> {
         let file = roots.unwrap_or("system");
         let trust = if verification == Verification::None {

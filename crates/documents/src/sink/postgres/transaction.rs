@@ -16,9 +16,9 @@ use crate::sink::transaction::{Column, Database, EachRecord, Freeing, Record, Tr
 use crate::sink::trim::DOCUMENTS_MAX;
 use crate::sink::{Cursor, Dialect, Retention, SERIES_SCHEMA_VERSION};
 
-struct Open<'a> {
+struct OpenTransaction<'a> {
     connection: &'a mut Connection,
-    /// For each statement.
+    /// The time limit of each statement.
     timeout: Duration,
 }
 
@@ -29,7 +29,7 @@ impl Database for Postgres {
         let connect = || self.connect(Role::Reader);
         Self::with_connection(&mut lease.connection, connect, |connection| {
             connection.run(timeout, async |db| Ok(db.begin_read(deadline).await?))?;
-            work(&mut Open {
+            work(&mut OpenTransaction {
                 connection,
                 timeout,
             })?;
@@ -39,7 +39,7 @@ impl Database for Postgres {
 
     fn adding(&self, work: &mut Work<'_>) -> Result<(), Error> {
         self.transaction(Intent::Use, |connection| {
-            work(&mut Open {
+            work(&mut OpenTransaction {
                 connection,
                 timeout: 2 * WRITE_TIMEOUT,
             })
@@ -51,7 +51,7 @@ impl Database for Postgres {
     }
 }
 
-impl Transaction for Open<'_> {
+impl Transaction for OpenTransaction<'_> {
     fn dialect(&self) -> Dialect {
         Dialect::Postgres
     }
@@ -81,8 +81,11 @@ impl Transaction for Open<'_> {
         let sql = format!("{sql}{comparison}");
         let parameters = keys.map(|keys| (keys, Type::TEXT_ARRAY));
         self.connection.run(self.timeout, async |db| {
-            let rows = db.query_typed_raw(&sql, parameters).await;
-            let mut rows = pin!(rows.map_err(read::query_error)?);
+            let stream = db
+                .query_typed_raw(&sql, parameters)
+                .await
+                .map_err(read::query_error)?;
+            let mut rows = pin!(stream);
             while let Some(row) = rows.try_next().await.map_err(read::query_error)? {
                 each(&row)?;
             }
@@ -99,9 +102,9 @@ impl Transaction for Open<'_> {
         let parameters: Vec<_> = columns
             .iter()
             .map(|column| match column {
-                Column::Integers(all) => (all as &(dyn ToSql + Sync), Type::INT8_ARRAY),
-                Column::Floats(all) => (all as _, Type::FLOAT8_ARRAY),
-                Column::Texts(all) => (all as _, Type::TEXT_ARRAY),
+                Column::Integers(values) => (values as &(dyn ToSql + Sync), Type::INT8_ARRAY),
+                Column::Floats(values) => (values as _, Type::FLOAT8_ARRAY),
+                Column::Texts(values) => (values as _, Type::TEXT_ARRAY),
             })
             .collect();
         self.connection.run(self.timeout, async |db| {

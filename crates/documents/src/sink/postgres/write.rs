@@ -18,6 +18,8 @@ use crate::sink::{Cursor, Retention, errors, names};
 
 /// The signature, flags and extension length of binary `COPY`.
 const COPY_HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
+const COPY_FIELDS_PER_ROW: i16 = 4;
+const COPY_TRAILER: i16 = -1;
 
 /// Rows are sent in messages of about this size, so that the server parses while the rest is sent.
 const COPY_MESSAGE_BYTES: usize = 64 << 10;
@@ -34,6 +36,7 @@ pub(super) async fn open_collection(
         Ok(state) if !schema::has_table(client, name.as_str()).await? => state.cursor.last_id,
         state => return Ok(state?.cursor),
     };
+
     let key = names::column_index(name, "id");
     let index = names::column_index(name, "received_at");
     // A valid name contains no quotes.
@@ -76,8 +79,10 @@ pub(super) async fn append(
     );
     let updated = client
         .execute_typed(&update, &[(&name.as_str(), Type::TEXT)])
-        .await;
-    if updated.map_err(|error| read::collection_error(name, error))? == 0 {
+        .await
+        .map_err(|error| read::collection_error(name, error))?;
+    if updated == 0 {
+        // This reports a missing collection. Otherwise the cursor did not match.
         read::state(client, name).await?;
         return Err(errors::cursor_moved(name));
     }
@@ -97,6 +102,7 @@ pub(super) async fn trim(
     let Some(mut trim) = Trim::new(retention, &state, DOCUMENTS_MAX, id_max) else {
         return Ok(0);
     };
+
     let table = client.table(name);
     let select = format!("SELECT id, doc::text FROM {table} {}", trim.candidates);
     {
@@ -105,15 +111,18 @@ pub(super) async fn trim(
                 .query_typed_raw(&select, [] as [(i64, Type); 0])
                 .await?
         );
-        while let Some(row) = rows.try_next().await?
-            && trim
-                .add(row.try_get(0)?, compact_bytes(row.try_get(1)?))
-                .is_continue()
-        {}
+        while let Some(row) = rows.try_next().await? {
+            let id = row.try_get(0)?;
+            let bytes = compact_bytes(row.try_get(1)?);
+            if trim.add(id, bytes).is_break() {
+                break;
+            }
+        }
     }
     if trim.ids.is_empty() {
         return Ok(0);
     }
+
     let delete = format!(
         "WITH deleted AS (DELETE FROM {table} WHERE id = ANY ($2)) UPDATE {}._collections \
          SET count = greatest(count - {}, 0), bytes = greatest(bytes - {}, 0) WHERE name = $1",
@@ -139,7 +148,7 @@ pub(super) async fn drop_collection(client: &Session, name: &CollectionName) -> 
         .execute_typed(&delete, &[(&name.as_str(), Type::TEXT)])
         .await?;
     if deleted > 0 {
-        // It waits for the queries that are running.
+        // Dropping the table waits for the queries that are running.
         let drop = format!(
             "SET LOCAL lock_timeout = {}; DROP TABLE IF EXISTS {} CASCADE",
             LOCK_TIMEOUT.as_millis(),
@@ -148,7 +157,7 @@ pub(super) async fn drop_collection(client: &Session, name: &CollectionName) -> 
         client.batch_execute(&drop).await?;
         if schema::has_table(client, SERIES_STATE).await? {
             let schema = &client.schema;
-            let tables = names::series_tables(name).map(|one| format!("{schema}.\"{one}\""));
+            let tables = names::series_tables(name).map(|table| format!("{schema}.\"{table}\""));
             let drop = format!(
                 "DELETE FROM {schema}.{SERIES_STATE} WHERE collection = '{name}';
                  DROP TABLE IF EXISTS {} CASCADE",
@@ -166,7 +175,7 @@ async fn copy(client: &Session, name: &CollectionName, rows: &[Row]) -> Result<(
     let mut sink = pin!(client.copy_in::<_, Bytes>(&copy).await?);
     let mut buffer = BytesMut::from(COPY_HEADER);
     for row in rows {
-        buffer.put_i16(4);
+        buffer.put_i16(COPY_FIELDS_PER_ROW);
         put_field(&mut buffer, &[], &row.id.to_be_bytes());
         put_field(&mut buffer, &[], row.topic.as_bytes());
         put_field(&mut buffer, &[], &row.received_at.to_be_bytes());
@@ -176,7 +185,7 @@ async fn copy(client: &Session, name: &CollectionName, rows: &[Row]) -> Result<(
             sink.send(buffer.split().freeze()).await?;
         }
     }
-    buffer.put_i16(-1);
+    buffer.put_i16(COPY_TRAILER);
     sink.send(buffer.freeze()).await?;
     sink.finish().await?;
     Ok(())
@@ -191,12 +200,16 @@ fn put_field(buffer: &mut BytesMut, prefix: &[u8], value: &[u8]) {
 /// The size that a document had when it was appended. PostgreSQL prints it with added spaces.
 fn compact_bytes(json: &str) -> u64 {
     let mut bytes = 0;
-    let mut is_string = false;
+    let mut in_string = false;
     let mut is_escaped = false;
     for byte in json.bytes() {
-        is_string ^= byte == b'"' && !is_escaped;
+        if byte == b'"' && !is_escaped {
+            in_string = !in_string;
+        }
         is_escaped = byte == b'\\' && !is_escaped;
-        bytes += u64::from(is_string || byte != b' ');
+        if in_string || byte != b' ' {
+            bytes += 1;
+        }
     }
     bytes
 }

@@ -24,9 +24,10 @@ pub(super) const SCHEMA: &str = "
     CREATE TRIGGER IF NOT EXISTS _checksums_drop AFTER DELETE ON _collections
     BEGIN DELETE FROM _checksums WHERE collection = old.name; END;";
 
-const ENTRY_BYTES: usize = 12;
+const ID_BYTES: usize = 8;
+const ENTRY_BYTES: usize = ID_BYTES + 4;
 
-/// More would need an overflow page.
+/// The size of the entries in one row of `_checksums`. A larger row would need an overflow page.
 const CHUNK_BYTES: usize = 64 * ENTRY_BYTES;
 
 /// Checks the rows of one collection within one transaction.
@@ -39,16 +40,21 @@ pub(super) struct Checker<'a> {
 
 impl<'a> Checker<'a> {
     pub(super) fn new(db: &'a Connection, name: &'a CollectionName) -> Self {
-        let chunk = Vec::new();
-        Self { db, name, chunk }
+        Self {
+            db,
+            name,
+            chunk: Vec::new(),
+        }
     }
 
-    /// Takes a row that begins with a collection's four columns. True if it has no checksum.
+    /// Whether a row matches its checksum or has none. The row must begin with a collection's four
+    /// columns.
     pub(super) fn is_intact(&mut self, row: &Row<'_>) -> rusqlite::Result<bool> {
         let entry = entry(row)?;
         if self.entries().contains(&entry) {
             return Ok(true);
         }
+
         let select = "SELECT entries FROM _checksums WHERE collection = ?1 AND first_id <= ?2 \
                       ORDER BY first_id DESC LIMIT 1";
         let key = params![self.name.as_str(), row.get::<_, i64>(0)?];
@@ -61,12 +67,13 @@ impl<'a> Checker<'a> {
         let stored = self
             .entries()
             .iter()
-            .find(|one| one.first_chunk::<8>() == entry.first_chunk());
+            .find(|stored| stored.first_chunk::<ID_BYTES>() == entry.first_chunk());
         Ok(stored.is_none_or(|stored| *stored == entry))
     }
 
     fn entries(&self) -> &[[u8; ENTRY_BYTES]] {
-        self.chunk.as_chunks().0
+        let (entries, _) = self.chunk.as_chunks();
+        entries
     }
 }
 
@@ -111,21 +118,25 @@ pub(super) fn each_id(
     let mut select = db.prepare("SELECT entries FROM _checksums WHERE collection = ?1")?;
     for chunk in select.query_map([name.as_str()], |row| row.get::<_, Vec<u8>>(0))? {
         let chunk = chunk?;
-        let ids = chunk.chunks(ENTRY_BYTES).filter_map(<[u8]>::first_chunk);
-        ids.for_each(|id| each(u64::from_le_bytes(*id)));
+        for id in chunk.chunks(ENTRY_BYTES).filter_map(<[u8]>::first_chunk) {
+            each(u64::from_le_bytes(*id));
+        }
     }
     Ok(())
 }
 
+/// Computes the entry of a row with the columns `id`, `topic`, `received_at` and `doc`.
 fn entry(row: &Row<'_>) -> rusqlite::Result<[u8; ENTRY_BYTES]> {
     let id: i64 = row.get(0)?;
     let received_at: i64 = row.get(2)?;
-    let checksum = crc32_iscsi(row.get_ref(3)?.as_bytes()?)
-        ^ crc32_iscsi(row.get_ref(1)?.as_bytes()?).rotate_left(11)
+    let doc = row.get_ref(3)?.as_bytes()?;
+    let topic = row.get_ref(1)?.as_bytes()?;
+    let checksum = crc32_iscsi(doc)
+        ^ crc32_iscsi(topic).rotate_left(11)
         ^ crc32_iscsi(&received_at.to_le_bytes()).rotate_left(22);
     let mut entry = [0; ENTRY_BYTES];
-    let (first, second) = entry.split_at_mut(8);
-    first.copy_from_slice(&id.to_le_bytes());
-    second.copy_from_slice(&checksum.to_le_bytes());
+    let (id_bytes, checksum_bytes) = entry.split_at_mut(ID_BYTES);
+    id_bytes.copy_from_slice(&id.to_le_bytes());
+    checksum_bytes.copy_from_slice(&checksum.to_le_bytes());
     Ok(entry)
 }

@@ -1,7 +1,7 @@
 //! Keeps the SQLite files of a cluster's nodes equal, by copying rows from one to another.
 //!
-//! Invariant: a copy has every row up to its cursor that retention has not deleted. While it catches
-//! up it also has later rows, without gaps.
+//! Invariant: a copy has every row up to its cursor that retention has not deleted. While it
+//! catches up it also has later rows, without gaps.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::time::Instant;
 use menzil_model::CollectionName;
 use rusqlite::{Connection, Transaction, params};
 
-use super::transaction::Open;
+use super::transaction::OpenTransaction;
 use super::{Sqlite, export, read, write};
 use crate::Error;
 use crate::document::Row;
@@ -22,7 +22,7 @@ use crate::sink::{Cursor, Removable, Sink, Store, errors, names};
 /// A page ends with the row that reaches this size.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// The rows that one page deletes for each reason.
+/// The most rows that one statement deletes.
 const DELETIONS_MAX: u64 = 20_000;
 
 const SCHEMA: &str = "
@@ -46,7 +46,7 @@ pub struct Generation {
     pub backlog: u64,
 }
 
-/// What one node has of a collection.
+/// The state of one node's copy of a collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyState {
     /// The collection.
@@ -59,7 +59,7 @@ pub struct CopyState {
     pub position: u64,
     /// Retention has deleted all rows with a lower id.
     pub first_id: u64,
-    /// The same for `received_at`.
+    /// Retention has deleted all rows with a lower `received_at`.
     pub first_received_at: u64,
     /// The paths that have an index.
     pub indexes: Vec<String>,
@@ -68,7 +68,7 @@ pub struct CopyState {
 }
 
 impl CopyState {
-    /// Of two copies, the one with the higher rank has all rows of the other.
+    /// Returns a key that orders copies. The copy with the higher rank has all rows of the other.
     pub fn rank(&self) -> (u64, u64) {
         (self.cursor.last_id, self.cursor.sequence)
     }
@@ -94,7 +94,7 @@ pub struct Copies {
 }
 
 impl Store {
-    /// `None` with PostgreSQL. It does no I/O.
+    /// Returns the copies of a virtual host without any I/O, or `None` with PostgreSQL.
     pub fn copies(&self, vhost: &str, cluster: &str) -> Option<Copies> {
         self.is_sqlite().then(|| Copies {
             sink: self.removable(vhost),
@@ -104,7 +104,7 @@ impl Store {
 }
 
 impl Copies {
-    /// All copies. It creates no file.
+    /// Lists all copies, without creating a file.
     pub fn list(&self) -> Result<Vec<CopyState>, Error> {
         if !self.sqlite()?.exists()? {
             return Ok(Vec::new());
@@ -112,7 +112,7 @@ impl Copies {
         self.transaction(|db| {
             read::collections(db)?
                 .into_iter()
-                .filter_map(|one| self.state(db, &one.name).transpose())
+                .filter_map(|collection| self.state(db, &collection.name).transpose())
                 .collect()
         })
     }
@@ -124,7 +124,7 @@ impl Copies {
 
     /// Gives a generation to a collection that was written outside this cluster.
     pub fn adopt(&self, name: &CollectionName, generation: Generation) -> Result<(), Error> {
-        self.transaction(|db| self.mark(db, name, generation))
+        self.transaction(|db| self.set_generation(db, name, generation))
     }
 
     /// Deletes a copy if it is of that generation.
@@ -143,7 +143,8 @@ impl Copies {
         self.sqlite().is_ok_and(Sqlite::is_fetching)
     }
 
-    /// While it is fetching: a number that changes if the file is replaced once more.
+    /// Returns a number that changes if the file is replaced again, or `None` unless it is being
+    /// fetched.
     #[doc(hidden)]
     pub fn fetch_attempt(&self) -> Option<u64> {
         let sqlite = self.sqlite().ok().filter(|sqlite| sqlite.is_fetching())?;
@@ -177,24 +178,29 @@ impl Copies {
         let name = &page.source.name;
         let sqlite = self.sqlite()?;
         let stored = self.transaction(|db| {
-            let own = self.open_in(db, name, source.generation)?;
-            if own.position == page.after {
-                let is_complete = page.is_last && source.rank() > own.rank();
-                let to = if is_complete { source } else { &own }.cursor;
+            let local = self.open_in(db, name, source.generation)?;
+            if local.position == page.after {
+                let is_complete = page.is_last && source.rank() > local.rank();
+                let to = if is_complete {
+                    source.cursor
+                } else {
+                    local.cursor
+                };
                 if !page.rows.is_empty() || is_complete {
                     sqlite.inventory.reserve.keep()?;
-                    write::append(db, name, &page.rows, own.cursor, to)?;
+                    write::append(db, name, &page.rows, local.cursor, to)?;
                 }
                 delete_expired(db, source, DELETIONS_MAX)?;
             }
             self.existing(db, name)
         });
+
         if stored == Err(errors::full()) {
             // The page is sent again. By then, retention may have made room for it.
             let step = |db: &Transaction<'_>, rows_max| {
                 db.execute_batch(SCHEMA)?;
                 match self.state(db, name)? {
-                    Some(own) if own.generation == source.generation => {
+                    Some(local) if local.generation == source.generation => {
                         delete_expired(db, source, rows_max)
                     }
                     Some(_) | None => Ok(0),
@@ -202,9 +208,10 @@ impl Copies {
             };
             while sqlite.free(step)? > 0 {}
         }
+
         let state = stored?;
         let is_same =
-            (state.index_version, &state.indexes) == (source.index_version, &source.indexes);
+            state.index_version == source.index_version && state.indexes == source.indexes;
         if is_same || !page.is_last || state.index_version > source.index_version {
             return Ok(state);
         }
@@ -225,8 +232,16 @@ impl Copies {
 
     /// Transactions that fail unless the copy of a collection is of that generation.
     #[doc(hidden)]
-    pub fn database<'a>(&'a self, name: &'a CollectionName, of: Generation) -> impl Database + 'a {
-        OfGeneration(self, name, of)
+    pub fn database<'a>(
+        &'a self,
+        name: &'a CollectionName,
+        generation: Generation,
+    ) -> impl Database + 'a {
+        CopyDatabase {
+            copies: self,
+            name,
+            generation,
+        }
     }
 
     pub(crate) fn sink(&self) -> Result<&dyn Sink, Error> {
@@ -275,11 +290,16 @@ impl Copies {
             Some(_) | None => write::drop_collection(db, name)?,
         }
         write::open_collection(db, name)?;
-        self.mark(db, name, generation)?;
+        self.set_generation(db, name, generation)?;
         self.existing(db, name)
     }
 
-    fn mark(&self, db: &Connection, name: &CollectionName, to: Generation) -> Result<(), Error> {
+    fn set_generation(
+        &self,
+        db: &Connection,
+        name: &CollectionName,
+        to: Generation,
+    ) -> Result<(), Error> {
         db.execute(
             "INSERT OR REPLACE INTO _copies VALUES (?1, ?2, ?3, ?4, 0)",
             params![name.as_str(), self.cluster, to.group, to.backlog],
@@ -324,38 +344,47 @@ impl Copies {
     }
 }
 
-struct OfGeneration<'a>(&'a Copies, &'a CollectionName, Generation);
+/// Runs transactions on one generation of a collection's copy.
+struct CopyDatabase<'a> {
+    copies: &'a Copies,
+    name: &'a CollectionName,
+    generation: Generation,
+}
 
-impl OfGeneration<'_> {
-    fn check<'a>(&self, db: &'a Connection) -> Result<Open<'a>, Error> {
-        let Self(copies, name, generation) = self;
+impl CopyDatabase<'_> {
+    fn check<'a>(&self, db: &'a Connection) -> Result<OpenTransaction<'a>, Error> {
+        let Self {
+            copies,
+            name,
+            generation,
+        } = self;
         db.execute_batch(SCHEMA)?;
         if copies.existing(db, name)?.generation != *generation {
             return Err(errors::cursor_moved(name));
         }
-        Ok(Open(db))
+        Ok(OpenTransaction(db))
     }
 }
 
-impl Database for OfGeneration<'_> {
+impl Database for CopyDatabase<'_> {
     fn reading(&self, _: Instant, work: &mut Work<'_>) -> Result<(), Error> {
-        self.0
+        self.copies
             .sqlite()?
-            .change(self.1, |db| work(&mut self.check(db)?))
+            .change(self.name, |db| work(&mut self.check(db)?))
     }
 
     fn adding(&self, work: &mut Work<'_>) -> Result<(), Error> {
-        self.0.sqlite()?.inventory.reserve.keep()?;
+        self.copies.sqlite()?.inventory.reserve.keep()?;
+        // `reading` also uses the connection that writes, and ignores the deadline.
         self.reading(Instant::now(), work)
     }
 
     fn freeing(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
-        let sqlite = self.0.sqlite()?;
+        let sqlite = self.copies.sqlite()?;
         let work = RefCell::new(work);
-        sqlite
-            .exists()?
-            .then_some(())
-            .ok_or_else(errors::no_table)?;
+        if !sqlite.exists()? {
+            return Err(errors::no_table());
+        }
         sqlite.free(|db, rows_max| work.borrow_mut()(&mut self.check(db)?, rows_max))
     }
 }

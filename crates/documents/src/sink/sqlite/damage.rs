@@ -10,12 +10,12 @@ use std::sync::atomic::Ordering;
 use rusqlite::Connection;
 
 use super::inventory::{Entry, Inventory};
-use super::{Sqlite, export, file, read, salvage};
+use super::{INSTRUCTIONS_PER_CHECK, Sqlite, export, file, read, salvage};
 use crate::Error;
 use crate::sink::{Database, Removable, Store, errors};
 
-/// Checking the structure is one read transaction, during which the write-ahead log grows. A running
-/// broker does it only up to this size.
+/// Checking the structure is one read transaction, during which the write-ahead log grows. A
+/// running broker does it only up to this size.
 const STRUCTURE_BYTES_MAX: u64 = 1 << 30;
 
 const MISSING: &str = "is missing";
@@ -26,7 +26,8 @@ pub struct CollectionFile(Arc<dyn Removable>);
 
 #[doc(hidden)]
 impl Store {
-    /// The files in `directory`, with the inventory and the reserve in its parent.
+    /// Returns a store for the files in `directory`, whose parent has the inventory and the
+    /// reserve.
     pub fn sqlite_with_inventory(directory: &std::path::Path) -> Result<Self, Error> {
         let inventory = Inventory::read(directory.parent().unwrap_or(directory))?;
         Ok(Self {
@@ -50,13 +51,14 @@ impl Store {
         !self.inventory.names().is_empty()
     }
 
-    /// `None` unless the inventory lists a file for the virtual host. It does no I/O.
+    /// Returns the file of a virtual host if the inventory lists it, without any I/O.
     pub fn listed_file(&self, vhost: &str) -> Option<CollectionFile> {
         let is_listed = self.inventory.entry(&Self::sqlite_file_name(vhost)) != Entry::default();
         is_listed.then(|| CollectionFile(self.removable(vhost)))
     }
 
-    /// A file that nothing in this process has opened. `None` with PostgreSQL.
+    /// Returns a handle on a file that nothing in this process has opened, or `None` with
+    /// PostgreSQL.
     pub fn closed_file(&self, name: &str) -> Option<CollectionFile> {
         let Database::Sqlite(directory) = &self.database else {
             return None;
@@ -67,23 +69,23 @@ impl Store {
 }
 
 impl CollectionFile {
-    /// What is known to be wrong with it, as a clause that begins with its name. It does no I/O.
+    /// Describes the known damage in a clause that begins with the file's name, without any I/O.
     pub fn damage(&self) -> Option<String> {
         self.0.as_sqlite()?.damage()
     }
 
-    /// Whether it replaces a lost file, and has yet to get its documents from other nodes.
+    /// Whether the file replaces a lost one, and has yet to get its documents from other nodes.
     pub fn is_fetching(&self) -> bool {
         self.0.as_sqlite().is_some_and(Sqlite::is_fetching)
     }
 
-    /// 0 if it is missing.
+    /// The size of the file, or 0 if it is missing.
     pub fn bytes(&self) -> u64 {
         self.0.as_sqlite().map_or(0, Sqlite::bytes)
     }
 
-    /// Returns some unused space to the file system, and whether more can be returned at once. It
-    /// also notices that the file was deleted.
+    /// Releases some unused space, and returns whether more can be released at once. This also
+    /// detects a deleted file.
     pub fn shrink(&self, is_disk_low: bool) -> Result<bool, Error> {
         let sqlite = self.sqlite()?;
         if let Some(_files) = sqlite.files.try_read() {
@@ -92,7 +94,7 @@ impl CollectionFile {
         sqlite.shrink(is_disk_low)
     }
 
-    /// Reads all of it while it is in use. [`CollectionFile::damage`] then has the result.
+    /// Reads the whole file while it is in use. [`CollectionFile::damage`] then has the result.
     pub fn check(&self) -> Result<(), Error> {
         let sqlite = self.sqlite()?;
         let _files = sqlite.files.read();
@@ -104,25 +106,25 @@ impl CollectionFile {
             let interruptions = Arc::clone(&sqlite.interruptions);
             let before = interruptions.load(Ordering::Relaxed);
             let is_interrupted = move || interruptions.load(Ordering::Relaxed) != before;
-            db.progress_handler(1000, Some(is_interrupted))?;
+            db.progress_handler(INSTRUCTIONS_PER_CHECK, Some(is_interrupted))?;
             check(&mut db, sqlite.bytes() <= STRUCTURE_BYTES_MAX)
         })
     }
 
-    /// What is wrong with a closed file. Unless `is_thorough` or damage was found earlier, it reads
-    /// only the list of collections. It changes nothing.
+    /// Describes the damage of a closed file, without changing it. Only the list of collections is
+    /// read, unless `is_thorough` is set or damage was found earlier.
     pub fn inspect(&self, is_thorough: bool) -> Result<Option<String>, Error> {
         let sqlite = self.sqlite()?;
         match sqlite.inspect(is_thorough) {
             Ok(()) => Ok(None),
             Err(error) => match offline_damage(&error) {
-                Some(why) => Ok(Some(sqlite.describe(&why))),
+                Some(reason) => Ok(Some(sqlite.describe(&reason))),
                 None => Err(error),
             },
         }
     }
 
-    /// Lists a closed file as it is now.
+    /// Records the current state of a closed file in the inventory.
     pub fn list(&self) -> Result<(), Error> {
         let sqlite = self.sqlite()?;
         let db = file::open_closed(&sqlite.path)?;
@@ -137,11 +139,11 @@ impl CollectionFile {
     /// Deletes a closed file if it has no collections.
     pub fn remove_if_empty(&self) -> Result<(), Error> {
         let sqlite = self.sqlite()?;
-        let db = file::open_closed(&sqlite.path)?;
-        if db
-            .map_or(Ok(Vec::new()), |db| read::collections(&db))?
-            .is_empty()
-        {
+        let collections = match file::open_closed(&sqlite.path)? {
+            Some(db) => read::collections(&db)?,
+            None => Vec::new(),
+        };
+        if collections.is_empty() {
             sqlite.remove()?;
         }
         Ok(())
@@ -151,11 +153,11 @@ impl CollectionFile {
     pub fn fetch_again(&self) -> Result<(), Error> {
         let sqlite = self.sqlite()?;
         sqlite.while_closed(&|| true, || {
-            let aside = file::quarantined(&sqlite.path, 0);
+            let quarantined = file::quarantined(&sqlite.path, 0);
             // The file that was lost first has more documents than its unfinished replacement.
-            if !(sqlite.is_fetching() && file::exists(&aside)?) {
-                file::remove(&aside)?;
-                file::rename(&sqlite.path, &aside)?;
+            if !(sqlite.is_fetching() && file::exists(&quarantined)?) {
+                file::remove(&quarantined)?;
+                file::rename(&sqlite.path, &quarantined)?;
             }
             file::remove(&sqlite.path)?;
             let fetching = Entry {
@@ -170,16 +172,23 @@ impl CollectionFile {
     pub fn repair(&self) -> Result<Vec<String>, Error> {
         let sqlite = self.sqlite()?;
         let path = &sqlite.path;
-        let aside = file::quarantined(&sqlite.path, 0);
-        let documents = || {
+        let quarantined = file::quarantined(&sqlite.path, 0);
+        let count_documents = || {
             let Some(mut db) = file::open_closed(path)? else {
                 return Ok(0);
             };
             check(&mut db, true)?;
-            Ok::<u64, Error>(read::collections(&db)?.iter().map(|one| one.count).sum())
+            Ok::<u64, Error>(
+                read::collections(&db)?
+                    .iter()
+                    .map(|collection| collection.count)
+                    .sum(),
+            )
         };
-        let report = match documents() {
-            Ok(0) if sqlite.is_fetching() && file::exists(&aside)? => salvage::run(&aside, path)?,
+        let report = match count_documents() {
+            Ok(0) if sqlite.is_fetching() && file::exists(&quarantined)? => {
+                salvage::run(&quarantined, path)?
+            }
             Ok(count) => vec![format!("{count} documents were kept")],
             Err(error) if offline_damage(&error).is_some() => salvage::run(path, path)?,
             Err(error) => return Err(error),
@@ -202,9 +211,9 @@ impl Sqlite {
         work: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
         work().map_err(|error| match errors::as_damage(&error) {
-            Some(why) => {
-                self.inventory.note_damage(&self.name, why);
-                errors::damaged_file(&self.describe(why))
+            Some(reason) => {
+                self.inventory.note_damage(&self.name, reason);
+                errors::damaged_file(&self.describe(reason))
             }
             None => error,
         })
@@ -220,14 +229,17 @@ impl Sqlite {
         })
     }
 
-    /// The same, and fails if it is known to be damaged.
+    /// Fails if the file is missing or known to be damaged.
     pub(super) fn check_writable(&self) -> Result<(), Error> {
-        self.check_undamaged().and_then(|()| self.check_present())
+        self.check_undamaged()?;
+        self.check_present()
     }
 
     pub(super) fn check_undamaged(&self) -> Result<(), Error> {
-        self.damage()
-            .map_or(Ok(()), |damage| Err(errors::damaged_file(&damage)))
+        match self.damage() {
+            Some(damage) => Err(errors::damaged_file(&damage)),
+            None => Ok(()),
+        }
     }
 
     /// Fails if a read could miss documents.
@@ -289,8 +301,8 @@ impl Sqlite {
         Some(self.describe(&self.inventory.damage(&self.name)?))
     }
 
-    fn describe(&self, why: &str) -> String {
-        format!("collections/{} {why}", self.name)
+    fn describe(&self, reason: &str) -> String {
+        format!("collections/{} {reason}", self.name)
     }
 
     fn bytes(&self) -> u64 {
@@ -298,12 +310,15 @@ impl Sqlite {
     }
 }
 
-/// In a closed file, a table or column of the broker can be missing only through damage.
+/// Returns the damage that an error of a closed file shows. In such a file, a table or column of
+/// the broker can be missing only through damage.
 fn offline_damage(error: &Error) -> Option<String> {
     let text = error.to_string();
-    let why = text.strip_prefix("SQLite failed: ");
-    match why.filter(|why| why.starts_with("no such ") || why.starts_with("unsupported file")) {
-        Some(why) => Some(format!("is damaged: {why}")),
+    let reason = text.strip_prefix("SQLite failed: ");
+    match reason
+        .filter(|reason| reason.starts_with("no such ") || reason.starts_with("unsupported file"))
+    {
+        Some(reason) => Some(format!("is damaged: {reason}")),
         None => errors::as_damage(error).map(str::to_owned),
     }
 }

@@ -70,8 +70,8 @@ pub(super) fn page(
     Ok(Some((Cursor { sequence, last_id }, rows)))
 }
 
-/// The rows whose ids are above `after` and at most `last`, up to the one that reaches `page_bytes`.
-/// Also returns whether they are known to be all. It fails at a row that is damaged.
+/// Reads the rows whose ids are above `after` and at most `last`, up to the one that reaches
+/// `page_bytes`. Also returns whether the end of the range was reached. Fails at a damaged row.
 pub(super) fn rows(
     db: &Connection,
     name: &CollectionName,
@@ -79,46 +79,67 @@ pub(super) fn rows(
     last: u64,
     page_bytes: usize,
 ) -> Result<(Vec<Row>, bool), Error> {
-    let read = || {
-        let mut select = db.prepare_cached(&format!(
-            "SELECT id, topic, received_at, doc, json(doc) FROM {} WHERE id > ?1 AND id <= ?2 \
-             ORDER BY id",
-            names::table(name)
-        ))?;
-        let mut found = select.query([after, last])?;
-        let mut checker = Checker::new(db, name);
-        let mut rows = Vec::new();
-        let mut bytes = 0;
-        let mut previous = after;
-        while bytes < page_bytes
-            && let Some(row) = found.next()?
-        {
-            let id: u64 = row.get(0)?;
-            let topic: String = row.get(1)?;
-            let doc: String = row.get(4)?;
-            if id <= previous || !checker.is_intact(row)? {
-                return Ok(Err(id));
-            }
-            previous = id;
-            bytes = bytes + topic.len() + doc.len();
-            rows.push(Row {
-                id,
-                topic,
-                received_at: row.get(2)?,
-                doc,
-            });
-        }
-        Ok::<_, rusqlite::Error>(Ok((rows, bytes < page_bytes)))
-    };
-    let why = match read() {
-        Ok(Ok(page)) => return Ok(page),
-        Ok(Err(id)) => format!("the document with _id {id} has changed"),
+    let reason = match read_rows(db, name, after, last, page_bytes) {
+        Ok(ReadOutcome::Intact { rows, is_last }) => return Ok((rows, is_last)),
+        Ok(ReadOutcome::Changed { id }) => format!("the document with _id {id} has changed"),
         Err(error) if is_unreadable(&error) => message(&error),
         Err(error) => return Err(error.into()),
     };
     Err(errors::damage(&format!(
-        "is damaged in collection {name}: {why}"
+        "is damaged in collection {name}: {reason}"
     )))
+}
+
+enum ReadOutcome {
+    Intact {
+        rows: Vec<Row>,
+        is_last: bool,
+    },
+    /// A row is out of order, or does not match its checksum.
+    Changed {
+        id: u64,
+    },
+}
+
+fn read_rows(
+    db: &Connection,
+    name: &CollectionName,
+    after: u64,
+    last: u64,
+    page_bytes: usize,
+) -> rusqlite::Result<ReadOutcome> {
+    let mut select = db.prepare_cached(&format!(
+        "SELECT id, topic, received_at, doc, json(doc) FROM {} WHERE id > ?1 AND id <= ?2 \
+         ORDER BY id",
+        names::table(name)
+    ))?;
+    let mut found = select.query([after, last])?;
+    let mut checker = Checker::new(db, name);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
+    let mut previous = after;
+    while bytes < page_bytes
+        && let Some(row) = found.next()?
+    {
+        let id: u64 = row.get(0)?;
+        let topic: String = row.get(1)?;
+        let doc: String = row.get(4)?;
+        if id <= previous || !checker.is_intact(row)? {
+            return Ok(ReadOutcome::Changed { id });
+        }
+        previous = id;
+        bytes += topic.len() + doc.len();
+        rows.push(Row {
+            id,
+            topic,
+            received_at: row.get(2)?,
+            doc,
+        });
+    }
+    Ok(ReadOutcome::Intact {
+        rows,
+        is_last: bytes < page_bytes,
+    })
 }
 
 /// Whether the stored bytes are at fault: a page, a value of the wrong type, or a document.

@@ -53,7 +53,7 @@ const SCHEMA: &str = "
         PRIMARY KEY (collection, path)
     ) WITHOUT ROWID;";
 
-/// Added to the files of release 0.2.0, which ignores it.
+/// The count of commits. It is also added to the files of release 0.2.0, which ignores it.
 const COMMITS_SCHEMA: &str = "
     CREATE TABLE _commits (count INTEGER NOT NULL);
     INSERT INTO _commits VALUES (1);";
@@ -75,7 +75,8 @@ pub(super) struct Writer {
 pub(super) struct Usage {
     pub(super) pages: u64,
     pub(super) unused_pages: u64,
-    /// False in the files of release 0.2.0, which can only be rebuilt as a whole.
+    /// Whether the file can shrink in steps. The files of release 0.2.0 can only be rebuilt as a
+    /// whole.
     pub(super) is_incremental: bool,
 }
 
@@ -89,6 +90,7 @@ impl Writer {
             connection.execute_batch("PRAGMA auto_vacuum = INCREMENTAL")?;
         }
         connection.execute_batch(WRITER_SETTINGS)?;
+
         // A killed process can leave a commit that is visible but not synced. The cursor must be
         // durable before the broker relies on it.
         let wal = with_suffix(path, "-wal");
@@ -96,18 +98,22 @@ impl Writer {
             file.sync_data()
                 .map_err(|error| failed("sync", &wal, &error))?;
         }
+
         if !has_commits(&connection)? {
-            let first = if version == 0 { SCHEMA } else { "" };
+            let base_schema = if version == 0 { SCHEMA } else { "" };
             connection.execute_batch(&format!(
-                "BEGIN; {first} {COMMITS_SCHEMA} {} PRAGMA user_version = {SCHEMA_VERSION}; COMMIT",
+                "BEGIN; {base_schema} {COMMITS_SCHEMA} {} PRAGMA user_version = {SCHEMA_VERSION}; COMMIT",
                 checksums::SCHEMA
             ))?;
         }
         let commits = commits(&connection)?;
-        let file = File::options().write(true).open(path);
+        let file = File::options()
+            .write(true)
+            .open(path)
+            .map_err(|error| failed("open", path, &error))?;
         Ok(Self {
             connection,
-            file: file.map_err(|error| failed("open", path, &error))?,
+            file,
             path: path.to_owned(),
             wal,
             wal_bytes_kept: 0,
@@ -122,20 +128,25 @@ impl Writer {
         let behavior = TransactionBehavior::Immediate;
         let db = self.connection.transaction_with_behavior(behavior)?;
         let changes = db.total_changes();
-        let pages = number(&db, "page_count")?;
+        let pages = read_pragma(&db, "page_count")?;
         let result = change(&db)?;
+
         let is_change = db.total_changes() != changes;
         if is_change {
             db.prepare_cached("UPDATE _commits SET count = ?1")?
                 .execute([self.commits + 1])?;
-            let grown = number(&db, "page_count")?;
+            // Extend the file before the commit, so that a checkpoint needs no free space.
+            let grown = read_pragma(&db, "page_count")?;
             if grown > pages {
-                allocate(&self.file, grown * number(&db, "page_size")?)
+                allocate(&self.file, grown * read_pragma(&db, "page_size")?)
                     .map_err(|error| failed("extend", &self.path, &error))?;
             }
         }
+
         db.commit()?;
-        self.commits += u64::from(is_change);
+        if is_change {
+            self.commits += 1;
+        }
         self.check_linked()?;
         self.limit_wal();
         Ok(result)
@@ -144,9 +155,9 @@ impl Writer {
     pub(super) fn usage(&self) -> Result<Usage, Error> {
         self.check_linked()?;
         Ok(Usage {
-            pages: number(&self.connection, "page_count")?,
-            unused_pages: number(&self.connection, "freelist_count")?,
-            is_incremental: number(&self.connection, "auto_vacuum")? != 0,
+            pages: read_pragma(&self.connection, "page_count")?,
+            unused_pages: read_pragma(&self.connection, "freelist_count")?,
+            is_incremental: read_pragma(&self.connection, "auto_vacuum")? != 0,
         })
     }
 
@@ -171,7 +182,7 @@ impl Writer {
 
     /// Rewrites the file without unused pages, if the disk has room for the others.
     pub(super) fn rebuild(&self, usage: &Usage) -> Result<(), Error> {
-        let page_bytes = number(&self.connection, "page_size")?;
+        let page_bytes = read_pragma(&self.connection, "page_size")?;
         let used = usage.pages.saturating_sub(usage.unused_pages) * page_bytes;
         let disk = rustix::fs::fstatvfs(&self.file);
         // One copy is in a temporary file, and one in the log.
@@ -183,7 +194,7 @@ impl Writer {
         Ok(())
     }
 
-    /// SQLite would continue to write to files that were deleted.
+    /// Fails if the file or its log was deleted. SQLite itself would continue to write to them.
     fn check_linked(&self) -> Result<(), Error> {
         let inode = |metadata: io::Result<fs::Metadata>| match metadata {
             Ok(metadata) => Ok(Some(metadata.ino())),
@@ -201,7 +212,8 @@ impl Writer {
         }
     }
 
-    /// Automatic checkpoints never restart the log while reads overlap. This one waits for them.
+    /// Empties a log that has grown too large, and waits for readers to do so. Automatic
+    /// checkpoints never restart the log while reads overlap.
     fn limit_wal(&mut self) {
         let size = || fs::metadata(&self.wal).map_or(0, |metadata| metadata.len());
         let bytes = size();
@@ -214,7 +226,7 @@ impl Writer {
     }
 }
 
-/// Returns `None` if the file or its tables do not exist yet.
+/// Opens a read-only connection. Returns `None` if the file or its tables do not exist yet.
 pub(super) fn open_reader(path: &Path) -> Result<Option<Connection>, Error> {
     if !exists(path)? {
         return Ok(None);
@@ -235,7 +247,7 @@ pub(super) fn open_closed(path: &Path) -> Result<Option<Connection>, Error> {
     Ok((version > 0).then_some(db))
 }
 
-/// The same for a file that may be truncated.
+/// Like [`open_closed`], for a file that may be truncated.
 pub(super) fn open_damaged(path: &Path) -> Result<Option<Connection>, Error> {
     let db = open_unlocked(path)?;
     if let Some(db) = &db {
@@ -245,11 +257,12 @@ pub(super) fn open_damaged(path: &Path) -> Result<Option<Connection>, Error> {
 }
 
 fn open_unlocked(path: &Path) -> Result<Option<Connection>, Error> {
-    let read = |error| failed("read", path, &error);
+    let read_error = |error| failed("read", path, &error);
     // SQLite would delete the log of an empty file.
-    if !exists(path)? || fs::metadata(path).map_err(read)?.len() == 0 {
+    if !exists(path)? || fs::metadata(path).map_err(read_error)?.len() == 0 {
         return Ok(None);
     }
+
     // An immutable file gets no log. In exclusive mode, the index of a log is in memory.
     let has_wal = exists(&with_suffix(path, "-wal"))?;
     let mode = if has_wal {
@@ -257,7 +270,7 @@ fn open_unlocked(path: &Path) -> Result<Option<Connection>, Error> {
     } else {
         "immutable=1"
     };
-    let absolute = std::path::absolute(path).map_err(read)?;
+    let absolute = std::path::absolute(path).map_err(read_error)?;
     let encoded = percent_encoding::percent_encode(
         absolute.as_os_str().as_encoded_bytes(),
         percent_encoding::NON_ALPHANUMERIC,
@@ -300,15 +313,11 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), Error> {
 /// Deletes the files that were set aside under a name.
 pub(super) fn remove_quarantined(path: &Path) -> Result<(), Error> {
     let prefix = with_suffix(path, ".damaged-");
-    let entries = path
-        .parent()
-        .and_then(|directory| fs::read_dir(directory).ok());
-    for file in entries
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path())
-    {
+    let Some(Ok(entries)) = path.parent().map(fs::read_dir) else {
+        return Ok(());
+    };
+    for entry in entries.flatten() {
+        let file = entry.path();
         if file
             .as_os_str()
             .as_encoded_bytes()
@@ -333,7 +342,8 @@ pub(super) fn exists(path: &Path) -> Result<bool, Error> {
         .map_err(|error| failed("read", path, &error))
 }
 
-/// Deletes the database first. SQLite discards a log that it finds beside a new, empty file.
+/// Deletes a database with its log. The database goes first, because SQLite discards a log that it
+/// finds beside a new, empty file.
 pub(super) fn remove(path: &Path) -> Result<(), Error> {
     for suffix in ["", "-wal", "-shm"] {
         let file = with_suffix(path, suffix);
@@ -373,12 +383,12 @@ fn has_commits(db: &Connection) -> Result<bool, Error> {
     Ok(db.query_one(select, [], |row| row.get(0))?)
 }
 
-fn number(db: &Connection, pragma: &str) -> Result<u64, Error> {
+fn read_pragma(db: &Connection, pragma: &str) -> Result<u64, Error> {
     let mut select = db.prepare_cached(&format!("PRAGMA {pragma}"))?;
     Ok(select.query_one([], |row| row.get(0))?)
 }
 
-/// SQLite gives the log and its index the mode of the database file.
+/// Creates an empty, private file. SQLite gives the log and its index the same mode.
 fn create(path: &Path) -> io::Result<()> {
     if let Some(directory) = path.parent().filter(|directory| !directory.exists()) {
         DirBuilder::new()

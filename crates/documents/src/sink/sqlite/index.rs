@@ -8,6 +8,7 @@ use super::write::existing;
 use crate::Error;
 use crate::sink::{errors, names};
 
+/// Creates the index of a path. Returns false if it exists.
 pub(super) fn create(
     db: &Connection,
     name: &CollectionName,
@@ -39,7 +40,7 @@ pub(super) fn remove(db: &Connection, name: &CollectionName, path: &str) -> Resu
         "DROP INDEX IF EXISTS {}",
         names::path_index(name, path)
     ))?;
-    if !lists_topic(db, name)? {
+    if !has_topic_path_index(db, name)? {
         update_topic_index(db, name)?;
     }
     Ok(())
@@ -50,14 +51,15 @@ pub(super) fn remove(db: &Connection, name: &CollectionName, path: &str) -> Resu
 pub(super) fn update_topic_index(db: &Connection, name: &CollectionName) -> Result<(), Error> {
     let table = names::table(name);
     let index = names::column_index(name, "topic");
-    Ok(db.execute_batch(&if lists_topic(db, name)? {
+    let statement = if has_topic_path_index(db, name)? {
         format!("CREATE INDEX IF NOT EXISTS {index} ON {table} (topic)")
     } else {
         format!("DROP INDEX IF EXISTS {index}")
-    })?)
+    };
+    Ok(db.execute_batch(&statement)?)
 }
 
-fn lists_topic(db: &Connection, name: &CollectionName) -> Result<bool, Error> {
+fn has_topic_path_index(db: &Connection, name: &CollectionName) -> Result<bool, Error> {
     let select = "SELECT count(*) > 0 FROM _indexes \
                   WHERE collection = ?1 AND path IN ('_topic', '_routing_key')";
     Ok(db.query_row(select, [name.as_str()], |row| row.get(0))?)

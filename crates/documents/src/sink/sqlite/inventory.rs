@@ -23,6 +23,10 @@ use crate::Error;
 
 const SLOT_BYTES: usize = 128;
 const SLOTS_PER_PAGE: usize = 32;
+const CHECKSUM_BYTES: usize = 4;
+
+const FLAG_SUSPECT: u8 = 1;
+const FLAG_FETCHING: u8 = 2;
 
 #[derive(Default)]
 pub(in crate::sink) struct Inventory {
@@ -34,7 +38,7 @@ pub(in crate::sink) struct Inventory {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Entry {
-    /// 0 if the file need not exist.
+    /// The number of commits that the file must have, or 0 if it need not exist.
     pub(super) commits: u64,
     /// Damage was found, so the next start reads all of the file.
     pub(super) is_suspect: bool,
@@ -44,17 +48,17 @@ pub(super) struct Entry {
 
 #[derive(Default)]
 struct State {
-    /// By file name, with the number of the slot.
+    /// The slot number and the entry of each file, by name.
     entries: BTreeMap<String, (usize, Entry)>,
     slots: usize,
-    /// Whether the file has all slots as they are here.
+    /// Whether the stored list matches this state.
     is_stored: bool,
     /// What is wrong with each damaged file.
     damage: BTreeMap<String, String>,
 }
 
 impl Inventory {
-    /// Skips slots that are damaged. It changes nothing.
+    /// Reads the inventory of a data directory without changing it. Damaged slots are skipped.
     pub(in crate::sink) fn read(data_dir: &Path) -> Result<Self, Error> {
         let path = data_dir.join("collections-inventory");
         let bytes = match fs::read(&path) {
@@ -69,7 +73,9 @@ impl Inventory {
         for (number, slot) in bytes.chunks(SLOT_BYTES).enumerate() {
             match decode(slot) {
                 Some(("", _)) => {}
-                Some((name, entry)) => _ = state.entries.insert(name.to_owned(), (number, entry)),
+                Some((name, entry)) => {
+                    state.entries.insert(name.to_owned(), (number, entry));
+                }
                 None => state.is_stored = false,
             }
         }
@@ -89,7 +95,7 @@ impl Inventory {
         self.state.lock().entries.keys().cloned().collect()
     }
 
-    /// The default if the file is not listed.
+    /// Returns the entry of a file, which is the default if the file is not listed.
     pub(super) fn entry(&self, name: &str) -> Entry {
         let state = self.state.lock();
         state
@@ -108,6 +114,7 @@ impl Inventory {
         if entry == before && (state.is_stored || found.is_none()) {
             return Ok(());
         }
+
         let number = found.map_or_else(|| state.free_slot(), |(number, _)| number);
         let slot = if entry == Entry::default() {
             state.entries.remove(name);
@@ -120,7 +127,7 @@ impl Inventory {
             self.reserve.release();
         }
         let written = self.write(&mut state, Some((number, &slot)));
-        // The syncs of different virtual hosts overlap.
+        // Unlock before the sync, so that the syncs of different virtual hosts can overlap.
         drop(state);
         self.sync(written)
     }
@@ -135,25 +142,26 @@ impl Inventory {
         self.state.lock().damage.get(name).cloned()
     }
 
-    /// Keeps the first reason that is given for a file.
-    pub(super) fn note_damage(&self, name: &str, why: &str) {
+    /// Records that a file is damaged. Only the first reason is kept.
+    pub(super) fn note_damage(&self, name: &str, reason: &str) {
         self.state
             .lock()
             .damage
             .entry(name.to_owned())
-            .or_insert_with(|| why.to_owned());
-        // Without the mark, the damage is found again after the next start.
+            .or_insert_with(|| reason.to_owned());
+        // If the mark cannot be stored, the damage is found again after the next start.
         let _ = self.update(name, |entry| entry.is_suspect = true);
     }
 
-    /// Call it when a file has been deleted or replaced.
+    /// Replaces the entry of a file that was deleted or replaced, and forgets its damage.
     pub(super) fn reset(&self, name: &str, to: Entry) -> Result<(), Error> {
         self.update(name, |entry| *entry = to)?;
         self.state.lock().damage.remove(name);
         Ok(())
     }
 
-    /// Writes one slot, or all if the file is not as expected.
+    /// Writes one slot, or all slots if the stored list is not as expected. Returns the file to
+    /// sync.
     fn write(&self, state: &mut State, slot: Option<(usize, &[u8])>) -> io::Result<Option<File>> {
         let Some(path) = &self.path else {
             return Ok(None);
@@ -193,35 +201,50 @@ impl Inventory {
 }
 
 impl State {
+    /// Returns the lowest unused slot, and adds one if all are in use.
     fn free_slot(&mut self) -> usize {
         let mut used: Vec<_> = self.entries.values().map(|(number, _)| *number).collect();
         used.sort_unstable();
-        let number = used
-            .iter()
-            .zip(0..)
-            .take_while(|(one, at)| *one == at)
-            .count();
+        let mut number = 0;
+        while used.get(number) == Some(&number) {
+            number += 1;
+        }
         self.slots = self.slots.max(number + 1);
         number
     }
 }
 
 fn encode(name: &str, entry: Entry) -> Vec<u8> {
-    let flags = u8::from(entry.is_suspect) | u8::from(entry.is_fetching) << 1;
-    let mut body = [&entry.commits.to_le_bytes()[..], &[flags], name.as_bytes()].concat();
-    body.resize(SLOT_BYTES - 4, 0);
-    [&crc_fast::crc32_iscsi(&body).to_le_bytes()[..], &body].concat()
+    let mut flags = 0;
+    if entry.is_suspect {
+        flags |= FLAG_SUSPECT;
+    }
+    if entry.is_fetching {
+        flags |= FLAG_FETCHING;
+    }
+
+    let mut body = Vec::with_capacity(SLOT_BYTES);
+    body.extend(entry.commits.to_le_bytes());
+    body.push(flags);
+    body.extend(name.as_bytes());
+    body.resize(SLOT_BYTES - CHECKSUM_BYTES, 0);
+
+    let mut slot = Vec::with_capacity(SLOT_BYTES);
+    slot.extend(crc_fast::crc32_iscsi(&body).to_le_bytes());
+    slot.extend(body);
+    slot
 }
 
-/// The name is empty in a free slot.
+/// Decodes a slot into its file name and entry, or `None` if it is damaged. A free slot has an
+/// empty name.
 fn decode(slot: &[u8]) -> Option<(&str, Entry)> {
     let (checksum, body) = slot.split_first_chunk()?;
     let (commits, rest) = body.split_first_chunk()?;
     let (flags, name) = rest.split_first()?;
     let entry = Entry {
         commits: u64::from_le_bytes(*commits),
-        is_suspect: flags & 1 != 0,
-        is_fetching: flags & 2 != 0,
+        is_suspect: flags & FLAG_SUSPECT != 0,
+        is_fetching: flags & FLAG_FETCHING != 0,
     };
     let name = str::from_utf8(name).ok()?.trim_end_matches('\0');
     (u32::from_le_bytes(*checksum) == crc_fast::crc32_iscsi(body)).then_some((name, entry))

@@ -32,7 +32,7 @@ impl Reserve {
     /// Sets the space aside, unless that has been done.
     pub(super) fn keep(&self) -> Result<(), Error> {
         let mut is_kept = self.is_kept.lock();
-        if let (Some(path), false) = (&self.path, *is_kept) {
+        if !*is_kept && let Some(path) = &self.path {
             let file = File::options()
                 .append(true)
                 .create(true)

@@ -18,8 +18,9 @@ use crate::sink::{Retention, errors};
 /// Up to this many unused pages, and up to a quarter of the file, are kept for new documents.
 const UNUSED_PAGES_MIN: u64 = 2048;
 
-/// A longer transaction, such as a new index, must not delay the files of other virtual hosts.
-const WRITER_WAIT: Duration = Duration::from_secs(1);
+/// How long shrinking waits for the writer. A longer transaction, such as a new index, must not
+/// delay the files of other virtual hosts.
+const WRITER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Sqlite {
     /// Runs a transaction that deletes at most a number of rows. While the disk is full, it is
@@ -44,37 +45,44 @@ impl Sqlite {
         name: &CollectionName,
         condition: impl Fn(&Connection) -> Result<bool, Error>,
     ) -> Result<(), Error> {
-        let nothing = Retention {
+        let keep_nothing = Retention {
             documents_max: Some(0),
             ..Retention::default()
         };
+        // Each step returns whether it was the last. `rows_max` is reduced only on a full disk.
         let step = |db: &Transaction<'_>, rows_max: u64| {
             if write::state(db, name)?.is_none() || !condition(db)? {
                 return Ok(true);
             }
-            if rows_max < DOCUMENTS_MAX && write::trim(db, name, nothing, rows_max, i64::MAX)? > 0 {
+            if rows_max < DOCUMENTS_MAX
+                && write::trim(db, name, keep_nothing, rows_max, i64::MAX)? > 0
+            {
                 return Ok(false);
             }
-            write::drop_collection(db, name).map(|()| true)
+            write::drop_collection(db, name)?;
+            Ok(true)
         };
         while !self.free(step)? {}
         self.is_shrinking.store(true, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Returns some unused space to the file system, and whether more can be returned at once.
+    /// Releases some unused space, and returns whether more can be released at once.
     pub(super) fn shrink(&self, is_disk_low: bool) -> Result<bool, Error> {
-        let usage = match self.writer.try_lock_for(WRITER_WAIT).as_deref() {
+        let usage = match self.writer.try_lock_for(WRITER_TIMEOUT).as_deref() {
             Some(Some(writer)) => self.noting_damage(|| writer.usage())?,
             Some(None) | None => return Ok(false),
         };
+
         let is_urgent = is_disk_low || self.inventory.reserve.keep().is_err();
-        let share = if usage.is_incremental { 4 } else { 2 };
-        let is_sparse = usage.unused_pages > usage.pages / share;
+        let sparse_divisor = if usage.is_incremental { 4 } else { 2 };
+        let is_sparse = usage.unused_pages > usage.pages / sparse_divisor;
         let is_due = is_sparse && usage.unused_pages >= UNUSED_PAGES_MIN;
-        if !self.is_shrinking.swap(false, Ordering::Relaxed) && !is_due && !is_urgent {
+        let was_shrinking = self.is_shrinking.swap(false, Ordering::Relaxed);
+        if !was_shrinking && !is_due && !is_urgent {
             return Ok(false);
         }
+
         if usage.is_incremental && usage.unused_pages > 0 {
             self.is_shrinking.store(true, Ordering::Relaxed);
             self.free(|db, rows_max| {

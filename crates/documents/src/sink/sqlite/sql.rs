@@ -74,6 +74,7 @@ pub(super) fn run(
     let access = Access::new(&db, may_read)?;
     let (readable_bytes, largest_bytes) = readable_sizes(&db, &access)?;
     let value_bytes_max = VALUE_BYTES_MAX.saturating_add(largest_bytes);
+
     let originals = Connection::open_in_memory()?;
     for connection in [&db, &originals] {
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, value_bytes_max)?;
@@ -85,6 +86,7 @@ pub(super) fn run(
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, false)?;
     math::register(&db)?;
     costly::register(&db, originals)?;
+
     let interruption = supervise(&mut db, deadline, readable_bytes)?;
     access.enforce(&mut db)?;
     let calls_max = CALL_BYTES_MAX / i64::from(value_bytes_max);
@@ -98,17 +100,17 @@ pub(super) fn run(
 
 /// The size of the collections that the user can read, and of their largest document.
 fn readable_sizes(db: &Connection, access: &Access) -> Result<(u64, i32), Error> {
-    let mut all_bytes = 0;
+    let mut total_bytes = 0;
     let mut largest_bytes = 0;
     let mut select = db.prepare("SELECT lower(name), bytes, largest_bytes FROM _collections")?;
     for row in select.query_map([], |row| <(String, u64, i32)>::try_from(row))? {
         let (table, bytes, largest) = row?;
         if access.can_read(&table) {
-            all_bytes = all_bytes + bytes;
+            total_bytes += bytes;
             largest_bytes = largest.max(largest_bytes);
         }
     }
-    Ok((all_bytes, largest_bytes))
+    Ok((total_bytes, largest_bytes))
 }
 
 /// Interrupts the statement at a limit, or when it is stopped. The result then holds the reason.
@@ -119,9 +121,10 @@ fn supervise(
 ) -> Result<Arc<OnceLock<Error>>, Error> {
     let mut files = TemporaryFiles::new(readable_bytes);
     if files.is_none() {
-        // SQLite's heap limit then applies to them.
+        // The temporary files cannot be measured, so keep their contents under SQLite's heap limit.
         db.execute_batch("PRAGMA temp_store = MEMORY")?;
     }
+
     let control = Control::current();
     let mut files_due = Instant::now();
     let mut check = move || {
@@ -132,7 +135,9 @@ fn supervise(
                 TIMEOUT.as_secs()
             )));
         }
-        if let Some(files) = files.as_mut().filter(|_| now >= files_due) {
+        if now >= files_due
+            && let Some(files) = &mut files
+        {
             files_due = now + FILES_CHECK_INTERVAL;
             if files.are_too_large() {
                 return Err(Error::Invalid(format!(
@@ -144,19 +149,30 @@ fn supervise(
         }
         control.check()
     };
+
     let reason = Arc::new(OnceLock::new());
-    let noted = Arc::clone(&reason);
-    let interrupts = move || check().map_err(|error| noted.set(error)).is_err();
-    db.progress_handler(INSTRUCTIONS_PER_CHECK, Some(interrupts))?;
+    let shared_reason = Arc::clone(&reason);
+    let should_interrupt = move || match check() {
+        Ok(()) => false,
+        Err(error) => {
+            let _ = shared_reason.set(error);
+            true
+        }
+    };
+    db.progress_handler(INSTRUCTIONS_PER_CHECK, Some(should_interrupt))?;
     Ok(reason)
 }
 
-/// A caller without permission gets the same answer whether or not the collection exists.
+/// Turns "no such table" into a denial, so that a user without permission gets the same answer
+/// whether or not the collection exists.
 fn hide_absence(error: &Error, may_read: &dyn Fn(&CollectionName) -> bool) -> Option<Error> {
     let text = error.to_string();
-    let table = text.strip_prefix("SQL error: no such table: ")?;
-    let table = table.rsplit('.').next()?;
-    (!may_read(&table.parse().ok()?)).then(|| access::denied(&table.to_ascii_lowercase()))
+    let qualified = text.strip_prefix("SQL error: no such table: ")?;
+    let table = qualified.rsplit('.').next()?;
+    if may_read(&table.parse().ok()?) {
+        return None;
+    }
+    Some(access::denied(&table.to_ascii_lowercase()))
 }
 
 fn execute(
@@ -178,6 +194,7 @@ fn execute(
             "the statement has more than {calls_max} function calls: split it into several"
         )));
     }
+
     let columns: Vec<_> = statement.column_names().map(str::to_owned).collect();
     let mut rows = Vec::new();
     let mut memory = Memory::new();
@@ -240,8 +257,10 @@ fn statement_error(error: rusqlite::Error) -> Error {
         access::not_a_select()
     } else if read::is_query_fault(&error) {
         let text = message(&error);
-        let advice = ADVICE.iter().find(|(start, _)| text.starts_with(start));
-        let advice = advice.map_or("", |(_, advice)| advice);
+        let advice = ADVICE
+            .iter()
+            .find(|(start, _)| text.starts_with(start))
+            .map_or("", |(_, advice)| advice);
         Error::Invalid(format!("SQL error: {text}{advice}"))
     } else {
         error.into()

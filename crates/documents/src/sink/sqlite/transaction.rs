@@ -12,31 +12,37 @@ use crate::document::Row;
 use crate::sink::transaction::{Column, Database, EachRecord, Freeing, Record, Transaction, Work};
 use crate::sink::{Cursor, Dialect, Retention, SERIES_SCHEMA_VERSION, errors};
 
-pub(super) struct Open<'a>(pub(super) &'a Connection);
+pub(super) struct OpenTransaction<'a>(pub(super) &'a Connection);
 
 impl Database for Sqlite {
     fn reading(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error> {
         self.check_undamaged()?;
-        let done = self.read(deadline, |db| work(&mut Open(&*db.transaction()?)))?;
-        done.ok_or_else(errors::no_table)
+        let outcome = self.read(deadline, |db| {
+            work(&mut OpenTransaction(&*db.transaction()?))
+        })?;
+        outcome.ok_or_else(errors::no_table)
     }
 
     fn adding(&self, work: &mut Work<'_>) -> Result<(), Error> {
-        self.exists()?.then_some(()).ok_or_else(errors::no_table)?;
+        if !self.exists()? {
+            return Err(errors::no_table());
+        }
         self.write(|db| {
             self.inventory.reserve.keep()?;
-            work(&mut Open(db))
+            work(&mut OpenTransaction(db))
         })
     }
 
     fn freeing(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
-        self.exists()?.then_some(()).ok_or_else(errors::no_table)?;
+        if !self.exists()? {
+            return Err(errors::no_table());
+        }
         let work = RefCell::new(work);
-        self.free(|db, rows_max| work.borrow_mut()(&mut Open(db), rows_max))
+        self.free(|db, rows_max| work.borrow_mut()(&mut OpenTransaction(db), rows_max))
     }
 }
 
-impl Transaction for Open<'_> {
+impl Transaction for OpenTransaction<'_> {
     fn dialect(&self) -> Dialect {
         Dialect::Sqlite
     }
@@ -64,6 +70,7 @@ impl Transaction for Open<'_> {
             .0
             .prepare(&format!("{sql}{comparison}"))
             .map_err(failed)?;
+        // The statement runs once for each key, or once if there are no keys to compare.
         for key in keys.unwrap_or(&[""]) {
             if keys.is_some() {
                 select.raw_bind_parameter(1, key)?;
@@ -82,17 +89,17 @@ impl Transaction for Open<'_> {
         let insert = format!("INSERT OR FAIL INTO {table} AS own VALUES ({values}) {conflict}");
         let mut insert = self.0.prepare(&insert)?;
         let count = match columns.first() {
-            Some(Column::Integers(all)) => all.len(),
-            Some(Column::Floats(all)) => all.len(),
-            Some(Column::Texts(all)) => all.len(),
+            Some(Column::Integers(values)) => values.len(),
+            Some(Column::Floats(values)) => values.len(),
+            Some(Column::Texts(values)) => values.len(),
             None => 0,
         };
         for row in 0..count {
             for (number, column) in (1..).zip(columns) {
                 match column {
-                    Column::Integers(all) => insert.raw_bind_parameter(number, all.get(row)),
-                    Column::Floats(all) => insert.raw_bind_parameter(number, all.get(row)),
-                    Column::Texts(all) => insert.raw_bind_parameter(number, all.get(row)),
+                    Column::Integers(values) => insert.raw_bind_parameter(number, values.get(row)),
+                    Column::Floats(values) => insert.raw_bind_parameter(number, values.get(row)),
+                    Column::Texts(values) => insert.raw_bind_parameter(number, values.get(row)),
                 }?;
             }
             insert.raw_execute()?;

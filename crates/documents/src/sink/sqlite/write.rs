@@ -39,6 +39,7 @@ pub(super) fn append(
     if existing(db, name)?.cursor != from {
         return Err(errors::cursor_moved(name));
     }
+
     let table = names::table(name);
     // With `OR FAIL`, SQLite keeps no journal to undo a single row. An error undoes the batch.
     let mut insert = db.prepare_cached(&format!(
@@ -50,6 +51,7 @@ pub(super) fn append(
     if let Some(first_id) = rows.iter().map(|row| row.id).min() {
         checksums::record(db, name, first_id)?;
     }
+
     let sizes = rows.iter().map(|row| row.doc.len());
     let bytes = sizes.clone().sum::<usize>();
     let largest = sizes.max().unwrap_or(0);
@@ -79,23 +81,24 @@ pub(super) fn trim(
     let Some(mut trim) = Trim::new(retention, &state, documents_max, id_max) else {
         return Ok(0);
     };
+
     let table = names::table(name);
     let select = format!(
         "SELECT id, octet_length(json(doc)) FROM {table} {}",
         trim.candidates
     );
-    for row in db
-        .prepare(&select)?
-        .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?
-    {
+    let mut candidates = db.prepare(&select)?;
+    for row in candidates.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))? {
         let (id, bytes) = row?;
         if trim.add(id, bytes).is_break() {
             break;
         }
     }
+    drop(candidates);
     if trim.ids.is_empty() {
         return Ok(0);
     }
+
     let mut delete = db.prepare(&format!("DELETE FROM {table} WHERE id = ?1"))?;
     for id in &trim.ids {
         delete.execute([id])?;
@@ -158,6 +161,7 @@ pub(super) fn state(db: &Connection, name: &CollectionName) -> Result<Option<Sta
     Ok(state.optional()?)
 }
 
+/// Returns the state of a collection, and fails if it does not exist.
 pub(super) fn existing(db: &Connection, name: &CollectionName) -> Result<State, Error> {
     state(db, name)?.ok_or_else(|| errors::no_collection(name))
 }

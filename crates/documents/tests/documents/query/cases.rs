@@ -188,7 +188,10 @@ impl Generator {
             2 => payload["at"] = json!([[lon, lat], self.point()]),
             3 => {}
             4 => payload["at"] = json!({"lat": lat, "lon": lon}),
-            _ => (payload["lon"], payload["lat"]) = (json!(lon), json!(lat)),
+            _ => {
+                payload["lon"] = json!(lon);
+                payload["lat"] = json!(lat);
+            }
         }
         payload
     }

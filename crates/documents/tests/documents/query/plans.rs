@@ -47,7 +47,8 @@ impl Sink for Recorder {
         end: Instant,
         each: &mut EachRow<'_>,
     ) -> Result<(), Error> {
-        let (mut statements, mut bytes) = (self.statements.lock().unwrap(), 0);
+        let mut statements = self.statements.lock().unwrap();
+        let mut bytes = 0;
         self.sink.select(query, end, &mut |id, text| {
             bytes += text.len();
             each(id, text)

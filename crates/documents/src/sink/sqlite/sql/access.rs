@@ -49,6 +49,7 @@ impl Access {
             existing.insert(table.clone());
             tables.insert(page, table);
         }
+
         for collection in read::collections(db)? {
             let table = collection.name.as_str().to_ascii_lowercase();
             if may_read(&collection.name) {
@@ -60,12 +61,11 @@ impl Access {
                 readable.remove(&table);
             }
         }
-        let refusal = Arc::default();
         Ok(Self {
             readable,
             existing,
             tables,
-            refusal,
+            refusal: Arc::default(),
         })
     }
 
@@ -94,8 +94,11 @@ impl Access {
         let mut calls = 0;
         while let Some(instruction) = instructions.next().map_err(statement_error)? {
             let opcode: String = instruction.get("opcode")?;
-            calls += i64::from(matches!(opcode.as_str(), "Function" | "PureFunc"));
+            if matches!(opcode.as_str(), "Function" | "PureFunc") {
+                calls += 1;
+            }
             if matches!(opcode.as_str(), "OpenRead" | "ReopenIdx") {
+                // The operand `p2` is the root page of the B-tree.
                 let table = self.tables.get(&instruction.get("p2")?);
                 self.check_table(table.map_or("sqlite_schema", String::as_str))?;
             }
@@ -136,7 +139,7 @@ impl Access {
             action,
             AuthAction::Select | AuthAction::Recursive | AuthAction::Function { .. }
         );
-        is_read.then_some(()).ok_or_else(not_a_select)
+        if is_read { Ok(()) } else { Err(not_a_select()) }
     }
 
     fn check_table(&self, table: &str) -> Result<(), Error> {

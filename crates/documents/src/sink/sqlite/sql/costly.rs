@@ -38,7 +38,7 @@ enum Output {
     Other(Value),
 }
 
-/// `originals` must have the same limits as `db`.
+/// Replaces the costly functions of `db`. They run on `originals`, which must have the same limits.
 pub(super) fn register(db: &Connection, originals: Connection) -> rusqlite::Result<()> {
     originals.set_prepared_statement_cache_capacity(FUNCTIONS.len());
     let originals = Arc::new(Mutex::new(originals));
@@ -49,9 +49,10 @@ pub(super) fn register(db: &Connection, originals: Connection) -> rusqlite::Resu
         let subtype = (name == "json_patch").then_some(JSON_SUBTYPE);
         let mut flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
         flags.set(FunctionFlags::SQLITE_RESULT_SUBTYPE, subtype.is_some());
+
         db.create_scalar_function(name, arguments, flags, move |call| {
             check(name, call, product_max)?;
-            let values = (0..call.len()).map(|at| call.get_raw(at));
+            let values = (0..call.len()).map(|index| call.get_raw(index));
             let originals = originals.lock();
             let mut select = originals.prepare_cached(&select)?;
             let output = select.query_one(params_from_iter(values), |row| {
@@ -70,7 +71,7 @@ pub(super) fn register(db: &Connection, originals: Connection) -> rusqlite::Resu
 }
 
 fn check(name: &str, call: &Context<'_>, product_max: u64) -> rusqlite::Result<()> {
-    let length = |at| call.get_raw(at).as_bytes().map_or(0, <[u8]>::len) as u64;
+    let length = |index| call.get_raw(index).as_bytes().map_or(0, <[u8]>::len) as u64;
     let mut first = length(0);
     let second = length(1);
     if name.ends_with("patch") {

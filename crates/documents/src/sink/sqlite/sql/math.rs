@@ -1,4 +1,4 @@
-//! The common ones of SQLite's math functions, which the bundled library is built without.
+//! The most common of SQLite's math functions, which the bundled library lacks.
 
 use rusqlite::Connection;
 use rusqlite::functions::{Context, FunctionFlags};
@@ -30,10 +30,11 @@ const BINARY: [(&str, Binary); 3] = [
     ("atan2", f64::atan2),
 ];
 
-/// The functions return null for an argument that is not a number, or is outside their domain.
+/// Registers the functions. They return null for an argument that is not a number, or is outside
+/// their domain.
 pub(super) fn register(db: &Connection) -> rusqlite::Result<()> {
     let flags = FunctionFlags::SQLITE_DETERMINISTIC;
-    let number = |call: &Context<'_>, at| call.get::<f64>(at).ok();
+    let number = |call: &Context<'_>, index| call.get::<f64>(index).ok();
     for (name, function) in UNARY {
         db.create_scalar_function(
             name,
@@ -44,8 +45,10 @@ pub(super) fn register(db: &Connection) -> rusqlite::Result<()> {
     }
     for (name, function) in BINARY {
         db.create_scalar_function(name, 2, flags, move |call| {
-            let both = number(call, 0).zip(number(call, 1));
-            Ok(both.map(|(first, second)| function(first, second)))
+            match (number(call, 0), number(call, 1)) {
+                (Some(first), Some(second)) => Ok(Some(function(first, second))),
+                _ => Ok(None),
+            }
         })?;
     }
     Ok(())

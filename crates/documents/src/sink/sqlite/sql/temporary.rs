@@ -7,10 +7,10 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::{env, fs};
 
-/// Allowed beyond twice the size of the collections that the user can read.
+/// The limit is this much plus twice the size of the collections that the user can read.
 const BYTES_MIN: u64 = 128 << 20;
 
-/// Listing the open files of a busy process is slow, so it waits for this much more output.
+/// The bytes written between two measurements. Listing the open files of a busy process is slow.
 const LISTING_STEP_BYTES: u64 = 16 << 20;
 
 pub(super) struct TemporaryFiles {
@@ -20,7 +20,8 @@ pub(super) struct TemporaryFiles {
 }
 
 impl TemporaryFiles {
-    /// `None` if the system cannot measure them.
+    /// Starts to watch this thread's temporary files. Returns `None` if the system cannot measure
+    /// them.
     pub(super) fn new(readable_bytes: u64) -> Option<Self> {
         let bytes_max = BYTES_MIN.saturating_add(readable_bytes.saturating_mul(2));
         Some(Self {
@@ -40,12 +41,14 @@ impl TemporaryFiles {
 
 fn written_bytes() -> Option<u64> {
     let counters = fs::read_to_string("/proc/thread-self/io").ok()?;
-    let written = counters.lines().find_map(|it| it.strip_prefix("wchar:"))?;
+    let written = counters
+        .lines()
+        .find_map(|line| line.strip_prefix("wchar:"))?;
     written.trim().parse().ok()
 }
 
-/// The size of the open files of this process that are in one of SQLite's temporary directories, and
-/// have no name there.
+/// The size of the open files of this process that are in one of SQLite's temporary directories,
+/// and have no name there.
 fn open_bytes() -> Option<u64> {
     let configured = ["SQLITE_TMPDIR", "TMPDIR"].map(env::var_os).into_iter();
     let fixed = ["/var/tmp", "/usr/tmp", "/tmp", "."].map(Into::into);
@@ -58,11 +61,11 @@ fn open_bytes() -> Option<u64> {
         let descriptor = entry.ok()?.path();
         let file = fs::metadata(&descriptor)
             .ok()
-            .filter(|it| it.nlink() == 0)?;
+            .filter(|metadata| metadata.nlink() == 0)?;
         let target = fs::read_link(&descriptor).ok()?;
         let is_temporary = directories
             .iter()
-            .any(|it| target.parent() == Some(it.as_path()));
+            .any(|directory| target.parent() == Some(directory.as_path()));
         is_temporary.then_some(file.len())
     });
     Some(sizes.sum())
