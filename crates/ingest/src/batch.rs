@@ -13,27 +13,31 @@ use crate::Ingest;
 use crate::cluster::not_leader;
 use crate::rules::{Entry, Rules};
 
+/// The most entries that one read takes from a backlog.
 const MESSAGES_MAX: usize = 8192;
 
-/// Unless the batch has only one message.
+/// The most bytes of messages in one read, unless it has only one message.
 const BYTES_MAX: u64 = 3 << 20;
 
-/// A batch for series is up to this many times as large, because the cost of a transaction grows with
-/// the number of series that it touches.
+/// A batch for series is up to this many times as large, because the cost of a transaction grows
+/// with the number of series that it touches.
 const SERIES_FACTOR: usize = 4;
 
 /// A batch ends with the message whose rows reach this size. Split arrays can be far larger than
 /// their messages.
 const ROW_BYTES_MAX: usize = 12 << 20;
 
-/// Messages that are in memory beside the rows.
+/// How many messages are held in memory at a time while they are turned into rows.
 const READ_AT_ONCE: usize = 512;
+
+/// The unused capacity that the text of a document may keep.
+const SPARE_BYTES_MAX: usize = 128;
 
 /// Consecutive entries of a backlog, for one transaction.
 pub(crate) struct Batch {
-    /// Of the entries that are past the cursor.
+    /// The rows of the entries that are past the cursor.
     pub(crate) rows: Vec<Row>,
-    /// Each with the position of its message's first row.
+    /// The flaws, each with the index in `rows` of its message's first row.
     pub(crate) flaws: Vec<(Flaw, usize)>,
     /// The memory of the rows.
     bytes: usize,
@@ -43,12 +47,13 @@ pub(crate) struct Batch {
     pub(crate) cursor: Cursor,
     /// The last entry.
     pub(crate) last: Sequence,
-    /// Whether the backlog has entries behind it.
+    /// Whether the backlog has entries after `last`.
     pub(crate) has_more: bool,
 }
 
 impl Batch {
-    /// The entries behind `after`, for a sink that is at `cursor`; `None` if there are none.
+    /// Reads the entries that follow `after`, for a sink that is at `cursor`. Returns `None` if
+    /// there are none.
     pub(crate) fn read(
         ingest: &Ingest,
         shard: &ShardDriver,
@@ -66,9 +71,15 @@ impl Batch {
             last: after,
             has_more: true,
         };
-        for _ in 0..if rules.has_series() { SERIES_FACTOR } else { 1 } {
+        let reads = if rules.has_series() { SERIES_FACTOR } else { 1 };
+        for _ in 0..reads {
             if batch.has_more && !batch.is_full() {
-                batch.extend(ingest, shard, rules, entries(shard, backlog, batch.last))?;
+                batch.extend(
+                    ingest,
+                    shard,
+                    rules,
+                    peek_entries(shard, backlog, batch.last),
+                )?;
             }
         }
         Ok((batch.last != after).then_some(batch))
@@ -93,15 +104,17 @@ impl Batch {
         self.has_more = last.behind > 0;
         entries.retain(|entry| entry.sequence().0 > self.cursor.sequence);
         self.rows.reserve(entries.len());
+
         ingest.with_journal(|| {
+            // Only committed messages may reach the sink.
             ingest
                 .node
                 .log
                 .sync_blocking(&shard.marks)
                 .map_err(|_| not_leader())?;
-            for some in entries.chunks(READ_AT_ONCE) {
-                let messages = peek::read_all(&ingest.node, shard, some.to_vec());
-                for peeked in messages.ok_or_else(|| out_of_reach(shard))? {
+            for chunk in entries.chunks(READ_AT_ONCE) {
+                let messages = peek::read_all(&ingest.node, shard, chunk.to_vec());
+                for peeked in messages.ok_or_else(|| unreadable_error(shard))? {
                     if self.is_full() {
                         self.last = Sequence(self.cursor.sequence);
                         self.has_more = true;
@@ -117,7 +130,8 @@ impl Batch {
     fn add(&mut self, rules: &Rules, Peeked { entry, message }: Peeked) {
         self.cursor.sequence = entry.sequence().0;
         let Some(message) = message else {
-            return self.damaged.push(entry.sequence());
+            self.damaged.push(entry.sequence());
+            return;
         };
         let id = self.cursor.sequence.max(self.cursor.last_id + 1);
         let entry = Entry {
@@ -125,14 +139,15 @@ impl Batch {
             is_split: entry.is_split(),
             message: &message,
         };
-        let first = self.rows.len();
+
+        let first_row = self.rows.len();
         let mut flaws = Vec::new();
         rules.rows(id, entry, &mut self.rows, &mut flaws);
         self.flaws
-            .extend(flaws.into_iter().map(|flaw| (flaw, first)));
-        for row in self.rows.iter_mut().skip(first) {
-            // Added fields can double its capacity.
-            if row.doc.capacity() > row.doc.len() + 128 {
+            .extend(flaws.into_iter().map(|flaw| (flaw, first_row)));
+        for row in self.rows.iter_mut().skip(first_row) {
+            // The fields that the broker adds can double a document's capacity.
+            if row.doc.capacity() > row.doc.len() + SPARE_BYTES_MAX {
                 row.doc.shrink_to_fit();
             }
             self.bytes += size_of::<Row>() + row.topic.len() + row.doc.capacity();
@@ -141,7 +156,7 @@ impl Batch {
     }
 }
 
-fn out_of_reach(shard: &ShardDriver) -> Error {
+fn unreadable_error(shard: &ShardDriver) -> Error {
     if shard.marks.is_over() {
         return not_leader();
     }
@@ -150,7 +165,7 @@ fn out_of_reach(shard: &ShardDriver) -> Error {
     )
 }
 
-fn entries(shard: &ShardDriver, backlog: QueueId, after: Sequence) -> Vec<PeekedEntry> {
+fn peek_entries(shard: &ShardDriver, backlog: QueueId, after: Sequence) -> Vec<PeekedEntry> {
     let first = Sequence(after.0 + 1);
     let slice = shard.inspect(|shard| shard.peek(backlog, EntryState::Ready, first, MESSAGES_MAX));
     let mut entries = slice.map(QueueSlice::open).unwrap_or_default();

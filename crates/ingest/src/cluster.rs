@@ -42,7 +42,8 @@ pub(crate) struct Leader {
     /// `None` with PostgreSQL.
     copies: Option<Copies>,
     location: String,
-    /// Whether the file is rid of collections that were deleted while this node was away.
+    /// `Ok` once the collections that were deleted while this node was away are removed from the
+    /// file.
     prepared: Mutex<Result<(), Error>>,
     followers: Mutex<Followers>,
     /// Signals a change of `followers`.
@@ -50,7 +51,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// `None` on a single node.
+    /// Creates the leader's state for a shard. Returns `None` on a single node.
     pub(crate) fn new(ingest: &Ingest, shard: Arc<ShardDriver>) -> Option<Arc<Self>> {
         let cluster = ingest.node.cluster.as_ref()?;
         let vhost = text_of(shard.name.as_bytes());
@@ -89,11 +90,13 @@ impl Leader {
 
     /// Ends the fetch if all collections have been brought up to date, and returns whether it did.
     pub(crate) fn finish_fetch(&self) -> bool {
-        self.has_opened_all()
-            && self
-                .copies
-                .as_ref()
-                .is_some_and(|all| all.finish_fetch().is_ok())
+        if !self.has_opened_all() {
+            return false;
+        }
+        match &self.copies {
+            Some(copies) => copies.finish_fetch().is_ok(),
+            None => false,
+        }
     }
 
     /// Fails until the sink may be read.
@@ -101,7 +104,8 @@ impl Leader {
         self.prepared.lock().clone()
     }
 
-    /// Call it before each round of the feeder. Returns whether the sink may be written.
+    /// Removes deleted collections and starts missing links before a round of the feeder. Returns
+    /// whether the sink may be written.
     pub(crate) fn prepare(self: &Arc<Self>, ingest: &Ingest) -> bool {
         if self.check_prepared().is_err() {
             let outcome = self.remove_deleted();
@@ -127,7 +131,7 @@ impl Leader {
             sequence,
             index_version: 0,
         };
-        self.require(&backlog.collection, wanted, followers::TIMEOUT)
+        self.replicate_progress(&backlog.collection, wanted, followers::TIMEOUT)
     }
 
     /// Waits until a majority has the indexes that this node has.
@@ -139,7 +143,7 @@ impl Leader {
             sequence: 0,
             index_version: copies.raise_index_version(name, 1, 0)?.index_version,
         };
-        self.require(name, wanted, INDEX_TIMEOUT)
+        self.replicate_progress(name, wanted, INDEX_TIMEOUT)
     }
 
     fn generation(&self, backlog: QueueId) -> Generation {
@@ -149,14 +153,13 @@ impl Leader {
         }
     }
 
-    /// Of the collections that exist now.
+    /// Returns the names and generations of the collections that exist now.
     fn generations(&self) -> Vec<(CollectionName, Generation)> {
-        let all = self
-            .shard
+        self.shard
             .inspect(Shard::backlogs)
             .into_iter()
-            .map(|one| (one.collection, self.generation(one.id)));
-        all.collect()
+            .map(|backlog| (backlog.collection, self.generation(backlog.id)))
+            .collect()
     }
 
     fn cluster(&self) -> Result<&Cluster, Error> {
@@ -166,8 +169,10 @@ impl Leader {
 
 /// Lets the voters of a virtual host without collections change.
 pub(crate) fn approve_if_empty(node: &Node, shard: &ShardDriver) {
-    let (Some(leadership), Some(voters)) = (shard.marks.leadership(), intended_voters(node, shard))
-    else {
+    let Some(leadership) = shard.marks.leadership() else {
+        return;
+    };
+    let Some(voters) = intended_voters(node, shard) else {
         return;
     };
     shard.inspect(|shard| {
@@ -182,6 +187,7 @@ fn intended_voters(node: &Node, shard: &ShardDriver) -> Option<Vec<NodeId>> {
     Some(catalog.groups.get([&shard.name])?.voters.clone())
 }
 
+/// Returns the check with which a sink confirms that this node still leads.
 pub(crate) fn fence(node: &Arc<Node>, cluster: &Cluster, marks: &CommitMarks) -> Fence {
     let node = Arc::clone(node);
     let marks = marks.clone();

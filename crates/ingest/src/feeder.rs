@@ -1,6 +1,7 @@
 //! The thread that serves the collections of one virtual host in turn.
 //!
-//! It polls, so a publish never has to wake it. A query that waits for it does.
+//! The thread polls, so a publish never has to wake it. Only a query that waits for documents wakes
+//! it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,7 +38,8 @@ pub(crate) struct Feeder {
     pub(crate) writers: Mutex<Map<QueueId, Writer>>,
     /// The outcome of each collection's last turn, and when it ended.
     outcomes: Mutex<Map<QueueId, (Outcome, Instant)>>,
-    /// The refusals of each collection that the log has, and since when.
+    /// For each collection, the number of refusals that have been logged, and when that last
+    /// happened.
     reported: Mutex<Map<QueueId, (u64, Instant)>>,
     pub(crate) flaws: Mutex<Map<QueueId, Flaws>>,
     is_woken: Mutex<bool>,
@@ -55,16 +57,16 @@ impl Feeder {
             leader,
             ..Self::default()
         });
-        let own = Arc::clone(&feeder);
+        let thread_feeder = Arc::clone(&feeder);
         let ingest = Arc::clone(ingest);
-        spawn("ingest", move || match &own.leader {
-            Some(leader) => own.lead(&ingest, leader),
-            None => own.run(&ingest, &vhost),
+        spawn("ingest", move || match &thread_feeder.leader {
+            Some(leader) => thread_feeder.lead(&ingest, leader),
+            None => thread_feeder.run(&ingest, &vhost),
         });
         feeder
     }
 
-    /// Whether it is not the feeder of another leadership.
+    /// Whether this feeder belongs to the shard's leadership. This is always true on a single node.
     pub(crate) fn serves(&self, shard: &ShardDriver) -> bool {
         self.leader
             .as_ref()
@@ -92,13 +94,18 @@ impl Feeder {
         let mut is_deletion_failing = false;
         loop {
             let is_finishing = self.is_finishing.load(Ordering::Acquire);
-            // In this order, a shard is never that of a later virtual host with tables to delete.
+            // The shard is looked up before the check for a deletion. Otherwise it could belong to
+            // a new virtual host whose predecessor still has tables.
             let shard = ingest.node.shards.get(vhost.as_bytes());
             if ingest.is_being_deleted(vhost) {
                 is_deletion_failing = self.delete_all(ingest, vhost, is_deletion_failing);
-            } else if shard.is_some_and(|shard| self.round(ingest, &shard)) {
-                continue;
+            } else if let Some(shard) = shard {
+                let has_more = self.round(ingest, &shard);
+                if has_more {
+                    continue;
+                }
             }
+
             let mut feeders = ingest.feeders.lock();
             if is_finishing || !ingest.needs_feeder(vhost) {
                 feeders.remove(vhost);
@@ -109,29 +116,33 @@ impl Feeder {
         }
     }
 
-    /// [`Feeder::run`] in a cluster, where the next leader stores what is left.
+    /// Feeds the collections for one leadership in a cluster. The next leader stores what is left.
     fn lead(&self, ingest: &Ingest, leader: &Arc<Leader>) {
         let shard = &leader.shard;
         let mut last_attempt = None;
         while !leader.is_over() && ingest.has_collections(shard) {
             let attempt = leader.fetch_attempt();
             if attempt.is_some() && attempt != last_attempt {
+                // The file has been replaced, so every collection must be opened again.
                 self.writers.lock().values_mut().for_each(Writer::reopen);
                 leader.forget_opened();
             } else if attempt.is_some() && leader.finish_fetch() {
                 ingest.progress.notify_waiters();
             }
             last_attempt = attempt;
+
             let may_write = !ingest.is_being_deleted(&shard.name) && leader.prepare(ingest);
-            if !(may_write && self.round(ingest, shard)) {
+            let has_more = may_write && self.round(ingest, shard);
+            if !has_more {
                 self.pause();
             }
         }
+
         leader.close();
         let mut feeders = ingest.feeders.lock();
         if feeders
             .get(&shard.name)
-            .is_some_and(|one| one.serves(shard))
+            .is_some_and(|feeder| feeder.serves(shard))
         {
             feeders.remove(&shard.name);
         }
@@ -143,7 +154,8 @@ impl Feeder {
 
     fn pause(&self) {
         let mut is_woken = self.is_woken.lock();
-        self.woken.wait_while_for(&mut is_woken, |is| !*is, POLL);
+        self.woken
+            .wait_while_for(&mut is_woken, |woken| !*woken, POLL);
         *is_woken = false;
     }
 
@@ -157,11 +169,12 @@ impl Feeder {
         let node = &ingest.node;
         let mut rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
         rules.sort_by(|a, b| a.collection.cmp(&b.collection));
+
         let mut has_more = false;
         for backlog in shard.inspect(Shard::backlogs) {
             self.report_refusals(shard, &backlog);
             let last = self.outcomes.lock().get(&backlog.id).cloned();
-            if matches!(&last, Some((Err(_), at)) if at.elapsed() < RETRY_AFTER) {
+            if matches!(&last, Some((Err(_), time)) if time.elapsed() < RETRY_AFTER) {
                 continue;
             }
             let mut writers = self.writers.lock();
@@ -171,6 +184,7 @@ impl Feeder {
             {
                 continue;
             }
+
             let name = backlog.collection.as_str();
             let first = rules.partition_point(|rule| *rule.collection < *name);
             let end = rules.partition_point(|rule| *rule.collection <= *name);
@@ -183,39 +197,50 @@ impl Feeder {
                 rules: &Rules::new(rules.get(first..end).unwrap_or_default(), name),
                 flaws: &self.flaws,
             };
-            let done = writers.entry(backlog.id).or_default().turn(&target);
+            let result = writers.entry(backlog.id).or_default().turn(&target);
             if leader.is_some_and(Leader::is_over) {
                 return false;
             }
-            has_more |= done == Ok(true);
-            let outcome = done.map(drop).map_err(|error| error.to_string());
-            let is_change = last.is_none_or(|(last, _)| last != outcome);
-            if is_change {
-                log_outcome(shard, &backlog, &outcome, self.status(backlog.id).is_some());
-            }
-            self.outcomes
-                .lock()
-                .insert(backlog.id, (outcome, Instant::now()));
-            if is_change {
-                ingest.progress.notify_waiters();
-            }
+            has_more |= result == Ok(true);
+            let outcome = result.map(drop).map_err(|error| error.to_string());
+            self.record_outcome(
+                &target,
+                outcome,
+                last.as_ref().map(|(previous, _)| previous),
+            );
         }
         has_more
+    }
+
+    /// Stores the outcome of a turn. If it differs from the previous one, logs it and wakes the
+    /// waiting queries.
+    fn record_outcome(&self, target: &Target<'_>, outcome: Outcome, previous: Option<&Outcome>) {
+        let backlog = target.backlog;
+        let is_change = previous != Some(&outcome);
+        if is_change {
+            let had_turn = self.status(backlog.id).is_some();
+            log_outcome(target.shard, backlog, &outcome, had_turn);
+        }
+        self.outcomes
+            .lock()
+            .insert(backlog.id, (outcome, Instant::now()));
+        if is_change {
+            target.ingest.progress.notify_waiters();
+        }
     }
 
     fn report_refusals(&self, shard: &ShardDriver, backlog: &BacklogView) {
         let mut reported = self.reported.lock();
         let last = reported.get(&backlog.id);
-        let count = backlog.refused - last.map_or(0, |(count, _)| *count).min(backlog.refused);
-        if count > 0 && last.is_none_or(|(_, at)| at.elapsed() >= REPORT_EVERY) {
+        let logged_count = last.map_or(0, |(count, _)| *count);
+        let count = backlog.refused.saturating_sub(logged_count);
+        if count > 0 && last.is_none_or(|(_, time)| time.elapsed() >= REPORT_EVERY) {
             reported.insert(backlog.id, (backlog.refused, Instant::now()));
-            let vhost = &shard.name;
-            let collection = &backlog.collection.as_str();
             log::warn(
                 "publishes are refused: a collection's backlog has reached backlog_max, or the disk is full",
                 &[
-                    ("virtual_host", vhost),
-                    ("collection", collection),
+                    ("virtual_host", &shard.name),
+                    ("collection", &backlog.collection.as_str()),
                     ("count", &count),
                 ],
             );
@@ -228,17 +253,18 @@ impl Feeder {
         self.outcomes.lock().clear();
         self.reported.lock().clear();
         self.flaws.lock().clear();
+
         let forget = || {
             changes::change(&ingest.node, &Name::from("menzil"), |draft| {
                 Ok(draft.catalog.deleted_collections.remove([vhost]))
             })
         };
-        let done = ingest
+        let result = ingest
             .store
             .drop_vhost(&text_of(vhost.as_bytes()))
             .and_then(|()| ingest.with_journal(forget))
-            .and_then(|done| done.map_err(|error| Error::Unavailable(error.to_string())));
-        let Err(error) = done else {
+            .and_then(|result| result.map_err(|error| Error::Unavailable(error.to_string())));
+        let Err(error) = result else {
             ingest.progress.notify_waiters();
             return false;
         };
@@ -269,12 +295,12 @@ fn log_outcome(shard: &ShardDriver, backlog: &BacklogView, outcome: &Outcome, ha
     let vhost = &shard.name;
     let collection = &backlog.collection.as_str();
     match outcome {
-        Err(why) => log::warn(
+        Err(reason) => log::warn(
             "cannot write to a collection; its messages wait in the journal",
             &[
                 ("virtual_host", vhost),
                 ("collection", collection),
-                ("why", why),
+                ("why", reason),
             ],
         ),
         Ok(()) if had_turn => log::info(

@@ -1,7 +1,7 @@
 //! Checks and repairs the SQLite files of a data directory while no server writes to them.
 //!
-//! Invariant: a file that is missing or damaged is never replaced by an empty one silently. A member
-//! fetches it again, and a single node does not start until a repair has accepted the loss.
+//! Invariant: a file that is missing or damaged is never replaced by an empty one silently. A
+//! member fetches it again, and a single node does not start until a repair has accepted the loss.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,10 +25,10 @@ pub struct Files {
     store: Store,
     is_member: bool,
     /// The files of the virtual hosts that have collections, by name.
-    needed: BTreeMap<String, Need>,
+    needed: BTreeMap<String, NeededFile>,
 }
 
-struct Need {
+struct NeededFile {
     vhost: String,
     /// Whether the journal shows that documents were stored.
     has_documents: bool,
@@ -38,50 +38,59 @@ struct Need {
 pub struct Problem {
     /// A sentence without its full stop.
     pub text: String,
-    /// False if the documents may be in PostgreSQL, which a directory of release 0.2.0 does not show.
+    /// False if the documents may be in PostgreSQL, which a directory of release 0.2.0 does not
+    /// show.
     pub is_certain: bool,
     file: CollectionFile,
 }
 
 impl Files {
-    /// `vhosts` has the backlogs of each virtual host in the journal. It changes nothing.
+    /// Opens the files without changing them. `vhosts` has the backlogs of each virtual host in the
+    /// journal.
     pub fn open(
         data_dir: &Path,
         is_member: bool,
         vhosts: impl IntoIterator<Item = (Name, Vec<BacklogView>)>,
     ) -> Result<Self, Error> {
-        let vhosts = vhosts.into_iter().filter(|(_, all)| !all.is_empty());
-        let needed = vhosts.map(|(name, backlogs)| {
-            let need = Need {
+        let mut needed = BTreeMap::new();
+        for (name, backlogs) in vhosts {
+            if backlogs.is_empty() {
+                continue;
+            }
+            let file = NeededFile {
                 vhost: text_of(name.as_bytes()),
                 has_documents: backlogs
                     .iter()
-                    .any(|one| one.last.0 > 0 && one.head.is_none()),
+                    .any(|backlog| backlog.last.0 > 0 && backlog.head.is_none()),
             };
-            (Store::sqlite_file_name(&need.vhost), need)
-        });
+            needed.insert(Store::sqlite_file_name(&file.vhost), file);
+        }
         Ok(Self {
             data_dir: data_dir.to_owned(),
             store: Store::sqlite_with_inventory(&sqlite_directory(data_dir))?,
             is_member,
-            needed: needed.collect(),
+            needed,
         })
     }
 
-    /// Reads everything.
+    /// Reads every file completely, and returns the problems that it finds.
     pub fn verify(&self) -> Result<Vec<Problem>, Error> {
-        let mut problems = self.unlisted()?;
-        for (name, file) in self.wanted()? {
-            let fetching = || format!("collections/{name} has not been fetched completely");
-            let found = file
-                .inspect(true)?
-                .or_else(|| file.is_fetching().then(fetching));
-            problems.extend(found.map(|text| self.problem(&name, file, &text)));
+        let mut problems = self.missing_files()?;
+        for (name, file) in self.wanted_files()? {
+            let text = match file.inspect(true)? {
+                Some(damage) => damage,
+                None if file.is_fetching() => {
+                    format!("collections/{name} has not been fetched completely")
+                }
+                None => continue,
+            };
+            problems.push(self.problem(&name, file, &text));
         }
         Ok(problems)
     }
 
-    /// Gives up what is lost, and returns a report. A member first tries to fetch it.
+    /// Repairs the files by giving up the lost documents, and returns a report. A cluster member's
+    /// file is left alone until the member has tried to fetch a new copy.
     pub fn repair(&self) -> Result<Vec<String>, Error> {
         let _lock = lock_directory(&self.data_dir).map_err(Error::Unavailable)?;
         let mut report = Vec::new();
@@ -96,22 +105,23 @@ impl Files {
         Ok(report)
     }
 
-    /// Lists the sound files, and returns the problems that prevent a start.
+    /// Adds the intact files to the inventory, and returns the problems that prevent a start.
     fn prepare(&self) -> Result<Vec<Problem>, Error> {
-        let mut problems = self.unlisted()?;
-        let mut files = self.wanted()?;
+        let mut problems = self.missing_files()?;
+        let mut files = self.wanted_files()?;
         let mut bytes = 0;
         files.sort_by_key(|(_, file)| file.bytes());
-        let mut sound = Vec::new();
+        let mut intact = Vec::new();
         for (name, file) in files {
             bytes += file.bytes();
             match file.inspect(bytes <= START_BYTES_MAX) {
-                Ok(None) => sound.push(file),
+                Ok(None) => intact.push(file),
                 Ok(Some(text)) => problems.push(self.problem(&name, file, &text)),
-                // Its messages wait in the journal.
+                // The node can start: the messages for this file wait in the journal.
                 Err(error) => warn(&error),
             }
         }
+
         if self.is_member {
             for problem in problems.drain(..) {
                 fetch_again(&problem.file, &problem.text)?;
@@ -119,25 +129,29 @@ impl Files {
         }
         // A full disk must not prevent the start.
         if problems.is_empty() {
-            self.tidy(&sound).unwrap_or_else(|error| warn(&error));
+            self.update_inventory(&intact)
+                .unwrap_or_else(|error| warn(&error));
         }
         Ok(problems)
     }
 
-    fn tidy(&self, sound: &[CollectionFile]) -> Result<(), Error> {
-        sound.iter().try_for_each(CollectionFile::list)?;
+    /// Lists the intact files in the inventory, and deletes the empty files that are not needed.
+    fn update_inventory(&self, intact: &[CollectionFile]) -> Result<(), Error> {
+        intact.iter().try_for_each(CollectionFile::list)?;
         if !self.needed.is_empty() {
             self.store.store_inventory()?;
         }
-        let mut others = self.store.files()?;
-        others.retain(|name| !self.is_wanted(name));
-        let mut others = others
-            .iter()
-            .filter_map(|name| self.store.closed_file(name));
-        others.try_for_each(|file| file.remove_if_empty())
+        for name in self.store.files()? {
+            if !self.is_wanted(&name)
+                && let Some(file) = self.store.closed_file(&name)
+            {
+                file.remove_if_empty()?;
+            }
+        }
+        Ok(())
     }
 
-    fn wanted(&self) -> Result<Vec<(String, CollectionFile)>, Error> {
+    fn wanted_files(&self) -> Result<Vec<(String, CollectionFile)>, Error> {
         let files = self
             .store
             .files()?
@@ -150,33 +164,40 @@ impl Files {
         Ok(files.collect())
     }
 
-    /// A member's file can be ahead of its journal.
+    /// Whether a file must be kept. A cluster member keeps all, because its files can be ahead of
+    /// its journal.
     fn is_wanted(&self, name: &str) -> bool {
         self.is_member || self.needed.contains_key(name)
     }
 
-    /// Without an inventory, only the journal shows that a file is missing.
-    fn unlisted(&self) -> Result<Vec<Problem>, Error> {
+    /// Finds the missing files of a directory without an inventory, where only the journal shows
+    /// that they existed.
+    fn missing_files(&self) -> Result<Vec<Problem>, Error> {
         if self.is_member || self.store.has_inventory() || identity::path(&self.data_dir).exists() {
             return Ok(Vec::new());
         }
         let known = self.store.files()?;
         let is_certain = sqlite_directory(&self.data_dir).exists();
-        let missing = self.needed.iter().filter_map(|(name, need)| {
-            (need.has_documents && !known.contains(name)).then_some(())?;
-            let text = format!("collections/{name} is missing");
-            let problem = self.problem(name, self.store.closed_file(name)?, &text);
-            Some(Problem {
-                is_certain,
-                ..problem
-            })
-        });
-        Ok(missing.collect())
+        let mut problems = Vec::new();
+        for (name, needed) in &self.needed {
+            if needed.has_documents
+                && !known.contains(name)
+                && let Some(file) = self.store.closed_file(name)
+            {
+                let mut problem =
+                    self.problem(name, file, &format!("collections/{name} is missing"));
+                problem.is_certain = is_certain;
+                problems.push(problem);
+            }
+        }
+        Ok(problems)
     }
 
     fn problem(&self, name: &str, file: CollectionFile, text: &str) -> Problem {
         let text = match self.needed.get(name) {
-            Some(Need { vhost, .. }) => format!("{text} (documents of virtual host {vhost:?})"),
+            Some(NeededFile { vhost, .. }) => {
+                format!("{text} (documents of virtual host {vhost:?})")
+            }
             None => text.to_owned(),
         };
         Problem {
@@ -187,7 +208,7 @@ impl Files {
     }
 }
 
-/// The store of a node that has opened its journal. It fails if documents have been lost.
+/// Opens the store of a node that has opened its journal. Fails if documents have been lost.
 pub fn open_store(node: &Node) -> Result<Store, String> {
     let data_dir = &node.settings.data_dir;
     let url = &node.settings.ingest_url;
@@ -195,12 +216,13 @@ pub fn open_store(node: &Node) -> Result<Store, String> {
         let store = Store::postgres_as(url, identity::load(data_dir)?);
         return store.map_err(|error| format!("ingest_url: {error}"));
     }
+
     let dir = data_dir.display();
     let failed = |error: Error| format!("data directory {dir}: {error}");
     let vhosts = node
         .shards
         .all()
-        .map(|one| (one.name.clone(), one.inspect(Shard::backlogs)));
+        .map(|shard| (shard.name.clone(), shard.inspect(Shard::backlogs)));
     let files = Files::open(data_dir, node.cluster.is_some(), vhosts).map_err(failed)?;
     let problems = files.prepare().map_err(failed)?;
     if problems.is_empty() {
@@ -214,11 +236,11 @@ pub fn open_store(node: &Node) -> Result<Store, String> {
     ))
 }
 
-/// Replaces a member's file.
-pub(crate) fn fetch_again(file: &CollectionFile, why: &str) -> Result<(), Error> {
+/// Discards a member's lost file, so that its documents are fetched from other nodes.
+pub(crate) fn fetch_again(file: &CollectionFile, reason: &str) -> Result<(), Error> {
     log::warn(
         "a file of collections is lost; fetching its documents from other nodes",
-        &[("why", &why)],
+        &[("why", &reason)],
     );
     file.fetch_again()
 }

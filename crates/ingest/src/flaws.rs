@@ -12,7 +12,9 @@ use crate::rules::Rules;
 /// A tally is recent for this long after its last addition, or until the collection's rules change.
 const RECENT: Duration = Duration::from_hours(1);
 
+/// The number of example topics in a tally, and the length of each.
 const EXAMPLES_MAX: usize = 3;
+const EXAMPLE_CHARS_MAX: usize = 200;
 
 /// The flaws of one collection since the process or the leadership began.
 #[derive(Clone, Default)]
@@ -27,22 +29,23 @@ pub struct Flaws {
     pub not_split: Tally,
     /// Readings that belong to no series, because of a limit.
     pub skipped: Tally,
-    /// The rules of the recent tallies.
+    /// The rules under which the recent flaws occurred.
     pub rules: Vec<IngestRule>,
 }
 
-/// One kind of flaw.
+/// The occurrences of one kind of flaw.
 #[derive(Clone, Default)]
 pub struct Tally {
     /// How often it occurred.
     pub total: u64,
     /// Some recent topics.
     pub topics: BTreeSet<String>,
+    /// The number of recent occurrences, and the time of the last one.
     recent: Option<(u64, Instant)>,
 }
 
 impl Flaws {
-    /// Forgets what is recent if the rules have changed.
+    /// Resets the recent counts if the rules have changed.
     pub(crate) fn set_rules(&mut self, rules: &Rules) {
         if !rules.iter().eq(&self.rules) {
             self.rules = rules.iter().cloned().collect();
@@ -60,9 +63,11 @@ impl Flaws {
 
     /// Adds the flaws of `count` documents, each with its topic.
     pub(crate) fn add<'a>(&mut self, count: usize, flaws: impl Iterator<Item = (Flaw, &'a str)>) {
-        let mut texts = 0;
+        let mut plain_payloads = 0;
         for (flaw, topic) in flaws {
-            texts += usize::from(flaw == Flaw::NotJson);
+            if flaw == Flaw::NotJson {
+                plain_payloads += 1;
+            }
             let tally = match flaw {
                 Flaw::NotJson | Flaw::BrokenJson => &mut self.not_json,
                 Flaw::Time => &mut self.times,
@@ -70,7 +75,7 @@ impl Flaws {
             };
             tally.add(1, [topic]);
         }
-        self.expects_json |= texts < count;
+        self.expects_json |= plain_payloads < count;
     }
 
     pub(crate) fn add_skipped(&mut self, skipped: &Skipped) {
@@ -85,7 +90,7 @@ impl Tally {
     /// How often it occurred recently.
     pub fn recent(&self) -> u64 {
         self.recent
-            .filter(|(_, at)| at.elapsed() < RECENT)
+            .filter(|(_, updated_at)| updated_at.elapsed() < RECENT)
             .map_or(0, |(count, _)| count)
     }
 
@@ -98,6 +103,6 @@ impl Tally {
         self.recent = Some((recent + count, Instant::now()));
         let topics = topics.into_iter().take(EXAMPLES_MAX - self.topics.len());
         self.topics
-            .extend(topics.map(|topic| topic.chars().take(200).collect()));
+            .extend(topics.map(|topic| topic.chars().take(EXAMPLE_CHARS_MAX).collect()));
     }
 }

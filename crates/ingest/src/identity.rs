@@ -15,12 +15,13 @@ use menzil_documents::sink::Identity;
 
 const RESTORED: &str = "restored";
 
-/// It exists once the directory has been used with PostgreSQL.
+/// Returns the path of the ID's file, which exists once the directory has been used with
+/// PostgreSQL.
 pub(crate) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("collections-owner")
 }
 
-/// Creates the ID if there is none.
+/// Reads the ID, and creates it first if there is none.
 pub(crate) fn load(data_dir: &Path) -> Result<Identity, String> {
     let path = path(data_dir);
     let created = if path.exists() {
@@ -59,10 +60,11 @@ pub(crate) fn create(data_dir: &Path, is_restored: bool) -> io::Result<()> {
 }
 
 fn read(path: &Path) -> io::Result<Identity> {
-    let (bytes, metadata) = (fs::read(path)?, fs::metadata(path)?);
+    let bytes = fs::read(path)?;
+    let metadata = fs::metadata(path)?;
     let text = String::from_utf8_lossy(&bytes);
     let number: String = text.chars().take_while(char::is_ascii_hexdigit).collect();
-    // Not every file system records the time.
+    // Not every file system records the creation time. The inode number then takes its place.
     let stamp = metadata
         .created()
         .ok()

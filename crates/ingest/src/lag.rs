@@ -42,11 +42,13 @@ impl Ingest {
         wanted: impl Fn(&CollectionName) -> bool,
     ) -> Result<(), Lag> {
         let mut targets = shard.inspect(Shard::backlogs);
-        targets.retain(|one| wanted(&one.collection));
-        let mut is_confirmed = self.node.cluster.is_none();
+        targets.retain(|backlog| wanted(&backlog.collection));
+        let mut is_leader = self.node.cluster.is_none();
         let wait = async {
             // A former leader does not know what its successor has acknowledged.
-            is_confirmed = is_confirmed || self.node.log.sync(&shard.marks).await.is_ok();
+            if !is_leader {
+                is_leader = self.node.log.sync(&shard.marks).await.is_ok();
+            }
             loop {
                 let progress = self.progress.notified();
                 if self.lag(shard, &targets).is_none() || shard.marks.is_over() {
@@ -58,14 +60,17 @@ impl Ingest {
                 progress.await;
             }
         };
-        let patience = Duration::from_secs(self.node.settings.ingest_wait_seconds);
+
+        let timeout = Duration::from_secs(self.node.settings.ingest_wait_seconds);
         let outcome = self
             .node
-            .until_stopped(tokio::time::timeout(patience, wait))
+            .until_stopped(tokio::time::timeout(timeout, wait))
             .await;
-        if !is_confirmed || shard.marks.is_over() {
-            let error = Some(not_leader().to_string());
-            return Err(Lag { messages: 0, error });
+        if !is_leader || shard.marks.is_over() {
+            return Err(Lag {
+                messages: 0,
+                error: Some(not_leader().to_string()),
+            });
         }
         match outcome {
             Some(Ok(())) => Ok(()),
@@ -73,33 +78,42 @@ impl Ingest {
         }
     }
 
-    /// `None` once the sink has what the backlogs had when `targets` was taken.
+    /// Returns how far the sink is behind, or `None` once it has what the backlogs had when
+    /// `targets` was taken.
     fn lag(&self, shard: &ShardDriver, targets: &[BacklogView]) -> Option<Lag> {
-        let blank = || Lag {
+        let mut lag = Lag {
             messages: 0,
             error: None,
         };
-        let mut lag = self.is_being_deleted(&shard.name).then(blank);
+        let mut is_behind = self.is_being_deleted(&shard.name);
         if let Err(error) = self.leader(shard) {
-            lag.get_or_insert_with(blank).error = Some(error.to_string());
+            is_behind = true;
+            lag.error = Some(error.to_string());
         }
+
         let feeder = self.feeder(shard);
-        for now in shard.inspect(Shard::backlogs) {
-            let Some(target) = targets.iter().find(|target| target.id == now.id) else {
+        for backlog in shard.inspect(Shard::backlogs) {
+            let Some(target) = targets.iter().find(|target| target.id == backlog.id) else {
                 continue;
             };
-            let status = feeder.as_ref().and_then(|feeder| feeder.status(now.id));
-            if status != Some(Ok(())) || now.head.is_some_and(|head| head <= target.last) {
-                let lag = lag.get_or_insert_with(blank);
-                lag.messages += now.messages;
-                lag.error = lag.error.take().or_else(|| status?.err());
+            let status = feeder.as_ref().and_then(|feeder| feeder.status(backlog.id));
+            if status != Some(Ok(())) || backlog.head.is_some_and(|head| head <= target.last) {
+                is_behind = true;
+                lag.messages += backlog.messages;
+                if let Some(Err(error)) = status {
+                    lag.error.get_or_insert(error);
+                }
             }
         }
+
         let leader = feeder.as_ref().and_then(|feeder| feeder.leader.as_ref());
         if leader.is_some_and(|leader| leader.is_fetching()) {
-            let why = || "the leader is fetching its documents from other nodes".to_owned();
-            lag.get_or_insert_with(blank).error.get_or_insert_with(why);
+            is_behind = true;
+            if lag.error.is_none() {
+                lag.error =
+                    Some("the leader is fetching its documents from other nodes".to_owned());
+            }
         }
-        lag
+        is_behind.then_some(lag)
     }
 }

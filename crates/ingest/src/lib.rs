@@ -44,15 +44,18 @@ pub use lag::Lag;
 use cluster::Leader;
 use feeder::Feeder;
 
+/// How long a stop waits for the feeders.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The collections of a node, and the threads that write to them.
 pub struct Ingest {
     node: Arc<Node>,
     store: Store,
-    /// By virtual host. A feeder removes itself when it has nothing left to do.
+    /// The feeder of each virtual host. A feeder removes itself when it has nothing left to do.
     feeders: Mutex<BTreeMap<Name, Arc<Feeder>>>,
-    /// A feeder has written, opened or deleted something.
+    /// Notified when a feeder has written, opened or deleted something.
     progress: Notify,
-    /// Held for reading while a feeder uses the journal; false once it must not any more.
+    /// Whether feeders may use the journal. A feeder holds the read lock while it does.
     is_journal_open: RwLock<bool>,
 }
 
@@ -88,7 +91,7 @@ pub fn store_of(settings: &Settings) -> Result<Store, String> {
 }
 
 impl Ingest {
-    /// No thread starts before [`Ingest::run`].
+    /// Creates the node's ingestion. No thread starts before [`Ingest::run`].
     pub fn new(node: &Arc<Node>, store: Store) -> Arc<Self> {
         let ingest = Arc::new(Self {
             node: Arc::clone(node),
@@ -123,7 +126,10 @@ impl Ingest {
 
     fn start_feeders(self: &Arc<Self>) {
         if self.node.cluster.is_some() {
-            return self.node.shards.all().for_each(|shard| self.lead(shard));
+            for shard in self.node.shards.all() {
+                self.lead(shard);
+            }
+            return;
         }
         let catalog = self.node.catalog.read();
         let deleted = catalog
@@ -151,13 +157,15 @@ impl Ingest {
         }
     }
 
-    /// In a cluster, a file may have collections that were deleted while its node was away.
+    /// Whether a virtual host has backlogs or a file. In a cluster, the file may have collections
+    /// that were deleted while this node was away.
     fn has_collections(&self, shard: &ShardDriver) -> bool {
         !shard.inspect(Shard::backlogs).is_empty()
             || self.store.has_file(&text_of(shard.name.as_bytes()))
     }
 
-    /// `None` on a single node, and without collections. Fails while the sink must not be read.
+    /// Returns the leader's state, or `None` on a single node and without collections. Fails while
+    /// the sink must not be read.
     fn leader(&self, shard: &ShardDriver) -> Result<Option<Arc<Leader>>, Error> {
         match self.feeder(shard).and_then(|feeder| feeder.leader.clone()) {
             Some(leader) => leader.check_prepared().map(|()| Some(leader)),
@@ -185,22 +193,27 @@ impl Ingest {
         let feeders = self.feeders.lock();
         feeders
             .get(&shard.name)
-            .filter(|one| one.serves(shard))
+            .filter(|feeder| feeder.serves(shard))
             .cloned()
     }
 
     /// Runs `work`, which appends to the journal or waits for it, unless the journal is closing.
     fn with_journal<T>(&self, work: impl FnOnce() -> T) -> Result<T, Error> {
         let is_open = self.is_journal_open.read();
-        let stopping = || Error::Unavailable("the server is shutting down".to_owned());
-        is_open.then(work).ok_or_else(stopping)
+        if !*is_open {
+            return Err(Error::Unavailable("the server is shutting down".to_owned()));
+        }
+        Ok(work())
     }
 
     /// Lets the feeders store what is left for a bounded time. Call it when no client is served any
     /// more, before the journal closes.
     pub fn stop(&self) {
-        let deadline = Instant::now() + STOP_WAIT;
-        self.feeders.lock().values().for_each(|one| one.finish());
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        self.feeders
+            .lock()
+            .values()
+            .for_each(|feeder| feeder.finish());
         while !self.feeders.lock().is_empty() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -226,7 +239,7 @@ impl Ingest {
         })
     }
 
-    /// Call it after a collection's indexes have changed. In a cluster it blocks the thread until a
+    /// Replicates a change of a collection's indexes. In a cluster, it blocks the thread until a
     /// majority has the change.
     pub fn replicate_indexes(
         &self,
@@ -245,7 +258,7 @@ impl Ingest {
         let backlogs = views.map(|view| Backlog {
             error: feeder
                 .as_ref()
-                .and_then(|one| one.status(view.id)?.err())
+                .and_then(|feeder| feeder.status(view.id)?.err())
                 .or_else(|| damage.clone()),
             collection: view.collection,
             messages: view.messages,
@@ -277,15 +290,16 @@ impl Ingest {
         let backlog = shard
             .inspect(Shard::backlogs)
             .into_iter()
-            .find(|one| one.collection == *name);
+            .find(|backlog| backlog.collection == *name);
         if backlog
             .as_ref()
-            .is_some_and(|one| one.messages_max.is_some())
+            .is_some_and(|backlog| backlog.messages_max.is_some())
         {
             return Err(Error::Invalid(format!(
                 "an ingest rule writes to collection {name}: delete the rule first"
             )));
         }
+
         // The table goes first, so that no crash leaves one that the journal does not know. Copies
         // go last, because every leader deletes those without a backlog.
         let sink = self.sink(shard)?;
@@ -301,35 +315,35 @@ impl Ingest {
                 feeder.flaws.lock().remove(&backlog.id);
             }
         }
+
         self.with_journal(|| {
             shard.delete_backlog(&self.node, name);
             self.node.log.sync_blocking(&shard.marks)
         })?
-        .map_err(|why| Error::Unavailable(why.to_string()))?;
-        leader.map_or(Ok(()), |leader| {
+        .map_err(|error| Error::Unavailable(error.to_string()))?;
+        if let Some(leader) = leader {
             leader.deleted(name);
-            sink.drop_collection(name)
-        })
+            sink.drop_collection(name)?;
+        }
+        Ok(())
     }
 
     /// Whether a single node can delete a collection by deleting its file, which needs no free
     /// space and works if the file is damaged.
     fn is_last_in_file(&self, shard: &ShardDriver, sink: &dyn Sink, name: &CollectionName) -> bool {
-        let Some(file) = self
-            .file(&shard.name)
-            .filter(|_| self.node.cluster.is_none())
-        else {
+        let Some(file) = self.file(&shard.name) else {
             return false;
         };
-        shard
-            .inspect(Shard::backlogs)
-            .iter()
-            .all(|one| one.collection == *name)
-            && match sink.collections() {
-                Ok(tables) => tables.iter().all(|one| one.name == *name),
-                Err(_) => file.damage().is_some(),
-            }
+        if self.node.cluster.is_some() {
+            return false;
+        }
+        let backlogs = shard.inspect(Shard::backlogs);
+        if backlogs.iter().any(|backlog| backlog.collection != *name) {
+            return false;
+        }
+        match sink.collections() {
+            Ok(tables) => tables.iter().all(|table| table.name == *name),
+            Err(_) => file.damage().is_some(),
+        }
     }
 }
-
-const STOP_WAIT: Duration = Duration::from_secs(2);

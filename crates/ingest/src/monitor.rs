@@ -29,15 +29,15 @@ struct Monitor {
     reported: BTreeSet<Name>,
 }
 
-/// Runs until the server stops.
+/// Shrinks files and handles their damage, until the server stops.
 pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
     let node = &ingest.node;
     let mut monitor = Monitor::default();
     while let Some(_round) = node.next_round(PAUSE).await {
         let mut has_more = ingest.store.has_listed_files();
         while has_more {
-            let own = Arc::clone(&ingest);
-            let round = spawn_blocking(move || (monitor.round(&own), monitor));
+            let ingest = Arc::clone(&ingest);
+            let round = spawn_blocking(move || (monitor.round(&ingest), monitor));
             (has_more, monitor) = node.until_stopped(round).await?.ok()?;
         }
     }
@@ -67,11 +67,13 @@ pub(crate) async fn check(ingest: Arc<Ingest>) -> Option<()> {
 }
 
 impl Monitor {
-    /// Returns whether more is to be done at once.
+    /// Shrinks each file by one step, and handles its damage. Returns whether more can be shrunk at
+    /// once.
     fn round(&mut self, ingest: &Ingest) -> bool {
         let mut has_more = false;
         let is_disk_low = ingest.node.alarms.is_disk_raised();
-        self.failures.retain(|_, at| at.elapsed() < RETRY_AFTER);
+        self.failures
+            .retain(|_, failed_at| failed_at.elapsed() < RETRY_AFTER);
         for (vhost, file) in ingest.files() {
             if self.failures.contains_key(&vhost) {
                 continue;
@@ -83,7 +85,10 @@ impl Monitor {
                     self.report(vhost, &damage);
                     continue;
                 }
-                None => shrunk.map(|more| has_more |= more),
+                None => {
+                    has_more |= shrunk == Ok(true);
+                    shrunk.map(drop)
+                }
             };
             self.reported.remove(&vhost);
             if let Err(error) = outcome {

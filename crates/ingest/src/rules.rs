@@ -1,4 +1,4 @@
-//! What the rules of one collection say about its documents and series.
+//! Applies the ingest rules of one collection to its documents and series.
 
 use std::borrow::Cow;
 
@@ -11,10 +11,18 @@ use menzil_documents::series::Settings;
 use menzil_model::{Message, Properties, TopicLevels, Value, text_of};
 use serde_json::{Map, Value as Json, json};
 
-const SERIES_MAX: u64 = 100_000;
+const DEFAULT_SERIES_MAX: u64 = 100_000;
 
 /// The rules of one collection.
-pub struct Rules(Vec<(IngestRule, Description)>);
+pub struct Rules {
+    rules: Vec<Rule>,
+}
+
+/// An ingest rule, with the parsed form of the settings that shape documents.
+struct Rule {
+    config: IngestRule,
+    description: Description,
+}
 
 /// An entry of a backlog.
 #[derive(Clone, Copy)]
@@ -24,38 +32,67 @@ pub(crate) struct Entry<'a> {
     pub(crate) message: &'a Message,
 }
 
+impl Rule {
+    fn new(config: &IngestRule) -> Self {
+        let description = Description {
+            time_field: config.time_field.clone(),
+            levels: config
+                .topic_levels
+                .as_ref()
+                .and_then(|text| text.parse().ok()),
+        };
+        Self {
+            config: config.clone(),
+            description,
+        }
+    }
+
+    fn keeps_headers(&self) -> bool {
+        self.config.keep_headers == Some(true)
+    }
+
+    fn shapes_documents(&self) -> bool {
+        self.config.time_field.is_some()
+            || self.config.topic_levels.is_some()
+            || self.keeps_headers()
+    }
+
+    /// The name of the rule's exchange as messages carry it, which is empty for the default
+    /// exchange.
+    fn exchange_name(&self) -> &[u8] {
+        match self.config.exchange.as_deref() {
+            None | Some("amq.default") => b"",
+            Some(name) => name.as_bytes(),
+        }
+    }
+
+    fn levels<'a>(&'a self, topic: &'a str, separator: char) -> Vec<(&'a str, &'a str)> {
+        match &self.description.levels {
+            Some(levels) => levels.of(topic, separator),
+            None => Vec::new(),
+        }
+    }
+}
+
 impl Rules {
-    /// Picks them from the rules of a virtual host.
-    pub fn new(all: &[IngestRule], collection: &str) -> Self {
-        let described = all
+    /// Selects the rules of a collection from those of its virtual host.
+    pub fn new(vhost_rules: &[IngestRule], collection: &str) -> Self {
+        let mut rules: Vec<_> = vhost_rules
             .iter()
             .filter(|rule| rule.collection == collection)
-            .map(|rule| {
-                let description = Description {
-                    time_field: rule.time_field.clone(),
-                    levels: rule
-                        .topic_levels
-                        .as_ref()
-                        .and_then(|text| text.parse().ok()),
-                };
-                (rule.clone(), description)
-            });
-        let mut rules: Vec<_> = described.collect();
-        // If several match, one that shapes documents applies.
-        rules.sort_by_key(|(rule, _)| {
-            rule.time_field.is_none()
-                && rule.topic_levels.is_none()
-                && rule.keep_headers != Some(true)
-        });
-        Self(rules)
+            .map(Rule::new)
+            .collect();
+        // If several rules match a message, one that shapes documents takes precedence.
+        rules.sort_by_key(|rule| !rule.shapes_documents());
+        Self { rules }
     }
 
-    /// In their order.
+    /// Returns the rules in the order of their precedence.
     pub fn iter(&self) -> impl Iterator<Item = &IngestRule> {
-        self.0.iter().map(|(rule, _)| rule)
+        self.rules.iter().map(|rule| &rule.config)
     }
 
-    /// Whether one turns series on.
+    /// Whether any rule turns series on.
     pub fn has_series(&self) -> bool {
         self.iter().any(|rule| rule.series == Some(true))
     }
@@ -64,48 +101,47 @@ impl Rules {
     pub fn series_max(&self) -> u64 {
         self.iter()
             .find_map(|rule| rule.series_max)
-            .unwrap_or(SERIES_MAX)
+            .unwrap_or(DEFAULT_SERIES_MAX)
     }
 
-    /// The names that they give to levels, each once.
+    /// The names that the rules give to topic levels, without duplicates.
     pub fn level_names(&self) -> Vec<&str> {
         let mut names = Vec::new();
-        for name in self
-            .0
-            .iter()
-            .flat_map(|(_, one)| &one.levels)
-            .flat_map(TopicLevels::names)
-        {
-            names.extend((!names.contains(&name)).then_some(name));
+        for rule in &self.rules {
+            for name in rule.description.levels.iter().flat_map(TopicLevels::names) {
+                if !names.contains(&name) {
+                    names.push(name);
+                }
+            }
         }
         names
     }
 
     /// The named levels of a series' topic name or routing key.
     pub fn levels<'a>(&'a self, topic: &'a str) -> Vec<(&'a str, &'a str)> {
-        let by_topic = self.of_topic(topic.as_bytes()).map(|found| (found, '/'));
-        let found = by_topic.or_else(|| Some((self.of_key(None, topic.as_bytes())?, '.')));
-        let first = || {
-            self.0
-                .iter()
-                .find(|(_, one)| one.levels.is_some())
-                .map(|one| (one, '/'))
-        };
-        let levels = found
-            .or_else(first)
-            .and_then(|((_, one), separator)| Some(one.levels.as_ref()?.of(topic, separator)));
-        levels.unwrap_or_default()
+        if let Some(rule) = self.rule_for_topic(topic.as_bytes()) {
+            return rule.levels(topic, '/');
+        }
+        if let Some(rule) = self.rule_for_key(None, topic.as_bytes()) {
+            return rule.levels(topic, '.');
+        }
+        self.rules
+            .iter()
+            .find(|rule| rule.description.levels.is_some())
+            .map_or_else(Vec::new, |rule| rule.levels(topic, '/'))
     }
 
     /// Whether an MQTT topic filter selects a series. The dots of a routing key count as slashes.
     pub fn selects(&self, filter: &str, topic: &str) -> bool {
-        let has_keys = self.iter().any(|rule| rule.exchange.is_some());
-        matches(filter.as_bytes(), topic.as_bytes())
-            || has_keys
-                && matches(
-                    as_filter(filter).as_bytes(),
-                    topic.replace('.', "/").as_bytes(),
-                )
+        if matches(filter.as_bytes(), topic.as_bytes()) {
+            return true;
+        }
+        let has_routing_keys = self.iter().any(|rule| rule.exchange.is_some());
+        has_routing_keys
+            && matches(
+                as_filter(filter).as_bytes(),
+                topic.replace('.', "/").as_bytes(),
+            )
     }
 
     pub(crate) fn series_settings(&self) -> Option<Settings> {
@@ -132,21 +168,24 @@ impl Rules {
         let notes = TopicNotes::read(message.notes());
         let exchange = message.exchange();
         let routing_key = message.routing_key();
-        let (source, rule) = match notes.as_ref().filter(|_| receipt.is_by_topic) {
-            Some(notes) => (Source::Topic(notes.topic), self.of_topic(notes.topic)),
-            None => (
+        let (source, rule) = match &notes {
+            Some(notes) if receipt.is_by_topic => {
+                (Source::Topic(notes.topic), self.rule_for_topic(notes.topic))
+            }
+            Some(_) | None => (
                 Source::Exchange {
                     exchange,
                     routing_key,
                 },
-                self.of_key(Some(exchange), routing_key),
+                self.rule_for_key(Some(exchange), routing_key),
             ),
         };
+
         let payload = match message.chunks() {
             [] => Cow::Borrowed(message.inline_body()),
             chunks => Cow::Owned(chunks.concat()),
         };
-        let keeps_headers = rule.is_some_and(|(rule, _)| rule.keep_headers == Some(true));
+        let keeps_headers = rule.is_some_and(Rule::keeps_headers);
         let headers = keeps_headers.then(|| match notes {
             // A message that reaches no AMQP queue has only its MQTT properties.
             Some(notes) if exchange.is_empty() && routing_key.is_empty() => {
@@ -154,6 +193,7 @@ impl Rules {
             }
             Some(_) | None => headers(message.properties()),
         });
+
         let arrival = Arrival {
             received_at: receipt.received_at,
             source,
@@ -161,34 +201,36 @@ impl Rules {
             headers: headers.as_deref(),
             splits: entry.is_split,
         };
-        let plain = Description::default();
-        rule.map_or(&plain, |(_, one)| one)
-            .rows(id, arrival, rows, flaws);
+        match rule {
+            Some(rule) => rule.description.rows(id, arrival, rows, flaws),
+            None => Description::default().rows(id, arrival, rows, flaws),
+        }
     }
 
-    fn of_topic(&self, topic: &[u8]) -> Option<&(IngestRule, Description)> {
+    fn rule_for_topic(&self, topic: &[u8]) -> Option<&Rule> {
         let is_match = |filter: &String| matches(filter.as_bytes(), topic);
-        self.0
+        self.rules
             .iter()
-            .find(|(rule, _)| rule.topic.as_ref().is_some_and(is_match))
+            .find(|rule| rule.config.topic.as_ref().is_some_and(is_match))
     }
 
-    /// The first rule on an exchange that fits best. A message can have come through another
-    /// exchange, and some exchanges ignore the binding key.
-    fn of_key(&self, exchange: Option<&[u8]>, key: &[u8]) -> Option<&(IngestRule, Description)> {
-        let mut own = self.0.iter().filter(|(rule, _)| rule.exchange.is_some());
-        if own.clone().nth(1).is_none() {
-            return own.next();
+    /// Returns the rule on an exchange that fits a message best. None has to fit exactly: the
+    /// message can have come through another exchange, and some exchanges ignore the binding key.
+    fn rule_for_key(&self, exchange: Option<&[u8]>, key: &[u8]) -> Option<&Rule> {
+        let mut candidates = self
+            .rules
+            .iter()
+            .filter(|rule| rule.config.exchange.is_some());
+        let has_several = candidates.clone().nth(1).is_some();
+        if !has_several {
+            return candidates.next();
         }
         let topic = text_of(key).replace('.', "/");
-        own.min_by_key(|(rule, _)| {
-            let filter = as_filter(rule.binding_key());
-            let name = rule
-                .exchange
-                .as_deref()
-                .filter(|name| *name != "amq.default");
-            let is_other = exchange.is_some_and(|it| it != name.unwrap_or_default().as_bytes());
-            (is_other, !matches(filter.as_bytes(), topic.as_bytes()))
+        candidates.min_by_key(|rule| {
+            let filter = as_filter(rule.config.binding_key());
+            let exchange_differs = exchange.is_some_and(|name| name != rule.exchange_name());
+            let key_differs = !matches(filter.as_bytes(), topic.as_bytes());
+            (exchange_differs, key_differs)
         })
     }
 }
@@ -200,27 +242,27 @@ fn as_filter(key: &str) -> String {
 
 /// The fields `_headers` and `_properties` as a JSON object.
 fn headers(stored: &[u8]) -> String {
-    let all = Properties::of_stored(stored);
+    let properties = Properties::of_stored(stored);
     let texts = [
-        ("content_type", all.content_type),
-        ("content_encoding", all.content_encoding),
-        ("correlation_id", all.correlation_id),
-        ("reply_to", all.reply_to),
-        ("message_id", all.message_id),
-        ("type", all.kind),
-        ("user_id", all.user_id),
-        ("app_id", all.app_id),
+        ("content_type", properties.content_type),
+        ("content_encoding", properties.content_encoding),
+        ("correlation_id", properties.correlation_id),
+        ("reply_to", properties.reply_to),
+        ("message_id", properties.message_id),
+        ("type", properties.kind),
+        ("user_id", properties.user_id),
+        ("app_id", properties.app_id),
     ];
     let texts = texts.map(|(name, text)| (name, text.map(|text| text_of(text).into())));
     let numbers = [
-        ("priority", all.priority.map(Json::from)),
-        ("timestamp", all.timestamp.map(Json::from)),
+        ("priority", properties.priority.map(Json::from)),
+        ("timestamp", properties.timestamp.map(Json::from)),
     ];
-    let properties: Map<_, _> = texts
+    let fields: Map<_, _> = texts
         .into_iter()
         .chain(numbers)
         .filter_map(|(name, value)| Some((name.to_owned(), value?)))
         .collect();
-    json!({"_headers": json_of_value(Value::Table(all.header_fields())), "_properties": properties})
-        .to_string()
+    let headers = json_of_value(Value::Table(properties.header_fields()));
+    json!({"_headers": headers, "_properties": fields}).to_string()
 }

@@ -16,13 +16,16 @@ use crate::writer::Target;
 /// How long a collection counts stored documents before the others have their turn.
 const FILL_TIME: Duration = Duration::from_millis(500);
 
+/// The value of [`SeriesWriter::starts`] while no rollup expires.
+const KEEP_ALL: [i64; 3] = [0; 3];
+
 #[derive(Default)]
 pub(crate) struct SeriesWriter {
     /// `None` if the collection has never had series.
     state: Option<State>,
     /// `None` while new documents are not counted.
     settings: Option<Settings>,
-    /// The retention that was last applied.
+    /// For each resolution, the start of the earliest period that the last trim kept.
     starts: [i64; 3],
 }
 
@@ -35,7 +38,7 @@ impl SeriesWriter {
             );
         }
         Ok(Self {
-            starts: state.as_ref().map_or([0; 3], State::starts),
+            starts: state.as_ref().map_or(KEEP_ALL, State::starts),
             state,
             settings: None,
         })
@@ -47,9 +50,13 @@ impl SeriesWriter {
 
     /// Turns the series on or off, as the rules say.
     pub(crate) fn configure(&mut self, target: &Target<'_>) -> Result<(), Error> {
-        let is_supported = |_: &Settings| supports_readings(&target.ingest.node.catalog.read());
-        let settings = target.rules.series_settings().filter(is_supported);
-        if let Some(new) = settings.as_ref().filter(|_| settings != self.settings) {
+        let mut settings = target.rules.series_settings();
+        if settings.is_some() && !supports_readings(&target.ingest.node.catalog.read()) {
+            settings = None;
+        }
+        if settings != self.settings
+            && let Some(new) = &settings
+        {
             self.state = Some(target.series()?.configure(new)?);
             target.send();
         }
@@ -66,24 +73,28 @@ impl SeriesWriter {
     pub(crate) fn fill(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<(), Error> {
         let began = Instant::now();
         while self.is_filling(cursor) && began.elapsed() < FILL_TIME {
-            self.note(target, target.series()?.fill(cursor.last_id)?);
+            let (state, skipped) = target.series()?.fill(cursor.last_id)?;
+            self.record_progress(target, state, &skipped);
             target.send();
         }
         Ok(())
     }
 
+    /// Stores rows and moves the sink's cursor. If series are on, the rows are also counted.
     pub(crate) fn append(
         &mut self,
         target: &Target<'_>,
         rows: &[Row],
-        (from, to): (Cursor, Cursor),
+        from: Cursor,
+        to: Cursor,
     ) -> Result<(), Error> {
         if self.settings.is_none() {
             return target
                 .sink
                 .append(&target.backlog.collection, rows, from, to);
         }
-        self.note(target, target.series()?.append(rows, from, to)?);
+        let (state, skipped) = target.series()?.append(rows, from, to)?;
+        self.record_progress(target, state, &skipped);
         Ok(())
     }
 
@@ -99,9 +110,11 @@ impl SeriesWriter {
         if retention != Retention::default() {
             deleted += series.trim_documents(retention, id_max)?;
         }
+
         let starts = Self::starts(target);
         let is_change = self.state.is_some() && starts != self.starts;
-        if is_change || self.state.is_some() && starts != [0; 3] {
+        let can_expire = self.state.is_some() && starts != KEEP_ALL;
+        if is_change || can_expire {
             deleted += series.trim(starts)?;
             self.starts = starts;
         }
@@ -113,36 +126,38 @@ impl SeriesWriter {
 
     /// The highest id that retention may delete.
     fn deletable_id(&self, target: &Target<'_>) -> u64 {
-        let own = self.counted_id();
-        match target.leader.map_or(own, |leader| {
-            leader.counted_by_majority(target.backlog, own)
-        }) {
+        let local_id = self.counted_id();
+        let majority_id = match target.leader {
+            Some(leader) => leader.counted_by_majority(target.backlog, local_id),
+            None => local_id,
+        };
+        if majority_id < local_id {
             // While the last counted document remains, the other copies see that they miss none.
-            majority if majority < own => majority.saturating_sub(1),
-            _ if target.rules.has_series() => own,
-            _ => u64::MAX,
+            majority_id.saturating_sub(1)
+        } else if target.rules.has_series() {
+            local_id
+        } else {
+            u64::MAX
         }
     }
 
     /// For each resolution, the start of the earliest period that is kept.
     fn starts(target: &Target<'_>) -> [i64; 3] {
-        let rules = || target.rules.iter();
-        let mut ages = [
-            rules().find_map(|rule| rule.quarter_hour_max_age_seconds),
-            rules().find_map(|rule| rule.hour_max_age_seconds),
-            rules().find_map(|rule| rule.day_max_age_seconds),
-        ]
-        .into_iter();
         Resolution::ALL.map(|resolution| {
-            ages.next().flatten().map_or(0, |seconds| {
+            let max_age = target.rules.iter().find_map(|rule| match resolution {
+                Resolution::QuarterHour => rule.quarter_hour_max_age_seconds,
+                Resolution::Hour => rule.hour_max_age_seconds,
+                Resolution::Day => rule.day_max_age_seconds,
+            });
+            max_age.map_or(0, |seconds| {
                 resolution.start(target.time_before(seconds).cast_signed())
             })
         })
     }
 
-    fn note(&mut self, target: &Target<'_>, (state, skipped): (State, Skipped)) {
+    fn record_progress(&mut self, target: &Target<'_>, state: State, skipped: &Skipped) {
         self.state = Some(state);
-        target.with_flaws(|flaws| flaws.add_skipped(&skipped));
+        target.with_flaws(|flaws| flaws.add_skipped(skipped));
     }
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct Target<'a> {
     pub(crate) sink: &'a dyn Sink,
     pub(crate) backlog: &'a BacklogView,
     pub(crate) rules: &'a Rules,
-    /// Of all collections of the virtual host.
+    /// The flaws of all collections of the virtual host.
     pub(crate) flaws: &'a Mutex<Map<QueueId, Flaws>>,
 }
 
@@ -62,7 +62,8 @@ impl Writer {
         };
         target.with_flaws(|flaws| flaws.set_rules(target.rules));
         self.series.configure(target)?;
-        // First, because on a full disk nothing can be stored until something is deleted.
+
+        // Trim first, because on a full disk nothing can be stored until something is deleted.
         if self.trimmed_at.is_none_or(|at| at.elapsed() >= TRIM_EVERY) {
             self.trim(target)?;
         }
@@ -70,31 +71,43 @@ impl Writer {
             self.series.fill(target, cursor)?;
             self.trim(target)?;
         }
+
         // Counting the stored documents must outrun the new ones.
         let batches = if self.series.is_filling(cursor) {
             1
         } else {
             BATCHES_MAX
         };
-        let (mut next, mut has_more) = (target.read(Sequence(0), cursor)?, false);
-        for left in (0..batches).rev() {
+        let mut next = target.read(Sequence(0), cursor)?;
+        let mut has_more = false;
+        for number in 1..=batches {
             let Some(batch) = next.take() else { break };
-            // The next batch is read and converted while the sink writes this one.
-            next = thread::scope(|scope| {
-                let read = || target.read(batch.last, batch.cursor);
-                let reader = (batch.has_more && left > 0).then(|| scope.spawn(read));
+            if batch.has_more && number < batches {
+                next = self.store_and_read_next(target, &batch, cursor)?;
+            } else {
                 self.store(target, &batch, cursor)?;
-                reader.map_or(Ok(None), |reader| {
-                    reader
-                        .join()
-                        .unwrap_or_else(|why| panic::resume_unwind(why))
-                })
-            })?;
+            }
             cursor = batch.cursor;
             has_more = batch.has_more;
         }
         self.cursor = Some(cursor);
         Ok(has_more || self.trimmed_at.is_none() || self.series.is_filling(cursor))
+    }
+
+    /// Stores a batch while another thread reads and converts the next one.
+    fn store_and_read_next(
+        &mut self,
+        target: &Target<'_>,
+        batch: &Batch,
+        cursor: Cursor,
+    ) -> Result<Option<Batch>, Error> {
+        thread::scope(|scope| {
+            let reader = scope.spawn(|| target.read(batch.last, batch.cursor));
+            self.store(target, batch, cursor)?;
+            reader
+                .join()
+                .unwrap_or_else(|payload| panic::resume_unwind(payload))
+        })
     }
 
     /// Makes the next turn read the sink's cursor again.
@@ -110,30 +123,31 @@ impl Writer {
         target.as_leader(|leader| leader.catch_up(backlog, self.settled))?;
         let cursor = self.reconcile(target)?;
         self.series = SeriesWriter::open(target)?;
-        target.as_leader(|leader| leader.opened(backlog, cursor, self.series.counted_id()))?;
+        target.as_leader(|leader| leader.mark_opened(backlog, cursor, self.series.counted_id()))?;
         Ok(cursor)
     }
 
     /// Reads the sink's cursor, and reconciles it with a journal or sink that was restored.
     fn reconcile(&mut self, target: &Target<'_>) -> Result<Cursor, Error> {
         let Target { sink, backlog, .. } = target;
-        let found = sink.open_collection(&backlog.collection)?;
-        if found.sequence < self.settled {
+        let stored = sink.open_collection(&backlog.collection)?;
+        if stored.sequence < self.settled {
             target.warn(
                 "the collection lacks documents that were stored earlier: its database was \
                  restored, replaced or changed by ingest_url",
             );
-            self.settled = found.sequence;
+            self.settled = stored.sequence;
         }
+
         let sequence = self.sent.max(backlog.recovered.0);
-        if found.sequence <= sequence {
-            return Ok(found);
+        if stored.sequence <= sequence {
+            return Ok(stored);
         }
         // The cursor is also ahead if a later leader has moved it.
         target.as_leader(Leader::sync)?;
         // Later sequences of this journal name other messages than those that the sink has.
-        let rewound = Cursor { sequence, ..found };
-        sink.append(&backlog.collection, &[], found, rewound)?;
+        let rewound = Cursor { sequence, ..stored };
+        sink.append(&backlog.collection, &[], stored, rewound)?;
         target.warn("the collection is newer than the journal; its documents are kept");
         Ok(rewound)
     }
@@ -146,24 +160,26 @@ impl Writer {
         if batch.cursor != cursor {
             self.sent = self.sent.max(batch.cursor.sequence);
             self.series
-                .append(target, &batch.rows, (cursor, batch.cursor))?;
+                .append(target, &batch.rows, cursor, batch.cursor)?;
             let flaws = batch
                 .flaws
                 .iter()
                 .filter_map(|(flaw, row)| Some((*flaw, &*batch.rows.get(*row)?.topic)));
-            target.with_flaws(|all| all.add(batch.rows.len(), flaws));
+            target.with_flaws(|totals| totals.add(batch.rows.len(), flaws));
         }
         if !batch.damaged.is_empty() {
             target.warn("messages for the collection cannot be read and are dropped");
         }
-        // First, so that a query that waits for these entries sees the retention applied.
+
+        // Trim before settling, so that a query that waits for these entries sees the retention
+        // applied.
         self.trim(target)?;
         target.as_leader(|leader| leader.replicate(backlog, batch.cursor.sequence))?;
         let stored = (backlog.id, batch.last);
         ingest.with_journal(|| {
             target
                 .shard
-                .settle_backlog(&ingest.node, stored, &batch.damaged)
+                .settle_backlog(&ingest.node, stored, &batch.damaged);
         })?;
         self.settled = batch.last.0;
         ingest.progress.notify_waiters();
@@ -185,7 +201,7 @@ impl Writer {
 }
 
 impl Target<'_> {
-    /// Does nothing on a single node.
+    /// Runs `work` in a cluster, and does nothing on a single node.
     fn as_leader(&self, work: impl FnOnce(&Leader) -> Result<(), Error>) -> Result<(), Error> {
         self.leader.map_or(Ok(()), work)
     }
@@ -224,11 +240,14 @@ impl Target<'_> {
         }
     }
 
-    /// In milliseconds since 1970.
+    /// Returns the time `seconds` ago, in milliseconds since 1970.
     pub(crate) fn time_before(&self, seconds: u64) -> u64 {
         let node = &self.ingest.node;
         let now = match self.shard.marks.leadership() {
-            Some(one) => self.shard.now_ms(node).saturating_sub(one.clock_lead_ms),
+            Some(leadership) => self
+                .shard
+                .now_ms(node)
+                .saturating_sub(leadership.clock_lead_ms),
             None => node.clock.by_calendar(node.clock.now_ms()),
         };
         now.saturating_sub(seconds.saturating_mul(1000))

@@ -14,17 +14,25 @@ use menzil_model::{Class, Fact, Name, Position, QueueId, ShardId};
 use super::frame::{Key, Snapshot};
 use super::saved::Saved;
 
+/// Identifies a backlog in a journal.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BacklogId {
+    pub(super) shard: ShardId,
+    pub(super) queue: QueueId,
+}
+
 /// The backlogs at the restore point.
 #[derive(Default)]
 pub(super) struct Backlogs {
-    pub(super) all: BTreeMap<(ShardId, QueueId), Backlog>,
+    pub(super) by_id: BTreeMap<BacklogId, Backlog>,
     vhosts: BTreeMap<ShardId, Name>,
-    /// The last record of each shard.
-    ends: BTreeMap<ShardId, u64>,
-    /// Of the restored journal.
+    /// The index of the last record that was read of each shard.
+    last_indexes: BTreeMap<ShardId, u64>,
+    /// The logs of the restored journal.
     pub(super) logs: Logs,
 }
 
+/// The backlog of one collection at the restore point.
 pub(super) struct Backlog {
     pub(super) key: Key,
     /// The index of its declaration, or of the checkpoint that has it.
@@ -45,22 +53,42 @@ pub(super) struct Later {
     pub(super) deleted: Option<u64>,
     /// Entries that the sink had stored when the snapshot began.
     pub(super) in_snapshot: u64,
-    /// The other entries, and the last id that they get in an empty collection.
+    /// The number of entries that the sink had not stored by then.
     pub(super) others: u64,
+    /// The last id that the later entries get in an empty collection.
     pub(super) last_id: u64,
-    /// Whether one arrived before the snapshot ended.
+    /// Whether a later entry arrived before the snapshot ended.
     pub(super) overlaps_snapshot: bool,
 }
 
+/// An undamaged record of the journal.
+pub(super) struct Record<'a> {
+    pub(super) position: Position,
+    class: Class,
+    pub(super) payload: &'a [u8],
+}
+
+impl BacklogId {
+    pub(super) fn new(shard: ShardId, queue: QueueId) -> Self {
+        Self { shard, queue }
+    }
+
+    /// Whether a fact of `shard` deletes this backlog.
+    fn is_deleted_by(self, shard: ShardId, fact: &Fact) -> bool {
+        let deletes_queue = matches!(fact, Fact::QueueDeleted { id } if *id == self.queue);
+        shard == self.shard && (deletes_queue || matches!(fact, Fact::VirtualHostDeleted))
+    }
+}
+
 impl Backlog {
-    /// Whether an entry of that record is its own. Dead records can name an earlier backlog with
-    /// the same id.
+    /// Whether an entry of the record at `index` belongs to this backlog. Dead records can name an
+    /// earlier backlog with the same id.
     pub(super) fn owns(&self, index: u64, entry: &Entry) -> bool {
         let was_held = |held: &RangeInclusive<u64>| held.contains(&entry.sequence.0);
         index > self.since || self.held.as_ref().is_some_and(was_held)
     }
 
-    /// Its snapshot, if it existed during all of it.
+    /// Returns the collection's snapshot, if this backlog existed from its start to its end.
     pub(super) fn snapshot<'a>(&self, saved: &'a Saved) -> Option<&'a Snapshot> {
         let deleted = self.later.deleted.unwrap_or(u64::MAX);
         let snapshot = saved.snapshot(&self.key)?;
@@ -79,7 +107,7 @@ impl Backlogs {
                 payload,
             } = *dumped
             {
-                backlogs.checkpoint(Position { shard, index }, payload);
+                backlogs.apply_checkpoint(Position { shard, index }, payload);
             } else if let Some((position, fact)) = backlogs.next_fact(dumped, &logs) {
                 for part in fact.parts() {
                     backlogs.apply(position, part);
@@ -87,7 +115,7 @@ impl Backlogs {
             }
         });
         read.map_err(io::Error::other)?;
-        backlogs.all.retain(|(shard, _), _| !logs.is_vacant(*shard));
+        backlogs.by_id.retain(|id, _| !logs.is_vacant(id.shard));
         Ok(Self { logs, ..backlogs })
     }
 
@@ -105,30 +133,38 @@ impl Backlogs {
         });
         if is_damaged {
             // The count is unknown, so the ids alone must decide which rows are later.
-            self.all
-                .values_mut()
-                .for_each(|backlog| backlog.later.in_snapshot = u64::MAX);
+            for backlog in self.by_id.values_mut() {
+                backlog.later.in_snapshot = u64::MAX;
+            }
         }
         read.map_err(io::Error::other)
     }
 
-    /// The fact of a record, unless a checkpoint or an earlier file had it.
+    /// Decodes the fact of a record. Returns `None` if the record is irrelevant, or if a checkpoint
+    /// or an earlier file has covered it.
     fn next_fact(&mut self, dumped: &Dumped<'_>, logs: &Logs) -> Option<(Position, Fact)> {
-        let (position, class, payload) = record(dumped)?;
+        let Record {
+            position,
+            class,
+            payload,
+        } = intact_record(dumped)?;
+        // Skip the records of entries that are incomplete or were superseded.
         logs.fact_of(position)?;
-        let end = self.ends.entry(position.shard).or_default();
+        let end = self.last_indexes.entry(position.shard).or_default();
         if position.index <= *end {
             return None;
         }
         *end = position.index;
-        // A member stores every fact as a message.
-        if self.all.is_empty() && class != Class::Topology && !logs.is_replicated() {
+
+        // Until a backlog exists, only topology matters. A cluster member stores every fact as a
+        // message, so its records cannot be skipped by class.
+        if self.by_id.is_empty() && class != Class::Topology && !logs.is_replicated() {
             return None;
         }
         Some((position, Fact::decode(payload, Content::Skip).ok()?))
     }
 
-    fn checkpoint(&mut self, Position { shard, index }: Position, payload: &[u8]) {
+    fn apply_checkpoint(&mut self, Position { shard, index }: Position, payload: &[u8]) {
         let mut state = Shard::new(ShardSettings::default());
         let mut reader = Reader::new(payload);
         while let Ok(bytes) = reader.long_string() {
@@ -136,6 +172,7 @@ impl Backlogs {
                 state.apply(index, fact);
             }
         }
+
         for view in state.backlogs() {
             let backlog = Backlog {
                 key: Key::new(shard, state.name(), &view.collection),
@@ -145,10 +182,10 @@ impl Backlogs {
                 last: view.last.0,
                 later: Later::default(),
             };
-            self.all.insert((shard, view.id), backlog);
+            self.by_id.insert(BacklogId::new(shard, view.id), backlog);
         }
         self.vhosts.insert(shard, state.name().clone());
-        self.ends.insert(shard, index);
+        self.last_indexes.insert(shard, index);
     }
 
     fn apply(&mut self, Position { shard, index }: Position, fact: &Fact) {
@@ -159,8 +196,8 @@ impl Backlogs {
             && let Some(vhost) = self.vhosts.get(&shard)
             && let Ok(collection) = queue.name.to_string().parse()
         {
-            self.all
-                .entry((shard, queue.id))
+            self.by_id
+                .entry(BacklogId::new(shard, queue.id))
                 .or_insert_with(|| Backlog {
                     key: Key::new(shard, vhost, &collection),
                     since: index,
@@ -171,31 +208,31 @@ impl Backlogs {
                 });
         } else if let Fact::Published(published) = fact {
             for entry in &published.entries {
-                if let Some(backlog) = self.all.get_mut(&(shard, entry.queue)) {
+                if let Some(backlog) = self.by_id.get_mut(&BacklogId::new(shard, entry.queue)) {
                     backlog.last = backlog.last.max(entry.sequence.0);
                 }
             }
         } else if is_deletion(fact) {
-            self.all.retain(|id, _| !deletes(shard, fact, *id));
+            self.by_id.retain(|id, _| !id.is_deleted_by(shard, fact));
         }
     }
 
+    /// Records a fact from after the restore point in [`Backlog::later`].
     fn note_later(&mut self, Position { shard, index }: Position, fact: &Fact, saved: &Saved) {
         if let Fact::Published(published) = fact {
             for entry in &published.entries {
-                let backlog = self.all.get_mut(&(shard, entry.queue));
-                if let Some(backlog) = backlog.filter(|one| one.later.deleted.is_none()) {
+                if let Some(backlog) = self.by_id.get_mut(&BacklogId::new(shard, entry.queue))
+                    && backlog.later.deleted.is_none()
+                {
                     let snapshot = backlog.snapshot(saved);
                     backlog.later.add(index, entry.sequence.0, snapshot);
                 }
             }
         } else if is_deletion(fact) {
-            for (_, backlog) in self
-                .all
-                .iter_mut()
-                .filter(|(id, _)| deletes(shard, fact, **id))
-            {
-                backlog.later.deleted.get_or_insert(index);
+            for (id, backlog) in &mut self.by_id {
+                if id.is_deleted_by(shard, fact) {
+                    backlog.later.deleted.get_or_insert(index);
+                }
             }
         }
     }
@@ -213,8 +250,8 @@ impl Later {
     }
 }
 
-/// An undamaged record.
-pub(super) fn record<'a>(dumped: &Dumped<'a>) -> Option<(Position, Class, &'a [u8])> {
+/// Returns `dumped` as a record, unless it is damaged or something else.
+pub(super) fn intact_record<'a>(dumped: &Dumped<'a>) -> Option<Record<'a>> {
     if let Dumped::Record {
         position,
         class,
@@ -223,16 +260,15 @@ pub(super) fn record<'a>(dumped: &Dumped<'a>) -> Option<(Position, Class, &'a [u
         ..
     } = *dumped
     {
-        return Some((position, class, payload));
+        return Some(Record {
+            position,
+            class,
+            payload,
+        });
     }
     None
 }
 
 fn is_deletion(fact: &Fact) -> bool {
     matches!(fact, Fact::VirtualHostDeleted | Fact::QueueDeleted { .. })
-}
-
-/// Whether a deletion in `shard` deletes that backlog.
-fn deletes(shard: ShardId, deletion: &Fact, backlog: (ShardId, QueueId)) -> bool {
-    shard == backlog.0 && !matches!(deletion, Fact::QueueDeleted { id } if *id != backlog.1)
 }

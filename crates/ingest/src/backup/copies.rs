@@ -30,10 +30,13 @@ pub(super) fn wait(
             for backlog in &backlogs {
                 let next = backlog.head.unwrap_or(backlog.last);
                 let target = *targets.entry(backlog.id).or_insert(next.0);
-                is_complete &= stored(ingest, vhost, &backlog.collection)? >= target;
+                is_complete &= stored_sequence(ingest, vhost, &backlog.collection)? >= target;
             }
             if is_complete {
-                return Ok(backlogs.into_iter().map(|one| one.collection).collect());
+                return Ok(backlogs
+                    .into_iter()
+                    .map(|backlog| backlog.collection)
+                    .collect());
             }
         }
         if Instant::now() > deadline {
@@ -46,7 +49,8 @@ pub(super) fn wait(
     }
 }
 
-/// `None` while this node changes between leader and follower.
+/// Returns the backlogs of a virtual host, or `None` while this node changes between leader and
+/// follower.
 fn backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Vec<BacklogView>> {
     if let Some(shard) = ingest.node.shards.get(vhost.as_bytes()) {
         let backlogs = shard.inspect(Shard::backlogs);
@@ -55,17 +59,22 @@ fn backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Vec<Back
     let group = cluster.group_of(vhost.as_bytes());
     let engine = cluster.engine();
     match group.filter(|group| engine.locate(*group, 0).is_some()) {
-        Some(group) => Some(engine.follower_shard(group)?.0.backlogs()),
+        Some(group) => {
+            let (shard, ..) = engine.follower_shard(group)?;
+            Some(shard.backlogs())
+        }
         None => Some(Vec::new()),
     }
 }
 
 /// The last sequence that this node's copy has.
-fn stored(ingest: &Ingest, vhost: &Name, name: &CollectionName) -> io::Result<u64> {
+fn stored_sequence(ingest: &Ingest, vhost: &Name, name: &CollectionName) -> io::Result<u64> {
     let vhost = text_of(vhost.as_bytes());
-    let no_rows = i64::MAX.cast_unsigned();
-    let page = ingest.store.export(&vhost, name, no_rows);
-    Ok(page
-        .map_err(io::Error::other)?
-        .map_or(0, |(cursor, _)| cursor.sequence))
+    // No row follows this id, so the export returns only the cursor.
+    let id_max = i64::MAX.cast_unsigned();
+    let page = ingest
+        .store
+        .export(&vhost, name, id_max)
+        .map_err(io::Error::other)?;
+    Ok(page.map_or(0, |(cursor, _)| cursor.sequence))
 }

@@ -15,8 +15,12 @@ use menzil_model::{CollectionName, Name, ShardId, text_of};
 use serde::{Deserialize, Serialize};
 
 const MAGIC: [u8; 4] = *b"mDc1";
+pub(super) const HEADER_BYTES: usize = 12;
 
-/// More than a page that ends with the largest row of SQLite.
+/// The first byte of the body of [`Frame::Rows`].
+pub(super) const ROWS_TAG: u8 = 0;
+
+/// The limit on a body. It exceeds a page that ends with the largest row that SQLite can store.
 const BODY_BYTES_MAX: u32 = 1 << 30;
 
 #[derive(Serialize, Deserialize)]
@@ -24,7 +28,7 @@ pub(super) enum Frame {
     /// Rows of the next snapshot, in the order of their ids.
     #[serde(skip)]
     Rows(Vec<Row>),
-    /// A page of its series, which are read after its rows.
+    /// A page of the next snapshot's series, which are read after its rows.
     Series(Box<Page>),
     Snapshot(Snapshot),
     End {
@@ -36,7 +40,7 @@ pub(super) enum Frame {
     },
     /// All changes of indexes since the backup began, oldest first.
     Indexes(Vec<Indexes>),
-    /// The same for the rules that shape documents.
+    /// All changes of the rules that shape documents, oldest first.
     Rules(Vec<RuleChange>),
 }
 
@@ -55,13 +59,14 @@ pub(super) struct Snapshot {
     pub(super) key: Key,
     /// The shard's last record before the first row was read.
     pub(super) began: u64,
-    /// The same after the last row; `u64::MAX` if the table was deleted meanwhile.
+    /// The shard's last record after the last row was read, or `u64::MAX` if the table was deleted
+    /// meanwhile.
     pub(super) ended: u64,
     /// The collection's cursor when the first row was read.
     pub(super) sequence: u64,
     pub(super) last_id: u64,
     pub(super) rows: u64,
-    /// The rows that are of the same message as the row before them.
+    /// The number of rows that come from the same message as the preceding row.
     #[serde(default)]
     pub(super) continuations: u64,
     /// Whether new documents make retention delete old ones.
@@ -72,7 +77,7 @@ pub(super) struct Snapshot {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Indexes {
     pub(super) key: Key,
-    /// The shard's last record after they were read.
+    /// The shard's last record after the paths were read.
     pub(super) seen: u64,
     pub(super) paths: Vec<String>,
 }
@@ -99,7 +104,7 @@ impl Frame {
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
         let mut body = Vec::new();
         if let Self::Rows(rows) = self {
-            body.put_u8(0);
+            body.put_u8(ROWS_TAG);
             for row in rows {
                 body.put_u64(row.id);
                 body.put_u64(row.received_at);
@@ -109,21 +114,21 @@ impl Frame {
         } else {
             serde_json::to_writer(&mut body, self)?;
         }
+
         let length = u32::try_from(body.len()).map_err(io::Error::other)?;
         let checksum = crc_fast::crc32_iscsi(&body);
-        Ok([
-            &MAGIC[..],
-            &length.to_be_bytes(),
-            &checksum.to_be_bytes(),
-            &body,
-        ]
-        .concat())
+        let mut frame = Vec::with_capacity(HEADER_BYTES + body.len());
+        frame.extend(MAGIC);
+        frame.extend(length.to_be_bytes());
+        frame.extend(checksum.to_be_bytes());
+        frame.extend(body);
+        Ok(frame)
     }
 
-    /// Passes on the frames at the start of a stream, and returns the rest.
+    /// Calls `visit` with each frame at the start of a stream, and returns the rest of the stream.
     pub(super) fn read_leading<'a, R: Read>(
         stream: &'a mut R,
-        each: &mut dyn FnMut(&Self) -> io::Result<()>,
+        visit: &mut dyn FnMut(&Self) -> io::Result<()>,
     ) -> io::Result<impl Read + use<'a, R>> {
         loop {
             let mut magic = [0; 4];
@@ -131,49 +136,59 @@ impl Frame {
             if magic != MAGIC {
                 return Ok(io::Cursor::new(magic).chain(stream));
             }
-            each(&Self::read(&mut magic.as_slice().chain(&mut *stream))?)?;
+            let frame = Self::read(&mut magic.as_slice().chain(&mut *stream))?;
+            visit(&frame)?;
         }
     }
 
     pub(super) fn read(source: &mut dyn Read) -> io::Result<Self> {
-        let mut word = || {
-            let mut bytes = [0; 4];
-            source.read_exact(&mut bytes).map(|()| bytes)
-        };
-        let magic = word()?;
-        let length = u32::from_be_bytes(word()?);
-        let checksum = word()?;
+        let magic = read_word(source)?;
+        let length = u32::from_be_bytes(read_word(source)?);
+        let checksum = u32::from_be_bytes(read_word(source)?);
         if magic != MAGIC || length > BODY_BYTES_MAX {
             return Err(damaged("a header is invalid"));
         }
+
         let mut body = Vec::new();
-        if source.take(length.into()).read_to_end(&mut body)? < length as usize {
+        let bytes_read = source.take(length.into()).read_to_end(&mut body)?;
+        if bytes_read < length as usize {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        if crc_fast::crc32_iscsi(&body) != u32::from_be_bytes(checksum) {
+        if crc_fast::crc32_iscsi(&body) != checksum {
             return Err(damaged("a checksum does not match"));
         }
+
         let frame = match body.split_first() {
-            Some((0, rows)) => decode_rows(Reader::new(rows)).map(Self::Rows),
+            Some((&ROWS_TAG, rows)) => decode_rows(Reader::new(rows)).map(Self::Rows),
             _ => serde_json::from_slice(&body).ok(),
         };
         frame.ok_or_else(|| damaged("this release cannot read the collections' format"))
     }
 }
 
-pub(super) fn damaged(why: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, why)
+pub(super) fn damaged(reason: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, reason)
+}
+
+fn read_word(source: &mut dyn Read) -> io::Result<[u8; 4]> {
+    let mut bytes = [0; 4];
+    source.read_exact(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn decode_text(reader: &mut Reader<'_>) -> Option<String> {
+    let bytes = reader.long_string().ok()?;
+    String::from_utf8(bytes.into()).ok()
 }
 
 fn decode_rows(mut reader: Reader<'_>) -> Option<Vec<Row>> {
-    let text = |reader: &mut Reader<'_>| String::from_utf8(reader.long_string().ok()?.into()).ok();
     let mut rows = Vec::new();
     while !reader.is_empty() {
         rows.push(Row {
             id: reader.u64().ok()?,
             received_at: reader.u64().ok()?,
-            topic: text(&mut reader)?,
-            doc: text(&mut reader)?,
+            topic: decode_text(&mut reader)?,
+            doc: decode_text(&mut reader)?,
         });
     }
     Some(rows)

@@ -1,32 +1,32 @@
-//! The collections' frames in an object store. Documents belong to a base. Changes of indexes and
-//! rules are also in the log, and a restore merges them.
+//! Classifies the collections' frames for a backup in an object store. Documents are stored in a
+//! base backup. Changes of indexes and rules are also stored in the log, and a restore merges them.
 
 use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
 
-use super::frame::{Frame, damaged};
+use super::frame::{Frame, HEADER_BYTES, ROWS_TAG, damaged};
 use super::{INDEXES, RULES};
 use crate::sqlite_directory;
 
 /// The path of the documents in a backup directory.
 pub const DOCUMENTS: &str = "collections/documents";
 
-/// The place of an encoded frame.
+/// The kind of an encoded frame, which determines where it is stored.
 pub enum Part {
-    /// In [`DOCUMENTS`]. Its bytes stay the same while the documents do.
+    /// A frame of rows in [`DOCUMENTS`]. Its bytes change only if the documents do.
     Rows,
-    /// In [`DOCUMENTS`].
+    /// A frame in [`DOCUMENTS`] that has series or describes a snapshot.
     Other,
     /// The last frame of [`DOCUMENTS`], with the server's files that are missing or damaged.
     End(Vec<String>),
-    /// For [`write_changes`].
+    /// A change of indexes or rules, as the JSON that [`write_changes`] takes.
     Change(String),
 }
 
 impl Part {
     pub fn of(mut frame: &[u8]) -> io::Result<Self> {
-        if frame.get(12) == Some(&0) {
+        if frame.get(HEADER_BYTES) == Some(&ROWS_TAG) {
             return Ok(Self::Rows);
         }
         Ok(match Frame::read(&mut frame)? {
@@ -39,12 +39,13 @@ impl Part {
     }
 }
 
-/// Passes on the verified frames at the start of a backup stream, and returns the rest.
+/// Calls `visit` with each verified frame at the start of a backup stream, and returns the rest of
+/// the stream.
 pub fn read_frames<'a, R: Read>(
     stream: &'a mut R,
-    each: &mut dyn FnMut(&[u8]) -> io::Result<()>,
+    visit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<impl Read + use<'a, R>> {
-    Frame::read_leading(stream, &mut |frame| each(&frame.encode()?))
+    Frame::read_leading(stream, &mut |frame| visit(&frame.encode()?))
 }
 
 /// Writes the indexes and rules of a backup directory, from changes in any order.

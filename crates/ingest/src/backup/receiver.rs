@@ -19,7 +19,8 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// It creates nothing unless the server sends collections, which release 0.1.0 does not.
+    /// Returns a receiver for a backup directory. No file is created unless the server sends
+    /// collections, which release 0.1.0 does not.
     pub fn new(backup: &Path) -> Self {
         Self {
             directory: sqlite_directory(backup),
@@ -60,19 +61,12 @@ impl Receiver {
                 .insert(create(&self.directory.join(DOCUMENTS))?)
         };
         let bytes = frame.encode()?;
-        if let Frame::Indexes(_) | Frame::Rules(_) = frame {
-            let name = if matches!(frame, Frame::Rules(_)) {
-                RULES
-            } else {
-                INDEXES
-            };
-            let temporary = self.directory.join(name).with_extension("tmp");
-            let mut file = create(&temporary)?;
-            file.write_all(&bytes)?;
-            file.sync_data()?;
-            fs::rename(temporary, self.directory.join(name))?;
-            return sync_directory(&self.directory);
+        match frame {
+            Frame::Indexes(_) => return self.replace_file(INDEXES, &bytes),
+            Frame::Rules(_) => return self.replace_file(RULES, &bytes),
+            Frame::Rows(_) | Frame::Series(_) | Frame::Snapshot(_) | Frame::End { .. } => {}
         }
+
         documents.write_all(&bytes)?;
         self.bytes += bytes.len() as u64;
         if let Frame::End {
@@ -86,16 +80,29 @@ impl Receiver {
         }
         Ok(())
     }
+
+    /// Replaces a file of the directory atomically and durably.
+    fn replace_file(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let temporary = self.directory.join(name).with_extension("tmp");
+        let mut file = create(&temporary)?;
+        file.write_all(bytes)?;
+        file.sync_data()?;
+        fs::rename(temporary, self.directory.join(name))?;
+        sync_directory(&self.directory)
+    }
 }
 
-/// The journal syncs the parent directory before it changes the manifest.
+/// Creates a private directory. The journal syncs its parent before it changes the manifest.
 pub(super) fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(path)
 }
 
 pub(super) fn create(path: &Path) -> io::Result<File> {
-    let mut options = File::options();
-    options.write(true).create_new(true).mode(0o600).open(path)
+    File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
 }
 
 pub(super) fn sync_directory(path: &Path) -> io::Result<()> {

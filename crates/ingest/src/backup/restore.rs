@@ -10,11 +10,11 @@ use menzil_documents::series::{Rewind, Series};
 use menzil_documents::sink::{Cursor, Sink, Store};
 use menzil_documents::{Error, query};
 use menzil_journal::OsDisk;
-use menzil_model::{CollectionName, Name, QueueId, ShardId, text_of};
+use menzil_model::{CollectionName, Name, text_of};
 use menzil_node::driver::Node;
 use menzil_node::metadata::changes;
 
-use super::backlogs::{Backlog, Backlogs};
+use super::backlogs::{Backlog, BacklogId, Backlogs};
 use super::frame::{Frame, Snapshot};
 use super::receiver::{create, create_directory, sync_directory};
 use super::saved::Saved;
@@ -22,7 +22,7 @@ use super::staging::Staging;
 use crate::rules::{Entry, Rules};
 use crate::{identity, sqlite_directory};
 
-/// Exists from a restore until the first start.
+/// The marker file that exists from a restore until the first start.
 const RESTORED: &str = "restored";
 const STAGING: &str = "staging.tmp";
 
@@ -36,9 +36,10 @@ pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::R
     if saved.is_some_and(|saved| !saved.is_sqlite) {
         identity::create(target.path(), true)?;
     }
-    if backlogs.all.is_empty() {
+    if backlogs.by_id.is_empty() {
         return Ok(Vec::new());
     }
+
     let directory = sqlite_directory(target.path());
     let store = Store::sqlite_with_inventory(&directory).map_err(io::Error::other)?;
     store.store_inventory().map_err(io::Error::other)?;
@@ -53,15 +54,19 @@ pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::R
         };
         return Ok(vec![warning.to_owned()]);
     };
+
     backlogs.read_later(backup, saved)?;
     create_directory(&directory)?;
-    let mut warnings = restore_all(&directory, target, &backlogs, saved)?;
+    let mut warnings = restore_collections(&directory, target, &backlogs, saved)?;
     for name in store.files().map_err(io::Error::other)? {
-        let listed = store.closed_file(&name).map_or(Ok(()), |file| file.list());
-        listed.map_err(io::Error::other)?;
+        add_to_inventory(&store, &name)?;
     }
-    let lack = |damage| format!("documents may be missing, because on the server {damage}");
-    warnings.extend(saved.damage().iter().map(lack));
+    for damage in saved.damage() {
+        warnings.push(format!(
+            "documents may be missing, because on the server {damage}"
+        ));
+    }
+
     fs::remove_file(directory.join(STAGING))?;
     create(&directory.join(RESTORED))?;
     sync_directory(&directory)?;
@@ -82,6 +87,7 @@ pub fn move_file(from: &Path, to: &Path, vhost: &Name) -> io::Result<()> {
     if !source.exists() {
         return Ok(());
     }
+
     if !directory.exists() {
         create_directory(&directory)?;
     }
@@ -92,13 +98,18 @@ pub fn move_file(from: &Path, to: &Path, vhost: &Name) -> io::Result<()> {
         }
     }
     sync_directory(&directory)?;
-    store
-        .closed_file(&name)
-        .map_or(Ok(()), |file| file.list())
-        .map_err(io::Error::other)
+    add_to_inventory(&store, &name)
 }
 
-/// Call it at every start, before [`crate::Ingest::run`].
+fn add_to_inventory(store: &Store, file_name: &str) -> io::Result<()> {
+    match store.closed_file(file_name) {
+        Some(file) => file.list().map_err(io::Error::other),
+        None => Ok(()),
+    }
+}
+
+/// Clears the marks of deleted collections at the first start after a restore. Call it at every
+/// start, before [`crate::Ingest::run`].
 ///
 /// The deletion of a virtual host first marks its collections for removal, so a restore point just
 /// before the deletion has that mark. Restored files hold only collections that must stay.
@@ -117,7 +128,7 @@ pub fn finish_restore(node: &Node) -> Result<(), String> {
         .map_err(|error| format!("cannot delete {}: {error}", marker.display()))
 }
 
-fn restore_all(
+fn restore_collections(
     directory: &Path,
     journal: &OsDisk,
     backlogs: &Backlogs,
@@ -127,27 +138,27 @@ fn restore_all(
     create(&path)?;
     let staging = Staging::fill(&path, journal, backlogs).map_err(io::Error::other)?;
     let mut warnings = Vec::new();
-    for (id, backlog) in &backlogs.all {
+    for (id, backlog) in &backlogs.by_id {
         let vhost = &backlog.key.vhost;
         let name = &backlog.key.collection;
-        let about = |text: &dyn std::fmt::Display| {
+        let describe = |text: &dyn std::fmt::Display| {
             format!("collection {name} of virtual host {vhost:?}: {text}")
         };
         let sink = Store::sqlite(directory).sink(vhost);
-        match restore_one(sink.as_ref(), *id, backlog, saved, &staging) {
-            Ok(lacks) => warnings.extend(lacks.map(|text| about(&text))),
+        match restore_collection(sink.as_ref(), *id, backlog, saved, &staging) {
+            Ok(warning) => warnings.extend(warning.map(|text| describe(&text))),
             // The server cannot store such a collection either, and keeps its backlog.
-            Err(Error::Invalid(why)) => warnings.push(about(&why)),
-            Err(error) => return Err(io::Error::other(about(&error))),
+            Err(Error::Invalid(reason)) => warnings.push(describe(&reason)),
+            Err(error) => return Err(io::Error::other(describe(&error))),
         }
     }
     Ok(warnings)
 }
 
-/// Returns which documents the collection may lack.
-fn restore_one(
+/// Restores one collection. Returns a warning if the result may be inexact.
+fn restore_collection(
     sink: &dyn Sink,
-    id: (ShardId, QueueId),
+    id: BacklogId,
     backlog: &Backlog,
     saved: &Saved,
     staging: &Staging,
@@ -157,38 +168,21 @@ fn restore_one(
     let snapshot = backlog.snapshot(saved);
     let later = &backlog.later;
     if let Some(snapshot) = snapshot {
-        let copied = table.copy(saved, snapshot, backlog);
-        copied.map_err(|error| Error::Unavailable(error.to_string()))?;
+        table
+            .copy_rows(saved, snapshot, backlog)
+            .map_err(|error| Error::Unavailable(error.to_string()))?;
     }
-    let (stored, mut last_id) = snapshot.map_or((0, 0), |one| (one.sequence, one.last_id));
-    let mut is_damaged = false;
-    let rules = saved.rules(&backlog.key);
-    let plain = Rules::new(&[], "");
-    staging.read(id, stored, &mut |staged| {
-        let Some(message) = staged.message else {
-            is_damaged = true;
-            return Ok(());
-        };
-        let entry = Entry {
-            receipt: staged.receipt,
-            is_split: staged.is_split,
-            message: &message,
-        };
-        let own = rules
-            .iter()
-            .rfind(|(since, _)| *since <= entry.receipt.received_at);
-        let id = staged.sequence.max(last_id + 1);
-        let mut rows = Vec::new();
-        own.map_or(&plain, |(_, own)| own)
-            .rows(id, entry, &mut rows, &mut Vec::new());
-        last_id = rows.last().map_or(id, |row| row.id);
-        rows.into_iter().try_for_each(|row| table.push(row))
-    })?;
+
+    let Replayed {
+        last_id,
+        is_damaged,
+    } = table.replay(staging, id, snapshot, &saved.rules(&backlog.key))?;
     table.commit(Cursor {
         sequence: backlog.last,
         // The ids of the documents after the restore point stay used.
         last_id: later.last_id.max(last_id + later.others),
     })?;
+
     let has_later_readings = snapshot.is_some()
         && table
             .copy_series(saved, backlog, last_id)
@@ -196,12 +190,13 @@ fn restore_one(
     for path in saved.paths(&backlog.key, later.deleted.unwrap_or(u64::MAX)) {
         query::create_index(sink, &table.name, path)?;
     }
+
     Ok(if snapshot.is_none() && backlog.predates_journal {
         Some(
             "older documents are not restored, because it was deleted before the backup had \
              copied it; use an earlier backup",
         )
-    } else if snapshot.is_some_and(|one| one.is_capped) && later.overlaps_snapshot {
+    } else if snapshot.is_some_and(|snapshot| snapshot.is_capped) && later.overlaps_snapshot {
         Some(
             "documents that retention deleted before the backup had copied it are not restored; \
              use an earlier backup or a later restore point",
@@ -214,6 +209,14 @@ fn restore_one(
     } else {
         is_damaged.then_some("documents whose journal records are damaged are not restored")
     })
+}
+
+/// The result of adding the journal's messages to a collection.
+struct Replayed {
+    /// The last id that has been assigned.
+    last_id: u64,
+    /// Whether a message was skipped because its records are damaged.
+    is_damaged: bool,
 }
 
 /// A collection that is being filled.
@@ -241,18 +244,26 @@ impl<'a> Table<'a> {
 
     /// Adds the rows of a snapshot that precede the restore point. An id is its entry's sequence,
     /// or higher if the clock was behind after a restore, so the later rows are counted as well.
-    fn copy(&mut self, saved: &Saved, snapshot: &Snapshot, backlog: &Backlog) -> io::Result<()> {
+    fn copy_rows(
+        &mut self,
+        saved: &Saved,
+        snapshot: &Snapshot,
+        backlog: &Backlog,
+    ) -> io::Result<()> {
         let messages = snapshot.rows.saturating_sub(snapshot.continuations);
-        let mut earlier = messages.saturating_sub(backlog.later.in_snapshot);
+        let mut earlier_messages = messages.saturating_sub(backlog.later.in_snapshot);
         let mut is_kept = None;
         saved.pages(&backlog.key, &mut |frame| {
             let Frame::Rows(rows) = frame else {
                 return Ok(());
             };
             for row in rows {
-                if is_kept.is_none() || snapshot.continuations == 0 || element(&row) <= Some(0) {
-                    is_kept = Some(earlier > 0 || row.id <= backlog.last);
-                    earlier = earlier.saturating_sub(1);
+                // All rows of one message are kept or dropped together.
+                let starts_message =
+                    snapshot.continuations == 0 || element(&row).is_none_or(|number| number == 0);
+                if is_kept.is_none() || starts_message {
+                    is_kept = Some(earlier_messages > 0 || row.id <= backlog.last);
+                    earlier_messages = earlier_messages.saturating_sub(1);
                 }
                 if is_kept == Some(true) {
                     self.push(row).map_err(io::Error::other)?;
@@ -262,13 +273,53 @@ impl<'a> Table<'a> {
         })
     }
 
+    /// Adds the journal's messages that follow the snapshot. `history` has the collection's rules,
+    /// each with the time from which they apply.
+    fn replay(
+        &mut self,
+        staging: &Staging,
+        backlog: BacklogId,
+        snapshot: Option<&Snapshot>,
+        history: &[(u64, Rules)],
+    ) -> Result<Replayed, Error> {
+        let stored_sequence = snapshot.map_or(0, |snapshot| snapshot.sequence);
+        let mut last_id = snapshot.map_or(0, |snapshot| snapshot.last_id);
+        let mut is_damaged = false;
+        let no_rules = Rules::new(&[], "");
+        staging.read(backlog, stored_sequence, &mut |staged| {
+            let Some(message) = staged.message else {
+                is_damaged = true;
+                return Ok(());
+            };
+            let entry = Entry {
+                receipt: staged.receipt,
+                is_split: staged.is_split,
+                message: &message,
+            };
+            let rules = history
+                .iter()
+                .rfind(|(since_ms, _)| *since_ms <= entry.receipt.received_at)
+                .map_or(&no_rules, |(_, rules)| rules);
+
+            let first_id = staged.sequence.max(last_id + 1);
+            let mut rows = Vec::new();
+            rules.rows(first_id, entry, &mut rows, &mut Vec::new());
+            last_id = rows.last().map_or(first_id, |row| row.id);
+            rows.into_iter().try_for_each(|row| self.push(row))
+        })?;
+        Ok(Replayed {
+            last_id,
+            is_damaged,
+        })
+    }
+
     /// Adds the series of a snapshot as they were at the restore point. The server counts the later
     /// documents when it starts. Returns whether some rollups keep readings from after that point.
     fn copy_series(&self, saved: &Saved, backlog: &Backlog, last_id: u64) -> io::Result<bool> {
         let series = Series::new(self.sink.database().map_err(io::Error::other)?, &self.name);
         let (first_id, kept_id) = self.ids.unwrap_or((i64::MAX.cast_unsigned(), 0));
-        let is_earlier = backlog.later.in_snapshot > 0;
-        let last_id = if is_earlier { kept_id } else { last_id };
+        let precedes_snapshot = backlog.later.in_snapshot > 0;
+        let last_id = if precedes_snapshot { kept_id } else { last_id };
         let mut rewind = Rewind::new(first_id, last_id.max(backlog.last));
         saved.pages(&backlog.key, &mut |frame| {
             if let Frame::Series(mut page) = frame {
@@ -282,7 +333,8 @@ impl<'a> Table<'a> {
 
     fn push(&mut self, row: Row) -> Result<(), Error> {
         self.bytes += row.doc.len();
-        self.ids = Some((self.ids.map_or(row.id, |(first, _)| first), row.id));
+        let first_id = self.ids.map_or(row.id, |(first_id, _)| first_id);
+        self.ids = Some((first_id, row.id));
         self.rows.push(row);
         if self.bytes < BATCH_BYTES {
             return Ok(());

@@ -17,7 +17,7 @@ pub struct Saved {
     pub(super) is_sqlite: bool,
     damage: Vec<String>,
     documents: File,
-    /// Each with the offset of its rows.
+    /// The snapshots, each with the offset of its rows in `documents`.
     snapshots: BTreeMap<Key, (Snapshot, u64)>,
     indexes: Vec<Indexes>,
     rules: Vec<RuleChange>,
@@ -31,20 +31,21 @@ impl Saved {
         if !backup.join(MANIFEST).exists() || !directory.exists() {
             return Ok(None);
         }
-        let failed = |name: &str, error: io::Error| {
-            let why = if error.kind() == ErrorKind::UnexpectedEof {
+        let describe_damage = |name: &str, error: io::Error| {
+            let reason = if error.kind() == ErrorKind::UnexpectedEof {
                 "it is truncated".to_owned()
             } else {
                 error.to_string()
             };
             format!(
-                "collections/{name} is damaged or incomplete: {why}. Use another backup, or move \
+                "collections/{name} is damaged or incomplete: {reason}. Use another backup, or move \
                  the directory collections out of this one to restore everything else"
             )
         };
-        let saved = Self::scan(&directory).map_err(|error| failed(DOCUMENTS, error))?;
-        let indexes = read_indexes(&directory).map_err(|error| failed(INDEXES, error))?;
-        let rules = read_rules(&directory).map_err(|error| failed(RULES, error))?;
+
+        let saved = Self::scan(&directory).map_err(|error| describe_damage(DOCUMENTS, error))?;
+        let indexes = read_indexes(&directory).map_err(|error| describe_damage(INDEXES, error))?;
+        let rules = read_rules(&directory).map_err(|error| describe_damage(RULES, error))?;
         Ok(Some(Self {
             indexes,
             rules,
@@ -61,22 +62,22 @@ impl Saved {
     fn scan(directory: &Path) -> io::Result<Self> {
         let mut documents = File::open(directory.join(DOCUMENTS))?;
         let mut found = BTreeMap::new();
-        let mut start = 0;
-        let mut count = 0;
+        let mut rows_offset = 0;
+        let mut row_count = 0;
         loop {
             match Frame::read(&mut documents)? {
-                Frame::Rows(rows) => count += rows.len() as u64,
+                Frame::Rows(rows) => row_count += rows.len() as u64,
                 Frame::Series(_) => {}
-                Frame::Snapshot(snapshot) if snapshot.rows == count => {
-                    found.insert(snapshot.key.clone(), (snapshot, start));
-                    start = documents.stream_position()?;
-                    count = 0;
+                Frame::Snapshot(snapshot) if snapshot.rows == row_count => {
+                    found.insert(snapshot.key.clone(), (snapshot, rows_offset));
+                    rows_offset = documents.stream_position()?;
+                    row_count = 0;
                 }
                 Frame::End {
                     is_sqlite,
                     snapshots,
                     damage,
-                } if snapshots == found.len() && count == 0 => {
+                } if snapshots == found.len() && row_count == 0 => {
                     return Ok(Self {
                         is_sqlite,
                         damage,
@@ -101,13 +102,13 @@ impl Saved {
     pub(super) fn pages(
         &self,
         key: &Key,
-        each: &mut dyn FnMut(Frame) -> io::Result<()>,
+        visit: &mut dyn FnMut(Frame) -> io::Result<()>,
     ) -> io::Result<()> {
-        if let Some((_, start)) = self.snapshots.get(key) {
+        if let Some((_, rows_offset)) = self.snapshots.get(key) {
             let mut file = &self.documents;
-            file.seek(SeekFrom::Start(*start))?;
+            file.seek(SeekFrom::Start(*rows_offset))?;
             while let frame @ (Frame::Rows(_) | Frame::Series(_)) = Frame::read(&mut file)? {
-                each(frame)?;
+                visit(frame)?;
             }
         }
         Ok(())
@@ -118,15 +119,16 @@ impl Saved {
         self.rules
             .iter()
             .filter(|change| change.key == *key)
-            .map(|one| (one.since_ms, Rules::new(&one.rules, &key.collection)))
+            .map(|change| (change.since_ms, Rules::new(&change.rules, &key.collection)))
             .collect()
     }
 
-    /// The last indexed paths of a collection that was deleted by its shard's record `deleted`.
+    /// Returns the last indexed paths of a collection from before the record index `deleted`.
     pub(super) fn paths(&self, key: &Key, deleted: u64) -> &[String] {
-        let mut changes = self.indexes.iter();
-        let last = changes.rfind(|change| change.key == *key && change.seen < deleted);
-        last.map_or(&[], |change| &change.paths)
+        self.indexes
+            .iter()
+            .rfind(|change| change.key == *key && change.seen < deleted)
+            .map_or(&[], |change| &change.paths)
     }
 }
 

@@ -18,48 +18,50 @@ use super::frame::{Frame, Indexes, Key, RuleChange, Snapshot};
 use crate::Ingest;
 use crate::rules::Rules;
 
-/// How long the list of indexes waits for a connection: at first, and when it delays a round.
+/// How long the first listing of indexes waits for a database connection.
 const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long later listings wait. They delay a round of the journal.
 const LIST_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Sends one frame to the client.
-type Post<'a> = dyn Fn(Vec<u8>) -> io::Result<()> + 'a;
+type SendFrame<'a> = dyn Fn(Vec<u8>) -> io::Result<()> + 'a;
 
 /// The server's side of one backup.
 pub struct Sender<'a> {
     ingest: &'a Ingest,
-    changes: Vec<Indexes>,
+    index_changes: Vec<Indexes>,
     /// The paths of each collection's last change.
     paths: BTreeMap<Key, Vec<String>>,
     rules: Vec<RuleChange>,
     /// When the rules were last read.
     rules_read_ms: u64,
-    /// Whether it continues a log, whose last indexes and rules are unknown.
-    is_follower: bool,
+    /// Whether this sender continues a log, whose last indexes and rules are unknown.
+    continues_log: bool,
 }
 
 /// A virtual host that this node leads or follows.
-struct Source {
+struct Vhost {
     id: ShardId,
     name: Name,
 }
 
 impl<'a> Sender<'a> {
-    /// A sender of only the indexes and rules from now on, each change once.
+    /// Returns a sender that sends no documents, only each change of indexes and rules from now on.
     #[doc(hidden)]
     pub fn follow(ingest: &'a Ingest) -> Self {
         let clock = &ingest.node.clock;
         Self {
             ingest,
-            changes: Vec::new(),
+            index_changes: Vec::new(),
             paths: BTreeMap::new(),
             rules: Vec::new(),
             rules_read_ms: clock.by_calendar(clock.now_ms()),
-            is_follower: true,
+            continues_log: true,
         }
     }
 
-    /// False if a restore need not look for documents in the journal.
+    /// Whether the node may have collections. If not, a restore need not look for documents in the
+    /// journal.
     #[doc(hidden)]
     pub fn has_collections(&self) -> bool {
         let Ingest { node, store, .. } = self.ingest;
@@ -70,62 +72,68 @@ impl<'a> Sender<'a> {
             || node.catalog.read().ingest_rules.iter().len() > 0
     }
 
-    /// Sends all documents and indexes. Call it after `Journal::backup`, and before the first round.
-    pub fn start(ingest: &'a Ingest, post: &Post<'_>) -> io::Result<Self> {
+    /// Sends all documents and indexes. Call it after `Journal::backup`, and before the first
+    /// round.
+    pub fn start(ingest: &'a Ingest, send: &SendFrame<'_>) -> io::Result<Self> {
         let mut sender = Self {
             rules_read_ms: 0,
-            is_follower: false,
+            continues_log: false,
             ..Self::follow(ingest)
         };
-        sender.send_rules(post)?;
+        sender.send_rules(send)?;
+
         let mut snapshots = 0;
         let mut damage = Vec::new();
-        for shard in sender.shards() {
-            let collections = sender.collections(&shard)?;
-            let noted = sender.note_indexes(&shard, FIRST_LIST_TIMEOUT);
-            sender.unless_damaged(&shard, noted)?;
+        for vhost in sender.vhosts() {
+            let collections = sender.collections(&vhost)?;
+            let noted = sender.record_index_changes(&vhost, FIRST_LIST_TIMEOUT);
+            sender.unless_damaged(&vhost, noted)?;
             for collection in &collections {
-                snapshots += usize::from(sender.snapshot(&shard, collection, post)?);
+                let is_sent = sender.send_snapshot(&vhost, collection, send)?;
+                if is_sent {
+                    snapshots += 1;
+                }
             }
-            damage.extend(sender.damage(&shard));
+            damage.extend(sender.damage(&vhost));
         }
-        post(Frame::Indexes(sender.changes.clone()).encode()?)?;
+
+        send(Frame::Indexes(sender.index_changes.clone()).encode()?)?;
         let end = Frame::End {
             is_sqlite: ingest.store.is_sqlite(),
             snapshots,
             damage,
         };
-        post(end.encode()?)?;
+        send(end.encode()?)?;
         Ok(sender)
     }
 
     /// Sends the indexes and rules if they have changed. Call it before each round.
-    pub fn round(&mut self, post: &Post<'_>) -> io::Result<()> {
-        self.send_rules(post)?;
-        let before = self.changes.len();
-        for shard in self.shards() {
+    pub fn round(&mut self, send: &SendFrame<'_>) -> io::Result<()> {
+        self.send_rules(send)?;
+        let before = self.index_changes.len();
+        for vhost in self.vhosts() {
             // A failing sink must not end the backup of the journal. The next round tries again.
-            let _ = self.note_indexes(&shard, LIST_TIMEOUT);
+            let _ = self.record_index_changes(&vhost, LIST_TIMEOUT);
         }
-        if self.changes.len() == before {
+        if self.index_changes.len() == before {
             return Ok(());
         }
-        post(Frame::Indexes(self.changes.clone()).encode()?)?;
-        if self.is_follower {
-            self.changes.clear();
+        send(Frame::Indexes(self.index_changes.clone()).encode()?)?;
+        if self.continues_log {
+            self.index_changes.clear();
         }
         Ok(())
     }
 
-    /// A restore makes documents from the journal's messages, and needs the rules that shaped them.
-    /// The time of a change is known only to within one round.
-    fn send_rules(&mut self, post: &Post<'_>) -> io::Result<()> {
+    /// Sends the rules if they have changed. A restore needs them to make documents from the
+    /// journal's messages. The time of a change is known only to within one round.
+    fn send_rules(&mut self, send: &SendFrame<'_>) -> io::Result<()> {
         let node = &self.ingest.node;
         let before = self.rules.len();
         let now = node.clock.by_calendar(node.clock.now_ms());
-        for shard in self.shards() {
+        for vhost in self.vhosts() {
             let mut by_collection = BTreeMap::<_, Vec<_>>::new();
-            for rule in ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name) {
+            for rule in ingest_rules::all(&node.settings, &node.catalog.read(), &vhost.name) {
                 by_collection
                     .entry(rule.collection.clone())
                     .or_default()
@@ -133,45 +141,49 @@ impl<'a> Sender<'a> {
             }
             for (collection, rules) in by_collection {
                 let key = Key::new(
-                    shard.id,
-                    &shard.name,
+                    vhost.id,
+                    &vhost.name,
                     &collection.parse().map_err(io::Error::other)?,
                 );
                 let is_change = match self.rules.iter().rfind(|change| change.key == key) {
                     Some(last) => last.rules != rules,
-                    None => self.is_follower || rules.iter().any(IngestRule::describes_readings),
+                    None => self.continues_log || rules.iter().any(IngestRule::describes_readings),
                 };
-                let since_ms = self.rules_read_ms;
-                self.rules.extend(is_change.then_some(RuleChange {
-                    key,
-                    since_ms,
-                    rules,
-                }));
+                if is_change {
+                    self.rules.push(RuleChange {
+                        key,
+                        since_ms: self.rules_read_ms,
+                        rules,
+                    });
+                }
             }
         }
+
         self.rules_read_ms = now;
         if self.rules.len() == before {
             return Ok(());
         }
-        post(Frame::Rules(self.rules.clone()).encode()?)
+        send(Frame::Rules(self.rules.clone()).encode()?)
     }
 
-    /// Sends the series of a collection, and returns whether it has sent all.
-    fn series(
+    /// Sends the series of a collection, and returns whether they were sent completely.
+    fn send_series(
         &self,
-        shard: &Source,
+        vhost: &Vhost,
         name: &CollectionName,
         rules: &Rules,
-        post: &Post<'_>,
+        send: &SendFrame<'_>,
     ) -> io::Result<bool> {
         let node = &self.ingest.node;
-        let sink = self.ingest.store.sink(&text_of(shard.name.as_bytes()));
+        let sink = self.ingest.store.sink(&text_of(vhost.name.as_bytes()));
         let series = Series::new(sink.database().map_err(io::Error::other)?, name);
         let is_expected =
             rules.has_series() && ingest_rules::supports_readings(&node.catalog.read());
+
+        // A cluster member waits until it has the series without a gap.
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            match self.unless_damaged(shard, series.state())? {
+            match self.unless_damaged(vhost, series.state())? {
                 Some(state) if !state.has_gap || node.cluster.is_none() => break,
                 None if !is_expected || node.cluster.is_none() => return Ok(true),
                 Some(_) | None if Instant::now() < deadline => std::thread::sleep(POLL_EVERY),
@@ -182,19 +194,20 @@ impl<'a> Sender<'a> {
                 }
             }
         }
+
         let mut next = Some(Position::default());
         while let Some(position) = next {
-            let Some(page) = self.unless_damaged(shard, series.page(position))? else {
+            let Some(page) = self.unless_damaged(vhost, series.page(position))? else {
                 return Ok(false);
             };
             next = page.next;
-            post(Frame::Series(page.into()).encode()?)?;
+            send(Frame::Series(page.into()).encode()?)?;
         }
         Ok(true)
     }
 
     /// The virtual hosts that can have collections in SQLite.
-    fn shards(&self) -> Vec<Source> {
+    fn vhosts(&self) -> Vec<Vhost> {
         if !self.ingest.store.is_sqlite() {
             return Vec::new();
         }
@@ -204,7 +217,7 @@ impl<'a> Sender<'a> {
                 .shards
                 .all()
                 .filter(|shard| !shard.inspect(Shard::backlogs).is_empty())
-                .map(|shard| Source {
+                .map(|shard| Vhost {
                     id: shard.id,
                     name: shard.name.clone(),
                 });
@@ -212,7 +225,7 @@ impl<'a> Sender<'a> {
         };
         let catalog = node.catalog.read();
         let replicas = catalog.groups.iter().filter_map(|([name], group)| {
-            Some(Source {
+            Some(Vhost {
                 id: cluster.engine().locate(GroupId(group.id), 0)?.shard,
                 name: name.clone(),
             })
@@ -220,67 +233,79 @@ impl<'a> Sender<'a> {
         replicas.collect()
     }
 
-    fn collections(&self, source: &Source) -> io::Result<Vec<CollectionName>> {
+    fn collections(&self, vhost: &Vhost) -> io::Result<Vec<CollectionName>> {
         let node = &self.ingest.node;
         if let Some(cluster) = &node.cluster {
-            return super::copies::wait(self.ingest, cluster, &source.name);
+            return super::copies::wait(self.ingest, cluster, &vhost.name);
         }
-        let shard = node.shards.get(source.name.as_bytes());
+        let shard = node.shards.get(vhost.name.as_bytes());
         let backlogs = shard.map_or_else(Vec::new, |shard| shard.inspect(Shard::backlogs));
-        Ok(backlogs.into_iter().map(|one| one.collection).collect())
+        Ok(backlogs
+            .into_iter()
+            .map(|backlog| backlog.collection)
+            .collect())
     }
 
-    fn damage(&self, source: &Source) -> Option<String> {
-        self.ingest.file(&source.name)?.damage()
+    fn damage(&self, vhost: &Vhost) -> Option<String> {
+        self.ingest.file(&vhost.name)?.damage()
     }
 
-    /// Damage on a single node must not prevent the backup of everything else, so its error counts
-    /// as nothing more to read. In a cluster, another node has the documents.
-    fn unless_damaged<T: Default>(&self, source: &Source, read: Result<T, Error>) -> io::Result<T> {
+    /// Replaces the error of a damaged file on a single node by an empty result, so that everything
+    /// else is still backed up. In a cluster the error remains, because another node has the
+    /// documents.
+    fn unless_damaged<T: Default>(&self, vhost: &Vhost, read: Result<T, Error>) -> io::Result<T> {
         match read {
-            Err(_) if self.ingest.node.cluster.is_none() && self.damage(source).is_some() => {
+            Err(_) if self.ingest.node.cluster.is_none() && self.damage(vhost).is_some() => {
                 Ok(T::default())
             }
             read => read.map_err(io::Error::other),
         }
     }
 
-    fn note_indexes(&mut self, shard: &Source, timeout: Duration) -> Result<(), Error> {
-        if self.ingest.is_being_deleted(&shard.name) {
+    fn record_index_changes(&mut self, vhost: &Vhost, timeout: Duration) -> Result<(), Error> {
+        if self.ingest.is_being_deleted(&vhost.name) {
             return Ok(());
         }
-        let vhost = text_of(shard.name.as_bytes());
-        let collections = self.ingest.store.export_list(&vhost, timeout)?;
-        let seen = self.ingest.node.journal.appended(shard.id);
+        let vhost_name = text_of(vhost.name.as_bytes());
+        let collections = self.ingest.store.export_list(&vhost_name, timeout)?;
+        let seen = self.ingest.node.journal.appended(vhost.id);
         for collection in collections {
-            let key = Key::new(shard.id, &shard.name, &collection.name);
+            let key = Key::new(vhost.id, &vhost.name, &collection.name);
             let paths = collection.indexes;
-            let known = self.paths.get(&key);
-            if known.map_or(self.is_follower || !paths.is_empty(), |known| {
-                *known != paths
-            }) {
+            let is_change = match self.paths.get(&key) {
+                Some(known) => *known != paths,
+                None => self.continues_log || !paths.is_empty(),
+            };
+            if is_change {
                 self.paths.insert(key.clone(), paths.clone());
-                self.changes.push(Indexes { key, seen, paths });
+                self.index_changes.push(Indexes { key, seen, paths });
             }
         }
         Ok(())
     }
 
-    /// Returns false, and sends nothing, if the collection has no table.
-    fn snapshot(&self, shard: &Source, name: &CollectionName, post: &Post<'_>) -> io::Result<bool> {
+    /// Sends the rows and series of a collection. Returns false, and sends nothing, if it has no
+    /// table.
+    fn send_snapshot(
+        &self,
+        vhost: &Vhost,
+        name: &CollectionName,
+        send: &SendFrame<'_>,
+    ) -> io::Result<bool> {
         let Ingest { node, store, .. } = self.ingest;
-        let key = Key::new(shard.id, &shard.name, name);
-        let page = |after| self.unless_damaged(shard, store.export(&key.vhost, name, after));
-        let began = node.journal.appended(shard.id);
-        if self.ingest.is_being_deleted(&shard.name) {
+        let key = Key::new(vhost.id, &vhost.name, name);
+        let read_page = |after| self.unless_damaged(vhost, store.export(&key.vhost, name, after));
+        let began = node.journal.appended(vhost.id);
+        if self.ingest.is_being_deleted(&vhost.name) {
             return Ok(false);
         }
-        let mut next = page(0)?;
+        let mut next = read_page(0)?;
         let Some((cursor, _)) = next else {
             return Ok(false);
         };
-        let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
-        let rules = Rules::new(&rules, name.as_str());
+
+        let vhost_rules = ingest_rules::all(&node.settings, &node.catalog.read(), &vhost.name);
+        let rules = Rules::new(&vhost_rules, name.as_str());
         let mut count = 0;
         let mut continuations = 0;
         let ended = loop {
@@ -288,21 +313,26 @@ impl<'a> Sender<'a> {
                 break u64::MAX;
             };
             rows.retain(|row| row.id <= cursor.last_id);
-            let Some(last) = rows.last().map(|row| row.id) else {
-                // After the rows, so that they have counted every row that retention has deleted.
-                let is_complete = self.series(shard, name, &rules, post)?;
+            let Some(last_id) = rows.last().map(|row| row.id) else {
+                // The series are read last, so that they cover every row that retention has
+                // deleted.
+                let is_complete = self.send_series(vhost, name, &rules, send)?;
                 break if is_complete {
-                    node.journal.appended(shard.id)
+                    node.journal.appended(vhost.id)
                 } else {
                     u64::MAX
                 };
             };
-            let later = rows.iter().skip(usize::from(count == 0));
-            continuations += later.filter(|row| element(row) > Some(0)).count() as u64;
-            count += rows.len() as u64;
-            post(Frame::Rows(rows).encode()?)?;
-            next = page(last)?;
+            for row in &rows {
+                if count > 0 && element(row).is_some_and(|number| number > 0) {
+                    continuations += 1;
+                }
+                count += 1;
+            }
+            send(Frame::Rows(rows).encode()?)?;
+            next = read_page(last_id)?;
         };
+
         let snapshot = Snapshot {
             is_capped: rules
                 .iter()
@@ -315,7 +345,7 @@ impl<'a> Sender<'a> {
             rows: count,
             continuations,
         };
-        post(Frame::Snapshot(snapshot).encode()?)?;
+        send(Frame::Snapshot(snapshot).encode()?)?;
         Ok(true)
     }
 }

@@ -9,10 +9,10 @@ use menzil_core::Receipt;
 use menzil_documents::Error;
 use menzil_journal::{OsDisk, dump_unlocked};
 use menzil_model::fact::{Content, read_chunk, read_message};
-use menzil_model::{Fact, Message, Position, QueueId, ShardId};
+use menzil_model::{Fact, Message, Position};
 use rusqlite::{Connection, OptionalExtension, params};
 
-use super::backlogs::{Backlogs, record};
+use super::backlogs::{BacklogId, Backlogs, intact_record};
 
 /// The one transaction is never committed: the file is deleted after use.
 const SCHEMA: &str = "
@@ -25,7 +25,10 @@ const SCHEMA: &str = "
     );
     CREATE TABLE chunks (shard, position, record, PRIMARY KEY (shard, position));";
 
-pub(super) struct Staging(Connection);
+/// The temporary database.
+pub(super) struct Staging {
+    connection: Connection,
+}
 
 /// An entry of a backlog.
 pub(super) struct Staged {
@@ -39,15 +42,19 @@ pub(super) struct Staged {
 impl Staging {
     /// Copies the messages of the backlogs from the journal, whether they are settled or not.
     pub(super) fn fill(path: &Path, journal: &OsDisk, backlogs: &Backlogs) -> Result<Self, Error> {
-        let staging = Self(Connection::open(path)?);
-        staging.0.execute_batch(SCHEMA)?;
+        let staging = Self {
+            connection: Connection::open(path)?,
+        };
+        staging.connection.execute_batch(SCHEMA)?;
         let mut chunks = BTreeSet::new();
-        each_record(journal, |position, payload| {
+        for_each_record(journal, |position, payload| {
             staging.add(position, payload, backlogs, &mut chunks)
         })?;
         if !chunks.is_empty() {
-            let mut insert = staging.0.prepare("INSERT INTO chunks VALUES (?, ?, ?)")?;
-            each_record(journal, |position, payload| {
+            let mut insert = staging
+                .connection
+                .prepare("INSERT INTO chunks VALUES (?, ?, ?)")?;
+            for_each_record(journal, |position, payload| {
                 if chunks.remove(&position) {
                     insert.execute(params![position.shard.0, position.index, payload])?;
                 }
@@ -57,6 +64,8 @@ impl Staging {
         Ok(staging)
     }
 
+    /// Stores the backlog entries of one record, and adds the positions of their bodies to
+    /// `chunks`.
     fn add(
         &self,
         Position { shard, index }: Position,
@@ -65,26 +74,30 @@ impl Staging {
         chunks: &mut BTreeSet<Position>,
     ) -> Result<(), Error> {
         let logs = &backlogs.logs;
-        let fact = logs.fact_of(Position { shard, index });
-        let Some(Ok(fact)) = fact.map(|_| Fact::decode(payload, Content::Keep)) else {
+        if logs.fact_of(Position { shard, index }).is_none() {
+            return Ok(());
+        }
+        let Ok(fact) = Fact::decode(payload, Content::Keep) else {
             return Ok(());
         };
+
         for part in fact.parts() {
             let Fact::Published(published) = part else {
                 continue;
             };
             for entry in &published.entries {
-                let backlog = backlogs.all.get(&(shard, entry.queue));
+                let backlog = backlogs.by_id.get(&BacklogId::new(shard, entry.queue));
                 if !backlog.is_some_and(|backlog| backlog.owns(index, entry)) {
                     continue;
                 }
+
                 let body = published.extent.chunks;
                 let mut bytes = Vec::new();
                 part.encode(&mut bytes);
                 let indexes = body.indexes().map(|fact| logs.record_of(shard, fact));
                 chunks.extend(indexes.map(|index| Position { shard, index }));
                 let insert = "INSERT OR IGNORE INTO messages VALUES (?, ?, ?, ?, ?, ?, ?)";
-                self.0.prepare_cached(insert)?.execute(params![
+                self.connection.prepare_cached(insert)?.execute(params![
                     shard.0,
                     entry.queue.number(),
                     entry.sequence.0,
@@ -101,28 +114,34 @@ impl Staging {
     /// Reads the entries of a backlog that follow the sequence `after`, in order.
     pub(super) fn read(
         &self,
-        (shard, queue): (ShardId, QueueId),
+        backlog: BacklogId,
         after: u64,
-        each: &mut dyn FnMut(Staged) -> Result<(), Error>,
+        visit: &mut dyn FnMut(Staged) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut select = self.0.prepare(
+        let BacklogId { shard, queue } = backlog;
+        let mut select = self.connection.prepare(
             "SELECT sequence, receipt, first_chunk, chunks, fact FROM messages \
              WHERE shard = ? AND queue = ? AND sequence > ? ORDER BY sequence",
         )?;
         let mut select_chunk = self
-            .0
+            .connection
             .prepare("SELECT record FROM chunks WHERE shard = ? AND position = ?")?;
+
         let mut rows = select.query(params![shard.0, queue.number(), after])?;
         while let Some(row) = rows.next()? {
-            let (sequence, receipt, first, count, fact): (u64, u64, u64, u64, Vec<u8>) =
-                row.try_into()?;
+            let sequence = row.get(0)?;
+            let receipt: u64 = row.get(1)?;
+            let first_chunk: u64 = row.get(2)?;
+            let chunk_count: u64 = row.get(3)?;
+            let fact: Vec<u8> = row.get(4)?;
+
             let mut chunks = Vec::new();
-            for index in first..first + count {
+            for index in first_chunk..first_chunk + chunk_count {
                 let found = select_chunk.query_one(params![shard.0, index], |row| row.get(0));
                 let record: Option<Vec<u8>> = found.optional()?;
                 chunks.extend(record.and_then(|record| read_chunk(&record).ok()));
             }
-            each(Staged {
+            visit(Staged {
                 sequence,
                 receipt: Receipt::decode(receipt),
                 is_split: Receipt::is_split(receipt),
@@ -133,14 +152,16 @@ impl Staging {
     }
 }
 
-fn each_record(
+fn for_each_record(
     journal: &OsDisk,
-    mut each: impl FnMut(Position, &[u8]) -> Result<(), Error>,
+    mut visit: impl FnMut(Position, &[u8]) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut result = Ok(());
     let read = dump_unlocked(journal, &mut |dumped| {
-        if let Some((position, _, payload)) = record(dumped).filter(|_| result.is_ok()) {
-            result = each(position, payload);
+        if result.is_ok()
+            && let Some(record) = intact_record(dumped)
+        {
+            result = visit(record.position, record.payload);
         }
     });
     read.map_err(|error| Error::Unavailable(error.to_string()))?;

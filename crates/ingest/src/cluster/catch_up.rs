@@ -12,7 +12,7 @@ use super::followers::TIMEOUT;
 use super::{Leader, node_name, not_leader};
 
 /// How long a collection copies rows before the others have their turn.
-const TURN: Duration = Duration::from_secs(4);
+const TURN_MAX: Duration = Duration::from_secs(4);
 
 impl Leader {
     /// Deletes the copies of collections that no longer exist, and adopts those of a single node.
@@ -20,23 +20,27 @@ impl Leader {
         let Some(copies) = &self.copies else {
             return Ok(());
         };
-        let found = copies.list()?;
+        let local_copies = copies.list()?;
         let existing = self.generations();
         self.sync()?;
         let catalog = self.node.catalog.read();
+        // A group without founders was converted from a single node.
         let is_converted = catalog
             .groups
             .get([&self.shard.name])
             .ok_or_else(not_leader)?
             .founders
             .is_empty();
-        for copy in found {
+
+        for copy in local_copies {
             let current = existing
                 .iter()
                 .find(|(name, _)| *name == copy.name)
                 .map(|(_, generation)| *generation);
             if is_converted && copy.generation == Generation::default() {
-                current.map_or(Ok(()), |current| copies.adopt(&copy.name, current))?;
+                if let Some(generation) = current {
+                    copies.adopt(&copy.name, generation)?;
+                }
             } else if current != Some(copy.generation) {
                 copies.remove(&copy.name, copy.generation)?;
             }
@@ -54,68 +58,80 @@ impl Leader {
         self.sync()?;
         let generation = self.generation(backlog.id);
         let opened = copies.open(&backlog.collection, generation);
-        let mut own = opened.inspect_err(|error| {
-            let impossible = &mut self.followers.lock().impossible;
-            if matches!(error, Error::Invalid(_)) && !impossible.contains(&generation) {
-                impossible.push(generation);
+        let mut local = opened.inspect_err(|error| {
+            let invalid = &mut self.followers.lock().invalid;
+            if matches!(error, Error::Invalid(_)) && !invalid.contains(&generation) {
+                invalid.push(generation);
             }
         })?;
-        let others = self.other_copies(backlog, &own, settled)?;
+
+        let others = self.other_copies(backlog, &local, settled)?;
         let best = others.iter().max_by_key(|(_, copy)| copy.rank());
         if let Some((from, best)) = best {
-            own = self.pull(copies, own, *from, best)?;
+            local = self.pull(copies, local, *from, best)?;
         }
-        self.pull_series(copies, &own.name, generation, Instant::now() + TURN)?;
-        copies.truncate(&own)?;
+        self.pull_series(copies, &local.name, generation, Instant::now() + TURN_MAX)?;
+        copies.truncate(&local)?;
+
         let latest = others
             .iter()
             .map(|(_, copy)| copy)
-            .chain([&own])
+            .chain([&local])
             .max_by_key(|copy| copy.index_version)
-            .unwrap_or(&own);
-        // It overrides a change that an earlier leader made on a minority.
+            .unwrap_or(&local);
+        // The term in the upper half overrides a change that an earlier leader made on a minority.
         let version = latest.index_version.max(self.leadership.term << 32);
-        copies.set_indexes(&own, &latest.indexes, version).map(drop)
+        copies
+            .set_indexes(&local, &latest.indexes, version)
+            .map(drop)
     }
 
+    /// Returns the copies that the other members have reported. Fails if all copies together may
+    /// lack a settled row.
     fn other_copies(
         &self,
         backlog: &BacklogView,
-        own: &CopyState,
+        local: &CopyState,
         settled: u64,
     ) -> Result<Vec<(NodeId, CopyState)>, Error> {
-        let me = self.cluster()?.me();
+        let local_id = self.cluster()?.me();
         let is_fetching = self.is_fetching();
         let followers = self.wait_for_majority(&|_| true, TIMEOUT)?;
         let mut others = Vec::new();
-        let mut answered = vec![me];
+        let mut answered = vec![local_id];
         for (id, report) in &followers.reports {
             let Ok(copies) = report else { continue };
-            let same = copies.iter().find(|one| one.generation == own.generation);
+            let same = copies
+                .iter()
+                .find(|copy| copy.generation == local.generation);
             others.extend(same.map(|copy| (*id, copy.clone())));
             answered.push(*id);
         }
-        let best = others
+
+        let best_sequence = others
             .iter()
             .map(|(_, copy)| copy)
-            .chain([own])
+            .chain([local])
             .map(|copy| copy.cursor.sequence)
             .max()
             .unwrap_or(0);
         // While entries of an earlier leader wait, it is unknown which one was settled last.
-        let earlier = backlog
+        let inherited_head = backlog
             .head
             .filter(|head| settled == 0 && *head <= backlog.recovered);
-        let is_complete = best >= earlier.map_or(settled, |head| head.0);
+        let is_complete = best_sequence >= inherited_head.map_or(settled, |head| head.0);
+
         let members = self.members().ok_or_else(not_leader)?;
         let is_unknown = |id: NodeId| {
-            !answered.contains(&id) || followers.fetching.contains(&id) || id == me && is_fetching
+            !answered.contains(&id)
+                || followers.fetching.contains(&id)
+                || (id == local_id && is_fetching)
         };
         // Every settled row was on a majority, so a row can be missed only if those nodes are all
         // absent or have lost their file.
         let may_lack = !is_complete && members.has_quorum(is_unknown);
         match members.voters.iter().find(|id| !answered.contains(id)) {
-            Some(absent) if may_lack || best < settled => Err(Error::Unavailable(format!(
+            Some(absent) if may_lack || best_sequence < settled => Err(Error::Unavailable(format!(
                 "the reachable nodes lack documents of this collection: start node {}",
                 node_name(self.cluster()?, *absent)
             ))),
@@ -128,29 +144,31 @@ impl Leader {
         }
     }
 
+    /// Copies pages from a member until the local copy has reached `best`.
     fn pull(
         &self,
         copies: &Copies,
-        mut own: CopyState,
+        mut local: CopyState,
         from: NodeId,
         best: &CopyState,
     ) -> Result<CopyState, Error> {
-        let deadline = Instant::now() + TURN;
+        let deadline = Instant::now() + TURN_MAX;
         let name = node_name(self.cluster()?, from);
-        let failed = |why: &dyn std::fmt::Display| {
-            Error::Unavailable(format!("copying the collection from node {name}: {why}"))
+        let failed = |reason: &dyn std::fmt::Display| {
+            Error::Unavailable(format!("copying the collection from node {name}: {reason}"))
         };
+
         let mut connection = Connection::new(self, from);
-        while own.rank() < best.rank() {
+        while local.rank() < best.rank() {
             if Instant::now() >= deadline {
                 return Err(failed(&"not finished yet"));
             }
-            let page = connection.read(&own).map_err(|why| failed(&why))?;
-            if page.source.generation != own.generation {
+            let page = connection.read(&local).map_err(|reason| failed(&reason))?;
+            if page.source.generation != local.generation {
                 return Err(not_leader());
             }
-            own = copies.write(&page)?;
+            local = copies.write(&page)?;
         }
-        Ok(own)
+        Ok(local)
     }
 }

@@ -22,15 +22,18 @@ pub(super) struct Connection<'a> {
 
 impl<'a> Connection<'a> {
     pub(super) fn new(leader: &'a Leader, to: NodeId) -> Self {
-        let stream = None;
-        Self { leader, to, stream }
+        Self {
+            leader,
+            to,
+            stream: None,
+        }
     }
 
-    /// The page that continues this node's copy.
-    pub(super) fn read(&mut self, own: &CopyState) -> Result<Page, Error> {
-        match self.call(&Request::Read(own.name.clone(), own.position))? {
+    /// Reads the page that continues this node's copy.
+    pub(super) fn read(&mut self, local: &CopyState) -> Result<Page, Error> {
+        match self.call(&Request::Read(local.name.clone(), local.position))? {
             Reply::Page(page) => Ok(page),
-            Reply::Refused(why) => Err(Error::Unavailable(why)),
+            Reply::Refused(reason) => Err(Error::Unavailable(reason)),
             Reply::States(_) | Reply::IsFetching(_) | Reply::Series(_) => Err(malformed()),
         }
     }
@@ -42,7 +45,7 @@ impl<'a> Connection<'a> {
         }
         match self.call(&Request::IsFetching)? {
             Reply::IsFetching(is_fetching) => Ok(is_fetching),
-            Reply::Refused(why) => Err(Error::Unavailable(why)),
+            Reply::Refused(reason) => Err(Error::Unavailable(reason)),
             Reply::States(_) | Reply::Page(_) | Reply::Series(_) => Err(malformed()),
         }
     }
@@ -50,21 +53,23 @@ impl<'a> Connection<'a> {
     pub(super) fn series(&mut self, request: SeriesRequest) -> Result<SeriesReply, Error> {
         match self.call(&Request::Series(request.into()))? {
             Reply::Series(reply) => Ok(*reply),
-            Reply::Refused(why) => Err(Error::Unavailable(why)),
+            Reply::Refused(reason) => Err(Error::Unavailable(reason)),
             Reply::States(_) | Reply::Page(_) | Reply::IsFetching(_) => Err(malformed()),
         }
     }
 
-    /// Makes any other request.
+    /// Sends a request whose reply is a list of copies.
     pub(super) fn states(&mut self, request: &Request) -> Result<Vec<CopyState>, Error> {
         match self.call(request)? {
             Reply::States(states) => Ok(states),
-            Reply::Refused(why) => Err(Error::Unavailable(why)),
+            Reply::Refused(reason) => Err(Error::Unavailable(reason)),
             Reply::Page(_) | Reply::IsFetching(_) | Reply::Series(_) => Err(malformed()),
         }
     }
 
-    /// A member may be building an index, so it has as long as it is alive and this node leads.
+    /// Sends a request and waits for the reply. There is no timeout, because the member may be
+    /// building an index. The wait ends if the member becomes unreachable or this node stops
+    /// leading.
     fn call(&mut self, request: &Request) -> Result<Reply, Error> {
         let leader = self.leader;
         let to = self.to;
@@ -76,6 +81,7 @@ impl<'a> Connection<'a> {
             group: leadership.group.0,
             location: leader.location.clone(),
         });
+
         let peers = Arc::clone(&cluster.peers);
         let mut view = cluster.view.subscribe();
         let exchange = async move {
@@ -88,18 +94,20 @@ impl<'a> Connection<'a> {
             Ok::<_, io::Error>((stream, reply))
         };
         let lost = async move {
-            let is_lost = view.wait_for(|view| !view.alive.contains(&to) || leadership.is_over());
-            drop(is_lost.await);
+            let _ = view
+                .wait_for(|view| !view.alive.contains(&to) || leadership.is_over())
+                .await;
         };
+
         let (stream, reply) = cluster
             .block_on(async move {
                 tokio::select! {
-                    done = exchange => done,
+                    result = exchange => result,
                     () = lost => Err(io::Error::other("it is unreachable")),
                 }
             })
             .ok_or_else(not_leader)?
-            .map_err(|why| Error::Unavailable(why.to_string()))?;
+            .map_err(|error| Error::Unavailable(error.to_string()))?;
         self.stream = Some(stream);
         Reply::decode(&reply).ok_or_else(malformed)
     }

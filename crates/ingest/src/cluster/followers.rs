@@ -19,7 +19,7 @@ use super::{Leader, intended_voters, node_name, not_leader, not_prepared};
 pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often a wait checks the leadership and the membership.
-const RECHECK: Duration = Duration::from_millis(100);
+const RECHECK_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct Followers {
@@ -34,24 +34,26 @@ pub(super) struct Followers {
     /// The collections that this leader has brought up to date, which are the ones it sends.
     pub(super) opened: BTreeMap<CollectionName, Opened>,
     /// Collections that SQLite cannot create, and which therefore have no documents.
-    pub(super) impossible: Vec<Generation>,
+    pub(super) invalid: Vec<Generation>,
     /// Counts the changes that links have to send.
     pub(super) revision: u64,
-    /// The feeder has ended.
+    /// Whether the feeder has ended.
     pub(super) is_closed: bool,
 }
 
+/// A collection that the leader has brought up to date.
 #[derive(Clone, Copy)]
 pub(super) struct Opened {
     pub(super) generation: Generation,
-    /// That of its last change.
+    /// The value of [`Followers::revision`] at the collection's last change.
     pub(super) revision: u64,
-    /// What a majority must keep.
+    /// The progress that a majority must keep.
     settled: Progress,
     /// The series of a majority must have counted up to this id.
     pub(super) counted_id: u64,
 }
 
+/// How far the rows and the indexes of a copy have advanced.
 #[derive(Clone, Copy)]
 pub(super) struct Progress {
     pub(super) sequence: u64,
@@ -69,21 +71,23 @@ impl Progress {
 }
 
 impl Followers {
-    /// Whether this node, `me`, and the others whose copies meet the condition are a majority.
+    /// Whether this node and the members whose copies meet the condition are a majority.
     fn is_majority(
         &self,
         voters: &Members,
-        me: NodeId,
-        has: &dyn Fn(&[CopyState]) -> bool,
+        local_id: NodeId,
+        condition: &dyn Fn(&[CopyState]) -> bool,
     ) -> bool {
-        let report = |id| self.reports.get(&id)?.as_ref().ok();
-        voters.has_quorum(|id| id == me || report(id).is_some_and(|copies| has(copies)))
+        voters.has_quorum(|id| {
+            id == local_id || matches!(self.reports.get(&id), Some(Ok(copies)) if condition(copies))
+        })
     }
 }
 
 impl Leader {
-    /// The feeder has a collection's cursor, so other nodes may get its rows.
-    pub(crate) fn opened(
+    /// Records that the feeder has read a collection's cursor, so that its rows may be sent to
+    /// other nodes.
+    pub(crate) fn mark_opened(
         &self,
         backlog: &BacklogView,
         cursor: Cursor,
@@ -91,10 +95,13 @@ impl Leader {
     ) -> Result<(), Error> {
         let name = &backlog.collection;
         let generation = self.generation(backlog.id);
-        let copy = self.copies.as_ref().map(|all| all.open(name, generation));
+        let index_version = match &self.copies {
+            Some(copies) => copies.open(name, generation)?.index_version,
+            None => 0,
+        };
         let settled = Progress {
             sequence: cursor.sequence,
-            index_version: copy.transpose()?.map_or(0, |copy| copy.index_version),
+            index_version,
         };
         let opened = Opened {
             generation,
@@ -107,7 +114,7 @@ impl Leader {
         Ok(())
     }
 
-    /// Call it when this node's file has been replaced.
+    /// Forgets which collections are up to date, after this node's file has been replaced.
     pub(crate) fn forget_opened(&self) {
         let mut followers = self.followers.lock();
         followers.opened.clear();
@@ -123,7 +130,7 @@ impl Leader {
                 .opened
                 .get(name)
                 .is_some_and(|opened| opened.generation == *generation)
-                || followers.impossible.contains(generation)
+                || followers.invalid.contains(generation)
         })
     }
 
@@ -151,11 +158,11 @@ impl Leader {
     }
 
     /// Sends the changes of a collection, and waits until a majority has made that progress.
-    pub(super) fn require(
+    pub(super) fn replicate_progress(
         &self,
         name: &CollectionName,
         wanted: Progress,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Error> {
         if !self.has_copies() {
             return Ok(());
@@ -163,8 +170,8 @@ impl Leader {
         self.send(name);
         let opened = self.followers.lock().opened.get(name).copied();
         let generation = opened.ok_or_else(not_prepared)?.generation;
-        let has = |copies: &[CopyState]| wanted.is_reached(copies, generation);
-        let mut followers = self.wait_for_majority(&has, patience)?;
+        let condition = |copies: &[CopyState]| wanted.is_reached(copies, generation);
+        let mut followers = self.wait_for_majority(&condition, timeout)?;
         if let Some(Opened { settled, .. }) = followers.opened.get_mut(name) {
             settled.sequence = settled.sequence.max(wanted.sequence);
             settled.index_version = settled.index_version.max(wanted.index_version);
@@ -172,57 +179,63 @@ impl Leader {
         Ok(())
     }
 
-    /// Waits until the copies of a majority meet a condition that this node's are taken to meet.
+    /// Waits until the copies of a majority meet a condition. This node always counts as meeting
+    /// it.
     pub(super) fn wait_for_majority(
         &self,
-        has: &dyn Fn(&[CopyState]) -> bool,
-        patience: Duration,
+        condition: &dyn Fn(&[CopyState]) -> bool,
+        timeout: Duration,
     ) -> Result<MutexGuard<'_, Followers>, Error> {
-        let deadline = Instant::now() + patience;
-        let me = self.cluster()?.me();
+        let deadline = Instant::now() + timeout;
+        let local_id = self.cluster()?.me();
         let mut followers = self.followers.lock();
         while !self.is_over() {
             let approved = self.leadership.approved_voters().map(Members::voting);
-            let is_majority = |voters: Members| followers.is_majority(&voters, me, has);
+            let is_majority = |voters: Members| followers.is_majority(&voters, local_id, condition);
             if self.members().is_some_and(is_majority) && approved.is_none_or(is_majority) {
                 return Ok(followers);
             }
             if Instant::now() >= deadline {
-                return Err(self.lacks_majority(&followers));
+                return Err(self.no_majority_error(&followers));
             }
-            self.changed.wait_for(&mut followers, RECHECK);
+            self.changed.wait_for(&mut followers, RECHECK_EVERY);
         }
         Err(not_leader())
     }
 
-    fn lacks_majority(&self, followers: &Followers) -> Error {
-        let mut why = followers
+    fn no_majority_error(&self, followers: &Followers) -> Error {
+        let mut reason = followers
             .reports
             .iter()
             .filter_map(|(id, report)| {
-                let why = report.as_ref().err()?;
-                Some(format!("{}: {why}", node_name(self.cluster().ok()?, *id)))
+                let reason = report.as_ref().err()?;
+                Some(format!(
+                    "{}: {reason}",
+                    node_name(self.cluster().ok()?, *id)
+                ))
             })
             .collect::<Vec<_>>()
             .join("; ");
-        if why.is_empty() {
-            "the others are unreachable or still catching up".clone_into(&mut why);
+        if reason.is_empty() {
+            "the others are unreachable or still catching up".clone_into(&mut reason);
         }
         Error::Unavailable(format!(
-            "waiting for a majority of the virtual host's nodes: {why}"
+            "waiting for a majority of the virtual host's nodes: {reason}"
         ))
     }
 
     /// Lets the voters change once a majority of the intended ones has every settled document.
     pub(super) fn approve_voters(&self) {
-        let (Ok(cluster), Some(voters)) =
-            (self.cluster(), intended_voters(&self.node, &self.shard))
-        else {
+        let Ok(cluster) = self.cluster() else {
+            return;
+        };
+        let Some(voters) = intended_voters(&self.node, &self.shard) else {
             return;
         };
         if self.leadership.approved_voters().as_ref() == Some(&voters) {
             return;
         }
+
         let voters = Members::voting(voters);
         let followers = self.followers.lock();
         let is_safe = |(name, generation): (CollectionName, Generation)| {
@@ -231,12 +244,17 @@ impl Leader {
             }
             match followers.opened.get(&name) {
                 Some(opened) if opened.generation == generation => {
-                    let has = |copies: &[CopyState]| opened.settled.is_reached(copies, generation);
-                    let own = (cluster.me(), opened.counted_id);
-                    followers.is_majority(&voters, cluster.me(), &has)
-                        && followers.counted_by(&voters, own, generation) == opened.counted_id
+                    let condition =
+                        |copies: &[CopyState]| opened.settled.is_reached(copies, generation);
+                    followers.is_majority(&voters, cluster.me(), &condition)
+                        && followers.counted_by(
+                            &voters,
+                            cluster.me(),
+                            opened.counted_id,
+                            generation,
+                        ) == opened.counted_id
                 }
-                Some(_) | None => followers.impossible.contains(&generation),
+                Some(_) | None => followers.invalid.contains(&generation),
             }
         };
         if self.generations().into_iter().all(is_safe) {
@@ -244,7 +262,7 @@ impl Leader {
         }
     }
 
-    /// `None` until this leadership is in the view.
+    /// Returns the group's members, or `None` until the cluster's view shows this leadership.
     pub(super) fn members(&self) -> Option<Members> {
         let view = self.cluster().ok()?.view();
         let claim = view.claims.get(&self.leadership.group)?;

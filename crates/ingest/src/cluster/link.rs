@@ -9,6 +9,7 @@ use menzil_base::log;
 use menzil_cluster::NodeId;
 use menzil_documents::Error;
 use menzil_documents::sink::{Copies, CopyState, Generation};
+use menzil_model::CollectionName;
 
 use super::connection::Connection;
 use super::followers::Followers;
@@ -17,10 +18,10 @@ use super::series::Sender;
 use super::{Leader, node_name};
 use crate::feeder::spawn;
 
-/// How often a link asks for the member's copies, in case that has lost them.
+/// How often a link asks for the member's copies, in case the member has lost them.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 
-/// The pause after a failure doubles from the first to the second.
+/// The pause after a failure doubles from `RETRY_MIN` to `RETRY_MAX`.
 const RETRY_MIN: Duration = Duration::from_millis(25);
 const RETRY_MAX: Duration = Duration::from_millis(1600);
 
@@ -29,7 +30,7 @@ struct Link<'a> {
     to: NodeId,
     connection: Connection<'a>,
     /// The member's copies.
-    theirs: Vec<CopyState>,
+    remote_copies: Vec<CopyState>,
     /// The revision of each collection that was sent completely.
     sent: BTreeMap<Generation, u64>,
     series: Sender,
@@ -58,7 +59,7 @@ impl Leader {
         let is_other = self
             .cluster()
             .is_ok_and(|cluster| to != cluster.me() && cluster.view().alive.contains(&to));
-        is_other && !self.is_over() && self.members().is_some_and(|all| all.contains(to))
+        is_other && !self.is_over() && self.members().is_some_and(|members| members.contains(to))
     }
 }
 
@@ -68,7 +69,7 @@ impl<'a> Link<'a> {
             leader,
             to,
             connection: Connection::new(leader, to),
-            theirs: Vec::new(),
+            remote_copies: Vec::new(),
             sent: BTreeMap::new(),
             series: Sender::default(),
         };
@@ -78,6 +79,7 @@ impl<'a> Link<'a> {
                 pause = RETRY_MIN;
                 continue;
             };
+            // Warn once, when the pause is about to reach its maximum.
             if pause * 2 == RETRY_MAX {
                 link.warn(&error);
             }
@@ -86,6 +88,7 @@ impl<'a> Link<'a> {
             std::thread::sleep(pause);
             pause = RETRY_MAX.min(pause * 2);
         }
+
         let mut followers = leader.followers.lock();
         followers.reports.remove(&to);
         followers.counted.remove(&to);
@@ -99,15 +102,16 @@ impl<'a> Link<'a> {
     fn serve(&mut self) -> Result<(), Error> {
         let leader = self.leader;
         let listed = self.connection.states(&Request::List)?;
-        if listed != self.theirs {
+        if listed != self.remote_copies {
             self.sent.clear();
             self.series = Sender::default();
         }
-        self.theirs = listed;
+        self.remote_copies = listed;
         Sender::list(leader, &mut self.connection)?;
         let mut is_fetching = self.connection.is_fetching()?;
         self.report_fetching(is_fetching);
-        self.report(Ok(self.theirs.clone()));
+        self.report(Ok(self.remote_copies.clone()));
+
         let began = Instant::now();
         while self.is_needed() && began.elapsed() < CHECK_EVERY {
             let revision = leader.followers.lock().revision;
@@ -123,7 +127,9 @@ impl<'a> Link<'a> {
                 is_fetching = false;
                 self.report_fetching(false);
             }
-            let is_idle = |all: &mut Followers| all.revision == revision && !all.is_closed;
+
+            let is_idle =
+                |followers: &mut Followers| followers.revision == revision && !followers.is_closed;
             let mut followers = leader.followers.lock();
             let waited = leader
                 .changed
@@ -139,14 +145,21 @@ impl<'a> Link<'a> {
         let existing = self.leader.generations();
         let is_deleted = |copy: &&CopyState| {
             copy.generation != Generation::default()
-                && existing.iter().all(|(_, one)| *one != copy.generation)
+                && existing
+                    .iter()
+                    .all(|(_, generation)| *generation != copy.generation)
         };
-        let deleted: Vec<_> = self.theirs.iter().filter(is_deleted).cloned().collect();
+        let deleted: Vec<_> = self
+            .remote_copies
+            .iter()
+            .filter(is_deleted)
+            .cloned()
+            .collect();
         for copy in deleted {
             // A former leader does not know the collections that its successor has made.
             self.leader.sync()?;
             self.sent.remove(&copy.generation);
-            self.theirs.retain(|one| one.name != copy.name);
+            self.remote_copies.retain(|other| other.name != copy.name);
             self.connection
                 .states(&Request::Remove(copy.name, copy.generation))?;
         }
@@ -155,19 +168,19 @@ impl<'a> Link<'a> {
 
     /// Sends one page of each collection that has changed. Returns whether more may be left.
     fn send_pages(&mut self, copies: &Copies) -> Result<bool, Error> {
-        let (opened, mut has_more) = (self.leader.followers.lock().opened.clone(), false);
-        for (name, opened) in opened {
+        let collections = self.leader.followers.lock().opened.clone();
+        let mut has_more = false;
+        for (name, opened) in collections {
             if self.sent.get(&opened.generation) == Some(&opened.revision) {
                 continue;
             }
-            let own = (self.leader, copies);
-            let which = (&name, opened.generation);
             if self.series.is_transferring(opened.generation) {
-                has_more |= self.series.send(own, &mut self.connection, which)?;
+                has_more |= self.send_series(copies, &name, opened.generation)?;
                 continue;
             }
+
             let before = self
-                .theirs
+                .remote_copies
                 .iter()
                 .find(|copy| copy.generation == opened.generation)
                 .cloned();
@@ -177,19 +190,33 @@ impl<'a> Link<'a> {
             let mut after = before.clone();
             if before.as_ref() != Some(&source) {
                 after = self.connection.states(&Request::Write(page))?.pop();
-                self.theirs.retain(|copy| copy.name != name);
-                self.theirs.extend(after.clone());
-                self.report(Ok(self.theirs.clone()));
+                self.remote_copies.retain(|copy| copy.name != name);
+                self.remote_copies.extend(after.clone());
+                self.report(Ok(self.remote_copies.clone()));
             }
-            let series_lag = is_last && self.series.send(own, &mut self.connection, which)?;
+
+            let series_are_behind =
+                is_last && self.send_series(copies, &name, opened.generation)?;
+            // The collection is done when the copies are equal, or when the page changed nothing.
             // A copy that is ahead never becomes equal.
-            if !series_lag && (after == before || after == Some(source)) {
+            if !series_are_behind && (after == before || after == Some(source)) {
                 self.sent.insert(opened.generation, opened.revision);
             } else {
                 has_more = true;
             }
         }
         Ok(has_more)
+    }
+
+    /// Sends one request about a collection's series. Returns whether more are needed.
+    fn send_series(
+        &mut self,
+        copies: &Copies,
+        name: &CollectionName,
+        generation: Generation,
+    ) -> Result<bool, Error> {
+        self.series
+            .send(self.leader, copies, &mut self.connection, name, generation)
     }
 
     fn report_fetching(&self, is_fetching: bool) {

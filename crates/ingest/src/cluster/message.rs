@@ -14,23 +14,37 @@ use menzil_model::{CollectionName, Name};
 
 use super::series::{SeriesReply, SeriesRequest};
 
-/// Whose collections a request is about.
+const REQUEST_LIST: u64 = 0;
+const REQUEST_READ: u64 = 1;
+const REQUEST_WRITE: u64 = 2;
+const REQUEST_REMOVE: u64 = 3;
+const REQUEST_IS_FETCHING: u64 = 4;
+const REQUEST_FINISH_FETCH: u64 = 5;
+const REQUEST_SERIES: u64 = 6;
+
+const REPLY_STATES: u64 = 0;
+const REPLY_PAGE: u64 = 1;
+const REPLY_REFUSED: u64 = 2;
+const REPLY_IS_FETCHING: u64 = 3;
+const REPLY_SERIES: u64 = 4;
+
+/// The virtual host whose collections a request is about.
 pub(super) struct Address {
     pub(super) vhost: Name,
     pub(super) group: u64,
-    /// Where the leader stores them.
+    /// Where the leader stores the collections.
     pub(super) location: String,
 }
 
 pub(super) enum Request {
     List,
-    /// The page after an id.
+    /// Asks for the page of rows that follows an id.
     Read(CollectionName, u64),
     Write(Page),
     Remove(CollectionName, Generation),
-    /// Whether the member's file replaces a lost one. It needs feature level 2, like the next.
+    /// Asks whether the member's file replaces a lost one. Needs feature level 2.
     IsFetching,
-    /// The member has been sent the rows of all collections.
+    /// Tells the member that it has been sent the rows of all collections. Needs feature level 2.
     FinishFetch,
     Series(Box<SeriesRequest>),
 }
@@ -50,43 +64,45 @@ impl Request {
         out.put_varint(address.group);
         out.put_long_string(address.location.as_bytes());
         match self {
-            Self::List => out.put_u8(0),
+            Self::List => out.put_varint(REQUEST_LIST),
             Self::Read(name, after) => {
-                out.put_u8(1);
+                out.put_varint(REQUEST_READ);
                 out.put_long_string(name.as_str().as_bytes());
                 out.put_varint(*after);
             }
             Self::Write(page) => {
-                out.put_u8(2);
+                out.put_varint(REQUEST_WRITE);
                 put_page(&mut out, page);
             }
             Self::Remove(name, generation) => {
-                out.put_u8(3);
+                out.put_varint(REQUEST_REMOVE);
                 out.put_long_string(name.as_str().as_bytes());
                 put_numbers(&mut out, &[generation.group, generation.backlog]);
             }
-            Self::IsFetching => out.put_u8(4),
-            Self::FinishFetch => out.put_u8(5),
-            Self::Series(request) => put_json(&mut out, 6, request),
+            Self::IsFetching => out.put_varint(REQUEST_IS_FETCHING),
+            Self::FinishFetch => out.put_varint(REQUEST_FINISH_FETCH),
+            Self::Series(request) => put_json(&mut out, REQUEST_SERIES, request),
         }
         out
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<(Address, Self)> {
-        let input = &mut Input(Reader::new(bytes));
+        let mut input = Input {
+            reader: Reader::new(bytes),
+        };
         let address = Address {
-            vhost: Name::cut(input.0.long_string().ok()?),
+            vhost: Name::cut(input.reader.long_string().ok()?),
             group: input.number()?,
             location: input.text()?,
         };
         let request = match input.number()? {
-            0 => Self::List,
-            1 => Self::Read(input.name()?, input.number()?),
-            2 => Self::Write(input.page()?),
-            3 => Self::Remove(input.name()?, input.generation()?),
-            4 => Self::IsFetching,
-            5 => Self::FinishFetch,
-            6 => Self::Series(input.json()?),
+            REQUEST_LIST => Self::List,
+            REQUEST_READ => Self::Read(input.name()?, input.number()?),
+            REQUEST_WRITE => Self::Write(input.page()?),
+            REQUEST_REMOVE => Self::Remove(input.name()?, input.generation()?),
+            REQUEST_IS_FETCHING => Self::IsFetching,
+            REQUEST_FINISH_FETCH => Self::FinishFetch,
+            REQUEST_SERIES => Self::Series(input.json()?),
             _ => return None,
         };
         Some((address, request))
@@ -98,40 +114,44 @@ impl Reply {
         let mut out = Vec::new();
         match self {
             Self::States(states) => {
-                put_numbers(&mut out, &[0, states.len() as u64]);
+                put_numbers(&mut out, &[REPLY_STATES, states.len() as u64]);
                 for state in states {
                     put_state(&mut out, state);
                 }
             }
             Self::Page(page) => {
-                out.put_u8(1);
+                out.put_varint(REPLY_PAGE);
                 put_page(&mut out, page);
             }
-            Self::Refused(why) => {
-                out.put_u8(2);
-                out.put_long_string(why.as_bytes());
+            Self::Refused(reason) => {
+                out.put_varint(REPLY_REFUSED);
+                out.put_long_string(reason.as_bytes());
             }
-            Self::IsFetching(is_fetching) => put_numbers(&mut out, &[3, u64::from(*is_fetching)]),
-            Self::Series(reply) => put_json(&mut out, 4, reply),
+            Self::IsFetching(is_fetching) => {
+                put_numbers(&mut out, &[REPLY_IS_FETCHING, u64::from(*is_fetching)]);
+            }
+            Self::Series(reply) => put_json(&mut out, REPLY_SERIES, reply),
         }
         out
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let input = &mut Input(Reader::new(bytes));
+        let mut input = Input {
+            reader: Reader::new(bytes),
+        };
         match input.number()? {
-            0 => input.list(Input::state).map(Self::States),
-            1 => input.page().map(Self::Page),
-            2 => input.text().map(Self::Refused),
-            3 => input.number().map(|flag| Self::IsFetching(flag != 0)),
-            4 => input.json().map(Self::Series),
+            REPLY_STATES => input.list(Input::state).map(Self::States),
+            REPLY_PAGE => input.page().map(Self::Page),
+            REPLY_REFUSED => input.text().map(Self::Refused),
+            REPLY_IS_FETCHING => input.number().map(|flag| Self::IsFetching(flag != 0)),
+            REPLY_SERIES => input.json().map(Self::Series),
             _ => None,
         }
     }
 }
 
-fn put_json(out: &mut Vec<u8>, kind: u8, value: &impl serde::Serialize) {
-    out.put_u8(kind);
+fn put_json(out: &mut Vec<u8>, kind: u64, value: &impl serde::Serialize) {
+    out.put_varint(kind);
     out.put_long_string(&serde_json::to_vec(value).unwrap_or_default());
 }
 
@@ -164,19 +184,22 @@ fn put_page(out: &mut Vec<u8>, page: &Page) {
     }
 }
 
-struct Input<'a>(Reader<'a>);
+/// Reads the fields of a frame. Each method returns `None` if the frame is malformed.
+struct Input<'a> {
+    reader: Reader<'a>,
+}
 
 impl Input<'_> {
     fn number(&mut self) -> Option<u64> {
-        self.0.varint().ok()
+        self.reader.varint().ok()
     }
 
     fn text(&mut self) -> Option<String> {
-        String::from_utf8(self.0.long_string().ok()?.to_vec()).ok()
+        String::from_utf8(self.reader.long_string().ok()?.to_vec()).ok()
     }
 
     fn json<T: serde::de::DeserializeOwned>(&mut self) -> Option<T> {
-        serde_json::from_slice(self.0.long_string().ok()?).ok()
+        serde_json::from_slice(self.reader.long_string().ok()?).ok()
     }
 
     fn name(&mut self) -> Option<CollectionName> {

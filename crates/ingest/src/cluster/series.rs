@@ -16,14 +16,14 @@ use super::connection::{Connection, malformed};
 use super::followers::Followers;
 use super::{Leader, not_leader};
 
-/// A collection and its generation.
+/// A collection on the wire: its name, and the group and backlog of its generation.
 type Key = (String, u64, u64);
 
-/// It needs feature level 2.
+/// A request about a member's series. It needs feature level 2.
 #[derive(Serialize, Deserialize)]
 pub(super) enum SeriesRequest {
     List,
-    /// Take a step towards the leader's state.
+    /// Makes the member take one step towards the leader's state.
     Follow(Key, State),
     Read(Key, Position),
     Write(Key, Page),
@@ -31,20 +31,21 @@ pub(super) enum SeriesRequest {
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum SeriesReply {
-    /// Each generation with series, and the id up to which they are counted.
+    /// For each copy with series: the group and backlog of its generation, and the last id counted.
     Counted(Vec<(u64, u64, u64)>),
     /// The member's state, and whether it needs another step.
     State(State, bool),
     Page(Option<Page>),
 }
 
-/// What one link sends of series.
+/// Sends series over one link.
 #[derive(Default)]
 pub(super) struct Sender {
     /// Where the unfinished transfers continue.
     transfers: BTreeMap<Generation, Position>,
 }
 
+/// Executes a leader's request on this node's copies.
 pub(super) fn answer(copies: &Copies, request: &SeriesRequest) -> Result<SeriesReply, Error> {
     let (SeriesRequest::Follow(key, _)
     | SeriesRequest::Read(key, _)
@@ -52,10 +53,13 @@ pub(super) fn answer(copies: &Copies, request: &SeriesRequest) -> Result<SeriesR
     else {
         return list(copies);
     };
-    let name = key.0.parse().map_err(Error::Invalid)?;
-    let group = key.1;
-    let backlog = key.2;
-    let database = copies.database(&name, Generation { group, backlog });
+    let (name, group, backlog) = key;
+    let name = name.parse().map_err(Error::Invalid)?;
+    let generation = Generation {
+        group: *group,
+        backlog: *backlog,
+    };
+    let database = copies.database(&name, generation);
     let series = Series::new(&database, &name);
     Ok(match request {
         SeriesRequest::List => list(copies)?,
@@ -69,14 +73,14 @@ pub(super) fn answer(copies: &Copies, request: &SeriesRequest) -> Result<SeriesR
 }
 
 fn list(copies: &Copies) -> Result<SeriesReply, Error> {
-    let mut all = Vec::new();
+    let mut counts = Vec::new();
     for copy in copies.list()? {
         let database = copies.database(&copy.name, copy.generation);
         let Generation { group, backlog } = copy.generation;
         let state = Series::new(&database, &copy.name).state()?;
-        all.extend(state.map(|state| (group, backlog, state.counted_id)));
+        counts.extend(state.map(|state| (group, backlog, state.counted_id)));
     }
-    Ok(SeriesReply::Counted(all))
+    Ok(SeriesReply::Counted(counts))
 }
 
 impl Sender {
@@ -85,21 +89,22 @@ impl Sender {
         if !leader.has_copies() || !leader.node.has_feature_level(2) {
             return Ok(());
         }
-        let SeriesReply::Counted(all) = connection.series(SeriesRequest::List)? else {
+        let SeriesReply::Counted(counts) = connection.series(SeriesRequest::List)? else {
             return Err(malformed());
         };
-        let all = all
+        let counted_ids = counts
             .into_iter()
             .map(|(group, backlog, id)| (Generation { group, backlog }, id));
         leader
             .followers
             .lock()
             .counted
-            .insert(connection.to, all.collect());
+            .insert(connection.to, counted_ids.collect());
         Ok(())
     }
 
-    /// Whether the member must get no documents, which could open another gap unnoticed.
+    /// Whether rollups are being transferred. Meanwhile the member must get no documents, which
+    /// could open another gap unnoticed.
     pub(super) fn is_transferring(&self, generation: Generation) -> bool {
         self.transfers.contains_key(&generation)
     }
@@ -107,17 +112,20 @@ impl Sender {
     /// Makes one request for a collection. Returns whether more are needed.
     pub(super) fn send(
         &mut self,
-        (leader, copies): (&Leader, &Copies),
+        leader: &Leader,
+        copies: &Copies,
         connection: &mut Connection<'_>,
-        (name, generation): (&CollectionName, Generation),
+        name: &CollectionName,
+        generation: Generation,
     ) -> Result<bool, Error> {
         let database = copies.database(name, generation);
         let key = key(name, generation);
         let series = Series::new(&database, name);
         let request = if let Some(position) = self.transfers.remove(&generation) {
             let page = series.page(position)?.ok_or_else(not_leader)?;
-            self.transfers
-                .extend(page.next.map(|next| (generation, next)));
+            if let Some(next) = page.next {
+                self.transfers.insert(generation, next);
+            }
             if page.is_redundant() {
                 return Ok(true);
             }
@@ -127,6 +135,7 @@ impl Sender {
         } else {
             return Ok(false);
         };
+
         let SeriesReply::State(state, has_more) = connection.series(request)? else {
             return Err(malformed());
         };
@@ -135,6 +144,7 @@ impl Sender {
                 .entry(generation)
                 .or_insert_with(|| Position::start(Some(&state)));
         }
+
         let mut followers = leader.followers.lock();
         followers
             .counted
@@ -148,41 +158,57 @@ impl Sender {
 }
 
 impl Followers {
-    /// The highest id up to which a majority has counted. This node, `me`, has counted up to `own`.
+    /// Returns the highest id up to which a majority has counted. No member is credited with more
+    /// than `local_counted`, which is how far this node has counted.
     pub(super) fn counted_by(
         &self,
         voters: &Members,
-        (me, own): (NodeId, u64),
-        of: Generation,
+        local_node: NodeId,
+        local_counted: u64,
+        generation: Generation,
     ) -> u64 {
-        let counted = |id: NodeId| match self.counted.get(&id).and_then(|all| all.get(&of)) {
-            _ if id == me => own,
-            Some(counted) => own.min(*counted),
-            None => 0,
+        let counted_on = |node: NodeId| {
+            if node == local_node {
+                return local_counted;
+            }
+            self.counted_id(node, generation)
+                .unwrap_or(0)
+                .min(local_counted)
         };
-        let ids = self.counted.keys().chain([&me]).map(|id| counted(*id));
-        ids.filter(|least| voters.has_quorum(|id| counted(id) >= *least))
-            .max()
-            .unwrap_or(0)
+        let mut highest = 0;
+        for node in self.counted.keys().chain([&local_node]) {
+            let candidate = counted_on(*node);
+            if voters.has_quorum(|voter| counted_on(voter) >= candidate) {
+                highest = highest.max(candidate);
+            }
+        }
+        highest
+    }
+
+    fn counted_id(&self, node: NodeId, generation: Generation) -> Option<u64> {
+        self.counted.get(&node)?.get(&generation).copied()
     }
 }
 
 impl Leader {
-    /// The id up to which a majority has counted, if this node has counted up to `own`. New voters
-    /// are approved only once they have counted as far.
-    pub(crate) fn counted_by_majority(&self, backlog: &BacklogView, own: u64) -> u64 {
-        if !self.has_copies() || own == 0 {
-            return own;
+    /// The id up to which a majority has counted, if this node has counted up to `local_counted`.
+    /// New voters are approved only once they have counted as far.
+    pub(crate) fn counted_by_majority(&self, backlog: &BacklogView, local_counted: u64) -> u64 {
+        if !self.has_copies() || local_counted == 0 {
+            return local_counted;
         }
         let (Ok(cluster), Some(members)) = (self.cluster(), self.members()) else {
             return 0;
         };
         let mut followers = self.followers.lock();
         let approved = self.leadership.approved_voters().map(Members::voting);
-        let by = |voters: &Members| {
-            followers.counted_by(voters, (cluster.me(), own), self.generation(backlog.id))
-        };
-        let counted = approved.iter().map(by).fold(by(&members), u64::min);
+        let generation = self.generation(backlog.id);
+        let mut counted = followers.counted_by(&members, cluster.me(), local_counted, generation);
+        if let Some(approved) = &approved {
+            let by_approved =
+                followers.counted_by(approved, cluster.me(), local_counted, generation);
+            counted = counted.min(by_approved);
+        }
         if let Some(opened) = followers.opened.get_mut(&backlog.collection) {
             opened.counted_id = opened.counted_id.max(counted);
         }
@@ -200,25 +226,34 @@ impl Leader {
     ) -> Result<(), Error> {
         let database = copies.database(name, generation);
         let series = Series::new(&database, name);
-        let own = series.state()?;
+        let local = series.state()?;
         let mut followers = self.followers.lock();
-        let all = followers
+        let furthest = followers
             .counted
             .iter()
-            .filter_map(|(id, all)| Some((*all.get(&generation)?, *id)));
-        let needs = |(counted, _): &(u64, NodeId)| {
-            own.as_ref()
-                .is_none_or(|own| own.has_gap && own.counted_id < *counted)
-        };
-        let Some((_, from)) = all.max().filter(needs) else {
+            .filter_map(|(node, counted_ids)| Some((*counted_ids.get(&generation)?, *node)))
+            .max();
+        let Some((counted_id, from)) = furthest else {
             return Ok(());
         };
-        let earlier = followers
+        let is_needed = local
+            .as_ref()
+            .is_none_or(|state| state.has_gap && state.counted_id < counted_id);
+        if !is_needed {
+            return Ok(());
+        }
+
+        let unfinished = followers
             .pulls
             .remove(&generation)
-            .filter(|(id, _)| *id == from && own.is_some());
+            .filter(|(id, _)| *id == from && local.is_some());
         drop(followers);
-        let mut next = Some(earlier.map_or_else(|| Position::start(own.as_ref()), |(_, at)| at));
+        let start = match unfinished {
+            Some((_, position)) => position,
+            None => Position::start(local.as_ref()),
+        };
+
+        let mut next = Some(start);
         let mut connection = Connection::new(self, from);
         while let Some(position) = next {
             let read = SeriesRequest::Read(key(name, generation), position);
@@ -227,7 +262,9 @@ impl Leader {
             };
             series.put(&page)?;
             next = page.next;
-            if let Some(position) = next.filter(|_| Instant::now() >= deadline) {
+            if let Some(position) = next
+                && Instant::now() >= deadline
+            {
                 self.followers
                     .lock()
                     .pulls

@@ -28,17 +28,19 @@ pub(crate) fn serve(ingest: &Arc<Ingest>, cluster: &Cluster) {
     });
 }
 
+/// Answers the requests of one connection, until it fails or a request is malformed.
 async fn answer_all(ingest: &Arc<Ingest>, mut stream: PeerStream) -> Option<()> {
     loop {
         let frame = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
         let ingest = Arc::clone(ingest);
-        let reply = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let (address, request) = Request::decode(&frame)?;
             let reply = answer(&ingest, ingest.node.cluster.as_ref()?, &address, request)
-                .unwrap_or_else(|why| Reply::Refused(why.to_string()));
+                .unwrap_or_else(|error| Reply::Refused(error.to_string()));
             Some(reply.encode())
         });
-        write_frame(&mut stream, &reply.await.ok()??).await.ok()?;
+        let reply = task.await.ok()??;
+        write_frame(&mut stream, &reply).await.ok()?;
     }
 }
 
@@ -48,7 +50,7 @@ fn answer(
     address: &Address,
     request: Request,
 ) -> Result<Reply, Error> {
-    check(ingest, cluster, address).map_err(Error::Unavailable)?;
+    check_address(ingest, cluster, address).map_err(Error::Unavailable)?;
     let vhost = text_of(address.vhost.as_bytes());
     let Some(copies) = ingest.store.copies(&vhost, &cluster_id(cluster)) else {
         return Ok(Reply::States(Vec::new()));
@@ -70,7 +72,8 @@ fn answer(
     })
 }
 
-fn check(ingest: &Ingest, cluster: &Cluster, address: &Address) -> Result<(), String> {
+/// Checks that this node follows the addressed virtual host, and uses the same store as its leader.
+fn check_address(ingest: &Ingest, cluster: &Cluster, address: &Address) -> Result<(), String> {
     let vhost = address.vhost.as_bytes();
     let location = ingest.store.location();
     if location != address.location {

@@ -1,7 +1,8 @@
 //! Deletes the collections of deleted virtual hosts, and the files of replicas that have moved.
 //!
-//! Each node compares its SQLite files with the catalog. The catalog's leader deletes the PostgreSQL
-//! schemas that `deleted_collections` lists; a later virtual host of that name waits for it.
+//! Each node compares its SQLite files with the catalog. The catalog's leader deletes the
+//! PostgreSQL schemas that `deleted_collections` lists; a later virtual host of that name waits for
+//! it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 struct Sweep {
-    /// For each file, the group whose predecessors it is known to lack.
+    /// For each file, the group that owned it when the copies of earlier groups were removed.
     checked: BTreeMap<String, u64>,
     is_failing: bool,
 }
@@ -36,11 +37,20 @@ pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
     let mut changes = cluster.view.subscribe();
     let mut sweep = Sweep::default();
     loop {
-        let (catalog, view, own) = (node.catalog.read(), cluster.view(), Arc::clone(&ingest));
-        let work = tokio::task::spawn_blocking(move || (sweep.run(&own), sweep));
-        let is_done;
-        (is_done, sweep) = node.until_stopped(work).await?.ok()?;
-        node.sleep(PAUSE).await.then_some(())?;
+        let catalog = node.catalog.read();
+        let view = cluster.view();
+        let ingest = Arc::clone(&ingest);
+        let task = tokio::task::spawn_blocking(move || {
+            let is_done = sweep.run(&ingest);
+            (is_done, sweep)
+        });
+        let (is_done, returned_sweep) = node.until_stopped(task).await?.ok()?;
+        sweep = returned_sweep;
+
+        let is_running = node.sleep(PAUSE).await;
+        if !is_running {
+            return None;
+        }
         while is_done
             && Arc::ptr_eq(&catalog, &node.catalog.read())
             && Arc::ptr_eq(&view, &cluster.view())
@@ -51,24 +61,32 @@ pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
 }
 
 impl Sweep {
-    /// Returns whether nothing is left to do.
+    /// Sweeps once. Returns whether nothing is left to do.
     fn run(&mut self, ingest: &Ingest) -> bool {
-        // The catalog that a node recovers may lack virtual hosts whose files it has.
-        let is_current = |one: &&Cluster| one.check_catalog(ingest.node.clock.uptime_ms()).is_ok();
-        let Some(cluster) = ingest.node.cluster.as_ref().filter(is_current) else {
+        let Some(cluster) = &ingest.node.cluster else {
             return false;
         };
+        // The catalog that a node recovers may lack virtual hosts whose files it has.
+        if cluster
+            .check_catalog(ingest.node.clock.uptime_ms())
+            .is_err()
+        {
+            return false;
+        }
+
         let files = self.remove_files(ingest, cluster);
         let listed = remove_listed(ingest, cluster);
-        let done = files.and(listed);
-        if let (Err(error), false) = (&done, self.is_failing) {
+        let result = files.and(listed);
+        if let Err(error) = &result
+            && !self.is_failing
+        {
             log::warn(
                 "cannot remove the collections of a deleted virtual host; retrying",
                 &[("why", &error.to_string())],
             );
         }
-        self.is_failing = done.is_err();
-        done == Ok(true)
+        self.is_failing = result.is_err();
+        result == Ok(true)
     }
 
     fn remove_files(&mut self, ingest: &Ingest, cluster: &Cluster) -> Result<(), Error> {
@@ -103,17 +121,20 @@ impl Sweep {
 /// The virtual hosts that have or will get a replica here, with their groups, by file name.
 fn replicas(ingest: &Ingest, cluster: &Cluster) -> BTreeMap<String, (String, u64)> {
     let catalog = ingest.node.catalog.read();
-    let own = catalog.groups.iter().filter(|(_, group)| {
-        group.voters.contains(&cluster.me()) || cluster.engine().status(GroupId(group.id)).is_some()
-    });
-    let named = own.map(|([vhost], group)| {
-        let vhost = text_of(vhost.as_bytes());
-        (Store::sqlite_file_name(&vhost), (vhost, group.id))
-    });
-    named.collect()
+    let mut replicas = BTreeMap::new();
+    for ([vhost], group) in catalog.groups.iter() {
+        if group.voters.contains(&cluster.me())
+            || cluster.engine().status(GroupId(group.id)).is_some()
+        {
+            let vhost = text_of(vhost.as_bytes());
+            replicas.insert(Store::sqlite_file_name(&vhost), (vhost, group.id));
+        }
+    }
+    replicas
 }
 
-/// Returns whether nothing is left for this node to do.
+/// Deletes the collections that `deleted_collections` lists. Returns whether nothing is left for
+/// this node to do.
 fn remove_listed(ingest: &Ingest, cluster: &Cluster) -> Result<bool, Error> {
     let node = &ingest.node;
     if node.catalog.read().deleted_collections.iter().len() == 0 {
@@ -122,7 +143,9 @@ fn remove_listed(ingest: &Ingest, cluster: &Cluster) -> Result<bool, Error> {
     let Some(leadership) = cluster.leadership(GroupId::CATALOG) else {
         return Ok(false);
     };
-    // Read after the promotion, it has no entry that an earlier leader has removed.
+
+    // The catalog is read again as its leader, so that it has no entry that an earlier leader has
+    // removed.
     let catalog = node.catalog.read();
     let exists = |id: u64| catalog.groups.iter().any(|(_, group)| group.id == id);
     let view = cluster.view();
@@ -134,6 +157,7 @@ fn remove_listed(ingest: &Ingest, cluster: &Cluster) -> Result<bool, Error> {
         // The deleted virtual host's leader could create its tables again.
         return Ok(false);
     }
+
     let marks = CommitMarks::Leader(leadership);
     for ([vhost], ()) in catalog.deleted_collections.iter() {
         let fence = fence(node, cluster, &marks);
