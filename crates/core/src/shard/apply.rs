@@ -5,23 +5,23 @@
 use std::sync::Arc;
 
 use menzil_model::fact::{Origin, Packed, Published, QueueDefinition, Range, SeenKey, Why};
-use menzil_model::{Fact, Name, QueueId, Sequence, StorePurpose};
+use menzil_model::{ExchangeId, Fact, Name, QueueId, Sequence, StorePurpose};
 
 use super::declare::auto_delete;
 use super::declare::policy::PolicyRefresh;
 use super::monitoring::Monitoring;
-use super::queues::age;
+use super::queues::{NewlyRetained, QueueRef, age};
 use super::replication::resume;
 use super::session::Sessions;
 use super::session::deleted_users;
 use super::{Queues, Shard, ShardSettings};
-use crate::memory::SlotIndex;
 use crate::mqtt::shared_filter_of_queue;
 use crate::policy::queue_settings_with_warnings;
 use crate::publish_rules as rules;
 use crate::queue::{
     DeduplicationEntry, Queue, QueueItem, QueueRole, RemovedEntryCounter, single_range,
 };
+use crate::statistics::Counters;
 use crate::stream::Streams;
 use crate::topology::Topology;
 
@@ -39,6 +39,7 @@ impl Shard {
         }
     }
 
+    /// Empties the shard, but keeps the settings that the driver has given it.
     fn reset(&mut self) {
         let is_replicated = self.queues.is_replicated;
         let has_quorum_priorities = self.queues.has_quorum_priorities;
@@ -68,20 +69,7 @@ impl Shard {
                     self.policy_applier().apply_policies_to_exchange(id);
                 }
             }
-            Fact::ExchangeDeleted { id } => {
-                if let Some((slot, publishes)) = self.topology.publish_counters_of(id) {
-                    self.monitoring
-                        .deleted_totals_for_slot(slot)
-                        .exchange_publishes += publishes;
-                }
-                self.topology.delete_exchange(id);
-                self.transiently_bound.remove(&id);
-                self.resumption.remove_exchange(id);
-                for purpose in [StorePurpose::Retention, StorePurpose::Delay] {
-                    self.apply_queue_deleted(QueueId::store_of(id, purpose));
-                }
-                self.monitoring.forget_exchange(id);
-            }
+            Fact::ExchangeDeleted { id } => self.apply_exchange_deleted(id),
             Fact::QueueDeclared(queue) => self.apply_queue_declared(queue),
             Fact::QueueDeleted { id } => {
                 self.resumption.remove_queue(id);
@@ -95,11 +83,11 @@ impl Shard {
             }
             Fact::PolicySet(policy) => {
                 self.policies.set(policy);
-                self.sweep.start();
+                self.policy_refresh.start();
             }
             Fact::PolicyCleared { name, is_operator } => {
                 self.policies.remove(&name, is_operator);
-                self.sweep.start();
+                self.policy_refresh.start();
             }
             Fact::Chunk(_) => {}
             Fact::Catalogued {
@@ -110,7 +98,7 @@ impl Shard {
             Fact::Published(published) => self.queues.apply_published_message(
                 &self.settings,
                 &self.topology,
-                &mut self.sweep,
+                &mut self.policy_refresh,
                 &mut self.streams,
                 origin,
                 published,
@@ -119,7 +107,7 @@ impl Shard {
                 self.queues.ensure_retention_queue(
                     &self.settings,
                     &self.topology,
-                    &mut self.sweep,
+                    &mut self.policy_refresh,
                     queue,
                 );
                 self.queues.restore_index_page(origin.index, queue, entries);
@@ -181,7 +169,7 @@ impl Shard {
                 self.queues.ensure_retention_queue(
                     &self.settings,
                     &self.topology,
-                    &mut self.sweep,
+                    &mut self.policy_refresh,
                     queue,
                 );
                 if let Some(queue) = self.queues.by_id.get_mut(&queue) {
@@ -192,6 +180,23 @@ impl Shard {
         }
     }
 
+    fn apply_exchange_deleted(&mut self, id: ExchangeId) {
+        if let Some((slot, publishes)) = self.topology.publish_counters_of(id) {
+            self.monitoring
+                .deleted_totals_for_slot(slot)
+                .exchange_publishes += publishes;
+        }
+        self.topology.delete_exchange(id);
+        self.transiently_bound.remove(&id);
+        self.resumption.remove_exchange(id);
+        for purpose in [StorePurpose::Retention, StorePurpose::Delay] {
+            self.apply_queue_deleted(QueueId::store_of(id, purpose));
+        }
+        self.monitoring.forget_exchange(id);
+    }
+
+    /// Passes a [`Fact::Catalogued`] to the parts of the shard that store their state in such
+    /// facts.
     fn apply_metadata(&mut self, section: &Name, key: &[Name], value: Option<&[u8]>) {
         if resume::is_resume_section(section) {
             return self.apply_resume_fact(value.unwrap_or_default());
@@ -201,6 +206,7 @@ impl Shard {
         if age::is_arrivals_section(section) {
             return self.queues.apply_arrivals(value.unwrap_or_default());
         }
+
         let marked = auto_delete::parse_transient_binding_marker(&self.topology, section, key);
         self.transiently_bound.extend(marked);
         if let Some(number) = deleted_users::parse_user_deletion_marker(section, value) {
@@ -216,14 +222,15 @@ impl Shard {
         self.next_queue = self.next_queue.max(id.number() + 1);
         if id.is_backlog() {
             self.ingest.register_ingest_queue(&definition);
-            let entries = self.settings.index_page_entries;
+            let page_entries = self.settings.index_page_entries;
             let page_budget = Arc::clone(&self.queues.page_budget);
-            let queue = Queue::new(definition, Arc::default(), entries, page_budget);
+            let queue = Queue::new(definition, Arc::default(), page_entries, page_budget);
             self.queues.add_queue(queue);
             return;
         }
-        let group = shared_filter_of_queue(&definition);
-        if let Some(filter) = &group {
+
+        let shared_filter = shared_filter_of_queue(&definition);
+        if let Some(filter) = &shared_filter {
             definition.arguments = self.settings.sessions.shared_queue_arguments(filter);
         }
         let settings = Arc::new(queue_settings_with_warnings(
@@ -231,14 +238,14 @@ impl Shard {
             &self.policies,
             self.monitoring.warnings_mut(),
         ));
-        let entries = self.settings.index_page_entries;
+        let page_entries = self.settings.index_page_entries;
         let page_budget = Arc::clone(&self.queues.page_budget);
-        if let Some(filter) = group {
+        if let Some(filter) = shared_filter {
             let queue = Queue::for_shared_subscription(
                 definition,
                 settings,
                 filter.clone(),
-                entries,
+                page_entries,
                 page_budget,
             );
             self.sessions.apply_shared_queue_declared(
@@ -249,9 +256,10 @@ impl Shard {
             );
             return;
         }
+
         self.topology
             .declare_queue_name(definition.name.clone(), id);
-        let queue = Queue::new(definition, settings, entries, page_budget);
+        let queue = Queue::new(definition, settings, page_entries, page_budget);
         self.queues.add_queue(queue);
     }
 
@@ -271,9 +279,11 @@ impl Shard {
             self.sessions
                 .apply_shared_queue_deleted(&mut self.topology, &queue.definition, filter);
         }
+
         if let Some(session) = queue.role.session_mut() {
-            for (_, link) in std::mem::take(&mut session.assigned) {
-                self.queues.settle_in_shared_queue(link, Why::Purged);
+            for (_, shared_entry) in std::mem::take(&mut session.assigned) {
+                self.queues
+                    .settle_in_shared_queue(shared_entry, Why::Purged);
             }
         }
         self.queues.over_limit.forget_queue(id);
@@ -281,6 +291,7 @@ impl Shard {
         if let Some(at) = queue.timer {
             self.queues.timers.remove(&(at, id));
         }
+
         self.queues
             .content
             .remove_queue(queue.content, |id| self.queues.by_id.contains_key(id));
@@ -303,22 +314,22 @@ impl Queues {
 
     /// Removes one unacknowledged entry that a client has settled. The change is applied
     /// immediately, and written to the journal in a batch before the next fact.
-    pub(crate) fn settle(&mut self, at: (QueueId, SlotIndex), sequence: Sequence, why: Why) {
-        if self.settle_entry(at, sequence, why) {
-            self.settle_batch.add(at.0, sequence, why);
+    pub(crate) fn settle(&mut self, queue_ref: QueueRef, sequence: Sequence, why: Why) {
+        if self.settle_entry(queue_ref, sequence, why) {
+            self.settle_batch.add(queue_ref.id, sequence, why);
         }
     }
 
     /// Settles one entry that is delivered in automatic acknowledgement mode.
-    pub(crate) fn settle_auto_acked_entry(&mut self, at: (QueueId, SlotIndex), sequence: Sequence) {
-        if self.settle_entry(at, sequence, Why::Acknowledged) {
-            self.settle_batch.add_auto_ack(at.0, sequence);
+    pub(crate) fn settle_auto_acked_entry(&mut self, queue_ref: QueueRef, sequence: Sequence) {
+        if self.settle_entry(queue_ref, sequence, Why::Acknowledged) {
+            self.settle_batch.add_auto_ack(queue_ref.id, sequence);
         }
     }
 
     /// Removes an unacknowledged entry. Returns whether the removal must be written to the journal.
-    fn settle_entry(&mut self, at: (QueueId, SlotIndex), sequence: Sequence, why: Why) -> bool {
-        let Some(queue) = self.by_id.get_by_slot_mut(at.1, at.0) else {
+    fn settle_entry(&mut self, queue_ref: QueueRef, sequence: Sequence, why: Why) -> bool {
+        let Some(queue) = self.by_id.get_by_ref_mut(queue_ref) else {
             return false;
         };
         let Some(durable) = queue
@@ -343,8 +354,9 @@ impl Queues {
                 self.counters.rejected += 1;
             }
         }
+
         if frees_group {
-            self.schedule_queue_at_slot(at.0, at.1);
+            self.schedule_queue_at_slot(queue_ref.id, queue_ref.slot);
         }
         durable
     }
@@ -369,6 +381,7 @@ impl Queues {
         if !queue.holds_delayed_messages() {
             queue.advance_sequence_past(summary.last);
         }
+
         if let Some(session) = queue.role.session_mut() {
             session.ordered_until = session.ordered_until.max(summary.last);
         }
@@ -379,17 +392,19 @@ impl Queues {
         }
         queue.counters.entered += summary.count;
         if let Some(groups) = &mut queue.groups {
-            let entries = entries.entries();
-            entries.for_each(|entry| groups.record_insert(entry.sequence));
+            for entry in entries.entries() {
+                groups.record_insert(entry.sequence);
+            }
         }
         queue.index.load_entries_from_checkpoint(entries, summary);
     }
 
+    /// Adds the entries of a published message to their queues.
     fn apply_published_message(
         &mut self,
         settings: &ShardSettings,
         topology: &Topology,
-        sweep: &mut PolicyRefresh,
+        policy_refresh: &mut PolicyRefresh,
         streams: &mut Streams,
         origin: Origin,
         published: Published,
@@ -400,23 +415,24 @@ impl Queues {
             entries,
             keys,
         } = published;
-        let stored = rules::is_stored(&entries);
-        let origin = if stored { origin } else { Origin::default() };
+        let is_stored = rules::is_stored(&entries);
+        let origin = if is_stored { origin } else { Origin::default() };
         let last = entries.len().saturating_sub(1);
-        for (at, entry) in entries.iter().enumerate() {
+        for (position, entry) in entries.iter().enumerate() {
             let mut item = QueueItem::from_entry(entry, origin, extent);
             if entry.queue.is_store() {
-                self.ensure_retention_queue(settings, topology, sweep, entry.queue);
+                self.ensure_retention_queue(settings, topology, policy_refresh, entry.queue);
             }
             let Some(queue) = self.by_id.get_mut(&entry.queue) else {
                 self.releases.add_removed_entry(&item);
                 continue;
             };
+
             if self.is_replicated {
                 queue.mark_entry_non_durable(&mut item);
                 self.has_transient_messages |= !entry.durable;
                 if self.is_resending
-                    && !stored
+                    && !is_stored
                     && matches!(queue.role, QueueRole::Classic | QueueRole::Session(_))
                 {
                     // The compact encoding of new entries has no room for the flag.
@@ -424,33 +440,42 @@ impl Queues {
                     item.stays_unpacked = true;
                 }
             }
-            let key = keys.as_deref().and_then(|keys| keys.in_queue(entry.queue));
-            if let (Some(keys), Some(key)) = (keys.as_deref(), key) {
-                let at = keys.at;
-                let index = if entry.durable { origin.index } else { 0 };
-                queue
-                    .record_deduplication_key(DeduplicationEntry { key, at, index }, entry.durable);
+
+            if let Some(keys) = keys.as_deref()
+                && let Some(key) = keys.in_queue(entry.queue)
+            {
+                let seen = DeduplicationEntry {
+                    key,
+                    at: keys.at,
+                    index: if entry.durable { origin.index } else { 0 },
+                };
+                queue.record_deduplication_key(seen, entry.durable);
             }
+
             if queue.role.is_stream() {
+                let is_only_target = last == 0;
                 streams.apply_stream_append(
                     self,
                     settings,
                     entry.queue,
                     item,
                     message.as_ref(),
-                    last == 0,
+                    is_only_target,
                 );
                 continue;
             }
+
             queue.record_arrival(self.arrival_second);
             queue.advance_sequence_past(entry.sequence);
             queue.counters.entered += 1;
-            let content = if at == last {
+            // The last queue takes the message, which saves a reference count update.
+            let content = if position == last {
                 message.take()
             } else {
                 message.clone()
             };
-            let reach = if queue.holds_delayed_messages() && item.is_on_disk() {
+
+            let memory_limit = if queue.holds_delayed_messages() && item.is_on_disk() {
                 queue.delayed_message_memory_limit(item.sequence)
             } else {
                 self.content.memory_limit_for_entry(
@@ -462,18 +487,24 @@ impl Queues {
             if let Some(session) = queue.role.session_mut() {
                 session.record_enqueued_message(item.sequence);
             }
+
             if queue.is_being_replayed()
                 && let Some(message) = &content
             {
-                self.arrived.push((entry.queue, item, Arc::clone(message)));
+                self.newly_retained.push(NewlyRetained {
+                    store: entry.queue,
+                    item,
+                    message: Arc::clone(message),
+                });
             }
-            queue.index.insert(item, content, reach);
+            queue.index.insert(item, content, memory_limit);
             if let Some(groups) = &mut queue.groups {
                 groups.record_insert(item.sequence);
             }
         }
     }
 
+    /// Removes the entries in `ranges` from a queue, and counts them under the reason `why`.
     fn apply_settled_entries(
         &mut self,
         monitoring: &mut Monitoring,
@@ -489,51 +520,36 @@ impl Queues {
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
         };
-        let mut gone = RemovedEntryCounter {
+
+        let mut removed = RemovedEntryCounter {
             count: 0,
             releases: &mut self.releases,
         };
-        queue.index.remove_sequence_ranges(ranges, &mut gone);
-        let mut count = gone.count;
+        queue.index.remove_sequence_ranges(ranges, &mut removed);
+        let mut count = removed.count;
         let id = queue.definition.id;
-        let mut is_store = queue.role.is_delay_or_retention_queue()
-            || queue.role.is_database_ingest_queue() && why == Why::Acknowledged;
-        if let (
-            Some(stream),
-            [
-                Range {
-                    first: Sequence(0),
-                    last,
-                },
-            ],
-        ) = (queue.role.stream_mut(), ranges)
+        // The shard's totals exclude messages that an exchange or stream stops retaining, which are
+        // not lost, and those written to an external database, which are not delivered.
+        let mut is_excluded_from_totals = queue.role.is_delay_or_retention_queue()
+            || (queue.role.is_database_ingest_queue() && why == Why::Acknowledged);
+        if let Some(stream) = queue.role.stream_mut()
+            && let [range] = ranges
+            && range.first == Sequence(0)
         {
-            count = last.0.saturating_sub(stream.first);
-            is_store = true;
+            count = range.last.0.saturating_sub(stream.first);
+            is_excluded_from_totals = true;
             stream.first += count;
         }
+
         let session = queue.role.session_mut();
-        let lent = session.map(|session| session.forget_removed_entries(ranges));
+        let shared_entries = session.map(|session| session.forget_removed_entries(ranges));
         if let Some(groups) = &mut queue.groups {
             groups.remove_entries_in_ranges(ranges);
         }
         let is_session_limit = why == Why::Overflow
-            && (lent.is_some() || queue.role.shared_subscription_filter().is_some());
-        let queue = &mut queue.counters;
-        let shard = &mut self.counters;
-        let (of_queue, of_shard) = match why {
-            Why::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),
-            Why::Rejected => (&mut queue.rejected, &mut shard.rejected),
-            Why::Expired => (&mut queue.expired, &mut shard.expired),
-            Why::Overflow => (&mut queue.overflowed, &mut shard.overflowed),
-            Why::DeliveryLimit => (&mut queue.limited, &mut shard.limited),
-            Why::Damaged => (&mut queue.damaged, &mut shard.damaged),
-            Why::Purged => (&mut queue.purged, &mut 0),
-        };
-        *of_queue += count;
-        // The shard's totals exclude messages that an exchange or stream stops retaining, which are
-        // not lost, and those written to an external database, which are not delivered.
-        *of_shard += if is_store { 0 } else { count };
+            && (shared_entries.is_some() || queue.role.shared_subscription_filter().is_some());
+        let shard_count = if is_excluded_from_totals { 0 } else { count };
+        count_removals(queue, &mut self.counters, why, count, shard_count);
         if is_session_limit {
             monitoring.record_session_limit_discard(
                 self,
@@ -544,7 +560,8 @@ impl Queues {
                 count,
             );
         }
-        for (sequence, shared) in lent.unwrap_or_default() {
+
+        for (sequence, shared) in shared_entries.unwrap_or_default() {
             if let Some(recorder) = monitoring.recorder_mut() {
                 let range = single_range(shared.group_sequence);
                 recorder.record_removal(self, shared.group, &[range], why);
@@ -561,4 +578,30 @@ pub(crate) fn resets_virtual_host(current: &Name, fact: &Fact) -> bool {
     let is_other = |name: &Name| !current.is_empty() && current != name;
     matches!(fact, Fact::VirtualHostDeleted)
         || matches!(fact, Fact::VirtualHostCreated { name } if is_other(name))
+}
+
+/// Adds removed entries to the queue's and the shard's counters for the reason `why`.
+fn count_removals(
+    queue: &mut Queue,
+    shard: &mut Counters,
+    why: Why,
+    queue_count: u64,
+    shard_count: u64,
+) {
+    let queue = &mut queue.counters;
+    let (queue_counter, shard_counter) = match why {
+        Why::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),
+        Why::Rejected => (&mut queue.rejected, &mut shard.rejected),
+        Why::Expired => (&mut queue.expired, &mut shard.expired),
+        Why::Overflow => (&mut queue.overflowed, &mut shard.overflowed),
+        Why::DeliveryLimit => (&mut queue.limited, &mut shard.limited),
+        Why::Damaged => (&mut queue.damaged, &mut shard.damaged),
+        Why::Purged => {
+            // The shard does not count purged entries.
+            queue.purged += queue_count;
+            return;
+        }
+    };
+    *queue_counter += queue_count;
+    *shard_counter += shard_count;
 }

@@ -4,6 +4,8 @@
 //! ones that change often. It is written after the lock is released. With many queues, most are
 //! copied beforehand in batches ([`Draft`]); queues that change afterwards are copied again.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use menzil_model::fact::{
     Binding, Destination, Packed, Packing, PolicyDefinition, QueueDefinition, Ranges, Returned,
     StoredEntry, Why,
@@ -23,6 +25,27 @@ use crate::queue::{
 use crate::stream::Stream;
 use crate::topology::{BindingsSnapshot, ExchangesSnapshot};
 
+/// The most requeued entries whose delivery counts one checkpoint record holds.
+const REQUEUED_PER_FACT: usize = 1000;
+
+/// The number of queues that one call of [`Shard::copy_queues`] copies.
+const QUEUES_PER_COPY: usize = 500;
+
+/// The number of queue slots that one step of [`Shard::checkpoint_bytes`] examines.
+pub const QUEUES_PER_SCAN: usize = 1000;
+
+/// The checkpoint size of one deduplication key.
+const DEDUPLICATION_KEY_BYTES: u64 = 20;
+
+/// The typical checkpoint size of an entry that waits to be dead-lettered.
+const PENDING_DEAD_LETTER_BYTES: u64 = 16;
+
+/// The estimated checkpoint size of an empty shard.
+const BASE_BYTES: u64 = 4096;
+
+/// The estimated checkpoint size of a queue, exchange, binding or policy, without its arguments.
+const OBJECT_BYTES: usize = 320;
+
 /// A snapshot of a shard's durable state.
 #[derive(Debug)]
 pub struct Frozen {
@@ -34,7 +57,7 @@ pub struct Frozen {
     transiently_bound: Vec<ExchangeId>,
     on_hold: Vec<Fact>,
     queue_users: super::clients::lockout::users::QueueUsers,
-    interrupted_sessions: std::collections::BTreeSet<QueueId>,
+    interrupted_sessions: BTreeSet<QueueId>,
     policies: Vec<PolicyDefinition>,
     exchanges: ExchangesSnapshot,
     queues: Vec<Option<QueueSnapshot>>,
@@ -59,16 +82,16 @@ struct QueueSnapshot {
     next: Sequence,
     /// For each class of entries, such as a priority, the sequence below which entries may have
     /// been delivered.
-    below: Vec<Sequence>,
+    watermarks: Vec<Sequence>,
     pages: Vec<IndexPageContent>,
-    plain: Vec<QueueItem>,
+    decoded: Vec<QueueItem>,
     packed_tail: Packing,
     arrivals: Arrivals,
     requeued: Vec<Returned>,
     pending_dead_letters: Vec<(Why, Ranges)>,
-    window: Option<DeduplicationSnapshot>,
+    deduplication_keys: Option<DeduplicationSnapshot>,
     session: Option<SessionSnapshot>,
-    annotations: std::collections::BTreeMap<Sequence, menzil_model::Table>,
+    annotations: BTreeMap<Sequence, menzil_model::Table>,
     stream: Option<Box<Stream>>,
 }
 
@@ -85,17 +108,24 @@ impl Frozen {
                 self.users_deleted_through,
             ));
         }
+
         self.audit.write_to_checkpoint(sink);
         self.forwarded.write_to_checkpoint(sink);
         // Policies come first, because exchanges and queues need them when they are declared.
         for policy in self.policies {
             sink(&Fact::PolicySet(policy));
         }
-        let mut exchanges: Vec<_> = self.exchanges.iter().filter(|one| one.durable).collect();
+
+        let mut exchanges: Vec<_> = self
+            .exchanges
+            .iter()
+            .filter(|exchange| exchange.durable)
+            .collect();
         exchanges.sort_unstable_by_key(|exchange| exchange.id);
         for exchange in &exchanges {
             sink(&Fact::ExchangeDeclared((*exchange).clone()));
         }
+
         for exchange in self.transiently_bound {
             sink(&super::declare::auto_delete::transient_binding_marker(
                 exchange,
@@ -107,31 +137,26 @@ impl Frozen {
             .into_iter()
             .map(|exchange| (exchange.id, exchange))
             .collect();
-        let ids: Set<_> = queues.iter().map(|queue| queue.definition.id).collect();
-        let mut lent = Vec::new();
-        for mut queue in queues {
-            if let Some(session) = &mut queue.session {
-                if self.interrupted_sessions.contains(&queue.definition.id) {
-                    session.clear_disconnect_time();
-                }
-                lent.extend(session.take_shared_assignment_records(queue.definition.id));
-            }
-            queue.write(self.page_entries, sink);
-        }
-        lent.iter().for_each(&mut *sink);
+        let queue_ids: Set<_> = queues.iter().map(|queue| queue.definition.id).collect();
+        write_queues(queues, &self.interrupted_sessions, self.page_entries, sink);
         self.queue_users.write_to_checkpoint(sink);
-        self.on_hold.iter().for_each(&mut *sink);
+        for fact in &self.on_hold {
+            sink(fact);
+        }
+
         for (topic, kept) in self
             .retained
             .iter()
             .flat_map(RetainedTopics::topics_in_block)
         {
-            let topic = topic.into();
-            let kept = Some(kept);
-            sink(&Fact::Retained { topic, kept });
+            sink(&Fact::Retained {
+                topic: topic.into(),
+                kept: Some(kept),
+            });
         }
+
         let is_durable = |destination: &Destination| match destination {
-            Destination::Queue(id) => ids.contains(id),
+            Destination::Queue(id) => queue_ids.contains(id),
             Destination::Exchange(id) => exchanges.contains_key(id),
         };
         let mut bindings: Vec<_> = self
@@ -150,27 +175,32 @@ impl QueueSnapshot {
     /// Copies a queue. Returns `None` if the queue does not survive a restart.
     fn from_queue(queue: &Queue) -> Option<Self> {
         let session = queue.role.session();
-        let outlives_it = session.is_some_and(|session| session.state.will.is_some());
-        let (pages, plain, packed_tail) = if queue.definition.durable {
+        // The will of a transient session survives a restart, although its messages do not.
+        let has_will = session.is_some_and(|session| session.state.will.is_some());
+        if !queue.definition.durable && !has_will {
+            return None;
+        }
+
+        let (pages, decoded, packed_tail) = if queue.definition.durable {
             queue.index.snapshot_for_checkpoint()
         } else {
             (Vec::new(), Vec::new(), Packing::default())
         };
-        (queue.definition.durable || outlives_it).then(|| Self {
+        Some(Self {
             definition: queue.definition.clone(),
             next: Sequence(queue.next_sequence),
-            below: queue.mark.journaled_watermarks().collect(),
+            watermarks: queue.mark.journaled_watermarks().collect(),
             pages,
-            plain,
+            decoded,
             packed_tail,
             arrivals: queue.snapshot_arrivals(),
             requeued: queue.snapshot_delivery_counts(),
             pending_dead_letters: queue.snapshot_pending_dead_letters(),
-            window: queue.snapshot_deduplication_keys(),
+            deduplication_keys: queue.snapshot_deduplication_keys(),
             annotations: queue
                 .annotations
                 .as_ref()
-                .map(|all| all.by_entry.clone())
+                .map(|annotations| annotations.by_entry.clone())
                 .unwrap_or_default(),
             stream: queue.role.stream().cloned().map(Box::new),
             session: session
@@ -193,49 +223,26 @@ impl QueueSnapshot {
             None if queue.is_store() => {}
             None => sink(&Fact::QueueDeclared(self.definition)),
         }
-        let mut below = self.below.into_iter();
+
+        let mut watermarks = self.watermarks.into_iter();
         sink(&Fact::QueueState {
             queue,
             next: self.next,
-            below: below.next().unwrap_or(Sequence(0)),
+            below: watermarks.next().unwrap_or(Sequence(0)),
         });
-        for below in below {
+        for below in watermarks {
             sink(&Fact::Delivering { queue, below });
         }
-        let mut put = |entries: Option<Packed>| {
-            if let Some(entries) = entries {
-                sink(&Fact::Page { queue, entries });
-            }
-        };
-        let mut pages = self
-            .pages
-            .iter()
-            .filter_map(encode_durable_entries)
-            .peekable();
-        let first = pages.peek().map(|page| page.summary().first);
-        let split = first.map_or(self.plain.len(), |first| {
-            self.plain.partition_point(|item| item.sequence < first)
-        });
-        let (before, after) = self.plain.split_at_checked(split).unwrap_or_default();
-        for plain in before.chunks(page_entries) {
-            put(Packed::pack(
-                plain.iter().map(|item| item.to_stored_entry()),
-            ));
+        write_entries(queue, &self.pages, &self.decoded, page_entries, sink);
+        if let Some(entries) = self.packed_tail.pack().and_then(drop_paged_out_entries) {
+            sink(&Fact::Page { queue, entries });
         }
-        for page in pages {
-            put(Some(page));
-        }
-        for plain in after.chunks(page_entries) {
-            put(Packed::pack(
-                plain.iter().map(|item| item.to_stored_entry()),
-            ));
-        }
-        put(self.packed_tail.pack().and_then(drop_paged_out_entries));
         write_delivery_counts(queue, self.requeued, &self.pages, sink);
         age::write_arrivals(queue, &self.arrivals, sink);
         for (why, ranges) in self.pending_dead_letters {
             sink(&Fact::Dying { queue, why, ranges });
         }
+
         for (sequence, headers) in self.annotations {
             sink(&Fact::Annotated {
                 queue,
@@ -243,6 +250,7 @@ impl QueueSnapshot {
                 headers,
             });
         }
+
         for change in self
             .stream
             .into_iter()
@@ -250,8 +258,8 @@ impl QueueSnapshot {
         {
             sink(&Fact::Stream { queue, change });
         }
-        if let Some(window) = self.window {
-            window.for_each_key_batch(|keys| sink(&Fact::Seen { queue, keys }));
+        if let Some(deduplication_keys) = self.deduplication_keys {
+            deduplication_keys.for_each_key_batch(|keys| sink(&Fact::Seen { queue, keys }));
         }
     }
 }
@@ -260,23 +268,23 @@ impl QueueSnapshot {
 /// recovery finds each entry at the head of the queue.
 fn write_delivery_counts(
     queue: QueueId,
-    plain: Vec<Returned>,
+    decoded: Vec<Returned>,
     pages: &[IndexPageContent],
     sink: &mut dyn FnMut(&Fact),
 ) {
-    let mut plain = plain.into_iter().peekable();
+    let mut decoded = decoded.into_iter().peekable();
     let mut packed = pages
         .iter()
         .flat_map(IndexPageContent::items_with_delivery_count)
         .map(|item| item.to_requeue_record(None))
         .peekable();
-    let mut all = std::iter::from_fn(|| {
-        let next = packed.peek().map(|next| next.sequence);
-        let first = plain.next_if(|plain| next.is_none_or(|next| plain.sequence < next));
-        first.or_else(|| packed.next())
+    let mut merged = std::iter::from_fn(|| match (decoded.peek(), packed.peek()) {
+        (Some(left), Some(right)) if left.sequence < right.sequence => decoded.next(),
+        (_, Some(_)) => packed.next(),
+        (_, None) => decoded.next(),
     });
     loop {
-        let entries: Vec<Returned> = all.by_ref().take(REQUEUED_PER_FACT).collect();
+        let entries: Vec<Returned> = merged.by_ref().take(REQUEUED_PER_FACT).collect();
         if entries.is_empty() {
             return;
         }
@@ -292,16 +300,13 @@ fn encode_durable_entries(page: &IndexPageContent) -> Option<Packed> {
         IndexPageContent::Plain(entries) => {
             let stored: Vec<StoredEntry> = entries
                 .iter()
-                .filter(|held| held.item.durable)
-                .map(|held| held.item.to_stored_entry())
+                .filter(|loaded| loaded.item.durable)
+                .map(|loaded| loaded.item.to_stored_entry())
                 .collect();
             Packed::pack(stored.into_iter())
         }
     }
 }
-
-/// The most requeued entries whose delivery counts one checkpoint record holds.
-const REQUEUED_PER_FACT: usize = 1000;
 
 impl Shard {
     /// Takes a snapshot of the durable state at the log's last index. Call [`Shard::finish`] first.
@@ -320,7 +325,7 @@ impl Shard {
     pub fn draft(&mut self) -> Draft {
         self.queues.by_id.track_changes();
         Draft {
-            // Growing it would copy all snapshots under the lock.
+            // Growing the vector later would copy all snapshots under the lock.
             queues: Vec::with_capacity(self.queues.by_id.slot_count() + QUEUES_PER_COPY),
             batches: 0,
         }
@@ -336,8 +341,8 @@ impl Shard {
         }
         draft.batches += 1;
         // Limit the number of batches, because queues may change as fast as they are copied.
-        let turns_max = 2 * self.queues.by_id.slot_count() / QUEUES_PER_COPY;
-        self.queues.by_id.slots_left_to_copy() > QUEUES_PER_COPY && draft.batches <= turns_max
+        let batches_max = 2 * self.queues.by_id.slot_count() / QUEUES_PER_COPY;
+        self.queues.by_id.slots_left_to_copy() > QUEUES_PER_COPY && draft.batches <= batches_max
     }
 
     /// Like [`Shard::freeze`], but reuses the unchanged queues that `draft` has already copied.
@@ -398,8 +403,8 @@ impl Shard {
     pub fn checkpoint_bytes(&self) -> u64 {
         let mut bytes = self.checkpoint_bytes_of_topology();
         let mut from = 0;
-        while let Some(of_some) = self.checkpoint_bytes_of_queues(from) {
-            bytes += of_some;
+        while let Some(batch_bytes) = self.checkpoint_bytes_of_queues(from) {
+            bytes += batch_bytes;
             from += QUEUES_PER_SCAN;
         }
         bytes
@@ -408,21 +413,8 @@ impl Shard {
     /// Estimates the checkpoint size of the queues in [`QUEUES_PER_SCAN`] slots of the queue table,
     /// starting at `from`. Returns `None` past the last slot.
     pub fn checkpoint_bytes_of_queues(&self, from: usize) -> Option<u64> {
-        let some = self.queues.by_id.values_in_slots(from, QUEUES_PER_SCAN)?;
-        let bytes = some.map(|queue| {
-            let arguments = queue.definition.arguments.as_bytes().len() as u64;
-            let noted = DEDUPLICATION_KEY_BYTES * queue.durable_dedup_key_count()
-                + PENDING_DEAD_LETTER_BYTES * queue.pending_dead_letter_count();
-            let session = queue.role.session().map_or(0, session_checkpoint_bytes);
-            let stream = queue.role.stream().map_or(0, Stream::checkpoint_bytes);
-            arguments
-                + queue.index.checkpoint_bytes()
-                + queue.arrivals.bytes()
-                + noted
-                + session
-                + stream
-                + queue.annotation_bytes()
-        });
+        let queues = self.queues.by_id.values_in_slots(from, QUEUES_PER_SCAN)?;
+        let bytes = queues.map(queue_checkpoint_bytes);
         let dormant = self
             .queues
             .by_id
@@ -433,18 +425,21 @@ impl Shard {
 
     /// The part of [`Shard::checkpoint_bytes`] that is computed without iterating over the queues.
     pub fn checkpoint_bytes_of_topology(&self) -> u64 {
-        let objects = self.queues.by_id.len() + self.topology.exchange_count();
-        let objects = objects as u64 + self.topology.binding_count() as u64;
+        let objects = self.queues.by_id.len()
+            + self.topology.exchange_count()
+            + self.topology.binding_count();
         let policies: usize = self
             .policies
             .all()
-            .map(|policy| 320 + policy.pattern.len() + policy.definition.as_bytes().len())
+            .map(|policy| OBJECT_BYTES + policy.pattern.len() + policy.definition.as_bytes().len())
             .sum();
-        let kept = self.sessions.retained_checkpoint_bytes()
+        let other_state = self.sessions.retained_checkpoint_bytes()
             + self.forwarded.checkpoint_bytes()
             + self.audit.checkpoint_bytes()
             + self.resumption.checkpoint_bytes();
-        4096 + kept + 320 * objects + self.topology.arguments_bytes() + policies as u64
+        let definitions =
+            (OBJECT_BYTES * objects + policies) as u64 + self.topology.arguments_bytes();
+        BASE_BYTES + definitions + other_state
     }
 
     /// Prepares a clean shutdown: records exactly how far each queue has delivered, so that
@@ -465,13 +460,15 @@ impl Shard {
     /// Records exactly how far a queue has delivered. Normally the journal's delivery watermarks
     /// run ahead of the deliveries, and a restart flags every entry below them as redelivered.
     pub(crate) fn journal_delivery_watermarks(&mut self, id: QueueId, log: &mut dyn Log) {
-        let queue = self
-            .queues
-            .by_id
-            .get(&id)
-            .filter(|one| one.definition.durable);
-        let exact = queue.map(|queue| queue.mark.actual_watermarks_if_lower().collect::<Vec<_>>());
-        for below in exact.unwrap_or_default() {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return;
+        };
+        if !queue.definition.durable {
+            return;
+        }
+
+        let watermarks: Vec<_> = queue.mark.actual_watermarks_if_lower().collect();
+        for below in watermarks {
             let fact = Fact::Delivering { queue: id, below };
             let index = log.append_lazy(&fact);
             self.apply(index, fact);
@@ -480,13 +477,15 @@ impl Shard {
 }
 
 impl Queues {
+    /// Copies the next queue that the draft lacks or that has changed. Returns false if none is
+    /// left.
     fn snapshot_next_queue(&mut self, draft: &mut Draft) -> bool {
-        let Some((at, queue)) = self.by_id.next_slot_to_copy() else {
+        let Some((slot, queue)) = self.by_id.next_slot_to_copy() else {
             return false;
         };
         let copy = queue.and_then(QueueSnapshot::from_queue);
-        match draft.queues.get_mut(at) {
-            Some(frozen) => *frozen = copy,
+        match draft.queues.get_mut(slot) {
+            Some(outdated) => *outdated = copy,
             None => draft.queues.push(copy),
         }
         true
@@ -504,18 +503,6 @@ impl Queues {
     }
 }
 
-/// The number of queues that one call of [`Shard::copy_queues`] copies.
-const QUEUES_PER_COPY: usize = 500;
-
-/// The number of queue slots that one step of [`Shard::checkpoint_bytes`] examines.
-pub const QUEUES_PER_SCAN: usize = 1000;
-
-/// The checkpoint size of one deduplication key.
-const DEDUPLICATION_KEY_BYTES: u64 = 20;
-
-/// The typical checkpoint size of an entry that waits to be dead-lettered.
-const PENDING_DEAD_LETTER_BYTES: u64 = 16;
-
 /// A sort key for bindings. It depends on creation order only where that order affects routing.
 pub(crate) fn binding_sort_key<'a>(
     (rank, binding): &(u64, &'a Binding),
@@ -527,4 +514,73 @@ pub(crate) fn binding_sort_key<'a>(
         binding.key.as_bytes(),
         binding.arguments.as_bytes(),
     )
+}
+
+/// Writes the queues, and then the entries that shared subscriptions have assigned to sessions. An
+/// assignment comes last because it refers to two queues.
+fn write_queues(
+    queues: Vec<QueueSnapshot>,
+    interrupted_sessions: &BTreeSet<QueueId>,
+    page_entries: usize,
+    sink: &mut dyn FnMut(&Fact),
+) {
+    let mut assignments = Vec::new();
+    for mut queue in queues {
+        if let Some(session) = &mut queue.session {
+            if interrupted_sessions.contains(&queue.definition.id) {
+                session.clear_disconnect_time();
+            }
+            assignments.extend(session.take_shared_assignment_records(queue.definition.id));
+        }
+        queue.write(page_entries, sink);
+    }
+    for fact in &assignments {
+        sink(fact);
+    }
+}
+
+/// Writes a queue's index pages, with the decoded entries that come before and after them.
+fn write_entries(
+    queue: QueueId,
+    pages: &[IndexPageContent],
+    decoded: &[QueueItem],
+    page_entries: usize,
+    sink: &mut dyn FnMut(&Fact),
+) {
+    let mut pages = pages.iter().filter_map(encode_durable_entries).peekable();
+    let split = match pages.peek() {
+        Some(page) => {
+            let first = page.summary().first;
+            decoded.partition_point(|item| item.sequence < first)
+        }
+        None => decoded.len(),
+    };
+    let (before, after) = decoded.split_at_checked(split).unwrap_or_default();
+
+    let pages_before = before.chunks(page_entries).filter_map(pack_items);
+    let pages_after = after.chunks(page_entries).filter_map(pack_items);
+    for entries in pages_before.chain(pages).chain(pages_after) {
+        sink(&Fact::Page { queue, entries });
+    }
+}
+
+fn pack_items(items: &[QueueItem]) -> Option<Packed> {
+    Packed::pack(items.iter().map(|item| item.to_stored_entry()))
+}
+
+/// Estimates the checkpoint size of a queue's arguments and contents.
+fn queue_checkpoint_bytes(queue: &Queue) -> u64 {
+    let arguments = queue.definition.arguments.as_bytes().len() as u64;
+    let keys = DEDUPLICATION_KEY_BYTES * queue.durable_dedup_key_count();
+    let dead_letters = PENDING_DEAD_LETTER_BYTES * queue.pending_dead_letter_count();
+    let session = queue.role.session().map_or(0, session_checkpoint_bytes);
+    let stream = queue.role.stream().map_or(0, Stream::checkpoint_bytes);
+    arguments
+        + queue.index.checkpoint_bytes()
+        + queue.arrivals.bytes()
+        + keys
+        + dead_letters
+        + session
+        + stream
+        + queue.annotation_bytes()
 }

@@ -1,4 +1,8 @@
-//! The connections, channels and consumers of a shard. None of this state is durable.
+//! The connections, channels and consumers of a shard.
+//!
+//! The submodules open and close them (`lifecycle`), check their requests (`permissions`), and
+//! implement transactions, direct reply-to and AMQP 1.0 links. `lockout` keeps the queues of
+//! clients that the broker refuses.
 
 pub(crate) mod amqp1_link;
 pub(crate) mod direct_reply;
@@ -15,10 +19,11 @@ use menzil_model::{ChannelId, ConnectionId, Map, Name, QueueId};
 use super::deliver::fairness::CreditReservation;
 use super::queues::QueueRef;
 use super::replication::resume::Tracker;
-use crate::api::ChannelKey;
-use crate::delivery::{Channel, Consumer, ConsumerId};
+use crate::api::{ChannelKey, Context, Refusal, Reply};
+use crate::delivery::{Channel, ChannelMode, Consumer, ConsumerId};
 use crate::memory::{SlotIndex, SlotMap};
 
+/// The open connections, channels and consumers. None of this state is durable.
 #[derive(Debug)]
 pub(crate) struct Clients {
     pub(crate) connections: SlotMap<ConnectionId, Connection>,
@@ -30,7 +35,7 @@ pub(crate) struct Clients {
     /// The channels that consume direct replies, by reply-to name.
     pub(crate) reply_consumers: Map<Name, ChannelKey>,
     /// Channels that are blocked until a `basic.get` or a replay of retained messages completes.
-    pub(crate) parked: Vec<ChannelKey>,
+    pub(crate) blocked_channels: Vec<ChannelKey>,
     /// Connections' send buffer credit, reserved by queues while their messages are read from disk.
     pub(crate) reservations: Map<QueueId, CreditReservation>,
     /// The deadlines of consumers that have an acknowledgement timeout.
@@ -39,7 +44,7 @@ pub(crate) struct Clients {
     pub(crate) channel_timers: BTreeSet<(u64, ChannelKey)>,
     /// Consumers whose acknowledgement timer starts at the end of the current call into the shard.
     pub(crate) pending_ack_timers: Vec<ConsumerId>,
-    /// `Some` once the shard has been made resumable.
+    /// Tracks the progress of resumable clients. It is `None` until the shard is made resumable.
     pub(crate) tracker: Option<Box<Tracker>>,
 }
 
@@ -52,13 +57,59 @@ impl Clients {
             consumers: SlotMap::default(),
             next_consumer: 1,
             reply_consumers: Map::default(),
-            parked: Vec::new(),
+            blocked_channels: Vec::new(),
             reservations: Map::default(),
             consumer_timers: BTreeSet::new(),
             channel_timers: BTreeSet::new(),
             pending_ack_timers: Vec::new(),
             tracker: None,
         }
+    }
+
+    pub(super) fn channel(&mut self, key: ChannelKey) -> Option<&mut Channel> {
+        self.channels.get_mut(&key)
+    }
+
+    /// Looks up a channel, using the cached slot of the last lookup if possible.
+    pub(super) fn channel_mut(&mut self, key: ChannelKey) -> Option<&mut Channel> {
+        let slot = self.channel_slot(key)?;
+        self.channels.get_by_slot_mut(slot, key)
+    }
+
+    #[inline]
+    pub(super) fn channel_slot(&mut self, key: ChannelKey) -> Option<SlotIndex> {
+        match self.last_channel {
+            Some((last, slot)) if last == key => Some(slot),
+            Some(_) | None => self.switch_channel(key),
+        }
+    }
+
+    #[inline(never)]
+    fn switch_channel(&mut self, key: ChannelKey) -> Option<SlotIndex> {
+        let slot = self.channels.slot_of(&key)?;
+        self.last_channel = Some((key, slot));
+        if let Some(tracker) = &mut self.tracker {
+            tracker.touch(key.connection, key.channel.number());
+        }
+        Some(slot)
+    }
+
+    pub(super) fn enable_publisher_confirms(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        nowait: bool,
+    ) -> Result<(), Refusal> {
+        let Some(channel) = self.channel(key) else {
+            return Ok(());
+        };
+        match channel.mode {
+            ChannelMode::Transaction(_) => return Err(Refusal::ConfirmOnTransactional),
+            ChannelMode::Confirm { .. } => {}
+            ChannelMode::Plain => channel.mode = ChannelMode::Confirm { last: 0 },
+        }
+        cx.send_reply(key, nowait, 0, Reply::ConfirmSelectOk);
+        Ok(())
     }
 }
 
@@ -85,8 +136,9 @@ pub(crate) struct Connection {
     pub(crate) owned: BTreeSet<QueueId>,
     /// The MQTT session that the connection is attached to.
     pub(crate) session: Option<QueueRef>,
-    /// The queue of the last import in the audit trail. An import that waits for room opens a
-    /// channel for each attempt.
+    /// The name and id of the queue that the connection's last audited import went to. The
+    /// connection remembers it because an import that waits for room opens a new channel for each
+    /// attempt.
     pub(crate) import_queue: Option<Box<(Name, QueueId)>>,
 }
 

@@ -16,7 +16,7 @@ use menzil_model::{Fact, Message, QueueId};
 
 use super::operator::reroute::republished_properties;
 use super::publish::route::{Router, has_atomic_routing};
-use super::publish::{AdmissionResult, PendingEntries};
+use super::publish::{AdmissionResult, PendingEntries, SourceChanges};
 use super::{DiscardReason, Shard};
 use crate::api::Context;
 use crate::delivery::RoutedPublish;
@@ -37,7 +37,10 @@ pub(crate) use state::DeadLetterState;
 /// The result of routing a dead letter.
 enum DeadLetterRoute {
     /// The target queues. With `atomic`, all or none of them get the message.
-    Queues { held: RoutedPublish, atomic: bool },
+    Queues {
+        publish: RoutedPublish,
+        atomic: bool,
+    },
     /// The exchange does not exist, or no binding matches. `viewed` is the dead letter, if a viewer
     /// gets a copy when it is dropped.
     Unroutable { viewed: Option<Arc<Message>> },
@@ -62,7 +65,7 @@ impl Shard {
         id: QueueId,
         slot: SlotIndex,
     ) -> bool {
-        let mut moved = self.queues.dead_letter_excess_entries(id, slot);
+        let mut has_progressed = self.queues.dead_letter_excess_entries(id, slot);
         if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot) {
             pending_letters.record_disk_read_completed();
         }
@@ -74,26 +77,27 @@ impl Shard {
                 .pending_dead_letters
                 .take_if(|pending_letters| pending_letters.len() == 0);
             let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
-                return moved;
+                return has_progressed;
             };
             let Some(attempt) = pending_letters.next_attempt(cx.now) else {
-                return moved;
+                return has_progressed;
             };
+
             if !self.dead_letter_state.has_work_budget() {
                 self.dead_letter_state.defer_queue_work(id);
                 return false;
             }
             match queue.index.dead_letter_load_state(attempt.sequence) {
                 DeadLetterLoadState::Removed => pending_letters.remove(attempt),
-                remains @ (DeadLetterLoadState::Loading | DeadLetterLoadState::OnDisk) => {
-                    let continues =
+                load_state @ (DeadLetterLoadState::Loading | DeadLetterLoadState::OnDisk) => {
+                    let can_continue =
                         pending_letters.record_disk_read_started(attempt, cx.now + RETRY_DELAY_MS);
-                    if matches!(remains, DeadLetterLoadState::OnDisk) {
+                    if matches!(load_state, DeadLetterLoadState::OnDisk) {
                         self.queues
                             .fetch_pending_dead_letters(cx, id, slot, attempt);
                     }
-                    if !continues {
-                        return moved;
+                    if !can_continue {
+                        return has_progressed;
                     }
                 }
                 DeadLetterLoadState::InMemory(message) => {
@@ -102,28 +106,35 @@ impl Shard {
                         DeadLetterResult::Done => {
                             self.queues.remove_pending_dead_letter(id, slot, attempt);
                         }
-                        DeadLetterResult::Refused(by) => {
-                            self.queues.postpone_dead_letter(cx, id, slot, attempt, &by);
-                            for by in by {
-                                let weight = self
-                                    .queues
-                                    .by_id
-                                    .get(&by)
-                                    .map(|by| by.message_size_for_limit(&message));
-                                self.dead_letter_state.wait_for_target_capacity(
-                                    by,
-                                    id,
-                                    weight.unwrap_or_default(),
-                                );
-                            }
+                        DeadLetterResult::Refused(full_targets) => {
+                            self.queues
+                                .postpone_dead_letter(cx, id, slot, attempt, &full_targets);
+                            self.wait_for_room_in_targets(id, &full_targets, &message);
                         }
                     }
-                    moved = true;
+                    has_progressed = true;
                 }
             }
         }
     }
 
+    /// Makes `source` retry a refused dead letter as soon as one of the targets has room for it.
+    fn wait_for_room_in_targets(
+        &mut self,
+        source: QueueId,
+        targets: &[QueueId],
+        message: &Message,
+    ) {
+        for &target in targets {
+            let queue = self.queues.by_id.get(&target);
+            let bytes = queue.map_or(0, |queue| queue.message_size_for_limit(message));
+            self.dead_letter_state
+                .wait_for_target_capacity(target, source, bytes);
+        }
+    }
+
+    /// Routes the message of one pending entry to the dead-letter exchange and, unless it must
+    /// wait, removes the entry in the same record.
     fn dead_letter_entry(
         &mut self,
         cx: &mut Context<'_>,
@@ -140,6 +151,7 @@ impl Shard {
         let annotated = super::deliver::requeue::with_annotations(queue, sequence, message);
         let message = annotated.as_ref().unwrap_or(message);
         let is_durable = queue.index.is_unacked_and_durable(sequence);
+
         // A large body is not copied: the dead letter refers to the same chunks in the journal.
         let chunks = queue
             .index
@@ -147,54 +159,53 @@ impl Shard {
             .filter(|item| item.is_on_disk())
             .map(|item| self.queues.reusable_body_chunks(item))
             .unwrap_or_default();
-        let letters = queue.settings.dead_letters.as_deref();
+        let settings = queue.settings.dead_letters.as_deref();
+
         // An entry dropped by a length limit cannot wait in its queue.
         let may_wait = reason != DeadLetterReason::MaxLength;
-        let is_strict = letters.is_some_and(|letters| letters.at_least_once) && may_wait;
-        let waits = may_wait && (is_strict || queue.settings.overflow == Overflow::RejectPublish);
+        let is_at_least_once = settings.is_some_and(|settings| settings.at_least_once) && may_wait;
+        let waits_for_room =
+            may_wait && (is_at_least_once || queue.settings.overflow == Overflow::RejectPublish);
         let range = single_range(sequence);
         let settled = Fact::Settled {
             queue: id,
             ranges: Ranges::from_slice(&[range]),
             why: reason.to_removal_reason(),
         };
-        let (held, admission, pending) = match self.with_router(|router, targets| {
-            router.route_dead_letter(cx, id, reason, (message, is_durable), targets)
-        }) {
-            DeadLetterRoute::Queues { held, atomic } => {
-                let by = self
-                    .queues
-                    .pending_dead_letters_mut(id, slot)
-                    .filter(|_| waits)
-                    .map(|pending_letters| {
-                        pending_letters.blocking_target_queues(attempt, &held.targets)
-                    });
-                if let Some(by) = by.filter(|by| !by.is_empty()) {
-                    return DeadLetterResult::Refused(by);
-                }
-                let mut pending = PendingEntries::default();
-                pending.chunks = chunks;
-                self.make_room_in_target_queues(cx, &held.targets);
-                let admission =
-                    self.admission_checker()
-                        .check_admission(cx, &held, atomic, &mut pending);
-                (held, admission, pending)
-            }
-            DeadLetterRoute::Unroutable { .. } | DeadLetterRoute::Cycle if is_strict => {
+        let route = self.with_router(|router, targets| {
+            router.route_dead_letter(cx, id, reason, message, is_durable, targets)
+        });
+        let DeadLetterRoute::Queues { publish, atomic } = route else {
+            if is_at_least_once {
                 return DeadLetterResult::Refused(Vec::new());
             }
-            route @ (DeadLetterRoute::Unroutable { .. } | DeadLetterRoute::Cycle) => {
-                self.drop_dead_letter(cx.now, id, &route);
-                self.journal_without_fsync(cx.log, settled, is_durable);
-                return DeadLetterResult::Done;
-            }
+            self.drop_dead_letter(cx.now, id, &route);
+            self.journal_without_fsync(cx.log, settled, is_durable);
+            return DeadLetterResult::Done;
         };
+
+        if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot)
+            && waits_for_room
+        {
+            let blocking = pending_letters.blocking_target_queues(attempt, &publish.targets);
+            if !blocking.is_empty() {
+                return DeadLetterResult::Refused(blocking);
+            }
+        }
+
+        let mut pending = PendingEntries::default();
+        pending.chunks = chunks;
+        self.make_room_in_target_queues(cx, &publish.targets);
+        let admission =
+            self.admission_checker()
+                .check_admission(cx, &publish, atomic, &mut pending);
         if admission.is_disk_full {
             // The disk is full. The message stays queued until the move can be journaled.
             return DeadLetterResult::Refused(Vec::new());
         }
+
         if !admission.refused_by.is_empty() {
-            if waits {
+            if waits_for_room {
                 return DeadLetterResult::Refused(admission.refused_by.clone());
             }
             self.queues.counters.dead_letters_refused += 1;
@@ -205,11 +216,14 @@ impl Shard {
             &mut self.queues,
             &mut self.monitoring,
             &admission,
-            &held,
+            &publish,
             None,
         );
-        let settled = (vec![settled], is_durable);
-        self.enqueue_dead_letter(cx, id, held.message, admission, &pending, settled);
+        let removal = SourceChanges {
+            facts: vec![settled],
+            is_durable,
+        };
+        self.enqueue_dead_letter(cx, id, publish.message, admission, &pending, removal);
         DeadLetterResult::Done
     }
 
@@ -233,9 +247,9 @@ impl Shard {
                 continue;
             };
             let queue = self.queues.by_id.get_by_slot(slot, *id);
-            let waits = queue
+            let may_be_full = queue
                 .is_some_and(|queue| queue.has_length_limit() && queue.index.ready_count() > 0);
-            if waits {
+            if may_be_full {
                 if self.queues.over_limit.is_suspended(*id) {
                     self.trim_to_length_limit(cx, *id, slot);
                     // Any resulting dead letters are moved when the queue is next processed.
@@ -273,37 +287,52 @@ impl Shard {
     /// Writes the dead-letter copy of a refused publish. Returns its record's index, or 0 if it has
     /// none.
     fn write_refused_dead_letter(&mut self, cx: &mut Context<'_>, refused: &RefusedPublish) -> u64 {
-        let id = refused.by;
-        let message = (&*refused.message, refused.was_durable);
+        let id = refused.queue;
         let route = self.with_router(|router, targets| {
-            router.route_dead_letter(cx, id, DeadLetterReason::MaxLength, message, targets)
+            router.route_dead_letter(
+                cx,
+                id,
+                DeadLetterReason::MaxLength,
+                &refused.message,
+                refused.was_durable,
+                targets,
+            )
         });
-        let DeadLetterRoute::Queues { held, atomic } = route else {
+        let DeadLetterRoute::Queues { publish, atomic } = route else {
             self.drop_dead_letter(cx.now, id, &route);
             return 0;
         };
+
         let mut pending = PendingEntries::default();
-        self.make_room_in_target_queues(cx, &held.targets);
-        let admission = self
-            .admission_checker()
-            .check_admission(cx, &held, atomic, &mut pending);
+        self.make_room_in_target_queues(cx, &publish.targets);
+        let admission =
+            self.admission_checker()
+                .check_admission(cx, &publish, atomic, &mut pending);
         if !admission.refused_by.is_empty() {
             self.queues.counters.dead_letters_refused += 1;
             self.monitoring
                 .record_discard(&self.queues, id, DiscardReason::DeadLetterRefused, 1);
         }
+
         self.dead_letter_state.schedule_refused_republish(
             &mut self.queues,
             &mut self.monitoring,
             &admission,
-            &held,
+            &publish,
             refused.nack_id,
         );
-        let nothing = (Vec::new(), false);
+
         if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.begin_refused_dead_letter(&self.queues, id, &refused.message);
         }
-        let index = self.enqueue_dead_letter(cx, id, held.message, admission, &pending, nothing);
+        let index = self.enqueue_dead_letter(
+            cx,
+            id,
+            publish.message,
+            admission,
+            &pending,
+            SourceChanges::default(),
+        );
         if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.end_publish(None);
         }
@@ -318,7 +347,7 @@ impl Shard {
         dead_letter: Arc<Message>,
         admission: AdmissionResult,
         pending: &PendingEntries,
-        also: (Vec<Fact>, bool),
+        source_changes: SourceChanges,
     ) -> u64 {
         if !admission.entries.is_empty() {
             self.queues.counters.dead_lettered += 1;
@@ -326,12 +355,13 @@ impl Shard {
                 queue.counters.dead_lettered += 1;
             }
         }
-        self.enqueue_message(cx, dead_letter, admission, pending, also)
+        self.enqueue_message(cx, dead_letter, admission, pending, source_changes)
     }
 }
 
 impl Router<'_> {
-    /// The dead letter that a message would become if it expired in queue `id` now, if it has a route.
+    /// Returns the dead letter that a message would become if it expired in queue `id` now, or
+    /// `None` if it would have no route.
     pub(crate) fn route_on_expiry(
         &self,
         cx: &Context<'_>,
@@ -344,10 +374,11 @@ impl Router<'_> {
             cx,
             id,
             DeadLetterReason::Expired,
-            (message, is_durable),
+            message,
+            is_durable,
             targets,
         ) {
-            DeadLetterRoute::Queues { held, .. } => Some(held),
+            DeadLetterRoute::Queues { publish, .. } => Some(publish),
             DeadLetterRoute::Unroutable { .. } | DeadLetterRoute::Cycle => None,
         }
     }
@@ -358,7 +389,8 @@ impl Router<'_> {
         cx: &Context<'_>,
         id: QueueId,
         reason: DeadLetterReason,
-        (message, was_durable): (&Message, bool),
+        message: &Message,
+        was_durable: bool,
         targets: &mut Targets,
     ) -> DeadLetterRoute {
         let Some(queue) = self.queues.by_id.get(&id) else {
@@ -375,6 +407,7 @@ impl Router<'_> {
         let Some(definition) = self.topology.exchange(exchange.as_bytes()) else {
             return DeadLetterRoute::Unroutable { viewed: None };
         };
+
         let death = DeadLetterEvent {
             queue: &queue.definition.name,
             reason,
@@ -386,24 +419,25 @@ impl Router<'_> {
         let dead_letter = Arc::new(death::build_dead_letter(message, &death));
         let properties = republished_properties(dead_letter.properties(), was_durable);
         let delay = message_delay_ms(&properties).unwrap_or_default();
-        let mut held = self.route_republished_message(
+        let mut publish = self.route_republished_message(
             definition.id,
             &dead_letter,
             &properties,
             delay,
             targets,
         );
-        if held.has_no_recipients() {
-            let viewed = held.is_viewed.then_some(held.message);
+        if publish.has_no_recipients() {
+            let viewed = publish.is_viewed.then_some(publish.message);
             return DeadLetterRoute::Unroutable { viewed };
         }
+
         if reason != DeadLetterReason::Rejected {
             // A message that has lost its dead-letter history could cycle forever.
             if DeadLetterMetadata::from_message(message).is_x_death_omitted() {
                 return DeadLetterRoute::Cycle;
             }
             let notes = DeadLetterMetadata::from_message(&dead_letter);
-            let is_onward = |id: &QueueId| {
+            let avoids_cycle = |id: &QueueId| {
                 let name = self
                     .queues
                     .by_id
@@ -413,16 +447,17 @@ impl Router<'_> {
                     || id.is_backlog()
                     || name.is_some_and(|name| !is_dead_letter_cycle(&properties, notes, name))
             };
-            held.targets.retain(is_onward);
-            held.groups.retain(|(id, _)| is_onward(id));
-            if held.has_no_recipients() {
+            publish.targets.retain(avoids_cycle);
+            publish.groups.retain(|(id, _)| avoids_cycle(id));
+            if publish.has_no_recipients() {
                 return DeadLetterRoute::Cycle;
             }
         }
+
         // The internal queues in which exchanges retain messages are added last: an unroutable dead
         // letter may be retried, and must not be retained on each attempt.
-        held.targets.extend_from_slice(targets.stores());
+        publish.targets.extend_from_slice(targets.stores());
         let atomic = has_atomic_routing(&definition.arguments);
-        DeadLetterRoute::Queues { held, atomic }
+        DeadLetterRoute::Queues { publish, atomic }
     }
 }

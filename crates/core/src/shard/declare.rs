@@ -1,4 +1,8 @@
 //! Declarations of exchanges, queues, bindings and policies, by clients or from definitions.
+//!
+//! `exchange`, `queue` and `policy` create and delete these objects, and `auto_delete` removes
+//! unbound exchanges after a restart. `definitions` imports a topology, `export` copies it out, and
+//! `effective_settings` reports the result of arguments and policies.
 
 pub(crate) mod auto_delete;
 pub(crate) mod definitions;

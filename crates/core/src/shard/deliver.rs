@@ -1,4 +1,8 @@
 //! Delivery of ready entries to consumers.
+//!
+//! This module chooses a consumer and sends it the head of a queue; `run`, `message_groups` and
+//! `fairness` refine that. `consume` and `get` handle the requests for messages. `settle`,
+//! `requeue` and `ack_timeout` handle what follows a delivery.
 
 pub(crate) mod ack_timeout;
 pub(crate) mod consume;
@@ -15,6 +19,7 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use self::requeue::properties_for_delivery;
 use super::monitoring::Monitoring;
+use super::queues::QueueRef;
 use super::{Clients, Connection, Queues, Shard, ShardSettings};
 use crate::api::forwarding::SYNC_PERIOD;
 use crate::api::{ChannelKey, Context, Delivering, DeliveryContent, credit_bytes};
@@ -30,24 +35,33 @@ pub(crate) struct ConsumerLookup<'a, 'b> {
     pub(crate) channels: &'b SlotMap<ChannelKey, Channel>,
 }
 
+/// A consumer that has capacity for a delivery.
+pub(crate) struct AvailableConsumer<'a> {
+    /// The consumer's position in its queue's round-robin order.
+    pub(crate) position: usize,
+    pub(crate) recipient: ConsumerRef,
+    pub(crate) consumer: &'a Consumer,
+}
+
 impl<'a> ConsumerLookup<'a, '_> {
-    /// Returns the queue's first consumer with capacity, and its position in the round-robin order.
+    /// Returns the queue's first consumer with capacity.
     #[inline]
-    pub(crate) fn find_available_consumer(
-        &self,
-        queue: &Queue,
-    ) -> Option<(usize, ConsumerRef, &'a Consumer)> {
-        let mut at = 0;
+    pub(crate) fn find_available_consumer(&self, queue: &Queue) -> Option<AvailableConsumer<'a>> {
+        let mut position = 0;
         loop {
-            let recipient = *queue.consumers.eligible_consumers().get(at)?;
+            let recipient = *queue.consumers.eligible_consumers().get(position)?;
             if let Some(consumer) = self
                 .consumers
                 .get_by_slot(recipient.slot, recipient.consumer)
                 && self.can_accept_delivery(consumer)
             {
-                return Some((at, recipient, consumer));
+                return Some(AvailableConsumer {
+                    position,
+                    recipient,
+                    consumer,
+                });
             }
-            at += 1;
+            position += 1;
         }
     }
 
@@ -56,8 +70,9 @@ impl<'a> ConsumerLookup<'a, '_> {
     #[inline]
     pub(crate) fn can_accept_delivery(&self, consumer: &Consumer) -> bool {
         let key = consumer.channel;
-        let connection = consumer.connection_slot;
-        let connection = self.connections.get_by_slot(connection, key.connection);
+        let connection = self
+            .connections
+            .get_by_slot(consumer.connection_slot, key.connection);
         let channel = self.channels.get_by_slot(consumer.channel_slot, key);
         consumer.has_prefetch_room()
             && connection.is_some_and(|connection| connection.delivery_credit() > 0)
@@ -83,19 +98,24 @@ impl Queue {
     /// Returns the reason why the head entry cannot be delivered immediately, if any.
     #[inline]
     fn dispatch_stop_reason(&self, now: u64) -> Option<DispatchStopReason> {
-        let Some((head, body)) = self.index.head_with_load_state() else {
+        let Some((head, load_state)) = self.index.head_with_load_state() else {
             return Some(DispatchStopReason::End);
         };
         if head.has_expired(now) {
             return Some(DispatchStopReason::Expired);
         }
-        match body {
+
+        match load_state {
             MessageLoadState::InMemory if self.index.needs_read_ahead() => {
                 Some(DispatchStopReason::Fetch { waits: false })
             }
-            MessageLoadState::InMemory => (head.durable
-                && self.mark.next_watermark_to_journal(head.sequence).is_some())
-            .then_some(DispatchStopReason::AdvanceMark(head.sequence)),
+            MessageLoadState::InMemory => {
+                if head.durable && self.mark.next_watermark_to_journal(head.sequence).is_some() {
+                    Some(DispatchStopReason::AdvanceMark(head.sequence))
+                } else {
+                    None
+                }
+            }
             MessageLoadState::OnDisk => Some(DispatchStopReason::Fetch { waits: true }),
             MessageLoadState::Loading => Some(DispatchStopReason::End),
         }
@@ -113,7 +133,7 @@ struct DeliveryTarget<'a> {
 /// The shard state that deliveries update.
 struct DeliveryContext<'a> {
     counters: &'a mut Counters,
-    unarmed: &'a mut Vec<ConsumerId>,
+    pending_ack_timers: &'a mut Vec<ConsumerId>,
     monitoring: &'a mut Monitoring,
     settled: SettleContext<'a>,
 }
@@ -156,10 +176,10 @@ impl<'a> DeliveryTarget<'a> {
         cx: &mut Context<'_>,
         queue: &mut Queue,
         slot: SlotIndex,
-        outcome: &mut DeliveryContext<'_>,
+        shard: &mut DeliveryContext<'_>,
     ) {
-        if let Some(taken) = queue.index.take_head() {
-            self.send_delivery(cx, queue, slot, outcome, taken);
+        if let Some((item, content)) = queue.index.take_head() {
+            self.send_delivery(cx, queue, slot, shard, item, content);
         }
     }
 
@@ -170,17 +190,20 @@ impl<'a> DeliveryTarget<'a> {
         cx: &mut Context<'_>,
         queue: &mut Queue,
         slot: SlotIndex,
-        outcome: &mut DeliveryContext<'_>,
-        (item, content): (QueueItem, Option<Arc<Message>>),
+        shard: &mut DeliveryContext<'_>,
+        item: QueueItem,
+        content: Option<Arc<Message>>,
     ) {
-        queue.count_delivery(&item, outcome.counters);
+        queue.count_delivery(&item, shard.counters);
         let mut after = queue.record_delivery(&item);
         let tag = self.channel.next_delivery_tag();
-        let held = || queue.index.unacked_message(item.sequence);
-        if let Some(message) = content.as_ref().or_else(held) {
+        if let Some(message) = content
+            .as_ref()
+            .or_else(|| queue.index.unacked_message(item.sequence))
+        {
             self.connection.spend_flow_credit(credit_bytes(message));
-            if outcome.monitoring.observes_deliveries() {
-                outcome.monitoring.observe_delivery(
+            if shard.monitoring.observes_deliveries() {
+                shard.monitoring.observe_delivery(
                     &*self.consumer,
                     &self.connection.user,
                     queue,
@@ -188,7 +211,10 @@ impl<'a> DeliveryTarget<'a> {
                     message,
                 );
             }
+
             let properties = properties_for_delivery(queue, &item, message);
+            // A shovel or federation link gets the message's identifier in place of its consumer
+            // tag.
             let id;
             let consumer_tag = match &self.consumer.ids {
                 None => &self.consumer.tag,
@@ -199,7 +225,7 @@ impl<'a> DeliveryTarget<'a> {
                         after = after.max(item.origin.index);
                     }
                     if tag.0 % SYNC_PERIOD == 1 {
-                        after = after.max(outcome.settled.settle_batch.written);
+                        after = after.max(shard.settled.settle_batch.written);
                     }
                     id = ids.message_id_for_queue_entry(&item, message);
                     &id
@@ -215,8 +241,11 @@ impl<'a> DeliveryTarget<'a> {
                 content: DeliveryContent::Stored(message),
             });
         }
-        outcome.settled.pool.recycle(content);
-        self.channel.delivery_counters.redelivered += u64::from(item.redelivered);
+        shard.settled.pool.recycle(content);
+        if item.redelivered {
+            self.channel.delivery_counters.redelivered += 1;
+        }
+
         if self.channel.has_size_limit() {
             self.channel
                 .stop_ended_link(self.consumer.channel, cx.effects);
@@ -224,14 +253,15 @@ impl<'a> DeliveryTarget<'a> {
         if self.consumer.no_ack {
             queue.delivery_counters.no_ack += 1;
             self.channel.delivery_counters.no_ack += 1;
-            outcome.counters.manners.no_ack += 1;
-            if queue.auto_acknowledge(item.sequence, &mut outcome.settled) {
-                outcome.counters.acknowledged += 1;
+            shard.counters.manners.no_ack += 1;
+            if queue.auto_acknowledge(item.sequence, &mut shard.settled) {
+                shard.counters.acknowledged += 1;
             }
             return;
         }
+
         if self.consumer.record_delivery(tag, cx.now) {
-            outcome.unarmed.push(self.recipient.consumer);
+            shard.pending_ack_timers.push(self.recipient.consumer);
         }
         self.channel.consumer_unacked += 1;
         self.channel.deliveries.insert(Delivery {
@@ -242,6 +272,15 @@ impl<'a> DeliveryTarget<'a> {
             consumer: Some(self.recipient),
         });
     }
+}
+
+/// An entry that was taken from its queue for a delivery.
+struct TakenEntry {
+    item: QueueItem,
+    /// The journal index whose commit the delivery must wait for.
+    after: u64,
+    /// The message, if the entry no longer holds it.
+    content: Option<Arc<Message>>,
 }
 
 /// The parts of a shard that deliver messages to consumers. It cannot call
@@ -283,38 +322,44 @@ impl Shard {
         }
     }
 
-    /// Takes the entry `which`, or else the head, from the queue, after recording in the journal
-    /// that it may have been delivered. Returns the entry, the journal index that its delivery must
-    /// wait for, and its message if the entry no longer holds it.
-    pub(crate) fn take_for_delivery(
+    /// Takes `group_entry`, or else the head, from the queue, after recording in the journal that
+    /// it may have been delivered.
+    fn take_for_delivery(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
         slot: SlotIndex,
-        which: Option<(Sequence, MessageGroupKey)>,
-    ) -> Option<(QueueItem, u64, Option<Arc<Message>>)> {
+        group_entry: Option<(Sequence, MessageGroupKey)>,
+    ) -> Option<TakenEntry> {
         let queue = self.queues.by_id.get_by_slot_mut(slot, id)?;
-        let item = match which {
+        let item = match group_entry {
             None => queue.index.head().copied(),
             Some((sequence, _)) => queue
                 .index
                 .ready_entry_with_message(sequence)
                 .map(|(item, ..)| item),
         };
-        let (sequence, durable) = item.map(|item| (item.sequence, item.durable))?;
+        let QueueItem {
+            sequence, durable, ..
+        } = item?;
         if durable && queue.mark.next_watermark_to_journal(sequence).is_some() {
             self.advance_delivery_watermark(cx, id, sequence);
         }
+
         let queue = self.queues.by_id.get_by_slot_mut(slot, id)?;
-        let (item, content) = match which {
+        let (item, content) = match group_entry {
             None => queue.index.take_head()?,
             Some(_) => queue.index.take_for_delivery(sequence)?,
         };
-        if let (Some((_, group)), Some(groups)) = (which, &mut queue.groups) {
+        if let (Some((_, group)), Some(groups)) = (group_entry, &mut queue.groups) {
             groups.record_delivery(sequence, group, None);
         }
         queue.count_delivery(&item, &mut self.queues.counters);
-        Some((item, queue.record_delivery(&item), content))
+        Some(TakenEntry {
+            item,
+            after: queue.record_delivery(&item),
+            content,
+        })
     }
 
     /// Advances the queue's delivery watermark when `sequence` comes close to it. After a crash,
@@ -362,7 +407,7 @@ impl Dispatcher<'_> {
             .queues
             .by_id
             .get_by_slot_mut(slot, id)
-            .filter(|one| !one.role.is_stream())
+            .filter(|queue| !queue.role.is_stream())
         else {
             return DispatchStopReason::End;
         };
@@ -376,27 +421,37 @@ impl Dispatcher<'_> {
                 return DispatchStopReason::Grouped;
             }
         }
+
         while !queue.consumers.eligible_consumers().is_empty() {
-            let halt = queue.dispatch_stop_reason(cx.now);
-            if let Some(DispatchStopReason::End | DispatchStopReason::Expired) = halt {
-                return halt.unwrap_or(DispatchStopReason::End);
+            let stop_reason = queue.dispatch_stop_reason(cx.now);
+            if let Some(reason @ (DispatchStopReason::End | DispatchStopReason::Expired)) =
+                stop_reason
+            {
+                return reason;
             }
+
             let lookup = ConsumerLookup {
                 consumers: &self.clients.consumers,
                 connections: &self.clients.connections,
                 channels: &self.clients.channels,
             };
-            let Some((at, recipient, _)) = lookup.find_available_consumer(queue) else {
+            let Some(AvailableConsumer {
+                position,
+                recipient,
+                ..
+            }) = lookup.find_available_consumer(queue)
+            else {
                 return DispatchStopReason::End;
             };
-            if let Some(halt) = halt {
+
+            if let Some(stop_reason) = stop_reason {
                 // This consumer stays first in the round-robin order.
-                queue.consumers.advance_round_robin_to(at);
-                return halt;
+                queue.consumers.advance_round_robin_to(position);
+                return stop_reason;
             }
-            queue.consumers.advance_round_robin_past(at);
-            let is_alone = queue.consumers.eligible_consumers().len() == 1;
-            let Some(mut receiver) = DeliveryTarget::find(
+            queue.consumers.advance_round_robin_past(position);
+            let is_only_consumer = queue.consumers.eligible_consumers().len() == 1;
+            let Some(mut target) = DeliveryTarget::find(
                 recipient,
                 &mut self.clients.consumers,
                 &mut self.clients.connections,
@@ -404,9 +459,10 @@ impl Dispatcher<'_> {
             ) else {
                 return DispatchStopReason::End;
             };
-            let mut outcome = DeliveryContext {
+
+            let mut shard = DeliveryContext {
                 counters: &mut self.queues.counters,
-                unarmed: &mut self.clients.pending_ack_timers,
+                pending_ack_timers: &mut self.clients.pending_ack_timers,
                 monitoring: self.monitoring,
                 settled: SettleContext {
                     releases: &mut self.queues.releases,
@@ -415,14 +471,16 @@ impl Dispatcher<'_> {
                 },
             };
             loop {
-                if !is_alone || !receiver.deliver_run(cx, queue, slot, &mut outcome) {
-                    receiver.deliver(cx, queue, slot, &mut outcome);
+                let has_sent_run =
+                    is_only_consumer && target.deliver_run(cx, queue, slot, &mut shard);
+                if !has_sent_run {
+                    target.deliver(cx, queue, slot, &mut shard);
                 }
-                if !is_alone || !receiver.can_accept_delivery() {
+                if !is_only_consumer || !target.can_accept_delivery() {
                     break;
                 }
-                if let Some(halt) = queue.dispatch_stop_reason(cx.now) {
-                    return halt;
+                if let Some(stop_reason) = queue.dispatch_stop_reason(cx.now) {
+                    return stop_reason;
                 }
             }
         }
@@ -433,12 +491,12 @@ impl Dispatcher<'_> {
     pub(crate) fn deliver_message_of_group(
         &mut self,
         cx: &mut Context<'_>,
-        (id, slot): (QueueId, SlotIndex),
+        queue_ref: QueueRef,
         sequence: Sequence,
         group: MessageGroupKey,
         recipient: ConsumerRef,
     ) -> bool {
-        let Some(mut receiver) = DeliveryTarget::find(
+        let Some(mut target) = DeliveryTarget::find(
             recipient,
             &mut self.clients.consumers,
             &mut self.clients.connections,
@@ -446,19 +504,20 @@ impl Dispatcher<'_> {
         ) else {
             return false;
         };
-        let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
+        let Some(queue) = self.queues.by_id.get_by_ref_mut(queue_ref) else {
             return false;
         };
-        let Some(taken) = queue.index.take_for_delivery(sequence) else {
+        let Some((item, content)) = queue.index.take_for_delivery(sequence) else {
             return false;
         };
+
         if let Some(groups) = &mut queue.groups {
-            let holder = (!receiver.consumer.no_ack).then_some(recipient.consumer);
+            let holder = (!target.consumer.no_ack).then_some(recipient.consumer);
             groups.record_delivery(sequence, group, holder);
         }
-        let mut outcome = DeliveryContext {
+        let mut shard = DeliveryContext {
             counters: &mut self.queues.counters,
-            unarmed: &mut self.clients.pending_ack_timers,
+            pending_ack_timers: &mut self.clients.pending_ack_timers,
             monitoring: self.monitoring,
             settled: SettleContext {
                 releases: &mut self.queues.releases,
@@ -466,7 +525,7 @@ impl Dispatcher<'_> {
                 settle_batch: &mut self.queues.settle_batch,
             },
         };
-        receiver.send_delivery(cx, queue, slot, &mut outcome, taken);
+        target.send_delivery(cx, queue, queue_ref.slot, &mut shard, item, content);
         true
     }
 }
@@ -497,7 +556,8 @@ impl Clients {
     fn reserve_credit_for_next_entry(&mut self, queues: &Queues, id: QueueId, slot: SlotIndex) {
         if let Some(queue) = queues.by_id.get_by_slot(slot, id)
             && let Some((head, MessageLoadState::Loading)) = queue.index.head_with_load_state()
-            && let Some((_, recipient, _)) = self.consumer_lookup().find_available_consumer(queue)
+            && let Some(AvailableConsumer { recipient, .. }) =
+                self.consumer_lookup().find_available_consumer(queue)
         {
             self.reserve_credit_for_consumer(queues, recipient, head.extent.total_bytes);
         }
@@ -517,10 +577,11 @@ impl Clients {
         else {
             return;
         };
-        let is_unarmed = consumer.record_delivery(delivery.tag, now);
+
+        let needs_ack_timer = consumer.record_delivery(delivery.tag, now);
         let slot = consumer.channel_slot;
         let key = consumer.channel;
-        if is_unarmed {
+        if needs_ack_timer {
             self.pending_ack_timers.push(recipient.consumer);
             queues.schedule_queue_at_slot(delivery.queue, delivery.queue_slot);
         }

@@ -1,5 +1,8 @@
 //! The internal queues (stores) in which exchanges retain or delay messages: their creation and
 //! retention limits.
+//!
+//! `delays` lists and cancels delayed messages, and `delay_routing` routes them when they are due.
+//! `replay` sends retained messages to new bindings.
 
 pub(crate) mod delay_routing;
 pub(crate) mod delays;
@@ -24,15 +27,15 @@ impl Shard {
     /// Enforces the retention limits of the streams and exchanges that stored new messages. No
     /// reply waits for this, so it runs once per batch of commands.
     pub(crate) fn enforce_retention_limits(&mut self, log: &mut dyn Log) {
-        let mut left = Vec::new();
+        let mut unfinished = Vec::new();
         for id in std::mem::take(&mut self.queues.grown) {
             if self.drop_excess_retained_messages(log, id)
                 || self.enforce_stream_size_limit(log, id)
             {
-                left.push(id);
+                unfinished.push(id);
             }
         }
-        self.queues.grown = left;
+        self.queues.grown = unfinished;
     }
 
     /// Drops a batch of the messages that exceed an exchange's retention limits. Returns true if
@@ -73,11 +76,12 @@ impl Shard {
         let Some(first) = first_sequence_within_max_age(queue, now) else {
             return false;
         };
-        let has_aged = queue.index.head().is_some_and(|item| item.sequence < first);
-        if has_aged {
+
+        let has_expired = queue.index.head().is_some_and(|item| item.sequence < first);
+        if has_expired {
             self.drop_entries_up_to(log, id, Sequence(first.0 - 1), Why::Expired);
         }
-        has_aged
+        has_expired
     }
 
     fn drop_entries_up_to(&mut self, log: &mut dyn Log, id: QueueId, last: Sequence, why: Why) {
@@ -101,9 +105,12 @@ impl Queues {
         let Some(queue) = self.by_id.get(&id) else {
             return Sequence(0);
         };
-        let over = last_sequence_over_limit(queue, usize::MAX).map(|last| Sequence(last.0 + 1));
-        let young = first_sequence_within_max_age(queue, now);
-        over.max(young).unwrap_or(Sequence(0))
+        let first_within_size =
+            last_sequence_over_limit(queue, usize::MAX).map(|last| Sequence(last.0 + 1));
+        let first_within_age = first_sequence_within_max_age(queue, now);
+        first_within_size
+            .max(first_within_age)
+            .unwrap_or(Sequence(0))
     }
 
     /// Creates the internal queues for delayed and retained messages that an exchange's declaration
@@ -129,9 +136,9 @@ impl Queues {
         if self.by_id.contains_key(&id) {
             return;
         }
-        let entries = settings.index_page_entries;
+        let page_entries = settings.index_page_entries;
         let page_budget = Arc::clone(&self.page_budget);
-        let queue = Queue::for_retained_messages(exchange, retention, entries, page_budget);
+        let queue = Queue::for_retained_messages(exchange, retention, page_entries, page_budget);
         self.add_queue(queue);
     }
 
@@ -142,7 +149,7 @@ impl Queues {
         &mut self,
         settings: &ShardSettings,
         topology: &Topology,
-        sweep: &mut PolicyRefresh,
+        policy_refresh: &mut PolicyRefresh,
         id: QueueId,
     ) {
         let Some((exchange, StorePurpose::Retention)) = id.store() else {
@@ -153,7 +160,7 @@ impl Queues {
         }
         if let Some(exchange) = topology.exchange_by_id(exchange).cloned() {
             self.create_retention_queue(settings, &exchange, Retention::ALL);
-            sweep.start();
+            policy_refresh.start();
         }
     }
 
@@ -185,8 +192,8 @@ impl Queues {
 }
 
 /// Returns the sequence up to which retained messages must be dropped to meet the exchange's length
-/// and size limits, examining at most `at_once`.
-fn last_sequence_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
+/// and size limits, examining at most `entries_max`.
+fn last_sequence_over_limit(queue: &Queue, entries_max: usize) -> Option<Sequence> {
     let retention = queue.role.retention_state()?.retention;
     let mut count = queue.index.ready_count();
     let mut bytes = queue.index.ready_bytes();
@@ -197,8 +204,9 @@ fn last_sequence_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
     if !is_over(count, bytes) {
         return None;
     }
+
     let mut last = None;
-    for item in queue.index.ready_items().take(at_once) {
+    for item in queue.index.ready_items().take(entries_max) {
         if !is_over(count, bytes) {
             break;
         }

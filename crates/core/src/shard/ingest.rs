@@ -100,6 +100,7 @@ impl Receipt {
     }
 }
 
+/// The ingest rules of a shard, and the backlog of each collection.
 #[derive(Debug, Default)]
 pub(crate) struct DatabaseIngestState {
     rules: Vec<CollectionRules>,
@@ -133,16 +134,16 @@ impl DatabaseIngestState {
         scratch: &mut TrieScratch,
         queues: &mut Vec<QueueId>,
     ) -> bool {
-        let mut any = false;
+        let mut has_match = false;
         if self.has_topic_rules() {
             self.topics.for_each_subscriber(topic, scratch, |found| {
                 if let TopicMatch::Group(backlog, _) = found {
-                    any = true;
+                    has_match = true;
                     add_missing_ingest_queues(queues, &[backlog]);
                 }
             });
         }
-        any
+        has_match
     }
 
     pub(crate) fn register_ingest_queue(&mut self, queue: &QueueDefinition) {
@@ -211,17 +212,18 @@ impl Shard {
                 .topics
                 .add_shared_subscription(filter, (id, SlotIndex::default()));
         }
+
         self.topology.add_ingest_rules(&rule.bindings, id);
         let Some(backlog) = self.ingest.backlogs.get_mut(&id) else {
             return;
         };
         let position = *backlog.rules.get_or_insert(self.ingest.rules.len());
         match self.ingest.rules.get_mut(position) {
-            Some(own) => {
-                own.topics.extend(rule.topics);
-                own.bindings.extend(rule.bindings);
-                own.backlog_max = backlog_max.unwrap_or(own.backlog_max);
-                own.drops |= rule.drops;
+            Some(existing) => {
+                existing.topics.extend(rule.topics);
+                existing.bindings.extend(rule.bindings);
+                existing.backlog_max = backlog_max.unwrap_or(existing.backlog_max);
+                existing.drops |= rule.drops;
             }
             None => self.ingest.rules.push(rule),
         }
@@ -241,7 +243,7 @@ impl Shard {
     }
 
     fn apply_ingest_rules(&mut self, cx: &mut Context<'_>) {
-        let mut taps = IngestRouteIndex::default();
+        let mut routes = IngestRouteIndex::default();
         let mut topics = SubscriptionTree::default();
         let mut ids = BTreeMap::new();
         for (id, backlog) in &mut self.ingest.backlogs {
@@ -249,8 +251,9 @@ impl Shard {
             ids.entry(backlog.collection.as_str().to_owned())
                 .or_insert(*id);
         }
-        let all = std::mem::take(&mut self.ingest.rules);
-        for (position, rules) in all.iter().enumerate() {
+
+        let collections = std::mem::take(&mut self.ingest.rules);
+        for (position, rules) in collections.iter().enumerate() {
             let id = ids
                 .get(rules.collection.as_str())
                 .copied()
@@ -258,16 +261,17 @@ impl Shard {
             if let Some(backlog) = self.ingest.backlogs.get_mut(&id) {
                 backlog.rules = Some(position);
             }
+
             for filter in &rules.topics {
                 topics.add_shared_subscription(filter, (id, SlotIndex::default()));
             }
             for (exchange, binding_key) in &rules.bindings {
-                taps.add_rule(exchange, binding_key, id);
+                routes.add_rule(exchange, binding_key, id);
             }
         }
-        self.ingest.rules = all;
+        self.ingest.rules = collections;
         self.ingest.topics = topics;
-        self.topology.replace_ingest_rules(taps);
+        self.topology.replace_ingest_rules(routes);
     }
 
     fn declare_ingest_queue(
@@ -296,10 +300,13 @@ impl Shard {
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
     ) -> Vec<String> {
-        let exchange = self.topology.exchange(exchange.as_bytes());
-        let Some(exchange) = exchange.filter(|_| !self.ingest.rules.is_empty()) else {
+        if self.ingest.rules.is_empty() {
+            return Vec::new();
+        }
+        let Some(exchange) = self.topology.exchange(exchange.as_bytes()) else {
             return Vec::new();
         };
+
         let mut targets = Targets::new();
         let _routed = self
             .topology
@@ -312,7 +319,7 @@ impl Shard {
             .iter()
             .chain(&by_topic.backlogs)
             .filter_map(|id| self.ingest.backlogs.get(id))
-            .map(|one| one.collection.as_str().to_owned())
+            .map(|backlog| backlog.collection.as_str().to_owned())
             .collect();
         names.sort_unstable();
         names.dedup();
@@ -365,10 +372,15 @@ impl Shard {
         for sequence in damaged {
             self.drop_damaged_entry(&mut cx, queue, *sequence);
         }
-        let first = Sequence(0);
-        let ranges = Ranges::from_slice(&[Range { first, last }]);
-        let why = Why::Acknowledged;
-        self.journal_without_fsync(cx.log, Fact::Settled { queue, ranges, why }, true);
+        let fact = Fact::Settled {
+            queue,
+            ranges: Ranges::from_slice(&[Range {
+                first: Sequence(0),
+                last,
+            }]),
+            why: Why::Acknowledged,
+        };
+        self.journal_without_fsync(cx.log, fact, true);
         // Dead letters and delayed messages may be waiting for room in this database ingest queue.
         self.queues.schedule_queue(queue);
         self.process_pending_work(&mut cx);
@@ -392,8 +404,9 @@ impl AdmissionChecker<'_> {
         &mut self,
         cx: &Context<'_>,
         id: QueueId,
-        held: &RoutedPublish,
-        (pending, bytes): (&PendingEntries, u64),
+        publish: &RoutedPublish,
+        pending: &PendingEntries,
+        bytes: u64,
         admission: &mut AdmissionResult,
     ) {
         let received_at = self.settings.to_wall_clock(cx.now);
@@ -404,10 +417,11 @@ impl AdmissionChecker<'_> {
         ) else {
             return;
         };
-        let (behind, _) = pending.count_and_size_of(id);
-        let is_full = queue.index.len() + behind >= rules.backlog_max;
+
+        let (pending_count, _) = pending.count_and_size_of(id);
+        let is_full = queue.index.len() + pending_count >= rules.backlog_max;
         if !is_full && publish_rules::fits_on_disk(cx.log, true, bytes) {
-            let is_by_topic = TopicNotes::read(held.message.notes()).is_some_and(|notes| {
+            let is_by_topic = TopicNotes::read(publish.message.notes()).is_some_and(|notes| {
                 rules
                     .topics
                     .iter()
@@ -417,11 +431,16 @@ impl AdmissionChecker<'_> {
                 received_at,
                 is_by_topic,
             };
-            let is_split = self.ingest.splitting.contains(&rules.collection);
+            let mut receipt_bits = receipt.encode();
+            if self.ingest.splitting.contains(&rules.collection) {
+                receipt_bits |= Receipt::SPLIT;
+            }
+
+            let received_at_micros = received_at * 1000;
             admission.entries.push(Entry {
                 queue: id,
-                sequence: Sequence(queue.next_sequence.max(received_at * 1000) + behind),
-                expires_at: Some(receipt.encode() | (u64::from(is_split) * Receipt::SPLIT)),
+                sequence: Sequence(queue.next_sequence.max(received_at_micros) + pending_count),
+                expires_at: Some(receipt_bits),
                 durable: true,
             });
         } else if is_full && rules.drops {

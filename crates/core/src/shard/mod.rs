@@ -1,5 +1,20 @@
 //! The state of one virtual host, and the commands that change it.
 //!
+//! | Module | Contents |
+//! |---|---|
+//! | `apply`, `checkpoint` | Applying facts, and writing the durable state as facts |
+//! | `startup` | Starting a shard after recovery |
+//! | `clients` | Connections, channels, permissions and transactions |
+//! | `declare` | Exchanges, queues, bindings and policies |
+//! | `publish`, `deliver` | The path of a message into a queue and out to a consumer |
+//! | `queues`, `timers` | The queue table, disk reads, length limits and expiry |
+//! | `dead_letter` | Moving messages to dead-letter exchanges |
+//! | `exchange_store` | Messages that exchanges delay or retain |
+//! | `session`, `stream`, `ingest` | MQTT sessions, streams, and the backlogs of collections |
+//! | `operator`, `monitoring` | Operators' actions on messages; statistics, events and traces |
+//! | `replication` | The roles in a cluster, and changes of leader |
+//! | `settings` | Configuration, limits and defaults |
+//!
 //! A fact is one change of state, as the journal records it. The `apply` module applies facts; the
 //! other modules make decisions. A deciding function reads the state, creates facts, and passes
 //! them to [`Shard::journal_and_apply`], which writes and applies them. It changes volatile state,
@@ -23,16 +38,16 @@ mod queues;
 mod replication;
 mod session;
 mod settings;
+mod startup;
 mod stream;
 mod timers;
 
 use std::collections::BTreeSet;
 use std::hint::black_box;
-use std::sync::Arc;
 
 use menzil_model::{DeliveryTag, ExchangeId, Fact, Name, QueueId};
 
-use self::clients::method_ids::{ACK, PUBLISH, amqp_method_id_of};
+use self::clients::method_ids::{ACK, MethodId, PUBLISH, amqp_method_id_of};
 use self::clients::{Clients, Connection};
 use self::deliver::fairness::saturating_i64;
 use self::queues::Queues;
@@ -41,8 +56,8 @@ use crate::api::{
     Request,
 };
 use crate::budget::CpuBudget;
-use crate::delivery::{Channel, ChannelMode, Settlement};
-use crate::memory::{Scratch, SlotIndex};
+use crate::delivery::Settlement;
+use crate::memory::SlotIndex;
 use crate::mqtt::Viewers;
 use crate::policy::Policies;
 use crate::queue::Queue;
@@ -79,80 +94,19 @@ pub use session::{
     RetainedLevel, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats,
     SessionSummary, SharedStrategy,
 };
+pub use settings::ShardSettings;
 pub use settings::object_limits::{ObjectLimit, ObjectLimits};
 pub use settings::server::{ShardRules, Stamp, Stamps};
 pub use settings::vhost::VirtualHostOptions;
 pub use stream::StreamOutcome;
-
-/// The configuration of a shard.
-#[derive(Clone, Debug)]
-pub struct ShardSettings {
-    /// The maximum bytes of queued messages in memory. Other messages are read from the journal or
-    /// the [`crate::Pager`] when they are needed.
-    pub content_bytes_max: u64,
-    /// The number of queue entries per index page. A long queue keeps this many decoded at each
-    /// end, and compactly encodes the entries in between.
-    pub index_page_entries: usize,
-    /// The most bytes of encoded queue entries in memory. The excess moves to temporary disk space.
-    pub index_bytes_max: u64,
-    /// Temporary disk space for the index pages of queues. With `None`, all pages stay in memory.
-    pub scratch: Option<Arc<dyn Scratch>>,
-    /// Bytes of deliveries that may wait in one connection's send buffer.
-    pub credit_bytes: u64,
-    /// Bytes of messages that one transaction may hold.
-    pub transaction_bytes_max: u64,
-    /// Bodies up to this size share a buffer and a journal record with their properties. Larger
-    /// bodies are split into chunks of this size.
-    pub chunk_bytes: usize,
-    /// Bytes of direct replies that may wait in one connection's send buffer in addition to
-    /// deliveries. Further replies are dropped.
-    pub reply_bytes_max: u64,
-    /// The virtual host that has `amq.rabbitmq.event`. With `None`, no events are generated.
-    pub event_virtual_host: Option<Name>,
-    /// A nanosecond clock, used only to measure the time spent on routing ([`RoutingCost`]).
-    pub nanoseconds: Option<fn() -> u64>,
-    /// How many milliseconds the shard's clock is ahead of the wall clock that clients use.
-    pub clock_lead_ms: u64,
-    /// The maximum number of consumers on one channel.
-    pub consumers_per_channel_max: usize,
-    /// Whether counts in client-supplied `x-death` headers are continued, as before RabbitMQ 4.
-    pub dead_letter_counts_client_headers: bool,
-    /// The settings and limits of MQTT sessions.
-    pub sessions: SessionSettings,
-    /// Defaults and restrictions from the server's settings.
-    #[doc(hidden)]
-    pub rules: ShardRules,
-}
-
-impl Default for ShardSettings {
-    fn default() -> Self {
-        Self {
-            content_bytes_max: 64 << 20,
-            index_page_entries: 256,
-            index_bytes_max: 32 << 20,
-            scratch: None,
-            credit_bytes: 1 << 20,
-            transaction_bytes_max: 64 << 20,
-            chunk_bytes: 1 << 20,
-            reply_bytes_max: 64 << 20,
-            event_virtual_host: None,
-            nanoseconds: None,
-            clock_lead_ms: 0,
-            consumers_per_channel_max: 65_535,
-            dead_letter_counts_client_headers: false,
-            sessions: SessionSettings::default(),
-            rules: ShardRules::default(),
-        }
-    }
-}
 
 /// The state machine of one virtual host: its exchanges, queues, sessions and connections.
 #[derive(Debug)]
 pub struct Shard {
     settings: ShardSettings,
     name: Name,
-    terms: VirtualHostOptions,
-    counted: Option<settings::object_limits::CountedObjects>,
+    options: VirtualHostOptions,
+    counted_objects: Option<settings::object_limits::CountedObjects>,
     topology: Topology,
     queues: Queues,
     clients: Clients,
@@ -164,12 +118,13 @@ pub struct Shard {
     delays: exchange_store::delays::DelayedMessageState,
 
     policies: Policies,
-    sweep: declare::policy::PolicyRefresh,
+    policy_refresh: declare::policy::PolicyRefresh,
     monitoring: monitoring::Monitoring,
     dead_letter_state: dead_letter::DeadLetterState,
     /// The journal index of the last topology change. Replies that reveal topology wait for its
     /// commit.
     topology_index: u64,
+    /// A reusable buffer for the results of routing.
     targets: Targets,
     sessions: session::Sessions,
     viewers: Viewers,
@@ -197,8 +152,8 @@ impl Shard {
             topology: Topology::with_disposer(settings.rules.disposer),
             settings,
             name: Name::empty(),
-            terms: VirtualHostOptions::default(),
-            counted: None,
+            options: VirtualHostOptions::default(),
+            counted_objects: None,
             clients: Clients::new(),
             next_exchange: 1,
             next_queue: 1,
@@ -208,7 +163,7 @@ impl Shard {
             delays: exchange_store::delays::DelayedMessageState::default(),
 
             policies: Policies::default(),
-            sweep: declare::policy::PolicyRefresh::default(),
+            policy_refresh: declare::policy::PolicyRefresh::default(),
             monitoring: monitoring::Monitoring::default(),
             dead_letter_state: dead_letter::DeadLetterState::default(),
             topology_index: 0,
@@ -292,12 +247,14 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        if let Some(slot) = self.clients.channel_slot(channel)
-            && (self.monitoring.must_observe_publishes()
-                || self.settings.rules.stamps.is_some()
-                || !self.try_publish_via_cached_route(&mut cx, channel, slot, publish))
-        {
-            self.publish_on_slow_path(&mut cx, channel, slot, publish);
+        if let Some(slot) = self.clients.channel_slot(channel) {
+            let needs_slow_path =
+                self.monitoring.must_observe_publishes() || self.settings.rules.stamps.is_some();
+            if needs_slow_path
+                || !self.try_publish_via_cached_route(&mut cx, channel, slot, publish)
+            {
+                self.publish_on_slow_path(&mut cx, channel, slot, publish);
+            }
         }
         self.process_pending_work(&mut cx);
     }
@@ -313,11 +270,11 @@ impl Shard {
     ) {
         match self.clients.channels.get_by_slot(slot, key) {
             None => {}
-            Some(open) if open.blocked.is_some() => {
+            Some(state) if state.blocked.is_some() => {
                 self.execute_or_defer_request(cx, key, Request::Publish(publish.to_owned()));
             }
             Some(_) => {
-                if let Err(refusal) = self.publish(cx, (key, slot), publish) {
+                if let Err(refusal) = self.publish(cx, key, slot, publish) {
                     self.refuse_request(cx, key, refusal, PUBLISH);
                 }
             }
@@ -333,6 +290,7 @@ impl Shard {
     /// Prefetches the routes and queues of upcoming publishes into the CPU cache. `keys` holds the
     /// exchange and routing key of each publish.
     pub fn prefetch_routes(&self, keys: &[(&[u8], &[u8])]) {
+        // Using the loaded values keeps the compiler from removing the loads.
         let mut sum = 0;
         self.route_cache.prefetch_into_cpu_cache(keys, |cached| {
             let queue = self.queues.by_id.get_by_slot(cached.slot, cached.queue);
@@ -354,7 +312,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         match self.clients.channel_mut(channel) {
             None => {}
-            Some(open) if open.blocked.is_some() => {
+            Some(state) if state.blocked.is_some() => {
                 for delivery_tag in delivery_tags {
                     let request = Request::Ack {
                         delivery_tag: *delivery_tag,
@@ -364,12 +322,12 @@ impl Shard {
                 }
             }
             Some(_) => {
-                let done = self.delivery_settler().acknowledge_delivery_tags(
+                let result = self.delivery_settler().acknowledge_delivery_tags(
                     &mut cx,
                     channel,
                     delivery_tags,
                 );
-                if let Err(refusal) = done {
+                if let Err(refusal) = result {
                     self.refuse_request(&mut cx, channel, refusal, ACK);
                 }
             }
@@ -401,6 +359,7 @@ impl Shard {
         self.budget.should_end_command_batch()
     }
 
+    /// Executes a request, or queues it if its channel is blocked.
     fn execute_or_defer_request(
         &mut self,
         cx: &mut Context<'_>,
@@ -412,14 +371,15 @@ impl Shard {
             // knew.
             return;
         };
-        if let Some(parked) = &mut channel.blocked {
+        if let Some(blocked) = &mut channel.blocked {
             if let Request::Publish(publish) = &request {
                 let bytes: usize = publish.body.iter().map(bytes::Bytes::len).sum();
-                parked.queued_bytes += bytes as u64;
+                blocked.queued_bytes += bytes as u64;
             }
-            parked.queued.push_back(request);
+            blocked.queued.push_back(request);
             return;
         }
+
         let method = amqp_method_id_of(&request);
         let previous_actor = self.monitoring.replace_actor(Some(key.connection));
         if let Err(refusal) = self.handle_request(cx, key, request) {
@@ -439,7 +399,7 @@ impl Shard {
         match request {
             Request::Publish(publish) => match self.clients.channel_slot(key) {
                 None => Ok(()),
-                Some(slot) => self.publish(cx, (key, slot), &publish.borrowed()),
+                Some(slot) => self.publish(cx, key, slot, &publish.borrowed()),
             },
             Request::Ack {
                 delivery_tag,
@@ -538,6 +498,7 @@ impl Shard {
         if durable && fact.class() == menzil_model::Class::Topology {
             self.topology_index = index;
         }
+
         self.monitoring.warn_of_ignored_arguments(&fact);
         if self.settings.emits_events() {
             self.monitoring
@@ -554,7 +515,7 @@ impl Shard {
         self.dead_letter_state.reset_work_budget();
         // Usually there is no work: a message delivered on the fast path schedules no queue.
         if !self.queues.scheduled_queues.is_empty()
-            || !self.queues.arrived.is_empty()
+            || !self.queues.newly_retained.is_empty()
             || self.dead_letter_state.has_pending_work()
         {
             self.replay_matcher().match_newly_retained_messages(cx);
@@ -577,6 +538,7 @@ impl Shard {
         }
     }
 
+    /// Does a queue's pending work: enforces its limits, delivers, and expires entries.
     fn process_queue(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
         self.queues.end_retry_delays(cx.now, id, slot);
         if self.queues.over_limit.has_not_resumed_deliveries(id)
@@ -596,6 +558,7 @@ impl Shard {
         if queue.role.is_stream() {
             return self.process_stream(cx, id);
         }
+
         // A queue with message groups keeps entries that are being read from disk among its
         // requeued entries, so those must not be compactly encoded.
         if queue.groups.is_none() {
@@ -606,22 +569,9 @@ impl Shard {
         if queue.role.is_delay_or_retention_queue() && self.queues.grown.last() != Some(&id) {
             self.queues.grown.push(id);
         }
+
         if queue.needs_timer() || queue.has_dead_letter_exchange() {
-            if self.expire_due_entries(cx, id) {
-                self.dispatch(cx, id, slot);
-                self.dispatch_shared_subscription(cx, id, slot);
-                self.dispatch_session(cx, id, slot);
-                if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
-                    queue.update_consumer_lag(cx.now);
-                }
-            }
-            let has_moved = self.move_dead_letters(cx, id, slot);
-            self.queues.journal_blocked_dead_letters(id, slot);
-            if has_moved {
-                self.resume_blocked_basic_gets(cx, id);
-                self.queues.schedule_queue_at_slot(id, slot);
-            }
-            self.queues.reset_queue_timer(id);
+            self.expire_and_dead_letter(cx, id, slot);
         }
         self.queues.update_message_memory_usage(id, slot);
         if self.dead_letter_state.has_blocked_source_queues() {
@@ -631,13 +581,34 @@ impl Shard {
         self.clients.start_ack_timers();
     }
 
+    /// Expires the queue's due entries, moves its dead letters and sets its next timer.
+    #[inline]
+    fn expire_and_dead_letter(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
+        if self.expire_due_entries(cx, id) {
+            self.dispatch(cx, id, slot);
+            self.dispatch_shared_subscription(cx, id, slot);
+            self.dispatch_session(cx, id, slot);
+            if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
+                queue.update_consumer_lag(cx.now);
+            }
+        }
+
+        let has_moved = self.move_dead_letters(cx, id, slot);
+        self.queues.journal_blocked_dead_letters(id, slot);
+        if has_moved {
+            self.resume_blocked_basic_gets(cx, id);
+            self.queues.schedule_queue_at_slot(id, slot);
+        }
+        self.queues.reset_queue_timer(id);
+    }
+
     /// Reports a failed request and closes the channel, or the connection for a hard error.
     fn refuse_request(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
         refusal: Refusal,
-        method: (u16, u16),
+        method: MethodId,
     ) {
         self.queues.counters.refusals += 1;
         let is_link = self.clients.is_amqp1_link(key);
@@ -648,88 +619,27 @@ impl Shard {
                 LinkOutput::PublishRefused(refusal),
             );
         }
-        // The queue limit renews nothing, because expiry is what makes room.
+
+        // A refusal by a limit postpones the expiry of the user's queues. The limit on the number
+        // of queues is an exception, because only expiry makes room there.
         if refusal.is_own_limit() || matches!(refusal, Refusal::ConsumerLimit(_)) {
             self.note_refusal(cx.now, key.connection);
         }
         if refusal.is_own_limit() {
             self.hold_queues_of_channel(key, cx.log);
         }
-        let hard = refusal.is_hard() && !is_link;
+
+        let closes_connection = refusal.is_hard() && !is_link;
         cx.send_to_channel(
             key,
             self.topology_index,
             Output::Refused { refusal, method },
         );
-        if hard {
+        if closes_connection {
             self.drop_connection(cx, key.connection);
         } else {
             self.close_channel(cx, key);
         }
-    }
-}
-
-impl Queues {
-    /// Schedules a queue for processing at the end of the current call into the shard.
-    fn schedule_queue(&mut self, queue: QueueId) {
-        if let Some(slot) = self.by_id.slot_of(&queue) {
-            self.schedule_queue_at_slot(queue, slot);
-        }
-    }
-
-    /// Like `Queues::schedule_queue`, for a queue whose slot is known.
-    fn schedule_queue_at_slot(&mut self, queue: QueueId, slot: SlotIndex) {
-        if self.scheduled_queues.back() != Some(&(queue, slot)) {
-            self.scheduled_queues.push_back((queue, slot));
-        }
-    }
-}
-
-impl Clients {
-    fn channel(&mut self, key: ChannelKey) -> Option<&mut Channel> {
-        self.channels.get_mut(&key)
-    }
-
-    /// Looks up a channel, using the cached slot of the last lookup if possible.
-    fn channel_mut(&mut self, key: ChannelKey) -> Option<&mut Channel> {
-        let slot = self.channel_slot(key)?;
-        self.channels.get_by_slot_mut(slot, key)
-    }
-
-    #[inline]
-    fn channel_slot(&mut self, key: ChannelKey) -> Option<SlotIndex> {
-        match self.last_channel {
-            Some((last, slot)) if last == key => Some(slot),
-            Some(_) | None => self.switch_channel(key),
-        }
-    }
-
-    #[inline(never)]
-    fn switch_channel(&mut self, key: ChannelKey) -> Option<SlotIndex> {
-        let slot = self.channels.slot_of(&key)?;
-        self.last_channel = Some((key, slot));
-        if let Some(tracker) = &mut self.tracker {
-            tracker.touch(key.connection, key.channel.number());
-        }
-        Some(slot)
-    }
-
-    fn enable_publisher_confirms(
-        &mut self,
-        cx: &mut Context<'_>,
-        key: ChannelKey,
-        nowait: bool,
-    ) -> Result<(), Refusal> {
-        let Some(channel) = self.channel(key) else {
-            return Ok(());
-        };
-        match channel.mode {
-            ChannelMode::Transaction(_) => return Err(Refusal::ConfirmOnTransactional),
-            ChannelMode::Confirm { .. } => {}
-            ChannelMode::Plain => channel.mode = ChannelMode::Confirm { last: 0 },
-        }
-        cx.send_reply(key, nowait, 0, Reply::ConfirmSelectOk);
-        Ok(())
     }
 }
 
@@ -742,9 +652,14 @@ fn count_journal_references(fact: &Fact) -> u32 {
             && published.entries.iter().any(|entry| entry.durable)
         {
             entries += published.entries.len();
-        } else if let Fact::Retained { kept, .. } = part {
-            let is_new = kept.is_some_and(|kept| kept.origin.index == 0);
-            entries += usize::from(is_new);
+        } else if let Fact::Retained {
+            kept: Some(retained),
+            ..
+        } = part
+            && retained.origin.index == 0
+        {
+            // A retained message without an origin is stored in this record.
+            entries += 1;
         }
     }
     u32::try_from(entries).unwrap_or(u32::MAX)

@@ -1,4 +1,8 @@
-//! What operators do with messages: view, move, copy, import and delete them, with an audit record.
+//! Operators' actions on messages.
+//!
+//! `peek` and `viewers` show messages without consuming them. `transfer` moves, copies and deletes
+//! messages, `reroute` replays them and `import` adds them; each stores messages through
+//! `destination`. `audit` holds audit records until the catalog has them.
 
 pub(crate) mod audit;
 pub(crate) mod destination;

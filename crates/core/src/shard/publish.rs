@@ -1,4 +1,9 @@
 //! Publishing: route the message, check each queue's limits, write one record, and confirm.
+//!
+//! This module is the general path, and `fast_path` handles the common case. `route` finds the
+//! target queues, and `admission` decides which accept the message, using `overflow` and
+//! `deduplicate`. `forwarded` recognizes messages that a link resends, and `chunks` writes large
+//! bodies.
 
 mod admission;
 mod chunks;
@@ -25,15 +30,33 @@ use crate::routing::Route;
 pub(crate) use admission::{AdmissionChecker, AdmissionResult, PendingEntries};
 pub(crate) use chunks::write_or_reuse_body_chunks;
 
+/// The changes to the place that a message is moved from, such as the removal of its entry. They
+/// are applied together with its new entries.
+#[derive(Default)]
+pub(crate) struct SourceChanges {
+    pub(crate) facts: Vec<Fact>,
+    /// Whether the facts must be written to the journal.
+    pub(crate) is_durable: bool,
+}
+
+/// The new entries of a message that was moved from another queue.
+struct MovedEntries {
+    entries: Entries,
+    /// The journal index that deliveries from the source queue wait for.
+    source_index: u64,
+}
+
 impl Shard {
+    /// Routes and publishes a channel's message on the general path.
     pub(crate) fn publish(
         &mut self,
         cx: &mut Context<'_>,
-        channel: (ChannelKey, SlotIndex),
+        key: ChannelKey,
+        slot: SlotIndex,
         publish: &PublishRef<'_>,
     ) -> Result<(), Refusal> {
         if publish.exchange == import::EXCHANGE.as_bytes() {
-            return self.publish_import(cx, channel.0, publish);
+            return self.publish_import(cx, key, publish);
         }
         let changed;
         let stamped = self.settings.stamped(cx.now, publish.properties, None);
@@ -47,38 +70,37 @@ impl Shard {
                 &changed
             }
         };
-        let mut route = self.cached_or_new_route(channel, publish)?;
+        let mut route = self.cached_or_new_route(key, slot, publish)?;
         self.queues.counters.published += 1;
         if self.monitoring.must_observe_publishes() {
-            self.monitoring.observe_publish(
-                &self.queues,
-                &self.settings,
-                channel.0,
-                publish,
-                &route,
-            );
-            self.begin_channel_story(channel.0, publish, &mut route);
+            self.monitoring
+                .observe_publish(&self.queues, &self.settings, key, publish, &route);
+            self.begin_channel_story(key, publish, &mut route);
         }
+
         if self.queues.is_replicated {
-            self.queues.is_resending = self.begin_replicated_publish(channel.0, &route);
+            self.queues.is_resending = self.begin_replicated_publish(key, &route);
         }
-        let done = self.publish_along_route(cx, channel, publish, &route);
+        let result = self.publish_along_route(cx, key, slot, publish, &route);
         if self.monitoring.has_recorder() {
-            self.end_channel_story(channel.0, &mut route);
+            self.end_channel_story(key, &mut route);
         }
         if self.queues.is_resending {
             // Without a cached route, the next publish does not take the fast path either.
             self.queues.is_resending = false;
         } else {
-            self.clients.cache_route_in_channel(channel, route);
+            self.clients.cache_route_in_channel(key, slot, route);
         }
-        done
+        result
     }
 
+    /// Publishes a routed message: returns it, sends it as a direct reply, buffers it in a
+    /// transaction or enqueues it.
     fn publish_along_route(
         &mut self,
         cx: &mut Context<'_>,
-        (key, slot): (ChannelKey, SlotIndex),
+        key: ChannelKey,
+        slot: SlotIndex,
         publish: &PublishRef<'_>,
         route: &Route,
     ) -> Result<(), Refusal> {
@@ -87,8 +109,11 @@ impl Shard {
         };
         // An MQTT retained message without subscribers does not count as dropped, but a mandatory
         // one is still returned.
-        let is_kept = route.retains && !publish.mandatory;
-        let copies = route.recipient_count().max(is_kept.into());
+        let is_retained = route.retains && !publish.mandatory;
+        let mut copies = route.recipient_count();
+        if is_retained {
+            copies = copies.max(1);
+        }
         channel.publishes.count_publish(copies, publish.mandatory);
         self.topology
             .count_publish(route.exchange, copies, publish.mandatory);
@@ -100,16 +125,20 @@ impl Shard {
             ChannelMode::Plain | ChannelMode::Transaction(_) => None,
         };
         let transactional = matches!(channel.mode, ChannelMode::Transaction(_));
-        let id = channel
+        let forwarded_id = channel
             .publish_ids
             .as_deref_mut()
             .and_then(AnnouncedMessageIds::take_next_id);
-        let allows_fast_path = !transactional && id.is_none() && !self.queues.is_resending;
-        if let Some(after) = id.and_then(|id| self.forwarded.find_original_of_resend(id)) {
+        let allows_fast_path =
+            !transactional && forwarded_id.is_none() && !self.queues.is_resending;
+        if let Some(after) = forwarded_id
+            .and_then(|forwarded_id| self.forwarded.find_original_of_resend(forwarded_id))
+        {
             self.queues.counters.deduplicated += 1;
             self.queues.send_confirm(cx, key, confirm, after, true);
             return Ok(());
         }
+
         if allows_fast_path
             && route.is_fast_path
             && self
@@ -118,8 +147,9 @@ impl Shard {
         {
             return Ok(());
         }
+
         let changed;
-        let kept = match route.reply_to_properties.as_deref() {
+        let rewritten = match route.reply_to_properties.as_deref() {
             None => publish,
             Some(properties) => {
                 changed = PublishRef {
@@ -129,15 +159,21 @@ impl Shard {
                 &changed
             }
         };
-        let is_reply = !route.replies.is_empty();
-        let is_answered = is_reply
-            && (transactional
-                || self
-                    .dispatcher()
-                    .send_direct_replies_on_route(cx, kept, route));
-        let unroutable = route.is_unroutable() && !is_answered;
-        if unroutable && !is_kept {
-            self.queues.counters.unroutable_dropped += u64::from(!publish.mandatory);
+        let reaches_reply_consumer = if route.replies.is_empty() {
+            false
+        } else if transactional {
+            // The commit sends the replies.
+            true
+        } else {
+            self.dispatcher()
+                .send_direct_replies_on_route(cx, rewritten, route)
+        };
+
+        let unroutable = route.is_unroutable() && !reaches_reply_consumer;
+        if unroutable && !is_retained {
+            if !publish.mandatory {
+                self.queues.counters.unroutable_dropped += 1;
+            }
             self.monitoring.record_unroutable(
                 &self.clients,
                 &self.topology,
@@ -147,74 +183,76 @@ impl Shard {
                 publish,
             );
         }
+
         if unroutable && publish.mandatory && !transactional {
-            self.queues.counters.unroutable_returned += 1;
-            let message = Arc::new(publish.message(self.settings.chunk_bytes));
-            cx.send_to_channel(key, 0, Output::Return { message });
-            self.clients.count_return(key, true);
+            self.return_unroutable(cx, key, publish);
             // A `basic.return` does not identify its publish, so a shovel or federation link needs
             // a nack to know which one to resend.
-            if id.is_some() {
+            if forwarded_id.is_some() {
                 self.clients.count_nack(key);
                 self.queues.send_confirm(cx, key, confirm, 0, false);
                 return Ok(());
             }
         }
-        let is_held = transactional && (publish.mandatory || !unroutable);
-        if route.targets.is_empty() && route.notes.is_empty() && !is_held {
-            self.queues.counters.routed += u64::from(is_answered);
-            if let Some(id) = id {
-                self.forwarded.remember_id(id, false, 0);
+
+        let waits_for_commit = transactional && (publish.mandatory || !unroutable);
+        if route.targets.is_empty() && route.notes.is_empty() && !waits_for_commit {
+            if reaches_reply_consumer {
+                self.queues.counters.routed += 1;
+            }
+            if let Some(forwarded_id) = forwarded_id {
+                self.forwarded.remember_id(forwarded_id, false, 0);
             }
             self.queues.send_confirm(cx, key, confirm, 0, true);
             if route.is_viewed {
-                let message = build_queued_message(&self.settings, kept, route);
+                let message = build_queued_message(&self.settings, rewritten, route);
                 self.show_unroutable_publish(cx.now, key, message);
             }
             return Ok(());
         }
-        let is_alike = route.summary.allows_fast_path
+
+        // Now that direct reply-to is handled, the message may qualify for the fast path after all.
+        let fits_fast_path = route.summary.allows_fast_path
             && !route.is_fast_path
             && route.stored_properties.is_none()
             && route.notes.is_empty()
             && !route.is_viewed;
         if allows_fast_path
-            && is_alike
+            && fits_fast_path
             && self
                 .dispatcher()
-                .try_publish_on_fast_path(cx, key, kept, route, confirm)
+                .try_publish_on_fast_path(cx, key, rewritten, route, confirm)
         {
             return Ok(());
         }
+
         let message = if unroutable && route.targets.is_empty() && !route.retains {
             publish.message(self.settings.chunk_bytes)
         } else {
-            build_queued_message(&self.settings, kept, route)
+            build_queued_message(&self.settings, rewritten, route)
         };
-        let message = Arc::new(message);
-        let held = RoutedPublish {
-            message,
-            persistent: route.persistent,
-            ttl: route.ttl,
-            priority: route.priority,
-            targets: route.target_queues().collect(),
-            sessions: route.sessions.clone(),
-            groups: route.groups.clone(),
-            retain: route.retains,
-            is_viewed: route.is_viewed,
-            replies: route.replies.clone(),
-            unroutable: unroutable && publish.mandatory,
-            delay: route.delay,
-            is_moved: false,
-        };
-        self.record_if_captured(cx.now, Some(key.connection), &held);
+        let routed = routed_publish(Arc::new(message), route, unroutable && publish.mandatory);
+        self.record_if_captured(cx.now, Some(key.connection), &routed);
         if transactional {
             return self
                 .clients
-                .buffer_publish_until_commit(&self.settings, key, held);
+                .buffer_publish_until_commit(&self.settings, key, routed);
         }
-        self.enqueue_and_confirm(cx, key, confirm, held, route.atomic, id);
+        self.enqueue_and_confirm(cx, key, confirm, routed, route.atomic, forwarded_id);
         Ok(())
+    }
+
+    /// Sends a mandatory message back to its publisher with `basic.return`.
+    fn return_unroutable(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+    ) {
+        self.queues.counters.unroutable_returned += 1;
+        let message = Arc::new(publish.message(self.settings.chunk_bytes));
+        cx.send_to_channel(key, 0, Output::Return { message });
+        self.clients.count_return(key, true);
     }
 
     /// Enqueues a message and confirms it. A message from a shovel or federation link (one with an
@@ -224,33 +262,42 @@ impl Shard {
         cx: &mut Context<'_>,
         key: ChannelKey,
         confirm: Option<u64>,
-        held: RoutedPublish,
+        publish: RoutedPublish,
         is_atomic: bool,
         id: Option<ForwardedMessageId>,
     ) {
         let mut pending = PendingEntries::default();
         let mut admission = self.admission_checker().check_admission(
             cx,
-            &held,
+            &publish,
             is_atomic || id.is_some(),
             &mut pending,
         );
         if confirm.is_some() && admission.is_refused() {
             admission.remove_ingest_queue_entries();
         }
-        self.queues.counters.routed += u64::from(admission.reaches_a_queue());
-        let nothing = (Vec::new(), false);
+        if admission.reaches_a_queue() {
+            self.queues.counters.routed += 1;
+        }
+
         if !admission.is_refused() {
             let is_written = admission.needs_journal_record();
-            if let (Some(id), true) = (id, is_written) {
+            if is_written && let Some(id) = id {
                 admission.companions.push(id.to_journal_record());
             }
-            let index = self.enqueue_message(cx, held.message, admission, &pending, nothing);
+            let index = self.enqueue_message(
+                cx,
+                publish.message,
+                admission,
+                &pending,
+                SourceChanges::default(),
+            );
             if let Some(id) = id {
                 self.forwarded.remember_id(id, is_written, index);
             }
             return self.queues.send_confirm(cx, key, confirm, index, true);
         }
+
         self.queues.counters.refused += 1;
         if confirm.is_some() {
             self.clients.count_nack(key);
@@ -262,34 +309,34 @@ impl Shard {
                 }
             }
         }
+
         self.clients
             .send_rejection_reason(cx, &self.queues, key, confirm, &admission);
-        let by = admission.dead_letters.clone();
-        let message = Arc::clone(&held.message);
-        let index = self.enqueue_message(cx, held.message, admission, &pending, nothing);
-        self.dead_letter_state.schedule_refused_publish(
+        let dead_lettering_queues = admission.dead_letters.clone();
+        let message = Arc::clone(&publish.message);
+        let index = self.enqueue_message(
             cx,
-            &mut self.queues,
-            &mut self.monitoring,
-            (key, confirm),
-            index,
-            (&by, &message),
+            publish.message,
+            admission,
+            &pending,
+            SourceChanges::default(),
         );
+        self.schedule_refused_publish(cx, key, confirm, index, &dead_lettering_queues, &message);
     }
 
     /// Enqueues the message in all accepting queues with one record. The record also holds the
-    /// entries that length limits drop, and the facts in `also`. Returns the journal index to wait
-    /// for.
+    /// entries that length limits drop, and the changes to the message's source. Returns the
+    /// journal index to wait for.
     pub(crate) fn enqueue_message(
         &mut self,
         cx: &mut Context<'_>,
         message: Arc<Message>,
         admission: AdmissionResult,
         pending: &PendingEntries,
-        (also, is_also_durable): (Vec<Fact>, bool),
+        source: SourceChanges,
     ) -> u64 {
         if self.monitoring.has_recorder() {
-            self.record_enqueue(&message, &admission, &also);
+            self.record_enqueue(&message, &admission, &source.facts);
         }
         if admission.is_viewed {
             self.show_message(cx.now, &message);
@@ -297,45 +344,55 @@ impl Shard {
         self.queues.count_duplicates(&admission.duplicates);
         let after = admission.duplicates.after;
         if !admission.is_accepted() {
-            let index = self.journal_and_apply_atomically(cx, also, is_also_durable);
+            let index = self.journal_and_apply_atomically(cx, source.facts, source.is_durable);
             return rules::confirm_waits_for(index, after);
         }
+
         let entries = &admission.entries;
         for entry in entries {
             self.queues.schedule_queue(entry.queue);
         }
         self.queues.count_delayed_messages(entries);
         let durable = admission.needs_journal_record();
-        let moved = (!also.is_empty()).then(|| {
-            (
-                entries.clone(),
-                self.queues.source_queue_commit_index(&also),
-            )
-        });
+        let moved = if source.facts.is_empty() {
+            None
+        } else {
+            Some(MovedEntries {
+                entries: entries.clone(),
+                source_index: self.queues.source_queue_commit_index(&source.facts),
+            })
+        };
+
         let dropped = self
             .queues
             .build_overflow_drop_records(&self.clients, pending);
         let (published, companions) =
             admission.into_journal_records(cx, message, pending.chunks, 0);
-        if dropped.is_empty() && also.is_empty() && companions.is_empty() {
+        if dropped.is_empty() && source.facts.is_empty() && companions.is_empty() {
             return rules::confirm_waits_for(self.journal_and_apply(cx, published, durable), after);
         }
         if !durable {
             self.journal_and_apply(cx, published, false);
+
             // Deliveries from the target queue wait until the message's removal from its source
             // queue is committed.
-            let mut last = combine_into_atomic_record(also)
-                .map_or(0, |fact| self.journal_and_apply(cx, fact, is_also_durable));
+            let mut last = 0;
+            if let Some(fact) = combine_into_atomic_record(source.facts) {
+                last = self.journal_and_apply(cx, fact, source.is_durable);
+            }
+
             for (fact, is_durable) in dropped {
                 last = self.journal_and_apply(cx, fact, is_durable).max(last);
             }
             self.queues.hold_deliveries_until_commit(moved, last);
             return rules::confirm_waits_for(0, after);
         }
-        let mut group = Vec::with_capacity(1 + companions.len() + also.len() + dropped.len());
+
+        let mut group =
+            Vec::with_capacity(1 + companions.len() + source.facts.len() + dropped.len());
         group.push(published);
         group.extend(companions);
-        group.extend(also);
+        group.extend(source.facts);
         group.extend(dropped.into_iter().map(|(fact, _)| fact));
         let index = self.journal_and_apply(cx, Fact::Group(group), true);
         self.queues.hold_deliveries_until_commit(moved, index);
@@ -384,9 +441,9 @@ impl Queues {
     }
 
     /// Whether durable queues write the message to the journal.
-    pub(crate) fn is_persistent(&self, held: &RoutedPublish) -> bool {
-        let mut queues = held.targets.iter().filter_map(|id| self.by_id.get(id));
-        rules::is_persistent(held.persistent, || {
+    pub(crate) fn is_persistent(&self, publish: &RoutedPublish) -> bool {
+        let mut queues = publish.targets.iter().filter_map(|id| self.by_id.get(id));
+        rules::is_persistent(publish.persistent, || {
             queues.any(|queue| queue.settings.persists_all_messages())
         })
     }
@@ -408,22 +465,27 @@ impl Queues {
 
     /// Makes deliveries of entries that were moved from another queue wait until the journal record
     /// of the move, at `index`, is committed. `index` is 0 if the move was not written.
-    fn hold_deliveries_until_commit(&mut self, moved: Option<(Entries, u64)>, index: u64) {
-        let Some((entries, earlier)) = moved else {
+    fn hold_deliveries_until_commit(&mut self, moved: Option<MovedEntries>, index: u64) {
+        let Some(MovedEntries {
+            entries,
+            source_index,
+        }) = moved
+        else {
             return;
         };
+
         for entry in entries {
             if let Some(queue) = self.by_id.get_mut(&entry.queue) {
                 queue
                     .moved
-                    .wait_for_queue_move_commit(entry.durable, index.max(earlier));
+                    .wait_for_queue_move_commit(entry.durable, index.max(source_index));
             }
         }
     }
 }
 
 /// Combines state changes into one journal fact, so that they take effect atomically.
-fn combine_into_atomic_record(mut facts: Vec<Fact>) -> Option<Fact> {
+pub(crate) fn combine_into_atomic_record(mut facts: Vec<Fact>) -> Option<Fact> {
     match facts.len() {
         0 | 1 => facts.pop(),
         2.. => Some(Fact::Group(facts)),
@@ -444,4 +506,24 @@ pub(crate) fn build_queued_message(
             .with_notes(&encode_bcc_metadata(publish.properties)),
     };
     with_mqtt_metadata(message, &route.notes)
+}
+
+/// Combines a message with its route. `unroutable` says whether it is returned to its publisher.
+#[inline]
+fn routed_publish(message: Arc<Message>, route: &Route, unroutable: bool) -> RoutedPublish {
+    RoutedPublish {
+        message,
+        persistent: route.persistent,
+        ttl: route.ttl,
+        priority: route.priority,
+        targets: route.target_queues().collect(),
+        sessions: route.sessions.clone(),
+        groups: route.groups.clone(),
+        retain: route.retains,
+        is_viewed: route.is_viewed,
+        replies: route.replies.clone(),
+        unroutable,
+        delay: route.delay,
+        is_moved: false,
+    }
 }

@@ -1,4 +1,7 @@
 //! All queues of a shard, with the memory of their messages and the work that is pending on them.
+//!
+//! `fetch` moves messages between disk and memory, `length_limit` trims queues after a requeue, and
+//! `age` records when entries arrive.
 
 pub(crate) mod age;
 pub(crate) mod fetch;
@@ -11,7 +14,7 @@ use menzil_model::{Message, QueueId};
 
 use self::length_limit::OverLimitQueues;
 use super::ShardSettings;
-use crate::delivery::SettleBatch;
+use crate::delivery::{Delivery, SettleBatch};
 use crate::memory::{IndexMemoryBudget, MessagePool, SlotIndex};
 use crate::queue::{JournalReferencesToRelease, MessageMemory, Queue, QueueItem, QueueTable};
 use crate::statistics::Counters;
@@ -21,6 +24,17 @@ use crate::statistics::Counters;
 pub(crate) struct QueueRef {
     pub(crate) id: QueueId,
     pub(crate) slot: SlotIndex,
+}
+
+impl Delivery {
+    /// Returns a reference to the queue that the delivery came from.
+    #[inline]
+    pub(crate) fn queue_ref(&self) -> QueueRef {
+        QueueRef {
+            id: self.queue,
+            slot: self.queue_slot,
+        }
+    }
 }
 
 impl QueueTable {
@@ -42,6 +56,7 @@ impl QueueTable {
     }
 }
 
+/// The queues of a shard, and the state that they share.
 #[derive(Debug)]
 pub(crate) struct Queues {
     pub(crate) by_id: QueueTable,
@@ -56,7 +71,8 @@ pub(crate) struct Queues {
     /// `Shard::finish`, which enforces their limits.
     pub(crate) grown: Vec<QueueId>,
     /// Messages that exchanges newly retained while a replay to a new binding was in progress.
-    pub(crate) arrived: Vec<(QueueId, QueueItem, Arc<Message>)>,
+    pub(crate) newly_retained: Vec<NewlyRetained>,
+    /// The next deadline of each queue that has one, in order of time.
     pub(crate) timers: BTreeSet<(u64, QueueId)>,
     pub(crate) over_limit: OverLimitQueues,
     pub(crate) counters: Counters,
@@ -66,7 +82,8 @@ pub(crate) struct Queues {
     pub(crate) has_quorum_priorities: bool,
     /// Whether a message has been queued that the next leader would lack. Exact only if replicated.
     pub(crate) has_transient_messages: bool,
-    /// The previous leader may have delivered the current publish, unless it is stored.
+    /// Whether the current publish was resent after a change of leader. Unless the message is
+    /// stored, the previous leader may already have delivered it.
     pub(crate) is_resending: bool,
     /// See `Shard::set_arrival_time`; in seconds.
     pub(crate) arrival_second: u32,
@@ -86,7 +103,7 @@ impl Queues {
             settle_batch: SettleBatch::default(),
             scheduled_queues: VecDeque::new(),
             grown: Vec::new(),
-            arrived: Vec::new(),
+            newly_retained: Vec::new(),
             timers: BTreeSet::new(),
             over_limit: OverLimitQueues::default(),
             counters: Counters::default(),
@@ -97,4 +114,26 @@ impl Queues {
             arrival_second: 0,
         }
     }
+
+    /// Schedules a queue for processing at the end of the current call into the shard.
+    pub(super) fn schedule_queue(&mut self, queue: QueueId) {
+        if let Some(slot) = self.by_id.slot_of(&queue) {
+            self.schedule_queue_at_slot(queue, slot);
+        }
+    }
+
+    /// Like `Queues::schedule_queue`, for a queue whose slot is known.
+    pub(super) fn schedule_queue_at_slot(&mut self, queue: QueueId, slot: SlotIndex) {
+        if self.scheduled_queues.back() != Some(&(queue, slot)) {
+            self.scheduled_queues.push_back((queue, slot));
+        }
+    }
+}
+
+/// A message that an exchange retained while a replay from that exchange was in progress.
+#[derive(Debug)]
+pub(crate) struct NewlyRetained {
+    pub(crate) store: QueueId,
+    pub(crate) item: QueueItem,
+    pub(crate) message: Arc<Message>,
 }

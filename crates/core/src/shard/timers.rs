@@ -18,7 +18,7 @@ impl QueueItem {
     #[inline]
     pub(crate) fn has_expired(&self, now: u64) -> bool {
         self.expires_at
-            .is_some_and(|at| at < now || at == now && self.redelivered)
+            .is_some_and(|at| at < now || (at == now && self.redelivered))
     }
 }
 
@@ -36,13 +36,14 @@ impl Shard {
         {
             return Some(0);
         }
-        let of_consumers = self.clients.consumer_timers.first().map(|(at, _)| *at);
-        let of_queues = self.queues.timers.first().map(|(at, _)| *at);
-        let of_channels = self.clients.channel_timers.first().map(|(at, _)| *at);
-        of_queues
+
+        let consumer_deadline = self.clients.consumer_timers.first().map(|(at, _)| *at);
+        let queue_deadline = self.queues.timers.first().map(|(at, _)| *at);
+        let channel_deadline = self.clients.channel_timers.first().map(|(at, _)| *at);
+        queue_deadline
             .into_iter()
-            .chain(of_consumers)
-            .chain(of_channels)
+            .chain(consumer_deadline)
+            .chain(channel_deadline)
             .chain(self.queues.content.page_out_retry_at())
             .chain(self.topology.cleanup_deadline())
             .chain(self.sessions.retained_deadline())
@@ -53,10 +54,10 @@ impl Shard {
     pub fn depends_on_time(&self) -> bool {
         self.sessions.retained_deadline().is_some()
             || self.queues.by_id.values().any(|queue| {
-                queue.index.next_expiry().is_some() && !queue.role.is_database_ingest_queue()
+                (queue.index.next_expiry().is_some() && !queue.role.is_database_ingest_queue())
                     || queue.index.delayed_count() > 0
                     || queue.durable_dedup_key_count() > 0
-                    || queue.role.is_delay_or_retention_queue() && queue.index.len() > 0
+                    || (queue.role.is_delay_or_retention_queue() && queue.index.len() > 0)
             })
     }
 
@@ -73,28 +74,7 @@ impl Shard {
         self.apply_policies(&mut cx);
         self.delete_unclaimed_queues(&mut cx);
         self.restart_session_timers(&mut cx);
-        let due: Vec<QueueId> = self
-            .queues
-            .timers
-            .iter()
-            .take_while(|(at, _)| *at <= now)
-            .take(EXPIRED_PER_CALL)
-            .map(|(_, queue)| *queue)
-            .collect();
-        for queue in due {
-            self.handle_session_timer(&mut cx, queue);
-            self.enforce_stream_age_limit(&mut cx, queue);
-            if self.expire_due_entries(&mut cx, queue)
-                || self.queues.has_dead_letters_or_retries(queue)
-            {
-                self.queues.schedule_queue(queue);
-            }
-            if self.queues.is_queue_expired(queue, now) {
-                self.expire_queue(&mut cx, queue);
-            } else {
-                self.queues.reset_queue_timer(queue);
-            }
-        }
+        self.run_due_queue_timers(&mut cx);
         for stream in self.streams.take_streams_to_dispatch() {
             self.queues.schedule_queue(stream);
         }
@@ -106,10 +86,38 @@ impl Shard {
             self.resume_blocked_basic_gets(&mut cx, queue);
             self.queues.schedule_queue(queue);
         }
+
         self.queues.retry_paging_out(now);
         self.advance_replays(&mut cx);
         self.process_pending_work(&mut cx);
         self.finish(cx.log);
+    }
+
+    /// Handles a bounded number of queues whose deadline has passed.
+    fn run_due_queue_timers(&mut self, cx: &mut Context<'_>) {
+        let now = cx.now;
+        let due: Vec<QueueId> = self
+            .queues
+            .timers
+            .iter()
+            .take_while(|(at, _)| *at <= now)
+            .take(EXPIRED_PER_CALL)
+            .map(|(_, id)| *id)
+            .collect();
+        for id in due {
+            self.handle_session_timer(cx, id);
+            self.enforce_stream_age_limit(cx, id);
+            let has_expired_entries = self.expire_due_entries(cx, id);
+            if has_expired_entries || self.queues.has_dead_letters_or_retries(id) {
+                self.queues.schedule_queue(id);
+            }
+
+            if self.queues.is_queue_expired(id, now) {
+                self.expire_queue(cx, id);
+            } else {
+                self.queues.reset_queue_timer(id);
+            }
+        }
     }
 
     /// Expires ready entries whose TTL has passed. Returns true if any did, since the new head may
@@ -125,8 +133,9 @@ impl Shard {
             self.route_due_messages(cx, id);
             return false;
         }
-        let has_aged = id.is_store() && self.drop_expired_retained_messages(cx.log, id, cx.now);
-        self.expire_ready_entries(cx, id) || has_aged
+        let has_dropped_retained =
+            id.is_store() && self.drop_expired_retained_messages(cx.log, id, cx.now);
+        self.expire_ready_entries(cx, id) || has_dropped_retained
     }
 
     fn expire_ready_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
@@ -136,6 +145,7 @@ impl Shard {
         if queue.next_expiry().is_none_or(|at| at > cx.now) {
             return false;
         }
+
         let room = if queue.has_dead_letter_exchange() {
             queue.remaining_dead_letter_slots()
         } else {
@@ -144,6 +154,7 @@ impl Shard {
         if room == 0 {
             return false;
         }
+
         let expired = queue.index.expired_entries(cx.now, room);
         if expired.is_empty() {
             return false;
@@ -153,6 +164,7 @@ impl Shard {
                 .mark_ready_entries_as_dead(id, expired, DeadLetterReason::Expired);
             return true;
         }
+
         let durable = queue.definition.durable;
         let ranges = sequences_to_ranges(expired);
         self.journal_without_fsync(
@@ -200,7 +212,7 @@ impl Queues {
                 && queue
                     .settings
                     .expires
-                    .is_some_and(|time| queue.unused_since + time <= now)
+                    .is_some_and(|period| queue.unused_since + period <= now)
         })
     }
 
@@ -216,6 +228,7 @@ impl Queues {
         if let Some(at) = queue.timer.take() {
             self.timers.remove(&(at, id));
         }
+
         if let Some(at) = deadline {
             self.timers.insert((at, id));
             queue.timer = Some(at);

@@ -42,19 +42,21 @@ impl Amqp1Links {
     /// whether there are any.
     pub(crate) fn on_queue_deleted(&mut self, id: QueueId) -> bool {
         self.declared_durable.remove(&id);
-        self.attached
-            .remove(&id)
-            .map(|links| self.waiting.insert(id, links))
-            .is_some()
+        let Some(links) = self.attached.remove(&id) else {
+            return false;
+        };
+        self.waiting.insert(id, links);
+        true
     }
 
     /// Detaches the link on channel `key` from its queue.
     pub(crate) fn detach_link(&mut self, id: QueueId, key: ChannelKey) {
         for links in [&mut self.attached, &mut self.waiting] {
-            if links
-                .get_mut(&id)
-                .is_some_and(|keys| keys.remove(&key) && keys.is_empty())
-            {
+            let Some(keys) = links.get_mut(&id) else {
+                continue;
+            };
+            keys.remove(&key);
+            if keys.is_empty() {
                 links.remove(&id);
             }
         }
@@ -67,9 +69,12 @@ impl Shard {
     #[inline]
     pub fn expect_transfer(&mut self, key: ChannelKey, delivery: Option<u32>) {
         if let Some(channel) = self.clients.channel_mut(key) {
-            channel.mode = delivery.map_or(ChannelMode::Plain, |number| ChannelMode::Confirm {
-                last: number.into(),
-            });
+            channel.mode = match delivery {
+                Some(number) => ChannelMode::Confirm {
+                    last: number.into(),
+                },
+                None => ChannelMode::Plain,
+            };
         }
     }
 
@@ -162,7 +167,7 @@ impl Shard {
         name: &Name,
         is_durable: bool,
     ) -> Result<(), Refusal> {
-        // No refusal of a link closes its connection.
+        // Mark the channel as a link first, so that a refusal does not close its connection.
         if let Some(channel) = self.clients.channels.get_mut(&key) {
             channel.link = Some(Box::default());
         }
@@ -173,6 +178,7 @@ impl Shard {
         if name.as_bytes().starts_with(b"amq.") {
             return Err(Refusal::ReservedPrefix(Object::Queue(name.clone())));
         }
+
         let declare = QueueDeclare {
             durable: is_durable,
             exclusive: false,
@@ -194,6 +200,7 @@ impl Shard {
                 ..Amqp1LinkState::default()
             }));
         }
+
         let mut is_stream = false;
         match terminus {
             Terminus::Unbound => {}
@@ -215,17 +222,16 @@ impl Shard {
                 let queue = self.attach_to_queue(cx, key, &consume.queue, is_temporary)?;
                 is_stream = queue.is_some_and(|queue| queue.role.is_stream());
                 if queue.is_some() && !is_stream && !selector.is_empty() {
-                    let object = Object::Queue(consume.queue);
-                    let argument = Name::from("filter");
                     return Err(Refusal::InvalidArgument {
-                        object,
-                        argument,
+                        object: Object::Queue(consume.queue),
+                        argument: Name::from("filter"),
                         reason: "filter expressions need a stream".to_owned(),
                     });
                 }
                 self.attach_consumer(cx, key, consume, selector)?;
             }
         }
+
         let replies = self
             .clients
             .channels
@@ -250,7 +256,7 @@ impl Shard {
         } else {
             self.queue_id(name.as_bytes())
         };
-        let Some((id, link)) = found.zip(self.clients.link_mut(key)) else {
+        let (Some(id), Some(link)) = (found, self.clients.link_mut(key)) else {
             return Ok(None);
         };
         link.queue = Some((id, name.clone()));
@@ -266,18 +272,13 @@ impl Shard {
         selector: Selector,
     ) -> Result<(), Refusal> {
         self.handle_basic_consume(cx, key, consume)?;
-        let id = self
-            .clients
-            .channels
-            .get(&key)
-            .and_then(|channel| channel.consumers.values().next());
-        let reader = id.and_then(|id| {
-            self.streams
-                .get_and_schedule_reader(self.clients.consumers.get(id)?.queue, *id)
-        });
-        if let Some(ReaderProtocol::Consumer {
-            selector: current, ..
-        }) = reader.map(|reader| &mut reader.role)
+        if let Some(channel) = self.clients.channels.get(&key)
+            && let Some(id) = channel.consumers.values().next()
+            && let Some(consumer) = self.clients.consumers.get(id)
+            && let Some(reader) = self.streams.get_and_schedule_reader(consumer.queue, *id)
+            && let ReaderProtocol::Consumer {
+                selector: current, ..
+            } = &mut reader.role
         {
             *current = selector;
         }
@@ -315,6 +316,7 @@ impl Shard {
             );
             return;
         };
+
         if drains
             || echoes
             || self
@@ -344,6 +346,7 @@ impl Shard {
                     *key,
                 );
             }
+
             if let Some((_, name)) = self
                 .clients
                 .link_mut(*key)
@@ -370,26 +373,30 @@ impl Shard {
         if !declare.passive {
             self.declare_queue(cx, key, declare)?;
         }
+
         let id = self.queue_id(name.as_bytes());
-        let declared_durable = &mut self.links.declared_durable;
-        declared_durable.extend(id.filter(|_| is_declared_durable));
-        let is_declared_durable = id.is_some_and(|id| declared_durable.contains(&id));
-        let view = self.view_queue(name.as_bytes());
-        if view.is_none() && !self.clients.has_reply_consumer(&name) {
-            return Err(Refusal::NotFound(Object::Queue(name)));
+        if is_declared_durable && let Some(id) = id {
+            self.links.declared_durable.insert(id);
         }
-        let view = view.as_ref();
-        Ok(QueueInfo {
-            name,
-            kind: view.map_or("volatile", |view| view.kind),
-            is_new: is_new && view.is_some(),
-            is_durable: is_declared_durable || view.is_some_and(|view| view.definition.durable),
-            is_exclusive: view.is_none_or(|view| view.definition.exclusive),
-            is_auto_delete: view.is_none_or(|view| view.definition.auto_delete),
-            arguments: view.map_or_else(Table::empty, |view| view.definition.arguments.clone()),
-            messages: view.map_or(0, |view| view.ready),
-            consumers: view.map_or(1, |view| view.consumers),
-        })
+        let is_reported_durable = id.is_some_and(|id| self.links.declared_durable.contains(&id));
+
+        match self.view_queue(name.as_bytes()) {
+            Some(view) => Ok(QueueInfo {
+                name,
+                kind: view.kind,
+                is_new,
+                is_durable: is_reported_durable || view.definition.durable,
+                is_exclusive: view.definition.exclusive,
+                is_auto_delete: view.definition.auto_delete,
+                arguments: view.definition.arguments.clone(),
+                messages: view.ready,
+                consumers: view.consumers,
+            }),
+            None if self.clients.has_reply_consumer(&name) => {
+                Ok(describe_reply_queue(name, is_reported_durable))
+            }
+            None => Err(Refusal::NotFound(Object::Queue(name))),
+        }
     }
 }
 
@@ -413,7 +420,7 @@ impl Clients {
         dead_letter_state: &DeadLetterState,
         key: ChannelKey,
     ) -> bool {
-        let supply = self
+        let messages = self
             .messages_available_to_link(queues, streams, dead_letter_state, key)
             .unwrap_or_default();
         let Some(Channel {
@@ -424,27 +431,33 @@ impl Clients {
         else {
             return false;
         };
-        let is_drained = link.drains && (!supply.has_more || link.tag_max <= *last_tag);
+
+        let is_drained = link.drains && (!messages.has_more || link.tag_max <= *last_tag);
         if is_drained {
             link.tag_max = *last_tag;
             link.drains = false;
         }
-        let is_active = supply
-            .is_active
-            .filter(|is_active| link.is_active.replace(*is_active) != Some(*is_active));
-        let echoes = std::mem::take(&mut link.echoes) && !link.drains;
+        // Whether the consumer is active is reported only when it changes.
+        let mut is_active = None;
+        if messages.is_active.is_some() && messages.is_active != link.is_active {
+            link.is_active = messages.is_active;
+            is_active = messages.is_active;
+        }
+
+        let echoes = link.echoes && !link.drains;
+        link.echoes = false;
         if is_drained || echoes || is_active.is_some() {
             cx.send_to_amqp1_link(
                 key,
                 0,
                 LinkOutput::Flow {
-                    available: supply.available,
+                    available: messages.available,
                     is_drained,
                     is_active,
                 },
             );
         }
-        link.drains || supply.is_active.is_some()
+        link.drains || messages.is_active.is_some()
     }
 
     fn messages_available_to_link(
@@ -466,6 +479,7 @@ impl Clients {
                 is_active: None,
             });
         }
+
         let is_first = queue
             .consumers
             .eligible_consumers()
@@ -480,16 +494,17 @@ impl Clients {
         } else {
             queue.message_count()
         };
+
         // Ready messages in message groups that are assigned to other consumers are not available
         // to this one.
-        let is_held = queue.groups.is_some()
+        let is_assigned_to_others = queue.groups.is_some()
             && self.can_accept_delivery(consumer)
             && !(queue.index.is_reading_from_disk()
                 || queues.over_limit.is_suspended(consumer.queue)
                 || dead_letter_state.has_unfinished_work(consumer.queue));
         Some(AvailableMessages {
             available,
-            has_more: available > 0 && !is_held,
+            has_more: available > 0 && !is_assigned_to_others,
             is_active,
         })
     }
@@ -503,7 +518,9 @@ impl Clients {
         confirm: Option<u64>,
         admission: &AdmissionResult,
     ) {
-        if let Some(sequence) = confirm.filter(|_| self.is_amqp1_link(key)) {
+        if let Some(sequence) = confirm
+            && self.is_amqp1_link(key)
+        {
             let first = admission
                 .refused_by
                 .first()
@@ -528,7 +545,8 @@ struct AvailableMessages {
     available: u64,
     /// Whether the consumer would get a message after a disk read or once its socket drains.
     has_more: bool,
-    /// `None` unless the queue has a single active consumer.
+    /// Whether this consumer is the active one; `None` unless the queue has a single active
+    /// consumer.
     is_active: Option<bool>,
 }
 
@@ -551,13 +569,28 @@ fn arguments_of_matching_bindings(
     destination: Object,
     key: &Name,
 ) -> Vec<Table> {
-    let which = Bindings::To(destination);
-    let slices = (0..)
+    let selection = Bindings::To(destination);
+    let pages = (0..)
         .step_by(VIEW_PAGE_SLOTS)
-        .map_while(|from| topology.view_bindings(&which, from));
-    slices
+        .map_while(|from| topology.view_bindings(&selection, from));
+    pages
         .flatten()
         .filter(|binding| binding.source == *source && binding.key == *key)
         .map(|binding| binding.arguments)
         .collect()
+}
+
+/// Describes a direct reply-to name as an empty queue with one consumer.
+fn describe_reply_queue(name: Name, is_durable: bool) -> QueueInfo {
+    QueueInfo {
+        name,
+        kind: "volatile",
+        is_new: false,
+        is_durable,
+        is_exclusive: true,
+        is_auto_delete: true,
+        arguments: Table::empty(),
+        messages: 0,
+        consumers: 1,
+    }
 }

@@ -31,7 +31,8 @@ pub(crate) fn reply_address(consume: &Consume) -> Name {
 }
 
 impl Dispatcher<'_> {
-    /// Sends a borrowed publish to the direct reply-to consumers in its route.
+    /// Sends a borrowed publish to the direct reply-to consumers in its route. Returns false if
+    /// none received it.
     pub(crate) fn send_direct_replies_on_route(
         &mut self,
         cx: &mut Context<'_>,
@@ -68,35 +69,46 @@ impl Dispatcher<'_> {
     ) -> bool {
         let mut is_sent = false;
         for name in names {
-            is_sent |= self.send_direct_reply(cx, name, content).is_some();
+            is_sent |= self.send_direct_reply(cx, name, content);
         }
         is_sent
     }
 
+    /// Sends a message to one reply consumer. Returns false if the consumer is gone or has no room.
     fn send_direct_reply(
         &mut self,
         cx: &mut Context<'_>,
         name: &Name,
         content: DeliveryContent<'_>,
-    ) -> Option<()> {
-        let to = *self.clients.reply_consumers.get(name)?;
-        let connection = self.clients.connections.get_mut(&to.connection)?;
+    ) -> bool {
+        let Some(&to) = self.clients.reply_consumers.get(name) else {
+            return false;
+        };
+        let Some(connection) = self.clients.connections.get_mut(&to.connection) else {
+            return false;
+        };
+
         // Replies have no flow control, so the bytes of unread replies must be limited.
         let reply_bytes_max = i64::try_from(self.settings.reply_bytes_max).unwrap_or(i64::MAX);
         let has_no_credit = self
             .clients
             .channels
             .get(&to)
-            .is_some_and(|one| one.link.is_some() && !one.has_prefetch_room());
+            .is_some_and(|channel| channel.link.is_some() && !channel.has_prefetch_room());
         if connection.credit <= -reply_bytes_max || has_no_credit {
             let source = DiscardSource::Queue(name.clone());
             self.monitoring
                 .record_discard_from(source, DiscardReason::ReplyBacklog, 1);
-            return None;
+            return false;
         }
-        let channel = self.clients.channels.get_mut(&to)?;
+        let Some(channel) = self.clients.channels.get_mut(&to) else {
+            return false;
+        };
+
         let delivery_tag = channel.next_delivery_tag();
-        let replies = channel.replies.as_deref()?;
+        let Some(replies) = channel.replies.as_deref() else {
+            return false;
+        };
         let delivering = Delivering {
             to,
             after: 0,
@@ -112,7 +124,7 @@ impl Dispatcher<'_> {
         self.queues.counters.manners.no_ack += 1;
         self.queues.counters.delivered += 1;
         self.queues.counters.acknowledged += 1;
-        Some(())
+        true
     }
 }
 
@@ -146,15 +158,15 @@ impl Clients {
         let replies = self
             .channels
             .get(&key)
-            .and_then(|c| c.replies.as_ref())
+            .and_then(|channel| channel.replies.as_ref())
             .ok_or(Refusal::NoReplyConsumer)?;
-        let mut out = Vec::new();
-        let named = Properties {
+        let mut encoded = Vec::new();
+        let rewritten = Properties {
             reply_to: Some(replies.name.as_bytes()),
             ..*properties
         };
-        named.write(&mut out);
-        Ok(Some(out))
+        rewritten.write(&mut encoded);
+        Ok(Some(encoded))
     }
 
     /// Adds to the route each routing key that names an existing reply consumer.
@@ -189,6 +201,7 @@ impl Clients {
         if channel.replies.is_some() {
             return Err(Refusal::ReplyConsumerExists);
         }
+
         let name = reply_address(&consume);
         let consumer_tag = if consume.consumer_tag.is_empty() {
             generated_name("amq.ctag-", consume.entropy)

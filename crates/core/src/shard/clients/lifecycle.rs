@@ -32,8 +32,9 @@ impl Shard {
         self.record_undelivered(log);
     }
 
-    /// Before a change of leader: records which entries were not delivered, so that the next leader
-    /// does not flag them as redelivered. Links cannot follow, so their sources are put on hold.
+    /// Records which entries were not delivered, so that the next leader does not flag them as
+    /// redelivered. Shovels and federation links do not resume on that leader, so their source
+    /// queues are put on hold.
     #[doc(hidden)]
     pub fn record_undelivered(&mut self, log: &mut dyn Log) {
         self.hold_link_sources(log);
@@ -46,8 +47,11 @@ impl Shard {
 
     /// Removes the connection's state and sends `Closed`, even if the connection is unknown.
     pub(crate) fn close_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
-        let channels = self.clients.connections.get(&connection);
-        for channel in channels.map_or_else(BTreeSet::new, |state| state.channels.clone()) {
+        let channels = match self.clients.connections.get(&connection) {
+            Some(state) => state.channels.clone(),
+            None => BTreeSet::new(),
+        };
+        for channel in channels {
             let key = ChannelKey {
                 connection,
                 channel,
@@ -61,19 +65,20 @@ impl Shard {
     /// Executes the requests that are queued on a blocked channel that is being closed. Pending
     /// `basic.get` requests are dropped, but a replay of retained messages continues.
     pub(crate) fn flush_blocked_channel_requests(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
-        let Some(parked) = self
+        let Some(blocked) = self
             .clients
             .channels
             .get_mut(&key)
-            .and_then(|c| c.blocked.take())
+            .and_then(|channel| channel.blocked.take())
         else {
             return;
         };
-        self.clients.parked.retain(|other| *other != key);
-        self.replays.detach_closed_channel(&parked);
+        self.clients.blocked_channels.retain(|other| *other != key);
+        self.replays.detach_closed_channel(&blocked);
+
         // Dropped requests count too, so that the counts stay positions in the channel's input.
         self.count_request(cx.log, key, NO_METHOD);
-        for request in parked.queued {
+        for request in blocked.queued {
             if matches!(request, Request::Get { .. }) {
                 self.count_request(cx.log, key, NO_METHOD);
             } else {
@@ -101,6 +106,7 @@ impl Shard {
         let Some(state) = self.clients.connections.remove(&connection) else {
             return;
         };
+
         self.unregister_client(cx.log, connection);
         self.streams.close_stream_client(cx, connection);
         for queue in state.owned {
@@ -123,6 +129,7 @@ impl Shard {
             .emit_channel_event(&self.settings, "channel.created", key);
     }
 
+    /// Closes a channel: cancels its consumers and requeues its unacknowledged deliveries.
     pub(crate) fn close_channel(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
         let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
@@ -138,19 +145,40 @@ impl Shard {
                 .deleted_totals_for_slot(slot)
                 .add_channel_counters(channel);
         }
+
         self.clients.count_channel_closing(key);
         let Some(channel) = self.clients.channels.remove(&key) else {
             return;
         };
+        self.unregister_channel(key, &channel);
+        let is_excused = self.lockout.excused_channels.remove(&key);
+        let is_plain_requeue = is_excused
+            || nacks_on_close
+            || channel.link_source.is_some()
+            || channel.link.as_ref().is_some_and(|link| link.releases)
+            || self.clients.is_closed_by_broker(key.connection);
+        let settlement = if is_plain_requeue {
+            Settlement::Requeue
+        } else {
+            Settlement::Fail
+        };
+        self.release_channel_resources(cx, key, channel, settlement);
+    }
+
+    /// Removes the shard's references to a closed channel, and reports the close.
+    fn unregister_channel(&mut self, key: ChannelKey, channel: &Channel) {
         if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
             connection.channels.remove(&key.channel);
         }
-        self.clients.parked.retain(|parked| *parked != key);
+        self.clients
+            .blocked_channels
+            .retain(|blocked| *blocked != key);
         self.queues.counters.channels_closed += 1;
         self.dead_letter_state.drop_deferred_nacks(key);
         if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.record_rollback(key, "the commit was refused, or the channel was closed");
         }
+
         self.monitoring
             .emit_channel_event(&self.settings, "channel.closed", key);
         if let Some(at) = channel.get_timeouts.as_ref().and_then(|gets| gets.timer) {
@@ -159,22 +187,22 @@ impl Shard {
         if let Some(replies) = &channel.replies {
             self.clients.reply_consumers.remove(&replies.name);
         }
-        if let Some(parked) = &channel.blocked {
-            self.replays.detach_closed_channel(parked);
+        if let Some(blocked) = &channel.blocked {
+            self.replays.detach_closed_channel(blocked);
         }
-        let releases = self.lockout.channels.remove(&key)
-            || nacks_on_close
-            || channel.link_source.is_some()
-            || channel.link.as_ref().is_some_and(|link| link.releases)
-            || self.clients.is_closed_by_broker(key.connection);
-        let verdict = if releases {
-            Settlement::Requeue
-        } else {
-            Settlement::Fail
-        };
+    }
+
+    /// Returns a closed channel's deliveries to their queues, and detaches its link.
+    fn release_channel_resources(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        channel: Channel,
+        settlement: Settlement,
+    ) {
         for delivery in channel.deliveries.iter() {
             self.delivery_settler()
-                .apply_settlement(cx, delivery, verdict);
+                .apply_settlement(cx, delivery, settlement);
         }
         if let Some(source) = channel.link_source.filter(|source| source.is_released) {
             self.end_link_hold(cx, source);
@@ -187,10 +215,11 @@ impl Shard {
                 self.delete_queue(cx, id);
             }
         }
+
         if let ChannelMode::Transaction(transaction) = channel.mode {
-            for held in transaction.settles {
+            for uncommitted in transaction.settles {
                 self.delivery_settler()
-                    .apply_settlement(cx, &held.delivery, verdict);
+                    .apply_settlement(cx, &uncommitted.delivery, settlement);
             }
         }
     }
@@ -202,13 +231,9 @@ pub(crate) fn has_nack_on_close(arguments: &Table) -> bool {
 }
 
 impl Clients {
-    /// Whether a consumer has asked that the end of its channel count as no failed delivery.
+    /// Whether a consumer has asked that closing its channel not count as a failed delivery.
     fn nacks_on_close(&self, key: ChannelKey) -> bool {
-        self.channels
-            .get(&key)
-            .into_iter()
-            .flat_map(|channel| channel.consumers.values())
-            .filter_map(|id| self.consumers.get(id))
+        self.consumers_of_channel(key)
             .any(|consumer| has_nack_on_close(&consumer.arguments))
     }
 

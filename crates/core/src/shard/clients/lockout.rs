@@ -21,18 +21,20 @@ use crate::shard::timers::EXPIRED_PER_CALL;
 
 const SECTION: &str = "queue-on-hold";
 
-/// Keeps a very short `x-expires` from occupying the timer while the queue cannot expire.
+/// The extra delay before a queue that cannot expire is checked again. It keeps a very short
+/// `x-expires` from occupying the timer.
 const RECHECK_DELAY_MS: u64 = 1000;
 
+/// The state that keeps queues and sessions from expiring while their clients are refused.
 #[derive(Debug, Default)]
 pub(crate) struct Lockout {
     /// Whether the node refuses clients.
     pub(crate) is_active: bool,
-    /// Whether it redirects MQTT clients temporarily.
+    /// Whether the node redirects MQTT clients temporarily.
     is_redirecting: bool,
-    /// When it last began to accept clients again.
+    /// When the node last began to accept clients again.
     ended_at: u64,
-    /// When it was last seen to accept MQTT clients.
+    /// When the node was last seen to accept MQTT clients.
     accepted_sessions_at: u64,
     /// The offline sessions whose timers start when the lockout ends.
     pub(crate) sessions: BTreeSet<QueueId>,
@@ -49,22 +51,25 @@ pub(crate) struct Lockout {
     link_creators: Arc<BTreeMap<Name, Name>>,
     /// The auto-delete queues that outlive their last consumer only because of a link.
     pub(crate) kept_sources: BTreeSet<QueueId>,
-    /// See [`Shard::excuse_deliveries`].
-    pub(crate) channels: BTreeSet<ChannelKey>,
+    /// The channels whose deliveries do not count as failed when they close.
+    pub(crate) excused_channels: BTreeSet<ChannelKey>,
     /// The queues on hold, and for each whether the journal records that.
     holds: BTreeMap<QueueId, bool>,
+    /// Whether the feature level allows holds to be written to the journal.
     journals_holds: bool,
 }
 
 impl Shard {
-    /// Sets whether the node refuses all clients, and whether it redirects MQTT clients temporarily.
+    /// Sets whether the node refuses all clients, and whether it redirects MQTT clients
+    /// temporarily.
     #[doc(hidden)]
     #[inline]
     pub fn set_locked_out(&mut self, now: u64, is_active: bool, is_redirecting: bool) {
         self.lockout.is_redirecting = is_redirecting;
-        if std::mem::replace(&mut self.lockout.is_active, is_active) {
+        if self.lockout.is_active {
             self.lockout.ended_at = now;
         }
+        self.lockout.is_active = is_active;
         if !self.lockout.pauses_sessions() {
             self.lockout.accepted_sessions_at = now;
         }
@@ -81,12 +86,14 @@ impl Shard {
         self.lockout.journals_holds = true;
     }
 
-    /// Enables durable holds on a shard that already serves, and journals what it has only in memory.
+    /// Enables durable holds on a shard that already serves, and journals what it has only in
+    /// memory.
     #[doc(hidden)]
     pub fn upgrade_to_durable_holds(&mut self, log: &mut dyn Log) {
-        if std::mem::replace(&mut self.lockout.journals_holds, true) {
+        if self.lockout.journals_holds {
             return;
         }
+        self.lockout.journals_holds = true;
         let holds: Vec<_> = self.lockout.holds.keys().copied().collect();
         let facts = holds.into_iter().map(|id| hold_fact(id, true));
         for fact in facts.chain(self.lockout.link_holds.facts(false)) {
@@ -95,7 +102,7 @@ impl Shard {
             }
         }
         // The refresh journals the users of each queue, in batches.
-        self.sweep
+        self.policy_refresh
             .list_objects_to_refresh(&self.topology, &self.queues);
     }
 
@@ -110,8 +117,9 @@ impl Shard {
         }
     }
 
-    /// Call it before a channel is closed for lack of a permission or of disk space. The close then
-    /// deletes no durable queue and fails no delivery.
+    /// Puts the queues that a channel consumes from on hold. Call this before the channel is closed
+    /// for lack of a permission or of disk space, so that the close deletes no durable queue and
+    /// fails no delivery.
     pub(crate) fn hold_queues_of_channel(&mut self, key: ChannelKey, log: &mut dyn Log) {
         self.excuse_deliveries(key);
         let consumers = self.clients.consumers_of_channel(key);
@@ -121,10 +129,17 @@ impl Shard {
         }
     }
 
-    /// Call it before a consumer of the queue is cancelled for lack of a permission.
+    /// Puts a durable queue on hold if it could expire or be auto-deleted. Call this before one of
+    /// its consumers is cancelled for lack of a permission.
     #[doc(hidden)]
     pub fn hold_queue(&mut self, id: QueueId, log: &mut dyn Log) {
-        if !self.queues.by_id.get(&id).is_some_and(is_at_risk) || self.lockout.is_on_hold(id) {
+        if !self
+            .queues
+            .by_id
+            .get(&id)
+            .is_some_and(may_be_deleted_when_unused)
+            || self.lockout.is_on_hold(id)
+        {
             return;
         }
         self.warn_of_hold(id);
@@ -136,7 +151,7 @@ impl Shard {
     fn warn_of_hold(&mut self, id: QueueId) {
         if let Some(queue) = self.queues.by_id.get(&id)
             && queue.role.session().is_none()
-            && is_at_risk(queue)
+            && may_be_deleted_when_unused(queue)
         {
             let queue = queue.definition.name.clone();
             self.monitoring
@@ -145,7 +160,8 @@ impl Shard {
         }
     }
 
-    /// Returns false if the feature level or a full disk prevents it.
+    /// Writes a hold to the journal and applies it. Returns false if the feature level or a full
+    /// disk prevents that.
     fn journal_hold(&mut self, fact: Fact, log: &mut dyn Log) -> bool {
         if !self.lockout.journals_holds || !log.may_grow(0) {
             return false;
@@ -156,11 +172,12 @@ impl Shard {
         true
     }
 
-    /// A consumer of the channel has lost its permission, so the channel's close fails no delivery.
+    /// Keeps the channel's deliveries from counting as failed when it closes. This is used when one
+    /// of its consumers has lost its permission.
     #[doc(hidden)]
     pub fn excuse_deliveries(&mut self, key: ChannelKey) {
         if self.clients.channels.contains_key(&key) {
-            self.lockout.channels.insert(key);
+            self.lockout.excused_channels.insert(key);
         }
     }
 
@@ -197,7 +214,8 @@ impl Shard {
         }
     }
 
-    /// The queue has a new consumer, or the session's client has returned. The holds of links stay.
+    /// Ends a hold because the queue has a new consumer or the session's client has returned. The
+    /// holds of links stay.
     pub(crate) fn end_hold(&mut self, connection: ConnectionId, id: QueueId, log: &mut dyn Log) {
         self.lockout.kept_sources.remove(&id);
         self.lockout.sessions.remove(&id);
@@ -248,31 +266,38 @@ impl Lockout {
         self.holds.contains_key(&id)
     }
 
-    /// A lockout does not revive a session that was overdue before it began.
+    /// Whether a session that is due to expire at `due_at` must be kept. A lockout does not revive
+    /// a session that was overdue before it began.
     pub(crate) fn prevents_expiry(&self, id: QueueId, due_at: u64) -> bool {
-        self.pauses_sessions() && due_at > self.accepted_sessions_at || self.is_on_hold(id)
+        (self.pauses_sessions() && due_at > self.accepted_sessions_at) || self.is_on_hold(id)
     }
 
     pub(crate) fn pauses_sessions(&self) -> bool {
         self.is_active || self.is_redirecting
     }
 
-    /// Since when clients could have used a queue and did not. `None` while they cannot.
+    /// Returns the time since which clients could have used the queue but did not, or `None` while
+    /// they cannot use it.
     pub(crate) fn unused_since(&self, queue: &Queue) -> Option<u64> {
         let refused_at = self.users.refused_at(queue.definition.id);
+        // The empty name stands for link sources that are not known yet.
         let may_be_source = queue.is_durable() && self.link_sources.contains(&Name::empty());
-        (!self.is_active && !may_be_source && !self.keeps(queue))
-            .then(|| queue.unused_since.max(self.ended_at).max(refused_at))
+        if self.is_active || may_be_source || self.keeps(queue) {
+            return None;
+        }
+        Some(queue.unused_since.max(self.ended_at).max(refused_at))
     }
 
-    /// Whether the queue is on hold, or would be at risk if it were not the source of a link.
+    /// Whether the queue is protected from expiry and auto-deletion, because it is on hold or is
+    /// the source of a link.
     pub(crate) fn keeps(&self, queue: &Queue) -> bool {
         let id = queue.definition.id;
         let is_idle_source = || {
             queue.consumers.has_no_consumers() && self.link_sources.contains(&queue.definition.name)
         };
         self.is_on_hold(id)
-            || is_at_risk(queue) && (self.link_holds.has_any(id) || is_idle_source())
+            || (may_be_deleted_when_unused(queue)
+                && (self.link_holds.has_any(id) || is_idle_source()))
     }
 
     pub(crate) fn has_timers_to_restart(&self) -> bool {
@@ -325,7 +350,7 @@ fn hold_fact(id: QueueId, is_on_hold: bool) -> Fact {
 }
 
 /// Whether a durable queue or session can expire or be auto-deleted.
-fn is_at_risk(queue: &Queue) -> bool {
+fn may_be_deleted_when_unused(queue: &Queue) -> bool {
     let may_expire = queue.settings.expires.is_some() || queue.role.session().is_some();
     queue.is_durable() && (queue.definition.auto_delete || may_expire)
 }

@@ -2,33 +2,42 @@
 
 use crate::api::{Rejection, Request};
 
+/// The class number and the method number of an AMQP 0-9-1 method.
+pub(crate) type MethodId = (u16, u16);
+
+/// Class and method number of `exchange.bind`.
+pub(crate) const EXCHANGE_BIND: MethodId = (40, 30);
+
+/// Class and method number of `queue.bind`.
+pub(crate) const QUEUE_BIND: MethodId = (50, 20);
+
 /// Class and method number of `basic.publish`.
-pub(crate) const PUBLISH: (u16, u16) = (60, 40);
+pub(crate) const PUBLISH: MethodId = (60, 40);
 
 /// Class and method number of `basic.ack`.
-pub(crate) const ACK: (u16, u16) = (60, 80);
+pub(crate) const ACK: MethodId = (60, 80);
 
 /// Class and method number of `basic.reject`.
-pub(crate) const REJECT: (u16, u16) = (60, 90);
+pub(crate) const REJECT: MethodId = (60, 90);
 
 /// Class and method number of `basic.nack`.
-pub(crate) const NACK: (u16, u16) = (60, 120);
+pub(crate) const NACK: MethodId = (60, 120);
 
 /// Class and method number of `confirm.identify`.
-pub(crate) const IDENTIFY: (u16, u16) = (85, 200);
+pub(crate) const IDENTIFY: MethodId = (85, 200);
 
 /// Class and method number for an error that no method caused.
-pub(crate) const NO_METHOD: (u16, u16) = (0, 0);
+pub(crate) const NO_METHOD: MethodId = (0, 0);
 
 /// Class and method number of a request, for the refusal that answers it.
-pub(crate) fn amqp_method_id_of(request: &Request) -> (u16, u16) {
+pub(crate) fn amqp_method_id_of(request: &Request) -> MethodId {
     match request {
         Request::ExchangeDeclare(_) => (40, 10),
         Request::ExchangeDelete { .. } => (40, 20),
-        Request::ExchangeBind(_) => (40, 30),
+        Request::ExchangeBind(_) => EXCHANGE_BIND,
         Request::ExchangeUnbind(_) => (40, 40),
         Request::QueueDeclare(_) => (50, 10),
-        Request::QueueBind(_) => (50, 20),
+        Request::QueueBind(_) => QUEUE_BIND,
         Request::QueuePurge { .. } => (50, 30),
         Request::QueueDelete { .. } => (50, 40),
         Request::QueueUnbind(_) => (50, 50),

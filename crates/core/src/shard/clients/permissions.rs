@@ -8,7 +8,7 @@
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{ConnectionId, Name, Properties, Table, Value};
 
-use super::method_ids::{PUBLISH, amqp_method_id_of};
+use super::method_ids::{NO_METHOD, PUBLISH, amqp_method_id_of};
 use crate::api::Right::{self, Configure, Read, Write};
 use crate::api::forwarding::{ARGUMENT, is_forwarding_object_name};
 use crate::api::{
@@ -24,17 +24,17 @@ use crate::topology::RoutingKeys;
 type PermissionFn<'a> = &'a mut dyn FnMut(Subject<'_>) -> bool;
 
 impl Shard {
-    /// Checks the permissions that a request needs, calling `may` for each.
+    /// Checks the permissions that a request needs, calling `is_permitted` for each.
     pub fn permit(
         &self,
         key: ChannelKey,
         request: &Request,
-        may: PermissionFn<'_>,
+        is_permitted: PermissionFn<'_>,
     ) -> Result<(), Refusal> {
         PermissionChecker {
             shard: self,
             key,
-            is_permitted: may,
+            is_permitted,
         }
         .check_request(request)
     }
@@ -44,12 +44,12 @@ impl Shard {
         &self,
         key: ChannelKey,
         publish: &PublishRef<'_>,
-        may: PermissionFn<'_>,
+        is_permitted: PermissionFn<'_>,
     ) -> Result<(), Refusal> {
         PermissionChecker {
             shard: self,
             key,
-            is_permitted: may,
+            is_permitted,
         }
         .check_publish(publish)
     }
@@ -91,7 +91,7 @@ impl Shard {
         &mut self,
         now: u64,
         (connection, is_impersonator): (ConnectionId, bool),
-        may: PermissionFn<'_>,
+        is_permitted: PermissionFn<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
@@ -107,16 +107,21 @@ impl Shard {
             channel,
         });
         for key in keys.clone() {
-            self.recheck_channel_permissions(&mut cx, key, cancel_notify, may);
+            self.recheck_channel_permissions(&mut cx, key, cancel_notify, is_permitted);
         }
+
         // A refusal ends all links of an AMQP 1.0 session.
         for key in keys {
             if let Some(channel) = self.clients.channel_mut(key) {
                 channel.stop_ended_link(key, cx.effects);
             }
         }
-        self.streams
-            .recheck_stream_permissions(self.topology_index, &mut cx, connection, may);
+        self.streams.recheck_stream_permissions(
+            self.topology_index,
+            &mut cx,
+            connection,
+            is_permitted,
+        );
         self.process_pending_work(&mut cx);
     }
 
@@ -125,7 +130,7 @@ impl Shard {
         cx: &mut Context<'_>,
         key: ChannelKey,
         cancel_notify: bool,
-        may: PermissionFn<'_>,
+        is_permitted: PermissionFn<'_>,
     ) {
         let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
@@ -133,28 +138,27 @@ impl Shard {
         // Discard the channel's cached route, which includes the result of the `user_id` check.
         channel.route = None;
         for (consumer_tag, id) in channel.consumers.clone() {
-            let queue = self
-                .clients
-                .consumers
-                .get(&id)
-                .and_then(|one| self.queues.by_id.get(&one.queue));
-            let mut requester = PermissionChecker {
-                shard: self,
-                key,
-                is_permitted: may,
-            };
-            let Some(Err(refusal)) =
-                queue.map(|queue| requester.check_queue_permission(&queue.definition.name, Read))
-            else {
+            let Some(consumer) = self.clients.consumers.get(&id) else {
                 continue;
             };
-            if let Some(queue_id) = queue.map(|queue| queue.definition.id) {
-                self.hold_queue(queue_id, cx.log);
-            }
+            let Some(queue) = self.queues.by_id.get(&consumer.queue) else {
+                continue;
+            };
+
+            let mut checker = PermissionChecker {
+                shard: self,
+                key,
+                is_permitted,
+            };
+            let Err(refusal) = checker.check_queue_permission(&queue.definition.name, Read) else {
+                continue;
+            };
+
+            self.hold_queue(queue.definition.id, cx.log);
             self.excuse_deliveries(key);
             if !cancel_notify {
                 self.hold_queues_of_channel(key, cx.log);
-                self.refuse_request(cx, key, refusal, (0, 0));
+                self.refuse_request(cx, key, refusal, NO_METHOD);
                 return;
             }
             self.remove_consumer(cx, id);
@@ -163,6 +167,7 @@ impl Shard {
     }
 }
 
+/// Checks the requests of one channel against its user's permissions.
 struct PermissionChecker<'a> {
     shard: &'a Shard,
     key: ChannelKey,
@@ -190,15 +195,13 @@ impl PermissionChecker<'_> {
             Request::QueueBind(bind) | Request::QueueUnbind(bind) => {
                 let queue = self.resolve_queue_name(&bind.queue)?;
                 self.check_queue_message_access(&queue, Write)?;
-                let names_itself = bind.queue.is_empty() && bind.routing_key.is_empty();
-                self.check_binding_source(
-                    &bind.exchange,
-                    if names_itself {
-                        &queue
-                    } else {
-                        &bind.routing_key
-                    },
-                )
+                // If the queue name and the key are both empty, the key is the queue's name.
+                let binding_key = if bind.queue.is_empty() && bind.routing_key.is_empty() {
+                    &queue
+                } else {
+                    &bind.routing_key
+                };
+                self.check_binding_source(&bind.exchange, binding_key)
             }
             Request::QueueDelete { queue, .. } => {
                 self.check_queue_permission(&self.resolve_queue_name(queue)?, Configure)
@@ -274,7 +277,10 @@ impl PermissionChecker<'_> {
             Terminus::Exchange(name) => {
                 return self.check_exchange_permission(name.as_bytes(), Write);
             }
-            Terminus::Queue(queue) => self.check_exchange_permission(b"", Write).map(|()| queue)?,
+            Terminus::Queue(queue) => {
+                self.check_exchange_permission(b"", Write)?;
+                queue
+            }
             Terminus::Source(consume, _) if consume.queue.as_bytes() == DIRECT_REPLY_TO => {
                 return Ok(());
             }
@@ -298,6 +304,7 @@ impl PermissionChecker<'_> {
         if !self.needs_topic_permission_check(publish.exchange) {
             return Ok(());
         }
+
         let properties = Properties::of_stored(publish.properties);
         let keys = RoutingKeys::new(publish.routing_key, &properties)?;
         keys.iter()
@@ -396,16 +403,14 @@ impl PermissionChecker<'_> {
 
     /// Resolves a queue name as it will be resolved when the request runs.
     fn resolve_queue_name(&self, name: &Name) -> Result<Name, Refusal> {
-        let parked = self
-            .shard
-            .clients
-            .channels
-            .get(&self.key)
-            .filter(|_| name.is_empty())
-            .and_then(|channel| channel.blocked.as_ref());
-        for request in parked.iter().flat_map(|parked| parked.queued.iter().rev()) {
-            if let Request::QueueDeclare(declare) = request {
-                return name_of_declared_queue(declare);
+        if name.is_empty()
+            && let Some(channel) = self.shard.clients.channels.get(&self.key)
+            && let Some(blocked) = &channel.blocked
+        {
+            for request in blocked.queued.iter().rev() {
+                if let Request::QueueDeclare(declare) = request {
+                    return name_of_declared_queue(declare);
+                }
             }
         }
         self.shard.clients.resolve_queue_name(self.key, name)
@@ -422,7 +427,7 @@ impl PermissionChecker<'_> {
     fn needs_topic_permission_check(&self, exchange: &[u8]) -> bool {
         let found = self.shard.topology.exchange(exchange);
         found.is_some_and(|found| found.kind == ExchangeKind::Topic)
-            || !exchange.is_empty() && self.is_channel_blocked()
+            || (!exchange.is_empty() && self.is_channel_blocked())
     }
 
     fn check_queue_permission(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
@@ -466,7 +471,7 @@ impl PermissionChecker<'_> {
 
     fn access_refusal(&self, right: Right, object: Object, topic: Option<Name>) -> Refusal {
         let connection = self.shard.clients.connections.get(&self.key.connection);
-        let user = connection.map_or_else(Name::empty, |one| one.user.clone());
+        let user = connection.map_or_else(Name::empty, |connection| connection.user.clone());
         Refusal::Access {
             right,
             object,
@@ -476,11 +481,14 @@ impl PermissionChecker<'_> {
     }
 }
 
-/// A passive declaration is allowed with any permission on the object.
-fn check_any_permission(mut ask: impl FnMut(Right) -> Result<(), Refusal>) -> Result<(), Refusal> {
-    ask(Read)
-        .or_else(|_| ask(Write))
-        .or_else(|_| ask(Configure))
+/// Succeeds if the user has any permission on the object, which is enough for a passive
+/// declaration.
+fn check_any_permission(
+    mut check: impl FnMut(Right) -> Result<(), Refusal>,
+) -> Result<(), Refusal> {
+    check(Read)
+        .or_else(|_| check(Write))
+        .or_else(|_| check(Configure))
 }
 
 fn name_of_declared_queue(declare: &QueueDeclare) -> Result<Name, Refusal> {

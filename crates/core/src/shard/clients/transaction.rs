@@ -15,7 +15,7 @@ use crate::shard::publish::{AdmissionResult, PendingEntries};
 use crate::shard::{Clients, Queues, Shard, ShardSettings};
 
 /// The estimated journal size in bytes of each queue entry or acknowledgement in a transaction.
-const HELD_ENTRY_BYTES: u64 = 64;
+const ENTRY_BYTES: u64 = 64;
 
 /// The CPU time to commit one message, in steps of [`crate::budget`]. A large commit ends its batch
 /// of commands, so that other clients do not wait for several in a row.
@@ -32,11 +32,11 @@ fn max_transaction_record_bytes(
         .iter()
         .zip(admissions)
         .filter(|(_, admission)| admission.needs_journal_record());
-    let bytes = written.map(|(held, admission)| {
+    let bytes = written.map(|(publish, admission)| {
         let entries = (1 + admission.entries.len() + admission.companions.len()) as u64;
-        held.message.total_bytes() + entries * HELD_ENTRY_BYTES
+        publish.message.total_bytes() + entries * ENTRY_BYTES
     });
-    let settles = transaction.settles.len() as u64 * HELD_ENTRY_BYTES;
+    let settles = transaction.settles.len() as u64 * ENTRY_BYTES;
     Some(bytes.reduce(u64::saturating_add)? + settles)
 }
 
@@ -50,73 +50,118 @@ impl Shard {
         let transaction = self.clients.take_transaction(key)?;
         self.budget.spend(transaction.weight * COMMIT_STEPS);
         let mut pending = PendingEntries::for_transaction();
-        let mut admissions = Vec::new();
-        for held in &transaction.publishes {
-            let admission = self
-                .admission_checker()
-                .check_admission(cx, held, false, &mut pending);
-            if admission.is_refused() {
-                if admission.is_disk_full {
-                    self.hold_queues_of_channel(key, cx.log);
-                }
-                self.queues.counters.refused += 1;
-                self.clients.restore_unacked_deliveries(key, &transaction);
-                return Err(Refusal::TransactionRefused);
-            }
-            admissions.push(admission);
-        }
-        let bytes = max_transaction_record_bytes(&transaction, &admissions);
-        if bytes.is_some_and(|bytes| !cx.log.has_room_for_record(bytes)) {
-            self.hold_queues_of_channel(key, cx.log);
+        let Some(admissions) = self.admit_transaction(cx, key, &transaction, &mut pending) else {
             self.queues.counters.refused += 1;
             self.clients.restore_unacked_deliveries(key, &transaction);
             return Err(Refusal::TransactionRefused);
-        }
+        };
         if self.monitoring.has_recorder() {
             self.record_transaction_commit(key, &transaction, &admissions);
         }
+
         self.queues.is_resending = self.clients.take_resent_commit(key);
         let index = self.journal_transaction(cx, &transaction, admissions, &pending);
+        self.send_transaction_output(cx, key, &transaction);
+        self.queues.is_resending = false;
+
+        self.complete_settlements(cx, key, &transaction);
+        let index = index.max(self.commit_offsets(cx.log, &transaction.settles));
+        cx.send_reply(key, false, index, Reply::TxCommitOk);
+        Ok(())
+    }
+
+    /// Sends a committed transaction's copies for viewers, returned messages and direct replies.
+    fn send_transaction_output(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        transaction: &Transaction,
+    ) {
         for message in &transaction.viewed {
             self.show_message(cx.now, message);
         }
-        for held in transaction.publishes.iter().filter(|held| held.unroutable) {
+        for publish in transaction
+            .publishes
+            .iter()
+            .filter(|publish| publish.unroutable)
+        {
             self.queues.counters.unroutable_returned += 1;
             self.clients.count_return(key, false);
             cx.send_to_channel(
                 key,
                 0,
                 Output::Return {
-                    message: Arc::clone(&held.message),
+                    message: Arc::clone(&publish.message),
                 },
             );
         }
-        for held in &transaction.publishes {
+
+        for publish in &transaction.publishes {
             self.dispatcher().send_direct_replies(
                 cx,
-                &held.replies,
-                DeliveryContent::Stored(&held.message),
+                &publish.replies,
+                DeliveryContent::Stored(&publish.message),
             );
         }
-        self.queues.is_resending = false;
-        for held in &transaction.settles {
+    }
+
+    /// Releases the prefetch of the settled deliveries, and applies the settlements that the
+    /// transaction's record does not hold.
+    fn complete_settlements(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        transaction: &Transaction,
+    ) {
+        for uncommitted in &transaction.settles {
             if let Some(slot) = self.clients.channel_slot(key) {
                 self.clients
-                    .release_prefetch(&mut self.queues, key, slot, &held.delivery);
+                    .release_prefetch(&mut self.queues, key, slot, &uncommitted.delivery);
             }
-            self.queues.schedule_queue(held.delivery.queue);
-            if !self.queues.is_journaled_with_transaction(held) {
-                self.delivery_settler()
-                    .apply_settlement(cx, &held.delivery, held.verdict);
+            self.queues.schedule_queue(uncommitted.delivery.queue);
+            if !self.queues.is_journaled_with_transaction(uncommitted) {
+                self.delivery_settler().apply_settlement(
+                    cx,
+                    &uncommitted.delivery,
+                    uncommitted.verdict,
+                );
             }
         }
-        let index = index.max(self.commit_offsets(cx.log, &transaction.settles));
-        cx.send_reply(key, false, index, Reply::TxCommitOk);
-        Ok(())
+    }
+
+    /// Checks each publish against its target queues. Returns `None` if a queue or the disk has no
+    /// room.
+    fn admit_transaction(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        transaction: &Transaction,
+        pending: &mut PendingEntries,
+    ) -> Option<Vec<AdmissionResult>> {
+        let mut admissions = Vec::new();
+        for publish in &transaction.publishes {
+            let admission = self
+                .admission_checker()
+                .check_admission(cx, publish, false, pending);
+            if admission.is_refused() {
+                if admission.is_disk_full {
+                    self.hold_queues_of_channel(key, cx.log);
+                }
+                return None;
+            }
+            admissions.push(admission);
+        }
+
+        let bytes = max_transaction_record_bytes(transaction, &admissions);
+        if bytes.is_some_and(|bytes| !cx.log.has_room_for_record(bytes)) {
+            self.hold_queues_of_channel(key, cx.log);
+            return None;
+        }
+        Some(admissions)
     }
 
     /// Applies a transaction's state changes: the durable ones as one journal record, the others
-    /// separately.
+    /// separately. Returns the journal index that the reply must wait for.
     fn journal_transaction(
         &mut self,
         cx: &mut Context<'_>,
@@ -125,32 +170,36 @@ impl Shard {
         pending: &PendingEntries,
     ) -> u64 {
         let mut durable = Vec::new();
-        let mut volatile = Vec::new();
+        let mut transient = Vec::new();
         let mut after = 0;
-        for (held, admission) in transaction.publishes.iter().zip(admissions) {
-            self.queues.counters.routed += u64::from(admission.reaches_a_queue());
+        for (publish, admission) in transaction.publishes.iter().zip(admissions) {
+            if admission.reaches_a_queue() {
+                self.queues.counters.routed += 1;
+            }
             self.queues.count_duplicates(&admission.duplicates);
             after = after.max(admission.duplicates.after);
             if !admission.is_accepted() {
                 continue;
             }
+
             for entry in &admission.entries {
                 self.queues.schedule_queue(entry.queue);
             }
             self.queues.count_delayed_messages(&admission.entries);
             let is_written = admission.needs_journal_record();
-            let message = Arc::clone(&held.message);
+            let message = Arc::clone(&publish.message);
             let (fact, companions) =
                 admission.into_journal_records(cx, message, Chunks::default(), durable.len());
             if is_written {
                 durable.push(fact);
                 durable.extend(companions);
             } else {
-                volatile.push(fact);
+                transient.push(fact);
             }
         }
+
         self.queues
-            .build_settlement_records(transaction, &mut durable, &mut volatile);
+            .build_settlement_records(transaction, &mut durable, &mut transient);
         // Entries dropped by a length limit go in the same record as the messages that displace
         // them.
         let mut dropped = Vec::new();
@@ -164,15 +213,17 @@ impl Shard {
                 dropped.push(fact);
             }
         }
+
         // Apply the transient changes only now: an entry that is both enqueued and in `pending`
         // would count twice against a length limit.
-        for fact in volatile {
+        for fact in transient {
             self.journal_and_apply(cx, fact, false);
         }
         let mut index = after;
         if !durable.is_empty() {
             index = self.journal_and_apply(cx, Fact::Group(durable), true);
         }
+
         for fact in dropped {
             self.journal_and_apply(cx, fact, false);
         }
@@ -181,9 +232,9 @@ impl Shard {
 
     /// Bytes of the messages that the open transactions of a connection hold in memory.
     pub fn transaction_bytes(&self, connection: ConnectionId) -> u64 {
-        let open = self.clients.connections.get(&connection);
-        let channels = open.into_iter().flat_map(|open| &open.channels);
-        let held = channels.filter_map(|&channel| {
+        let state = self.clients.connections.get(&connection);
+        let channels = state.into_iter().flat_map(|state| &state.channels);
+        let sizes = channels.filter_map(|&channel| {
             let key = ChannelKey {
                 connection,
                 channel,
@@ -193,7 +244,7 @@ impl Shard {
                 ChannelMode::Plain | ChannelMode::Confirm { .. } => None,
             }
         });
-        held.sum()
+        sizes.sum()
     }
 }
 
@@ -204,42 +255,48 @@ impl Queues {
         &mut self,
         transaction: &Transaction,
         durable: &mut Vec<Fact>,
-        volatile: &mut Vec<Fact>,
+        transient: &mut Vec<Fact>,
     ) {
-        let mut runs: Map<(QueueId, Settlement, bool), Vec<Sequence>> = Map::default();
+        let mut groups: Map<SettlementGroup, Vec<Sequence>> = Map::default();
         let mut order = Vec::new();
-        for held in transaction
+        for uncommitted in transaction
             .settles
             .iter()
-            .filter(|held| self.is_journaled_with_transaction(held))
+            .filter(|uncommitted| self.is_journaled_with_transaction(uncommitted))
         {
-            let delivery = held.delivery;
+            let delivery = uncommitted.delivery;
             let Some(queue) = self.by_id.get(&delivery.queue) else {
                 continue;
             };
-            let run = (
-                delivery.queue,
-                held.verdict,
-                queue.index.is_unacked_and_durable(delivery.sequence),
-            );
-            let sequences = runs.entry(run).or_insert_with(|| {
-                order.push(run);
+
+            let group = SettlementGroup {
+                queue: delivery.queue,
+                settlement: uncommitted.verdict,
+                is_durable: queue.index.is_unacked_and_durable(delivery.sequence),
+            };
+            let sequences = groups.entry(group).or_insert_with(|| {
+                order.push(group);
                 Vec::new()
             });
             sequences.push(delivery.sequence);
         }
-        for run in order {
-            let (queue, verdict, is_durable) = run;
-            let why = match verdict {
+
+        for group in order {
+            let SettlementGroup {
+                queue,
+                settlement,
+                is_durable,
+            } = group;
+            let why = match settlement {
                 Settlement::Acknowledge => Why::Acknowledged,
                 Settlement::Reject | Settlement::Requeue | Settlement::Fail => Why::Rejected,
             };
-            let ranges: Ranges = sequences_to_ranges(runs.remove(&run).unwrap_or_default());
+            let ranges: Ranges = sequences_to_ranges(groups.remove(&group).unwrap_or_default());
             let fact = Fact::Settled { queue, ranges, why };
             if is_durable {
                 durable.push(fact);
             } else {
-                volatile.push(fact);
+                transient.push(fact);
             }
         }
     }
@@ -247,15 +304,13 @@ impl Queues {
     /// Whether the acknowledgement or rejection is part of the transaction's journal record.
     /// Dead-lettering happens later, once the message is in memory; requeues and stream deliveries
     /// are not journaled here.
-    fn is_journaled_with_transaction(&self, held: &UncommittedSettlement) -> bool {
-        let delivery = &held.delivery;
+    fn is_journaled_with_transaction(&self, uncommitted: &UncommittedSettlement) -> bool {
+        let delivery = &uncommitted.delivery;
         let queue = self.by_id.get_by_slot(delivery.queue_slot, delivery.queue);
-        match held.verdict {
+        match uncommitted.verdict {
             _ if queue.is_some_and(|queue| queue.role.is_stream()) => false,
             Settlement::Acknowledge => true,
-            Settlement::Reject => {
-                !self.has_dead_letter_exchange((delivery.queue, delivery.queue_slot))
-            }
+            Settlement::Reject => !self.has_dead_letter_exchange(delivery.queue_ref()),
             Settlement::Requeue | Settlement::Fail => false,
         }
     }
@@ -293,8 +348,8 @@ impl Clients {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
-        for held in &transaction.settles {
-            channel.deliveries.insert(held.delivery);
+        for uncommitted in &transaction.settles {
+            channel.deliveries.insert(uncommitted.delivery);
         }
     }
 
@@ -317,12 +372,14 @@ impl Clients {
         publish: RoutedPublish,
     ) -> Result<(), Refusal> {
         let bytes_max = settings.transaction_bytes_max;
-        let Some(ChannelMode::Transaction(transaction)) = self.channel(key).map(|c| &mut c.mode)
+        let Some(ChannelMode::Transaction(transaction)) =
+            self.channel(key).map(|channel| &mut channel.mode)
         else {
             return Ok(());
         };
+
         // Each queue entry that the commit will create takes memory and journal space.
-        let entries = publish.recipient_count() * HELD_ENTRY_BYTES;
+        let entries = publish.recipient_count() * ENTRY_BYTES;
         transaction.bytes += publish.message.total_bytes() + entries;
         if transaction.bytes > bytes_max {
             let bytes = transaction.bytes;
@@ -338,10 +395,19 @@ impl Clients {
                         that it reaches; commit more often, or raise tx_messages_max)";
             return Err(Refusal::LimitReached { what, limit });
         }
+
         if publish.is_viewed {
             transaction.viewed.push(Arc::clone(&publish.message));
         }
         transaction.publishes.push(publish);
         Ok(())
     }
+}
+
+/// What the settlements that share one fact have in common.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct SettlementGroup {
+    queue: QueueId,
+    settlement: Settlement,
+    is_durable: bool,
 }

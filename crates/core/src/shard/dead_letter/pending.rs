@@ -10,6 +10,7 @@ use crate::headers::DeadLetterReason;
 use crate::memory::SlotIndex;
 use crate::queue::{DeadLetterAttempt, DiskReadLimits, PendingDeadLetters};
 use crate::shard::monitoring::Monitoring;
+use crate::shard::queues::QueueRef;
 use crate::shard::{DiscardReason, Queues};
 
 /// The maximum number of messages in one disk read.
@@ -20,21 +21,22 @@ const READ_MESSAGES_MAX: usize = 512;
 pub(super) const RETRY_DELAY_MS: u64 = 1000;
 
 impl Queues {
+    /// Marks an unacknowledged entry for dead-lettering, and schedules its queue.
     pub(crate) fn mark_for_dead_letter(
         &mut self,
-        (id, slot): (QueueId, SlotIndex),
+        queue_ref: QueueRef,
         sequence: Sequence,
-        why: DeadLetterReason,
+        reason: DeadLetterReason,
     ) {
-        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
+        let Some(queue) = self.by_id.get_by_ref_mut(queue_ref) else {
             return;
         };
         queue
             .pending_dead_letters
             .get_or_insert_default()
-            .push(sequence, why);
+            .push(sequence, reason);
         queue.settle_in_message_group(sequence);
-        self.schedule_queue_at_slot(id, slot);
+        self.schedule_queue_at_slot(queue_ref.id, queue_ref.slot);
     }
 
     /// Marks ready entries for dead-lettering. The caller respects the limit on pending dead
@@ -43,7 +45,7 @@ impl Queues {
         &mut self,
         id: QueueId,
         mut sequences: Vec<Sequence>,
-        why: DeadLetterReason,
+        reason: DeadLetterReason,
     ) {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
@@ -51,8 +53,9 @@ impl Queues {
         sequences.sort_unstable();
         let pending_letters = queue.pending_dead_letters.get_or_insert_default();
         for sequence in &sequences {
-            pending_letters.push(*sequence, why);
+            pending_letters.push(*sequence, reason);
         }
+
         let ranges = sequences_to_ranges(sequences);
         queue.index.take_for_dead_letter(&ranges);
         if let Some(groups) = &mut queue.groups {
@@ -62,12 +65,13 @@ impl Queues {
 
     /// Applies the journal record that marks entries as waiting to be dead-lettered.
     pub(crate) fn apply_pending_dead_letters(&mut self, id: QueueId, why: Why, ranges: &[Range]) {
-        let (Some(queue), Some(reason)) = (
-            self.by_id.get_mut(&id),
-            DeadLetterReason::from_removal_reason(why),
-        ) else {
+        let Some(queue) = self.by_id.get_mut(&id) else {
             return;
         };
+        let Some(reason) = DeadLetterReason::from_removal_reason(why) else {
+            return;
+        };
+
         let sequences = queue.index.take_for_dead_letter(ranges);
         if let Some(groups) = &mut queue.groups {
             groups.remove_entries_in_ranges(ranges);
@@ -123,20 +127,21 @@ impl Queues {
         {
             return false;
         }
+
         let mut count = queue.index.ready_count();
         let mut bytes = queue.ready_size_for_limit();
-        let mut gone = Vec::new();
+        let mut excess = Vec::new();
         for item in queue.index.ready_items().take(room) {
             if !queue.settings.exceeds_length_limit(count, bytes) {
                 break;
             }
-            gone.push(item.sequence);
+            excess.push(item.sequence);
             count -= 1;
             bytes -= queue.entry_size_for_limit(&item);
         }
-        let sheds = !gone.is_empty();
-        self.mark_ready_entries_as_dead(id, gone, DeadLetterReason::MaxLength);
-        sheds
+        let has_excess = !excess.is_empty();
+        self.mark_ready_entries_as_dead(id, excess, DeadLetterReason::MaxLength);
+        has_excess
     }
 
     pub(super) fn remove_pending_dead_letter(
@@ -168,7 +173,7 @@ impl Queues {
         id: QueueId,
         slot: SlotIndex,
         attempt: DeadLetterAttempt,
-        by: &[QueueId],
+        full_targets: &[QueueId],
     ) {
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
@@ -185,7 +190,10 @@ impl Queues {
                 attempt.reason.to_removal_reason(),
             );
         }
-        for sequence in pending_letters.postpone_attempt(attempt, by, cx.now + RETRY_DELAY_MS) {
+
+        for sequence in
+            pending_letters.postpone_attempt(attempt, full_targets, cx.now + RETRY_DELAY_MS)
+        {
             queue.index.evict_dead_letter_message(sequence);
         }
     }
@@ -198,7 +206,7 @@ impl Queues {
         slot: SlotIndex,
         attempt: DeadLetterAttempt,
     ) {
-        let max = DiskReadLimits {
+        let limits = DiskReadLimits {
             messages: READ_MESSAGES_MAX,
             bytes: self.content.disk_read_batch_bytes(),
             below: Sequence(u64::MAX),
@@ -209,13 +217,14 @@ impl Queues {
         let Some(pending_letters) = queue.pending_dead_letters.as_deref() else {
             return;
         };
-        let wanted = queue.index.plan_dead_letter_disk_reads(
+
+        let requests = queue.index.plan_dead_letter_disk_reads(
             pending_letters
                 .entries_to_read_from_disk(attempt)
                 .into_iter(),
-            max,
+            limits,
         );
-        self.request_disk_read(cx, id, wanted);
+        self.request_disk_read(cx, id, requests);
     }
 
     /// Counts and reports a dead letter that has no queue to go to.

@@ -9,7 +9,7 @@ use crate::api::{ChannelKey, Context};
 use crate::delivery::RoutedPublish;
 use crate::shard::monitoring::Monitoring;
 use crate::shard::publish::AdmissionResult;
-use crate::shard::{Clients, DiscardReason, Queues};
+use crate::shard::{Clients, DiscardReason, Queues, Shard};
 
 /// The maximum number of dead letters moved in one call into the shard.
 const DEAD_LETTERS_PER_CALL: u32 = 256;
@@ -30,8 +30,9 @@ const BLOCKED_SOURCES_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct DeadLetterState {
     /// The number of messages that the current call may still dead-letter.
-    moves: u32,
-    bytes: u64,
+    messages_left: u32,
+    /// The number of bytes that the current call may still dead-letter.
+    bytes_left: u64,
     /// Queues with dead-lettering work left over for the next call into the shard.
     unfinished: Vec<QueueId>,
     pub(super) refused: VecDeque<RefusedPublish>,
@@ -45,20 +46,21 @@ pub(crate) struct DeadLetterState {
 /// A source queue that still holds a dead letter because a target queue refused it.
 #[derive(Debug)]
 struct BlockedSourceQueue {
-    by: QueueId,
+    target: QueueId,
     source: QueueId,
     /// The bytes of room that the target queue needs before a retry. Without this check, a queue
     /// that refuses its own dead letters would trigger retries forever.
-    weight: u64,
+    bytes_needed: u64,
 }
 
 /// A refused publish that waits to be dead-lettered.
 #[derive(Debug)]
-pub(super) struct RefusedPublish {
-    pub(super) by: QueueId,
-    pub(super) message: Arc<Message>,
+pub(crate) struct RefusedPublish {
+    /// The queue that refused the message.
+    pub(crate) queue: QueueId,
+    pub(crate) message: Arc<Message>,
     /// Whether the message was stored on disk before it was refused.
-    pub(super) was_durable: bool,
+    pub(crate) was_durable: bool,
     pub(super) nack_id: Option<u64>,
 }
 
@@ -77,22 +79,19 @@ struct DeferredPublisherNack {
 impl DeadLetterState {
     /// Drops the deferred publisher nacks of a closed channel.
     pub(crate) fn drop_deferred_nacks(&mut self, channel: ChannelKey) {
-        self.held_nacks.retain(|_, held| held.channel != channel);
+        self.held_nacks.retain(|_, nack| nack.channel != channel);
     }
 
     /// Whether a nack for the connection waits for dead-letter copies.
     pub(crate) fn holds_nack_of(&self, connection: ConnectionId) -> bool {
         self.held_nacks
             .values()
-            .any(|held| held.channel.connection == connection)
+            .any(|nack| nack.channel.connection == connection)
     }
 
-    /// Iterates over the refused publishes that wait to be dead-lettered, each with the queue that
-    /// refused it and whether it was on disk.
-    pub(crate) fn refused_publishes(&self) -> impl Iterator<Item = (QueueId, &Arc<Message>, bool)> {
-        self.refused
-            .iter()
-            .map(|one| (one.by, &one.message, one.was_durable))
+    /// Iterates over the refused publishes that wait to be dead-lettered.
+    pub(crate) fn refused_publishes(&self) -> impl Iterator<Item = &RefusedPublish> {
+        self.refused.iter()
     }
 
     /// Whether any queue or refused publish has work left for the next call into the shard.
@@ -106,18 +105,18 @@ impl DeadLetterState {
     }
 
     pub(super) fn has_work_budget(&self) -> bool {
-        self.moves > 0 && self.bytes > 0
+        self.messages_left > 0 && self.bytes_left > 0
     }
 
     pub(super) fn charge_work_budget(&mut self, message: &Message) {
-        self.moves = self.moves.saturating_sub(1);
-        self.bytes = self.bytes.saturating_sub(message.total_bytes());
+        self.messages_left = self.messages_left.saturating_sub(1);
+        self.bytes_left = self.bytes_left.saturating_sub(message.total_bytes());
     }
 
     /// Resets how many messages and bytes may be dead-lettered, for a new call into the shard.
     pub(crate) fn reset_work_budget(&mut self) {
-        self.moves = DEAD_LETTERS_PER_CALL;
-        self.bytes = DEAD_LETTER_BYTES_PER_CALL;
+        self.messages_left = DEAD_LETTERS_PER_CALL;
+        self.bytes_left = DEAD_LETTER_BYTES_PER_CALL;
     }
 
     /// Schedules the queue's remaining dead-lettering for the next call into the shard.
@@ -127,14 +126,24 @@ impl DeadLetterState {
         }
     }
 
-    /// Makes `source` retry its refused messages when the queue `by` has room for `weight` bytes.
-    pub(crate) fn wait_for_target_capacity(&mut self, by: QueueId, source: QueueId, weight: u64) {
+    /// Makes `source` retry its refused messages when the queue `target` has room for
+    /// `bytes_needed` bytes.
+    pub(crate) fn wait_for_target_capacity(
+        &mut self,
+        target: QueueId,
+        source: QueueId,
+        bytes_needed: u64,
+    ) {
         let waiting = &mut self.waiting;
         let is_known = waiting
             .iter()
-            .any(|one| (one.by, one.source) == (by, source));
+            .any(|blocked| blocked.target == target && blocked.source == source);
         if waiting.len() < BLOCKED_SOURCES_MAX && !is_known {
-            waiting.push(BlockedSourceQueue { by, source, weight });
+            waiting.push(BlockedSourceQueue {
+                target,
+                source,
+                bytes_needed,
+            });
         }
     }
 
@@ -144,13 +153,16 @@ impl DeadLetterState {
         let fits = |bytes| queue.is_none_or(|queue| !queue.would_exceed_length_limit(1, bytes));
         let woken: Vec<QueueId> = self
             .waiting
-            .extract_if(.., |one| one.by == id && fits(one.weight))
-            .map(|one| one.source)
+            .extract_if(.., |blocked| {
+                blocked.target == id && fits(blocked.bytes_needed)
+            })
+            .map(|blocked| blocked.source)
             .collect();
         for source in woken {
             let Some(queue) = queues.by_id.get_mut(&source) else {
                 continue;
             };
+
             if let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() {
                 pending_letters.retry_target_queue_now(id);
             }
@@ -177,15 +189,15 @@ impl DeadLetterState {
         let Some(id) = nack_id else {
             return;
         };
-        let Some(held) = self.held_nacks.get_mut(&id) else {
+        let Some(nack) = self.held_nacks.get_mut(&id) else {
             return;
         };
-        held.after = held.after.max(index);
-        held.copies_left = held.copies_left.saturating_sub(1);
-        if held.copies_left == 0
-            && let Some(held) = self.held_nacks.remove(&id)
+        nack.after = nack.after.max(index);
+        nack.copies_left = nack.copies_left.saturating_sub(1);
+        if nack.copies_left == 0
+            && let Some(nack) = self.held_nacks.remove(&id)
         {
-            queues.send_confirm(cx, held.channel, Some(held.sequence), held.after, false);
+            queues.send_confirm(cx, nack.channel, Some(nack.sequence), nack.after, false);
         }
     }
 
@@ -194,7 +206,7 @@ impl DeadLetterState {
         let bytes: u64 = self
             .refused
             .iter()
-            .map(|one| one.message.total_bytes())
+            .map(|refused| refused.message.total_bytes())
             .sum();
         assert_eq!(
             self.refused_bytes, bytes,
@@ -205,29 +217,31 @@ impl DeadLetterState {
             "the refused publishes exceed their limit"
         );
         let mut copies: BTreeMap<u64, usize> = BTreeMap::new();
-        for id in self.refused.iter().filter_map(|one| one.nack_id) {
+        for id in self.refused.iter().filter_map(|refused| refused.nack_id) {
             assert!(
                 id < self.next_nack_id,
                 "a copy refers to an unassigned nack"
             );
             *copies.entry(id).or_default() += 1;
         }
-        for (id, held) in &self.held_nacks {
+
+        for (id, nack) in &self.held_nacks {
             assert_eq!(
                 copies.get(id),
-                Some(&held.copies_left),
+                Some(&nack.copies_left),
                 "a held nack waits for the wrong number of copies"
             );
             assert!(
-                clients.channels.contains_key(&held.channel),
+                clients.channels.contains_key(&nack.channel),
                 "a nack is held for a closed channel"
             );
         }
+
         // `waiting` and `unfinished` may name deleted queues, which are skipped later.
         let blocked: Set<_> = self
             .waiting
             .iter()
-            .map(|one| (one.by, one.source))
+            .map(|blocked| (blocked.target, blocked.source))
             .collect();
         assert_eq!(
             blocked.len(),
@@ -248,6 +262,7 @@ impl DeadLetterState {
             let Some(pending_letters) = queue.pending_dead_letters.as_deref() else {
                 continue;
             };
+
             // The entry may be gone: its journal record was damaged, or a later record settled it.
             for (sequence, _) in pending_letters.journaled_entries() {
                 assert!(
@@ -265,80 +280,96 @@ impl DeadLetterState {
         queues: &mut Queues,
         monitoring: &mut Monitoring,
         admission: &AdmissionResult,
-        held: &RoutedPublish,
+        publish: &RoutedPublish,
         nack_id: Option<u64>,
     ) {
         self.schedule_dead_letter_copies(
             queues,
             monitoring,
             &admission.dead_letters,
-            &held.message,
-            held.persistent,
+            &publish.message,
+            publish.persistent,
             nack_id,
         );
     }
 
-    /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The deferred
-    /// publisher nack `nack_id`, if any, waits for these dead letters.
+    /// Schedules a refused message for the dead-letter exchange of each queue in `refused_by`. The
+    /// deferred publisher nack `nack_id`, if any, waits for these dead letters.
     pub(crate) fn schedule_dead_letter_copies(
         &mut self,
         queues: &mut Queues,
         monitoring: &mut Monitoring,
-        by: &[QueueId],
+        refused_by: &[QueueId],
         message: &Arc<Message>,
         was_durable: bool,
         nack_id: Option<u64>,
     ) {
-        for by in by {
+        for &queue in refused_by {
             let bytes = self.refused_bytes + message.total_bytes();
             if self.refused.len() >= REFUSED_PUBLISHES_MAX || bytes > REFUSED_BYTES_MAX {
                 queues.counters.dead_letters_dropped += 1;
-                monitoring.record_discard(queues, *by, DiscardReason::DeadLetterBacklog, 1);
+                monitoring.record_discard(queues, queue, DiscardReason::DeadLetterBacklog, 1);
                 continue;
             }
             self.refused_bytes = bytes;
             self.refused.push_back(RefusedPublish {
-                by: *by,
+                queue,
                 message: Arc::clone(message),
                 was_durable,
                 nack_id,
             });
-            if let Some(held) = nack_id.and_then(|id| self.held_nacks.get_mut(&id)) {
-                held.copies_left += 1;
+            if let Some(nack) = nack_id.and_then(|id| self.held_nacks.get_mut(&id)) {
+                nack.copies_left += 1;
             }
         }
-    }
-
-    /// Schedules dead-lettering of a publish that the queues in `by` refused. In confirm mode, the
-    /// nack is sent once the journal index `after` and all copies are committed.
-    pub(crate) fn schedule_refused_publish(
-        &mut self,
-        cx: &mut Context<'_>,
-        queues: &mut Queues,
-        monitoring: &mut Monitoring,
-        (channel, sequence): (ChannelKey, Option<u64>),
-        after: u64,
-        (by, message): (&[QueueId], &Arc<Message>),
-    ) {
-        let Some(sequence) = sequence else {
-            self.schedule_dead_letter_copies(queues, monitoring, by, message, false, None);
-            return;
-        };
-        let id = self.next_nack_id;
-        self.next_nack_id += 1;
-        let held = DeferredPublisherNack {
-            channel,
-            sequence,
-            after,
-            copies_left: 1,
-        };
-        self.held_nacks.insert(id, held);
-        self.schedule_dead_letter_copies(queues, monitoring, by, message, false, Some(id));
-        self.complete_dead_letter_copy(cx, queues, Some(id), 0);
     }
 
     /// Takes the queues whose dead-lettering the previous call into the shard left unfinished.
     pub(crate) fn take_unfinished_queues(&mut self) -> Vec<QueueId> {
         std::mem::take(&mut self.unfinished)
+    }
+}
+
+impl Shard {
+    /// Schedules dead-lettering of a publish that the queues in `refused_by` refused. In confirm
+    /// mode, the nack for `sequence` is sent once the journal index `after` and all copies are
+    /// committed.
+    pub(crate) fn schedule_refused_publish(
+        &mut self,
+        cx: &mut Context<'_>,
+        channel: ChannelKey,
+        sequence: Option<u64>,
+        after: u64,
+        refused_by: &[QueueId],
+        message: &Arc<Message>,
+    ) {
+        let state = &mut self.dead_letter_state;
+        let mut nack_id = None;
+        if let Some(sequence) = sequence {
+            let id = state.next_nack_id;
+            state.next_nack_id += 1;
+            // The count starts with one extra copy, which is completed below. That sends the nack
+            // even if no copy could be scheduled.
+            state.held_nacks.insert(
+                id,
+                DeferredPublisherNack {
+                    channel,
+                    sequence,
+                    after,
+                    copies_left: 1,
+                },
+            );
+            nack_id = Some(id);
+        }
+
+        state.schedule_dead_letter_copies(
+            &mut self.queues,
+            &mut self.monitoring,
+            refused_by,
+            message,
+            false,
+            nack_id,
+        );
+        state.complete_dead_letter_copy(cx, &mut self.queues, nack_id, 0);
     }
 }

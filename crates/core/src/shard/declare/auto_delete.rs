@@ -28,13 +28,15 @@ impl Shard {
     pub(crate) fn delete_unbound_exchanges(&mut self, cx: &mut Context<'_>) {
         for id in self.transiently_bound.clone() {
             if self.transiently_bound.contains(&id) && !self.topology.has_bindings_from(id) {
-                let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
-                self.record_cascading_deletion(cx, None, &gone);
+                let deleted =
+                    cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
+                self.record_cascading_deletion(cx, None, &deleted);
             }
         }
     }
 }
 
+/// Builds the fact that marks an exchange as having had a transient binding.
 pub(crate) fn transient_binding_marker(exchange: ExchangeId) -> Fact {
     Fact::Catalogued {
         section: Name::from(SECTION),
@@ -50,7 +52,9 @@ pub(crate) fn parse_transient_binding_marker(
     section: &Name,
     key: &[Name],
 ) -> Option<ExchangeId> {
+    if section.as_bytes() != SECTION.as_bytes() {
+        return None;
+    }
     let id = ExchangeId(key.first()?.to_string().parse().ok()?);
-    (section.as_bytes() == SECTION.as_bytes() && topology.exchange_by_id(id).is_some())
-        .then_some(id)
+    topology.exchange_by_id(id).map(|exchange| exchange.id)
 }

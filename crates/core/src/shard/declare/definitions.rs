@@ -65,14 +65,18 @@ impl<'a> Definition<'a> {
 
     /// The size of the variable-length fields in the definition's journal record.
     fn bytes(&self) -> usize {
-        let (name, more, arguments) = match self {
-            Self::Policy(one) => (&one.name, one.pattern.len(), &one.definition),
-            Self::Exchange(one) => (&one.exchange, one.kind.as_bytes().len(), &one.arguments),
-            Self::Queue(one) => (&one.queue, 0, &one.arguments),
-            Self::ExchangeBinding(one) => (&one.routing_key, 0, &one.arguments),
-            Self::QueueBinding(one) => (&one.routing_key, 0, &one.arguments),
+        let (name, other_bytes, arguments) = match self {
+            Self::Policy(policy) => (&policy.name, policy.pattern.len(), &policy.definition),
+            Self::Exchange(declare) => (
+                &declare.exchange,
+                declare.kind.as_bytes().len(),
+                &declare.arguments,
+            ),
+            Self::Queue(declare) => (&declare.queue, 0, &declare.arguments),
+            Self::ExchangeBinding(bind) => (&bind.routing_key, 0, &bind.arguments),
+            Self::QueueBinding(bind) => (&bind.routing_key, 0, &bind.arguments),
         };
-        name.as_bytes().len() + more + arguments.as_bytes().len()
+        name.as_bytes().len() + other_bytes + arguments.as_bytes().len()
     }
 }
 
@@ -82,16 +86,16 @@ impl Definitions {
         let policies = self.policies.iter().map(Definition::Policy);
         let exchanges = self.exchanges.iter().map(Definition::Exchange);
         let queues = self.queues.iter().map(Definition::Queue);
-        let between = self
+        let exchange_bindings = self
             .exchange_bindings
             .iter()
             .map(Definition::ExchangeBinding);
-        let of_queues = self.queue_bindings.iter().map(Definition::QueueBinding);
+        let queue_bindings = self.queue_bindings.iter().map(Definition::QueueBinding);
         policies
             .chain(exchanges)
             .chain(queues)
-            .chain(between)
-            .chain(of_queues)
+            .chain(exchange_bindings)
+            .chain(queue_bindings)
     }
 }
 
@@ -104,9 +108,9 @@ fn check_replay_arguments(
     if arguments.as_bytes().is_empty() {
         return Ok(());
     }
-    let given = policies.effective_values(ObjectKind::Exchange, source.name.as_bytes());
-    let keeps = Retention::with_policies(source, &given).is_some();
-    ReplayStart::from_arguments(arguments, source, keeps, 0).map(drop)
+    let policy_values = policies.effective_values(ObjectKind::Exchange, source.name.as_bytes());
+    let retains_messages = Retention::with_policies(source, &policy_values).is_some();
+    ReplayStart::from_arguments(arguments, source, retains_messages, 0).map(drop)
 }
 
 impl Shard {
@@ -123,7 +127,8 @@ impl Shard {
             policies.set(policy.clone());
         }
         let mut planned_queues: Map<&Name, &QueueDeclare> = Map::default();
-        let mut new_policies = [0; 2];
+        let mut policy_count = self.policies.count(false);
+        let mut operator_policy_count = self.policies.count(true);
         for (number, definition) in definitions.iter().enumerate() {
             let checked = match definition {
                 Definition::Policy(policy) => {
@@ -131,11 +136,14 @@ impl Shard {
                         .policies
                         .find(&policy.name, policy.is_operator)
                         .is_none()
-                        && let Some(count) = new_policies.get_mut(usize::from(policy.is_operator))
                     {
-                        *count += 1;
+                        if policy.is_operator {
+                            operator_policy_count += 1;
+                        } else {
+                            policy_count += 1;
+                        }
                     }
-                    check_policy_count(&self.policies, new_policies)
+                    check_policy_count(policy_count.max(operator_policy_count))
                 }
                 Definition::Exchange(declare) => {
                     check_imported_exchange(&self.topology, &mut planned, number, declare)
@@ -152,35 +160,10 @@ impl Shard {
                     )
                 }
                 Definition::ExchangeBinding(bind) => {
-                    let target =
-                        find_existing_or_new_exchange(&self.topology, &planned, &bind.destination);
-                    target.and_then(|target| {
-                        let to = Destination::Exchange(target.id);
-                        let source =
-                            find_existing_or_new_exchange(&self.topology, &planned, &bind.source)?;
-                        check_replay_arguments(&policies, source, &bind.arguments)?;
-                        check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)
-                    })
+                    check_imported_exchange_binding(&self.topology, &planned, &policies, bind)
                 }
                 Definition::QueueBinding(bind) => {
-                    let name = bind.queue.as_bytes();
-                    let queue = planned.queue(name).or_else(|| self.topology.queue(name));
-                    match queue {
-                        None => Err(Refusal::NotFound(Object::Queue(bind.queue.clone()))),
-                        Some(id) => {
-                            let source = find_existing_or_new_exchange(
-                                &self.topology,
-                                &planned,
-                                &bind.exchange,
-                            );
-                            let to = Destination::Queue(id);
-                            let key = bind.routing_key.as_bytes();
-                            source.and_then(|source| {
-                                check_replay_arguments(&policies, source, &bind.arguments)?;
-                                check_binding(source, to, key, &bind.arguments)
-                            })
-                        }
-                    }
+                    check_imported_queue_binding(&self.topology, &planned, &policies, bind)
                 }
             };
             checked
@@ -208,24 +191,24 @@ impl Shard {
         }
     }
 
-    /// Checks the definitions against the queue limit in `terms`. Errors are reported as in
+    /// Checks the definitions against the queue limit in `options`. Errors are reported as in
     /// [`Shard::check_definitions`].
     pub fn check_queue_count(
         &self,
         definitions: &Definitions,
-        terms: VirtualHostOptions,
+        options: VirtualHostOptions,
     ) -> Result<(), Box<(usize, Refusal)>> {
-        if terms.queues_max.is_none() {
+        if options.queues_max.is_none() {
             return Ok(());
         }
-        let mut new = Set::default();
+        let mut new_queues = Set::default();
         for (number, definition) in definitions.iter().enumerate() {
-            let count = self.queue_count_for_limit() + new.len();
+            let count = self.queue_count_for_limit() + new_queues.len();
             if let Some(QueueDeclare { queue, .. }) = definition.queue()
                 && self.topology.queue(queue.as_bytes()).is_none()
-                && new.insert(queue)
+                && new_queues.insert(queue)
             {
-                terms
+                options
                     .check_queue_limit(count, queue)
                     .map_err(|refusal| Box::new((number, refusal)))?;
             }
@@ -233,36 +216,39 @@ impl Shard {
         Ok(())
     }
 
-    /// For each definition that would add something durable, the bytes of its names and arguments.
+    /// Returns the size of the names and arguments of each definition that would add something
+    /// durable.
     pub fn durable_additions(&self, definitions: &Definitions) -> Vec<u64> {
-        let queues: Set<&Name> = definitions
+        let transient_queues: Set<&Name> = definitions
             .queues
             .iter()
-            .filter(|one| !one.durable)
-            .map(|one| &one.queue)
+            .filter(|declare| !declare.durable)
+            .map(|declare| &declare.queue)
             .collect();
-        let exchanges: Set<&Name> = definitions
+        let transient_exchanges: Set<&Name> = definitions
             .exchanges
             .iter()
-            .filter(|one| !one.durable)
-            .map(|one| &one.exchange)
+            .filter(|declare| !declare.durable)
+            .map(|declare| &declare.exchange)
             .collect();
         let is_durable = |definition: &Definition<'_>| match definition {
             Definition::Policy(_) => true,
             Definition::Exchange(declare) => declare.durable,
             Definition::Queue(declare) => declare.durable,
             Definition::ExchangeBinding(bind) => {
-                !exchanges.contains(&bind.source) && !exchanges.contains(&bind.destination)
+                !transient_exchanges.contains(&bind.source)
+                    && !transient_exchanges.contains(&bind.destination)
             }
             Definition::QueueBinding(bind) => {
-                !exchanges.contains(&bind.exchange) && !queues.contains(&bind.queue)
+                !transient_exchanges.contains(&bind.exchange)
+                    && !transient_queues.contains(&bind.queue)
             }
         };
         definitions
             .iter()
             .filter(is_durable)
-            .filter(|one| !self.is_defined(*one))
-            .map(|one| one.bytes() as u64)
+            .filter(|definition| !self.is_defined(*definition))
+            .map(|definition| definition.bytes() as u64)
             .collect()
     }
 
@@ -279,16 +265,16 @@ impl Shard {
             Definition::Queue(declare) => topology.queue(declare.queue.as_bytes()).is_some(),
             Definition::ExchangeBinding(bind) => source_and_destination(&self.topology, bind)
                 .is_ok_and(|[source, destination]| {
-                    topology.has_binding(&build_exchange_binding(source, destination, bind).0)
+                    topology.has_binding(&build_exchange_binding(source, destination, bind).binding)
                 }),
-            Definition::QueueBinding(bind) => topology
-                .queue(bind.queue.as_bytes())
-                .and_then(|id| {
-                    self.queues
-                        .build_queue_binding(&self.topology, bind, (id, bind.queue.clone()))
-                        .ok()
-                })
-                .is_some_and(|(binding, ..)| topology.has_binding(&binding)),
+            Definition::QueueBinding(bind) => {
+                let Some(id) = topology.queue(bind.queue.as_bytes()) else {
+                    return false;
+                };
+                self.queues
+                    .build_queue_binding(topology, bind, id, bind.queue.clone())
+                    .is_ok_and(|(resolved, _)| topology.has_binding(&resolved.binding))
+            }
         }
     }
 
@@ -306,7 +292,7 @@ impl Shard {
             return Ok(index != before);
         }
         let mut cx = Context { now, log, effects };
-        let bindings = self.replays.binding_count(&self.topology);
+        let bindings_before = self.replays.binding_count(&self.topology);
         let is_new = match definition {
             Definition::Policy(_) => false,
             Definition::Exchange(declare) => {
@@ -328,28 +314,28 @@ impl Shard {
             }
             Definition::ExchangeBinding(bind) => {
                 let [source, destination] = source_and_destination(&self.topology, bind)?;
-                let bound = build_exchange_binding(source, destination, bind);
+                let resolved = build_exchange_binding(source, destination, bind);
                 self.add_binding_and_replay(
                     &mut cx,
-                    bound,
+                    resolved,
                     ReplayRequester::without_client_channel(),
                 )?;
-                self.replays.binding_count(&self.topology) > bindings
+                self.replays.binding_count(&self.topology) > bindings_before
             }
             Definition::QueueBinding(bind) => {
                 let name = bind.queue.clone();
                 let Some(id) = self.topology.queue(name.as_bytes()) else {
                     return Err(Refusal::NotFound(Object::Queue(name)));
                 };
-                let (binding, _, durable) =
+                let (resolved, _) =
                     self.queues
-                        .build_queue_binding(&self.topology, bind, (id, name))?;
+                        .build_queue_binding(&self.topology, bind, id, name)?;
                 self.add_binding_and_replay(
                     &mut cx,
-                    (binding, durable),
+                    resolved,
                     ReplayRequester::without_client_channel(),
                 )?;
-                self.replays.binding_count(&self.topology) > bindings
+                self.replays.binding_count(&self.topology) > bindings_before
             }
         };
         self.process_pending_work(&mut cx);
@@ -364,8 +350,8 @@ fn check_imported_exchange(
     declare: &ExchangeDeclare,
 ) -> Result<(), Refusal> {
     let name = declare.exchange.as_bytes();
-    let there = topology.exchange(name);
-    if let Some(current) = there.or_else(|| planned.exchange(name)) {
+    let existing = topology.exchange(name);
+    if let Some(current) = existing.or_else(|| planned.exchange(name)) {
         return check_equivalent_exchange(current, declare);
     }
     let kind = check_new_exchange(declare)?;
@@ -374,6 +360,8 @@ fn check_imported_exchange(
     Ok(())
 }
 
+/// Validates a queue and adds it to `planned`. `before` is an earlier declaration of the same name
+/// in the file.
 fn check_imported_queue(
     topology: &Topology,
     queues: &Queues,
@@ -406,23 +394,55 @@ fn find_existing_or_new_exchange<'a>(
     if name.is_empty() {
         return Err(Refusal::DefaultExchange);
     }
-    let there = topology.exchange(name.as_bytes());
-    there
+    let existing = topology.exchange(name.as_bytes());
+    existing
         .or_else(|| planned.exchange(name.as_bytes()))
         .ok_or_else(|| Refusal::NotFound(Object::Exchange(name.clone())))
 }
 
-fn check_policy_count(policies: &Policies, added: [usize; 2]) -> Result<(), Refusal> {
-    let counts = [policies.count(false), policies.count(true)];
-    if counts
-        .iter()
-        .zip(added)
-        .any(|(count, added)| count + added > POLICIES_MAX)
-    {
+fn check_policy_count(count: usize) -> Result<(), Refusal> {
+    if count > POLICIES_MAX {
         return Err(Refusal::LimitReached {
             what: "policies",
             limit: POLICIES_MAX as u64,
         });
     }
     Ok(())
+}
+
+fn check_imported_exchange_binding(
+    topology: &Topology,
+    planned: &Topology,
+    policies: &Policies,
+    bind: &ExchangeBind,
+) -> Result<(), Refusal> {
+    let target = find_existing_or_new_exchange(topology, planned, &bind.destination)?;
+    let source = find_existing_or_new_exchange(topology, planned, &bind.source)?;
+    check_replay_arguments(policies, source, &bind.arguments)?;
+    check_binding(
+        source,
+        Destination::Exchange(target.id),
+        bind.routing_key.as_bytes(),
+        &bind.arguments,
+    )
+}
+
+fn check_imported_queue_binding(
+    topology: &Topology,
+    planned: &Topology,
+    policies: &Policies,
+    bind: &QueueBind,
+) -> Result<(), Refusal> {
+    let name = bind.queue.as_bytes();
+    let Some(id) = planned.queue(name).or_else(|| topology.queue(name)) else {
+        return Err(Refusal::NotFound(Object::Queue(bind.queue.clone())));
+    };
+    let source = find_existing_or_new_exchange(topology, planned, &bind.exchange)?;
+    check_replay_arguments(policies, source, &bind.arguments)?;
+    check_binding(
+        source,
+        Destination::Queue(id),
+        bind.routing_key.as_bytes(),
+        &bind.arguments,
+    )
 }

@@ -68,12 +68,12 @@ impl SettingValue {
 }
 
 impl Setting {
-    fn of_policy(given: EffectiveValue<'_>) -> Self {
-        let name = given.set_by.name.clone();
+    fn of_policy(policy: EffectiveValue<'_>) -> Self {
+        let name = policy.set_by.name.clone();
         Self {
-            key: Name::from(given.key.name),
-            value: SettingValue::new(given.value),
-            origin: if given.set_by.is_operator {
+            key: Name::from(policy.key.name),
+            value: SettingValue::new(policy.value),
+            origin: if policy.set_by.is_operator {
                 SettingOrigin::OperatorPolicy(name)
             } else {
                 SettingOrigin::Policy(name)
@@ -112,28 +112,28 @@ fn effective_settings_of_queue(
     name: &Name,
     definition: &QueueDefinition,
 ) -> Vec<Setting> {
-    let subject = ObjectKind::of_queue(definition);
-    let given = policies.effective_values(subject, name.as_bytes());
-    let wins = |given: &EffectiveValue<'_>| {
-        let argument = definition
-            .arguments
-            .find(&argument_name_for_key(given.key.name));
-        !argument.is_some_and(|own| {
-            given
-                .key
-                .argument_wins_over_policy(own, given.value, subject)
-        })
-    };
-    let policies: Vec<EffectiveValue<'_>> = given.into_iter().filter(wins).collect();
-    let of_arguments = definition.arguments.fields().filter_map(|(name, value)| {
-        let key = name.strip_prefix(b"x-")?;
-        let beaten = policies
-            .iter()
-            .any(|given| given.key.name.as_bytes() == key);
-        (!beaten).then(|| Setting::of_argument(key, value))
+    let kind = ObjectKind::of_queue(definition);
+    let arguments = &definition.arguments;
+    let mut policy_values = policies.effective_values(kind, name.as_bytes());
+    policy_values.retain(|policy| {
+        let argument = arguments.find(&argument_name_for_key(policy.key.name));
+        policy_wins(policy, argument, kind)
     });
-    let of_policies = policies.iter().copied().map(Setting::of_policy);
-    of_arguments.chain(of_policies).collect()
+
+    let mut settings = Vec::new();
+    for (argument, value) in arguments.fields() {
+        let Some(key) = argument.strip_prefix(b"x-") else {
+            continue;
+        };
+        let is_overridden = policy_values
+            .iter()
+            .any(|policy| policy.key.name.as_bytes() == key);
+        if !is_overridden {
+            settings.push(Setting::of_argument(key, value));
+        }
+    }
+    settings.extend(policy_values.into_iter().map(Setting::of_policy));
+    settings
 }
 
 fn effective_settings_of_exchange(
@@ -142,38 +142,44 @@ fn effective_settings_of_exchange(
     name: &Name,
 ) -> Option<Vec<Setting>> {
     let arguments = &topology.exchange(name.as_bytes())?.arguments;
-    let mut given = if name.is_empty() {
+    // Policies do not apply to the default exchange.
+    let mut policy_values = if name.is_empty() {
         Vec::new()
     } else {
         policies.effective_values(ObjectKind::Exchange, name.as_bytes())
     };
-    given.retain(|given| {
-        given.key.exchange_argument_name().is_some_and(|argument| {
-            let own = arguments.find(argument.as_bytes());
-            let keeps = |own| {
-                let subject = ObjectKind::Exchange;
-                given
-                    .key
-                    .argument_wins_over_policy(own, given.value, subject)
-            };
-            !own.is_some_and(keeps)
-        })
+    policy_values.retain(|policy| {
+        let Some(argument) = policy.key.exchange_argument_name() else {
+            return false;
+        };
+        policy_wins(
+            policy,
+            arguments.find(argument.as_bytes()),
+            ObjectKind::Exchange,
+        )
     });
-    let is_beaten = |name: &[u8]| {
-        given
+
+    let mut settings = Vec::new();
+    for (argument, value) in arguments.fields() {
+        let is_overridden = policy_values
             .iter()
-            .map(|given| given.key.exchange_argument_name())
-            .flatten()
-            .any(|argument| argument.as_bytes() == name)
-    };
-    let own = arguments
-        .fields()
-        .filter(|(name, _)| !is_beaten(name))
-        .map(|(name, value)| {
-            let key = name.strip_prefix(b"x-").unwrap_or(name);
-            Setting::of_argument(key, value)
-        });
-    let mut settings: Vec<Setting> = own.collect();
-    settings.extend(given.iter().copied().map(Setting::of_policy));
+            .filter_map(|policy| policy.key.exchange_argument_name())
+            .any(|overridden| overridden.as_bytes() == argument);
+        if !is_overridden {
+            let key = argument.strip_prefix(b"x-").unwrap_or(argument);
+            settings.push(Setting::of_argument(key, value));
+        }
+    }
+    settings.extend(policy_values.into_iter().map(Setting::of_policy));
     Some(settings)
+}
+
+/// Whether a policy's value takes effect, given the object's argument for the same setting.
+fn policy_wins(policy: &EffectiveValue<'_>, argument: Option<Value<'_>>, kind: ObjectKind) -> bool {
+    match argument {
+        Some(argument) => !policy
+            .key
+            .argument_wins_over_policy(argument, policy.value, kind),
+        None => true,
+    }
 }

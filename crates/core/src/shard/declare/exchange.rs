@@ -3,18 +3,17 @@
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Set, Table, Value};
 
-use crate::api::{ChannelKey, Context, ExchangeBind, ExchangeDeclare, Log, Object, Refusal, Reply};
+use crate::api::{ChannelKey, Context, ExchangeBind, ExchangeDeclare, Object, Refusal, Reply};
 use crate::arguments::{
     ArgumentTarget, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
     compare_text, invalid_argument,
 };
 use crate::headers::check_delayed_exchange;
-use crate::queue::Queue;
 use crate::retention::{ReplayRequester, Retention};
 use crate::shard::Shard;
+use crate::shard::clients::method_ids::EXCHANGE_BIND;
 use crate::shard::exchange_store::replay::replay_start_of;
-use crate::shard::monitoring::{EVENT_EXCHANGE, LOG_EXCHANGE};
-use crate::statistics::Counters;
+use crate::shard::publish::combine_into_atomic_record;
 use crate::topology::{
     EMPTY_MATCHES_ANY, Topology, check_binding, check_exchange, only_broker_may_publish,
 };
@@ -22,114 +21,7 @@ use crate::topology::{
 /// Exchange types of RabbitMQ or its common plugins that this broker does not support.
 const UNSUPPORTED_KINDS: [&str; 2] = ["x-jms-topic", "x-message-deduplication"];
 
-/// The predeclared exchanges: name, kind, internal.
-const PREDECLARED: [(&str, ExchangeKind, bool); 7] = [
-    ("", ExchangeKind::Direct, false),
-    ("amq.direct", ExchangeKind::Direct, false),
-    ("amq.fanout", ExchangeKind::Fanout, false),
-    ("amq.headers", ExchangeKind::Headers, false),
-    ("amq.match", ExchangeKind::Headers, false),
-    ("amq.rabbitmq.trace", ExchangeKind::Topic, true),
-    ("amq.topic", ExchangeKind::Topic, false),
-];
-
 impl Shard {
-    /// Starts an empty or recovered shard: writes its name and predeclared exchanges if they are
-    /// missing, and starts its timers. Call it once, after the last [`Shard::apply`] and after
-    /// [`Shard::needs`].
-    pub fn start(&mut self, now: u64, name: &Name, log: &mut dyn Log) {
-        let mut effects = Vec::new();
-        let mut cx = Context {
-            now,
-            log,
-            effects: &mut effects,
-        };
-        self.recover_state(&mut cx, name);
-        self.begin_service(&mut cx);
-    }
-
-    /// The first half of [`Shard::start`]: all exchanges, queues and sessions exist afterwards.
-    pub(crate) fn recover_state(&mut self, cx: &mut Context<'_>, name: &Name) {
-        // Reset the counters: what recovery replayed was already counted when it first happened.
-        self.queues.counters = Counters::default();
-        self.monitoring.clear_deleted_totals();
-        self.take_discards();
-        self.queues.releases.enable_reference_release();
-        // A follower may be promoted while its checkpoint is being prepared.
-        self.abandon_draft();
-        self.targets.seed(cx.now);
-        let is_new = self.name.is_empty();
-        if is_new {
-            self.journal_and_apply(cx, Fact::VirtualHostCreated { name: name.clone() }, true);
-            self.add_first_policies(cx, name);
-        }
-        let has_events = self.settings.event_virtual_host.as_ref() == Some(name);
-        let of_events = has_events.then_some((EVENT_EXCHANGE, ExchangeKind::Topic, true));
-        let has_log = self.settings.rules.log_virtual_host.as_ref() == Some(name);
-        let of_log = has_log.then_some((LOG_EXCHANGE, ExchangeKind::Topic, true));
-        for (name, kind, internal) in PREDECLARED.into_iter().chain(of_events).chain(of_log) {
-            if self.topology.exchange(name.as_bytes()).is_some() {
-                continue;
-            }
-            let definition = ExchangeDefinition {
-                id: ExchangeId(self.next_exchange),
-                name: Name::from(name),
-                kind,
-                durable: true,
-                auto_delete: false,
-                internal,
-                arguments: Table::empty(),
-            };
-            self.journal_and_apply(cx, Fact::ExchangeDeclared(definition), true);
-        }
-        self.restore_transient_state(cx, is_new);
-        self.delete_unbound_exchanges(cx);
-        self.begin_message_id_epoch(cx);
-        self.start_database_ingest(cx);
-        self.policy_applier().apply_policies_after_recovery(cx.now);
-        for id in self.queues.by_id.keys().copied().collect::<Vec<_>>() {
-            if let Some(queue) = self.queues.by_id.get_mut(&id) {
-                queue.bound_unknown_arrivals(self.queues.arrival_second);
-                queue.reset_counters();
-                if !queue.holds_delayed_messages() {
-                    queue.finish_recovery(cx.now);
-                }
-            }
-        }
-    }
-
-    /// The second half of [`Shard::start`]: does what is due, and starts the timers.
-    pub(crate) fn begin_service(&mut self, cx: &mut Context<'_>) {
-        self.delete_unclaimed_queues(cx);
-        self.resumption.note_pending_sessions();
-        // The `no-ack` consumers of a handoff count as in `basic.consume`.
-        self.queues.has_transient_messages |= !self.clients.reply_consumers.is_empty()
-            || self.clients.consumers.values().any(|one| one.no_ack);
-        let mut ids: Vec<_> = self.queues.by_id.keys().copied().collect();
-        ids.sort_unstable();
-        for id in ids {
-            if self
-                .queues
-                .by_id
-                .get(&id)
-                .is_some_and(Queue::holds_delayed_messages)
-            {
-                // Leave disk reads to the timer: read requests are discarded during startup.
-                self.queues.reset_queue_timer(id);
-                continue;
-            }
-            if let Some(slot) = self.queues.by_id.slot_of(&id) {
-                self.queues.suspend_if_over_limit(id, slot);
-            }
-            self.queues.schedule_queue(id);
-        }
-        self.recover_sessions(cx);
-        // Disk reads are not possible yet, so dead-lettering waits for the first call after
-        // startup.
-        self.process_scheduled_queues(cx);
-        self.finish(cx.log);
-    }
-
     pub(crate) fn declare_exchange(
         &mut self,
         cx: &mut Context<'_>,
@@ -151,6 +43,7 @@ impl Shard {
             self.settings
                 .rules
                 .check_exchange(&name, declare.kind.as_bytes())?;
+
             // An invalid declaration is reported before the limit.
             check_new_exchange(declare)?;
             self.check_room_for_exchange(&name)?;
@@ -196,9 +89,10 @@ impl Shard {
             {
                 return Err(Refusal::InUse(Object::Exchange(name.clone())));
             }
+
             self.audit_exchange_deletion(cx, key.connection, name.as_bytes());
-            let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
-            self.record_cascading_deletion(cx, None, &gone);
+            let deleted = cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
+            self.record_cascading_deletion(cx, None, &deleted);
             self.monitoring.count_routing_removal();
         }
         cx.send_reply(key, nowait, self.topology_index, Reply::ExchangeDeleteOk);
@@ -217,14 +111,14 @@ impl Shard {
         }
         let to = Destination::Exchange(destination.id);
         check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)?;
-        let bound = build_exchange_binding(source, destination, bind);
+        let resolved = build_exchange_binding(source, destination, bind);
         let requester = ReplayRequester {
             channel: Some(key),
             nowait: bind.nowait,
             reply: Reply::ExchangeBindOk,
-            method: (40, 30),
+            method: EXCHANGE_BIND,
         };
-        self.add_binding_and_replay(cx, bound, requester)
+        self.add_binding_and_replay(cx, resolved, requester)
     }
 
     pub(crate) fn unbind_exchange(
@@ -237,7 +131,8 @@ impl Shard {
             Err(refusal @ Refusal::DefaultExchange) => return Err(refusal),
             Err(_) => {}
             Ok([source, destination]) => {
-                let (binding, durable) = build_exchange_binding(source, destination, bind);
+                let ResolvedBinding { binding, durable } =
+                    build_exchange_binding(source, destination, bind);
                 self.remove_binding(cx, key, binding, durable);
             }
         }
@@ -254,20 +149,22 @@ impl Shard {
     pub(crate) fn add_binding_and_replay(
         &mut self,
         cx: &mut Context<'_>,
-        (binding, durable): (Binding, bool),
+        resolved: ResolvedBinding,
         requester: ReplayRequester,
     ) -> Result<(), Refusal> {
-        if !self.sweep.is_up_to_date() {
+        let ResolvedBinding { binding, durable } = resolved;
+        if !self.policy_refresh.is_up_to_date() {
             // A policy that enables retention may not have been applied to this exchange yet.
             self.policy_applier()
                 .apply_policies_to_exchange(binding.source);
         }
-        let from = replay_start_of(&self.topology, &self.settings, &binding, cx.now)?;
+
+        let replay_start = replay_start_of(&self.topology, &self.settings, &binding, cx.now)?;
         if !self.topology.has_binding(&binding) {
             ensure_disk_space(cx, durable, &binding.arguments)?;
             self.monitoring.count_routing_addition();
-            if let Some(from) = from {
-                self.start_replay(cx, binding, durable, from, requester);
+            if let Some(replay_start) = replay_start {
+                self.start_replay(cx, binding, durable, replay_start, requester);
                 return Ok(());
             }
             if !durable {
@@ -291,26 +188,27 @@ impl Shard {
             return;
         }
         self.audit_unbinding(cx, key.connection, &binding);
-        let gone =
+        let deleted =
             cascade_deleted_exchanges(&self.topology, DeletedObject::Binding(binding.source));
-        self.record_cascading_deletion(cx, Some((Fact::Unbound(binding), durable)), &gone);
+        self.record_cascading_deletion(cx, Some((Fact::Unbound(binding), durable)), &deleted);
         self.monitoring.count_routing_removal();
     }
 
     /// Writes the deletion of a queue or binding, and the exchange deletions that it causes, as one
-    /// journal record.
+    /// journal record. `cause` is the fact of that first deletion, and whether it is durable.
     pub(crate) fn record_cascading_deletion(
         &mut self,
         cx: &mut Context<'_>,
-        first: Option<(Fact, bool)>,
+        cause: Option<(Fact, bool)>,
         exchanges: &[ExchangeId],
     ) {
         let mut facts = Vec::new();
         let mut durable = false;
-        if let Some((fact, is_durable)) = first {
+        if let Some((fact, is_durable)) = cause {
             durable |= is_durable;
             facts.push(fact);
         }
+
         for id in exchanges {
             durable |= self
                 .topology
@@ -318,17 +216,17 @@ impl Shard {
                 .is_some_and(|exchange| exchange.durable);
             facts.push(Fact::ExchangeDeleted { id: *id });
         }
-        match (facts.pop(), facts.is_empty()) {
-            (Some(only), true) => {
-                self.journal_and_apply(cx, only, durable);
-            }
-            (Some(last), false) => {
-                facts.push(last);
-                self.journal_and_apply(cx, Fact::Group(facts), durable);
-            }
-            (None, _) => {}
+        if let Some(fact) = combine_into_atomic_record(facts) {
+            self.journal_and_apply(cx, fact, durable);
         }
     }
+}
+
+/// A binding whose source and destination have been looked up.
+pub(crate) struct ResolvedBinding {
+    pub(crate) binding: Binding,
+    /// Whether both the source and the destination are durable.
+    pub(crate) durable: bool,
 }
 
 /// The deleted object that may cause auto-delete exchanges to be deleted in turn.
@@ -359,19 +257,22 @@ pub(crate) fn build_exchange_definition(
     }
 }
 
-/// Builds an exchange-to-exchange binding, and returns whether it is durable.
+/// Builds an exchange-to-exchange binding.
 pub(crate) fn build_exchange_binding(
     source: &ExchangeDefinition,
     destination: &ExchangeDefinition,
     bind: &ExchangeBind,
-) -> (Binding, bool) {
+) -> ResolvedBinding {
     let binding = Binding {
         source: source.id,
         destination: Destination::Exchange(destination.id),
         key: bind.routing_key.clone(),
         arguments: bind.arguments.clone(),
     };
-    (binding, source.durable && destination.durable)
+    ResolvedBinding {
+        binding,
+        durable: source.durable && destination.durable,
+    }
 }
 
 /// Refuses a durable addition when the disk is full. The remaining space is reserved for
@@ -429,12 +330,11 @@ fn check_arguments(arguments: &Table, object: &Object) -> Result<(), Refusal> {
                 });
             }
             (b"atomic-routing", _) => {
-                let wanted = "true or false";
                 return Err(invalid_argument(
                     object.clone(),
                     "atomic-routing",
                     value,
-                    wanted,
+                    "true or false",
                 ));
             }
             _ => {}
@@ -464,19 +364,31 @@ pub(crate) fn check_equivalent_exchange(
 ) -> Result<(), Refusal> {
     let kind = parse_exchange_kind(&declare.kind)?;
     let object = &Object::Exchange(current.name.clone());
-    let of = RedeclaredObject { object };
-    compare_text(of, "type", kind.name(), current.kind.name())?;
-    compare_flag(of, "durable", declare.durable, current.durable)?;
-    compare_flag(of, "auto_delete", declare.auto_delete, current.auto_delete)?;
-    compare_flag(of, "internal", declare.internal, current.internal)?;
+    let redeclared = RedeclaredObject { object };
+    compare_text(redeclared, "type", kind.name(), current.kind.name())?;
+    compare_flag(redeclared, "durable", declare.durable, current.durable)?;
+    compare_flag(
+        redeclared,
+        "auto_delete",
+        declare.auto_delete,
+        current.auto_delete,
+    )?;
+    compare_flag(redeclared, "internal", declare.internal, current.internal)?;
     for argument in EQUIVALENCE_ARGUMENTS {
-        compare_argument(of, argument, None, &declare.arguments, &current.arguments)?;
+        compare_argument(
+            redeclared,
+            argument,
+            None,
+            &declare.arguments,
+            &current.arguments,
+        )?;
     }
-    let off = Some(Value::Bool(false));
+
+    let default = Some(Value::Bool(false));
     compare_argument(
-        of,
+        redeclared,
         EMPTY_MATCHES_ANY,
-        off,
+        default,
         &declare.arguments,
         &current.arguments,
     )
@@ -503,37 +415,42 @@ pub(crate) fn cascade_deleted_exchanges(
     topology: &Topology,
     first: DeletedObject,
 ) -> Vec<ExchangeId> {
-    let mut gone = Vec::new();
-    let mut lost: Map<ExchangeId, usize> = Map::default();
+    let mut deleted = Vec::new();
+    let mut lost_bindings: Map<ExchangeId, usize> = Map::default();
     // The deleted queues and exchanges whose incoming bindings have yet to be examined.
-    let mut going: Vec<Destination> = Vec::new();
+    let mut unvisited: Vec<Destination> = Vec::new();
     let mut sources = Vec::new();
     match first {
         DeletedObject::Binding(source) => {
-            lost.insert(source, 1);
+            lost_bindings.insert(source, 1);
             sources.push(source);
         }
-        DeletedObject::Queue(id) => going.push(Destination::Queue(id)),
+        DeletedObject::Queue(id) => unvisited.push(Destination::Queue(id)),
         DeletedObject::Exchange(id) => {
-            gone.push(id);
-            going.push(Destination::Exchange(id));
+            deleted.push(id);
+            unvisited.push(Destination::Exchange(id));
         }
     }
-    let mut is_gone: Set<ExchangeId> = gone.iter().copied().collect();
+
+    let mut deleted_set: Set<ExchangeId> = deleted.iter().copied().collect();
     loop {
         for source in sources.drain(..) {
-            let is_last = lost.get(&source) == Some(&topology.count_from(source));
+            let is_last = lost_bindings.get(&source) == Some(&topology.count_from(source));
             let exchange = topology.exchange_by_id(source);
-            if is_last && exchange.is_some_and(|e| e.auto_delete) && is_gone.insert(source) {
-                gone.push(source);
-                going.push(Destination::Exchange(source));
+            if is_last
+                && exchange.is_some_and(|exchange| exchange.auto_delete)
+                && deleted_set.insert(source)
+            {
+                deleted.push(source);
+                unvisited.push(Destination::Exchange(source));
             }
         }
-        let Some(destination) = going.pop() else {
-            return gone;
+        let Some(destination) = unvisited.pop() else {
+            return deleted;
         };
+
         for (source, count) in topology.auto_delete_sources(destination) {
-            *lost.entry(source).or_default() += count;
+            *lost_bindings.entry(source).or_default() += count;
             if sources.last() != Some(&source) {
                 sources.push(source);
             }

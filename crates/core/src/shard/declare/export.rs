@@ -33,28 +33,33 @@ impl Outline {
     /// Calls `each` with the source name, the destination name and every binding between the
     /// exported objects, sorted by those names.
     pub fn each_binding(&self, each: &mut dyn FnMut(&Name, &Name, &Binding)) {
-        let sources: Map<_, _> = self.exchanges.iter().map(|one| (one.id, one)).collect();
+        let sources: Map<_, _> = self
+            .exchanges
+            .iter()
+            .map(|exchange| (exchange.id, exchange))
+            .collect();
         let exchanges = self
             .exchanges
             .iter()
-            .map(|one| (Destination::Exchange(one.id), &one.name));
+            .map(|exchange| (Destination::Exchange(exchange.id), &exchange.name));
         let queues = self
             .queues
             .iter()
-            .map(|one| (Destination::Queue(one.id), &one.name));
+            .map(|queue| (Destination::Queue(queue.id), &queue.name));
         let names: Map<_, _> = exchanges.chain(queues).collect();
-        let mut all: Vec<_> = self
-            .bindings
-            .bindings_between_objects(&sources, |_| true)
-            .filter_map(|ranked| {
-                let source = &sources.get(&ranked.1.source)?.name;
-                Some((source, *names.get(&ranked.1.destination)?, ranked))
-            })
-            .collect();
-        all.sort_unstable_by_key(|(source, destination, ranked)| {
+
+        let mut bindings = Vec::new();
+        for (rank, binding) in self.bindings.bindings_between_objects(&sources, |_| true) {
+            if let Some(source) = sources.get(&binding.source)
+                && let Some(&destination) = names.get(&binding.destination)
+            {
+                bindings.push((&source.name, destination, (rank, binding)));
+            }
+        }
+        bindings.sort_unstable_by_key(|(source, destination, ranked)| {
             (*source, *destination, binding_sort_key(ranked))
         });
-        for (source, destination, (_, binding)) in all {
+        for (source, destination, (_, binding)) in bindings {
             each(source, destination, binding);
         }
     }
@@ -82,20 +87,21 @@ impl Shard {
 
     /// Adds the next batch of queues to the export. Returns false if none were left.
     pub fn outline_queues(&self, outline: &mut Outline) -> bool {
-        let Some(some) = self
+        let Some(queues) = self
             .queues
             .by_id
             .values_in_slots(outline.next_slot, QUEUES_PER_SCAN)
         else {
             return false;
         };
-        let shared = some.map(|queue| &queue.definition).filter(|queue| {
+
+        let exported = queues.map(|queue| &queue.definition).filter(|queue| {
             let name = queue.name.as_bytes();
             !queue.exclusive
                 && !name.starts_with(b"amq.")
                 && self.topology.queue(name) == Some(queue.id)
         });
-        outline.queues.extend(shared.cloned());
+        outline.queues.extend(exported.cloned());
         outline.next_slot += QUEUES_PER_SCAN;
         true
     }

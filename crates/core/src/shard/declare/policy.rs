@@ -65,11 +65,12 @@ impl PolicyRefresh {
             .iter()
             .filter(|(_, queue)| queue.role.is_visible_to_clients())
             .map(|(id, _)| Destination::Queue(*id));
-        let mut left: Vec<_> = queues.chain(exchanges).collect();
+        let mut objects: Vec<_> = queues.chain(exchanges).collect();
+
         // Popping from the end applies the policies to exchanges before queues, oldest first.
-        left.sort_unstable_by(|a, b| b.cmp(a));
+        objects.sort_unstable_by(|a, b| b.cmp(a));
         *self = Self {
-            remaining: left,
+            remaining: objects,
             is_due: false,
         };
     }
@@ -79,7 +80,7 @@ impl PolicyRefresh {
 pub(crate) struct PolicyApplier<'a> {
     queues: &'a mut Queues,
     topology: &'a mut Topology,
-    sweep: &'a mut PolicyRefresh,
+    policy_refresh: &'a mut PolicyRefresh,
     monitoring: &'a mut Monitoring,
     policies: &'a Policies,
     settings: &'a ShardSettings,
@@ -91,7 +92,7 @@ impl Shard {
         PolicyApplier {
             queues: &mut self.queues,
             topology: &mut self.topology,
-            sweep: &mut self.sweep,
+            policy_refresh: &mut self.policy_refresh,
             monitoring: &mut self.monitoring,
             policies: &self.policies,
             settings: &self.settings,
@@ -118,10 +119,11 @@ impl Shard {
                 limit: POLICIES_MAX as u64,
             });
         }
+
         let mut cx = Context { now, log, effects };
         ensure_disk_space(&mut cx, true, &policy.definition)?;
         let index = self.journal_and_apply(&mut cx, Fact::PolicySet(policy), true);
-        self.sweep
+        self.policy_refresh
             .list_objects_to_refresh(&self.topology, &self.queues);
         Ok(index)
     }
@@ -138,16 +140,18 @@ impl Shard {
     ) -> Option<u64> {
         self.policies.find(name, is_operator)?;
         let mut cx = Context { now, log, effects };
-        let name = name.clone();
-        let is_operator = is_operator;
-        let index =
-            self.journal_and_apply(&mut cx, Fact::PolicyCleared { name, is_operator }, true);
-        self.sweep
+        let fact = Fact::PolicyCleared {
+            name: name.clone(),
+            is_operator,
+        };
+        let index = self.journal_and_apply(&mut cx, fact, true);
+        self.policy_refresh
             .list_objects_to_refresh(&self.topology, &self.queues);
         Some(index)
     }
 
-    /// The queue's name, if these policies would lower a length limit that removes its messages.
+    /// Returns the queue's name if these policies would lower a length limit that drops its
+    /// messages.
     #[doc(hidden)]
     pub fn name_if_trimmed(&self, id: QueueId, policies: &PoliciesView) -> Option<Name> {
         let queue = self.queues.by_id.get(&id)?;
@@ -167,7 +171,7 @@ impl Shard {
     /// Whether a policy change is still being applied. If so, [`Shard::expire`] is due and
     /// continues the work.
     pub fn is_applying_policies(&self) -> bool {
-        !self.sweep.is_done()
+        !self.policy_refresh.is_done()
     }
 
     /// Returns the regular policies and then the operator policies, each in matching order.
@@ -178,18 +182,19 @@ impl Shard {
     /// Applies the current policies to the next batch of queues and exchanges, and enforces their
     /// new limits.
     pub(crate) fn apply_policies(&mut self, cx: &mut Context<'_>) {
-        let mut any = false;
-        if self.sweep.is_done() {
+        if self.policy_refresh.is_done() {
             return;
         }
+
+        let mut has_changed = false;
         for _ in 0..policy_refresh_batch_size(&self.policies) {
-            match self.sweep.remaining.pop() {
+            match self.policy_refresh.remaining.pop() {
                 None => break,
                 Some(Destination::Exchange(id)) => {
                     self.policy_applier().apply_policies_to_exchange(id);
                 }
                 Some(Destination::Queue(id)) => {
-                    any |= self.queues.apply_policies_to_queue(
+                    has_changed |= self.queues.apply_policies_to_queue(
                         &self.policies,
                         &mut self.monitoring,
                         cx.now,
@@ -205,13 +210,15 @@ impl Shard {
                         1,
                     );
                     if excess.is_some() {
-                        self.sweep.remaining.push(Destination::Queue(id));
+                        // The queue is still over its limit, so the next call continues with it.
+                        self.policy_refresh.remaining.push(Destination::Queue(id));
                         break;
                     }
                 }
             }
         }
-        if any {
+
+        if has_changed {
             // Cached routes depend on the queues' limits and TTLs.
             self.topology.invalidate_routes();
         }
@@ -222,12 +229,12 @@ impl PolicyApplier<'_> {
     /// Applies the current policies to at most `count` queues and exchanges, without enforcing
     /// their limits.
     pub(crate) fn refresh_object_settings(&mut self, now: u64, count: usize) {
-        if self.sweep.is_due {
-            self.sweep
+        if self.policy_refresh.is_due {
+            self.policy_refresh
                 .list_objects_to_refresh(self.topology, self.queues);
         }
         for _ in 0..count {
-            match self.sweep.remaining.pop() {
+            match self.policy_refresh.remaining.pop() {
                 None => break,
                 Some(Destination::Exchange(id)) => self.apply_policies_to_exchange(id),
                 Some(Destination::Queue(id)) => {
@@ -244,7 +251,7 @@ impl PolicyApplier<'_> {
         self.refresh_object_settings(now, usize::MAX);
         // Queues may be over their length limits: unacknowledged entries are ready again, and a
         // crash may have interrupted the enforcement of a limit.
-        let mut left: Vec<_> = self
+        let mut objects: Vec<_> = self
             .queues
             .by_id
             .iter()
@@ -255,8 +262,8 @@ impl PolicyApplier<'_> {
             })
             .map(|(id, _)| Destination::Queue(*id))
             .collect();
-        left.sort_unstable_by(|a, b| b.cmp(a));
-        self.sweep.remaining = left;
+        objects.sort_unstable_by(|a, b| b.cmp(a));
+        self.policy_refresh.remaining = objects;
     }
 
     pub(crate) fn apply_policies_to_exchange(&mut self, id: ExchangeId) {
@@ -266,25 +273,26 @@ impl PolicyApplier<'_> {
         if exchange.name.is_empty() {
             return;
         }
+
         let exchange = exchange.clone();
         let name = exchange.name.as_bytes();
-        let given = self.policies.effective_values_or_warn(
+        let policy_values = self.policies.effective_values_or_warn(
             ObjectKind::Exchange,
             name,
             self.monitoring.warnings_mut(),
         );
-        let alternate = given
+        let alternate = policy_values
             .iter()
-            .find(|given| given.key.name == "alternate-exchange");
-        let alternate = match alternate.map(|given| given.value) {
+            .find(|policy| policy.key.name == "alternate-exchange");
+        let alternate = match alternate.map(|policy| policy.value) {
             Some(Value::LongString(name)) => Name::new(name),
             _ => None,
         };
-        let retention = Retention::with_policies(&exchange, &given);
+        let retention = Retention::with_policies(&exchange, &policy_values);
         self.topology.set_alternate_exchange(id, alternate);
-        let arguments = given
+        let arguments = policy_values
             .iter()
-            .filter_map(|given| Some((given.key.exchange_argument_name()?, given.value)));
+            .filter_map(|policy| Some((policy.key.exchange_argument_name()?, policy.value)));
         self.topology.set_matching_arguments(id, arguments);
         self.queues
             .set_retention_limits(self.settings, self.topology, &exchange, retention);

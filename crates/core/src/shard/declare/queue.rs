@@ -3,7 +3,9 @@
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefinition, Why};
 use menzil_model::{Fact, Name, QueueId, Table, Value};
 
-use super::exchange::{DeletedObject, cascade_deleted_exchanges, ensure_disk_space};
+use super::exchange::{
+    DeletedObject, ResolvedBinding, cascade_deleted_exchanges, ensure_disk_space,
+};
 use crate::api::{
     ChannelKey, Context, DIRECT_REPLY_TO, Object, QueueBind, QueueDeclare, Refusal, Reply,
     generated_name,
@@ -16,9 +18,19 @@ use crate::mqtt::GROUP_PREFIX;
 use crate::queue::{Queue, Settings, arguments_compared_on_redeclare, queue_type};
 use crate::retention::ReplayRequester;
 use crate::shard::clients::direct_reply::is_direct_reply_name;
+use crate::shard::clients::method_ids::QUEUE_BIND;
 use crate::shard::deliver::consume::send_cancel_notifications;
 use crate::shard::{Clients, Queues, Shard};
 use crate::topology::{Topology, check_binding};
+
+/// The maximum length of `x-name-prefix`.
+const NAME_PREFIX_BYTES_MAX: usize = 64;
+
+/// The counts that `queue.declare-ok` reports.
+struct QueueCounts {
+    messages: u64,
+    consumers: u64,
+}
 
 impl Shard {
     /// Looks up a queue and checks that it is not exclusive to another connection.
@@ -69,6 +81,7 @@ impl Shard {
                 nowait,
             );
         }
+
         let (id, name) = if declare.passive {
             self.find_queue_by_exact_name(key, declare.queue)?
         } else {
@@ -79,13 +92,16 @@ impl Shard {
         let backlog = self
             .streams
             .shovel_stream_backlog(&self.queues, &self.clients, key, id);
-        let counts = self.queues.by_id.get_mut(&id).map(|queue| {
+        let mut counts = None;
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
             // Every declaration renews `x-expires`, a passive one too.
             queue.unused_since = cx.now;
-            let consumers = queue.consumers.count() as u64;
-            let messages = backlog.unwrap_or_else(|| queue.message_count());
-            (saturating_u32(messages), saturating_u32(consumers))
-        });
+            counts = Some(QueueCounts {
+                messages: backlog.unwrap_or_else(|| queue.message_count()),
+                consumers: queue.consumers.count() as u64,
+            });
+        }
+
         self.queues.schedule_queue(id);
         self.clients
             .send_queue_declare_ok(cx, self.topology_index, key, nowait, name, counts);
@@ -102,7 +118,7 @@ impl Shard {
             let id = self.create_queue(cx, key, &declare)?;
             return Ok((id, declare.queue));
         }
-        self.terms.apply_default_type(&mut declare);
+        self.options.apply_default_type(&mut declare);
         let name = declare.queue.clone();
         let Some(id) = self.queue_id(name.as_bytes()) else {
             if name.as_bytes().starts_with(b"amq.") {
@@ -111,6 +127,7 @@ impl Shard {
             let id = self.create_queue(cx, key, &declare)?;
             return Ok((id, name));
         };
+
         if let Some(queue) = self.queues.by_id.get(&id) {
             self.settings
                 .rules
@@ -120,6 +137,8 @@ impl Shard {
         Ok((id, name))
     }
 
+    /// Creates a queue for a client, within the server's limits. An exclusive queue belongs to the
+    /// client's connection.
     pub(crate) fn create_queue(
         &mut self,
         cx: &mut Context<'_>,
@@ -214,7 +233,10 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return Vec::new();
         };
-        self.queues.counters.queues_deleted += u64::from(queue.role.is_visible_to_clients());
+        if queue.role.is_visible_to_clients() {
+            self.queues.counters.queues_deleted += 1;
+        }
+
         let durable = queue.definition.durable;
         if let Some(connection) = queue
             .owner
@@ -222,14 +244,21 @@ impl Shard {
         {
             connection.owned.remove(&id);
         }
-        if self.links.on_queue_deleted(id) || queue.role.is_stream() {
+
+        let has_links = self.links.on_queue_deleted(id);
+        if has_links || queue.role.is_stream() {
             // AMQP 1.0 links and stream clients of the queue are notified later in this call, after
             // the reply.
             self.queues.schedule_queue(id);
         }
-        let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Queue(id));
+
+        let deleted_exchanges = cascade_deleted_exchanges(&self.topology, DeletedObject::Queue(id));
         let cancelled = self.delivery_settler().take_consumers(id);
-        self.record_cascading_deletion(cx, Some((Fact::QueueDeleted { id }, durable)), &gone);
+        self.record_cascading_deletion(
+            cx,
+            Some((Fact::QueueDeleted { id }, durable)),
+            &deleted_exchanges,
+        );
         cancelled
     }
 
@@ -254,6 +283,7 @@ impl Shard {
         if queue.role.is_stream() {
             return Err(Refusal::StreamPurge(name));
         }
+
         let ranges = queue.index.ready_sequence_ranges();
         let message_count = queue.index.ready_count();
         let durable = queue.definition.durable;
@@ -267,6 +297,7 @@ impl Shard {
             };
             after = after.max(self.journal_and_apply(cx, fact, durable));
         }
+
         self.queues.schedule_queue(id);
         cx.send_reply(
             key,
@@ -289,30 +320,35 @@ impl Shard {
         if self.topology.exchange(bind.exchange.as_bytes()).is_none() {
             return Err(Refusal::NotFound(Object::Exchange(bind.exchange.clone())));
         }
-        let queue = self.find_queue_by_exact_name(key, name)?;
+        let (id, name) = self.find_queue_by_exact_name(key, name)?;
         if self
             .queues
             .by_id
-            .get(&queue.0)
-            .is_some_and(|q| q.role.shared_subscription_filter().is_some())
+            .get(&id)
+            .is_some_and(|queue| queue.role.shared_subscription_filter().is_some())
         {
             // A shared subscription's queue cannot be bound, because its messages need an MQTT
             // topic.
-            return Err(Refusal::ReservedPrefix(Object::Queue(queue.1)));
+            return Err(Refusal::ReservedPrefix(Object::Queue(name)));
         }
-        let (binding, exchange, durable) =
+
+        let (resolved, exchange) =
             self.queues
-                .build_queue_binding(&self.topology, bind, queue)?;
-        let to = binding.destination;
-        let binding_key = binding.key.as_bytes();
-        check_binding(exchange, to, binding_key, &bind.arguments)?;
+                .build_queue_binding(&self.topology, bind, id, name)?;
+        let binding = &resolved.binding;
+        check_binding(
+            exchange,
+            binding.destination,
+            binding.key.as_bytes(),
+            &bind.arguments,
+        )?;
         let requester = ReplayRequester {
             channel: Some(key),
             nowait: bind.nowait,
             reply: Reply::QueueBindOk,
-            method: (50, 20),
+            method: QUEUE_BIND,
         };
-        self.add_binding_and_replay(cx, (binding, durable), requester)
+        self.add_binding_and_replay(cx, resolved, requester)
     }
 
     pub(crate) fn unbind_queue(
@@ -325,9 +361,9 @@ impl Shard {
         // As in RabbitMQ, unbinding what does not exist succeeds even if another connection owns
         // the queue. Only the owner may remove a binding that exists.
         if let Some(id) = self.topology.queue(name.as_bytes())
-            && let Ok((binding, _, durable)) =
+            && let Ok((ResolvedBinding { binding, durable }, _)) =
                 self.queues
-                    .build_queue_binding(&self.topology, bind, (id, name.clone()))
+                    .build_queue_binding(&self.topology, bind, id, name.clone())
             && self.topology.has_binding(&binding)
         {
             self.find_queue_by_exact_name(key, name)?;
@@ -339,20 +375,22 @@ impl Shard {
 }
 
 impl Queues {
+    /// Builds a binding to the queue `id`, and returns it with its source exchange.
     pub(crate) fn build_queue_binding<'a>(
         &self,
         topology: &'a Topology,
         bind: &QueueBind,
-        (id, name): (QueueId, Name),
-    ) -> Result<(Binding, &'a ExchangeDefinition, bool), Refusal> {
+        id: QueueId,
+        name: Name,
+    ) -> Result<(ResolvedBinding, &'a ExchangeDefinition), Refusal> {
         let exchange = topology
             .exchange(bind.exchange.as_bytes())
             .ok_or_else(|| Refusal::NotFound(Object::Exchange(bind.exchange.clone())))?;
-        let names_itself = bind.queue.is_empty() && bind.routing_key.is_empty();
+        let uses_queue_name_as_key = bind.queue.is_empty() && bind.routing_key.is_empty();
         let binding = Binding {
             source: exchange.id,
             destination: Destination::Queue(id),
-            key: if names_itself {
+            key: if uses_queue_name_as_key {
                 name
             } else {
                 bind.routing_key.clone()
@@ -363,7 +401,11 @@ impl Queues {
             .by_id
             .get(&id)
             .is_some_and(|queue| queue.definition.durable);
-        Ok((binding, exchange, exchange.durable && is_durable))
+        let resolved = ResolvedBinding {
+            binding,
+            durable: exchange.durable && is_durable,
+        };
+        Ok((resolved, exchange))
     }
 }
 
@@ -404,16 +446,16 @@ impl Clients {
         key: ChannelKey,
         nowait: bool,
         queue: Name,
-        counts: Option<(u32, u32)>,
+        counts: Option<QueueCounts>,
     ) {
         if let Some(channel) = self.channels.get_mut(&key) {
             channel.last_queue = Some(queue.clone());
         }
-        if let Some((message_count, consumer_count)) = counts {
+        if let Some(counts) = counts {
             let reply = Reply::QueueDeclareOk {
                 queue,
-                message_count,
-                consumer_count,
+                message_count: saturating_u32(counts.messages),
+                consumer_count: saturating_u32(counts.consumers),
             };
             cx.send_reply(key, nowait, topology_index, reply);
         }
@@ -432,7 +474,11 @@ impl Clients {
         if name.as_bytes() != DIRECT_REPLY_TO && !self.has_reply_consumer(&name) {
             return Err(Refusal::NotFound(Object::Queue(name)));
         }
-        self.send_queue_declare_ok(cx, topology_index, key, nowait, name, Some((0, 1)));
+        let counts = QueueCounts {
+            messages: 0,
+            consumers: 1,
+        };
+        self.send_queue_declare_ok(cx, topology_index, key, nowait, name, Some(counts));
         Ok(())
     }
 }
@@ -447,6 +493,7 @@ pub(crate) fn generate_name_if_empty(declare: &mut QueueDeclare) -> Result<bool,
     if kind != "classic" {
         return Err(Refusal::ServerNamed { kind });
     }
+
     let prefix = prefix.as_deref().unwrap_or(b"amq.gen");
     if prefix.len() > NAME_PREFIX_BYTES_MAX {
         return Err(Refusal::NamePrefixTooLong(Name::cut(prefix)));
@@ -470,14 +517,13 @@ fn take_name_prefix_argument(arguments: &mut Table) -> Option<Vec<u8>> {
     prefix
 }
 
-const NAME_PREFIX_BYTES_MAX: usize = 64;
-
 /// Clamps a count to the 32 bits of its wire field.
 fn saturating_u32(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// RabbitMQ's order of checks: owner, durable, auto-delete, then arguments.
+/// Checks that a redeclaration is equivalent to the existing queue. The order is RabbitMQ's: owner,
+/// durable, auto-delete, then arguments.
 fn check_equivalent(queue: &Queue, key: ChannelKey, declare: &QueueDeclare) -> Result<(), Refusal> {
     let current = &queue.definition;
     let owner_differs = match queue.owner {
@@ -496,14 +542,19 @@ pub(crate) fn check_equivalent_settings(
     declare: &QueueDeclare,
 ) -> Result<(), Refusal> {
     let object = Object::Queue(current.name.clone());
-    let of = RedeclaredObject { object: &object };
+    let redeclared = RedeclaredObject { object: &object };
     let durable = declare.durable && !declare.exclusive;
-    compare_flag(of, "durable", durable, current.durable)?;
-    compare_flag(of, "auto_delete", declare.auto_delete, current.auto_delete)?;
+    compare_flag(redeclared, "durable", durable, current.durable)?;
+    compare_flag(
+        redeclared,
+        "auto_delete",
+        declare.auto_delete,
+        current.auto_delete,
+    )?;
     for &argument in arguments_compared_on_redeclare(queue_type(&current.arguments)) {
         let default = (argument == "x-queue-type").then_some(Value::LongString(b"classic"));
         compare_argument(
-            of,
+            redeclared,
             argument,
             default,
             &declare.arguments,

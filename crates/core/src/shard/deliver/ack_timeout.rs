@@ -17,32 +17,36 @@ const TIMED_OUT_DELIVERIES_MAX: usize = 65_536;
 impl Shard {
     /// Cancels a bounded number of consumers whose acknowledgement timeout has passed.
     pub(crate) fn time_out_consumers(&mut self, cx: &mut Context<'_>) {
-        let due = self
+        let due: Vec<_> = self
             .clients
             .consumer_timers
             .iter()
-            .take_while(|(at, _)| *at <= cx.now);
-        let due: Vec<(u64, ConsumerId)> = due.take(EXPIRED_PER_CALL).copied().collect();
-        let mut late: Vec<(ChannelKey, ConsumerId)> = Vec::new();
+            .take_while(|(at, _)| *at <= cx.now)
+            .take(EXPIRED_PER_CALL)
+            .copied()
+            .collect();
+        let mut timed_out: Vec<(ChannelKey, ConsumerId)> = Vec::new();
         for (at, id) in due {
             self.clients.consumer_timers.remove(&(at, id));
-            let is_late = self.clients.consumers.get_mut(&id).and_then(|consumer| {
-                let ack_timeout = consumer.ack_timeout.as_mut()?;
-                ack_timeout.timer = None;
-                ack_timeout
-                    .deadline()
-                    .filter(|at| *at <= cx.now)
-                    .map(|_| consumer.channel)
-            });
-            match is_late {
-                Some(channel) => late.push((channel, id)),
+            let Some(consumer) = self.clients.consumers.get_mut(&id) else {
+                continue;
+            };
+            let Some(ack_timeout) = &mut consumer.ack_timeout else {
+                continue;
+            };
+            ack_timeout.timer = None;
+            if ack_timeout.deadline().is_some_and(|at| at <= cx.now) {
+                timed_out.push((consumer.channel, id));
+            } else {
                 // The delivery for which the timer was set has since been acknowledged or rejected.
-                None => self.clients.start_ack_timer(id),
+                self.clients.start_ack_timer(id);
             }
         }
-        late.sort_unstable();
-        for of_channel in late.chunk_by(|a, b| a.0 == b.0) {
-            self.time_out_channel_consumers(cx, of_channel);
+        timed_out.sort_unstable();
+        for consumers in
+            timed_out.chunk_by(|(channel, _), (next_channel, _)| channel == next_channel)
+        {
+            self.time_out_channel_consumers(cx, consumers);
         }
     }
 
@@ -52,34 +56,36 @@ impl Shard {
     fn time_out_channel_consumers(
         &mut self,
         cx: &mut Context<'_>,
-        late: &[(ChannelKey, ConsumerId)],
+        timed_out: &[(ChannelKey, ConsumerId)],
     ) {
-        let Some((key, first)) = late.first().copied() else {
+        let Some((key, first)) = timed_out.first().copied() else {
             return;
         };
-        let is_late = |delivery: &Delivery| {
+        let has_timed_out = |delivery: &Delivery| {
             let recipient = delivery.consumer.map(|recipient| (key, recipient.consumer));
-            recipient.is_some_and(|recipient| late.binary_search(&recipient).is_ok())
+            recipient.is_some_and(|recipient| timed_out.binary_search(&recipient).is_ok())
         };
-        self.queues.counters.consumers_timed_out += late.len() as u64;
+        self.queues.counters.consumers_timed_out += timed_out.len() as u64;
         let can_notify = self
             .clients
             .connections
             .get(&key.connection)
-            .is_some_and(|c| c.cancel_notify);
+            .is_some_and(|connection| connection.cancel_notify);
         let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
         };
-        let held = channel.deliveries.iter();
-        let void = held
-            .filter(|held| is_late(held) || held.is_placeholder())
+
+        let placeholder_count = channel
+            .deliveries
+            .iter()
+            .filter(|delivery| has_timed_out(delivery) || delivery.is_placeholder())
             .count();
-        if !can_notify || void > TIMED_OUT_DELIVERIES_MAX {
+        if !can_notify || placeholder_count > TIMED_OUT_DELIVERIES_MAX {
             let ack_timeout = self
                 .clients
                 .consumers
                 .get(&first)
-                .and_then(|late| late.ack_timeout.as_ref());
+                .and_then(|consumer| consumer.ack_timeout.as_ref());
             let refusal = Refusal::ConsumerTimeout {
                 channel: key.channel,
                 timeout: ack_timeout.map_or(0, |ack_timeout| ack_timeout.timeout_ms()),
@@ -87,20 +93,17 @@ impl Shard {
             self.refuse_request(cx, key, refusal, NO_METHOD);
             return;
         }
-        let mut back = channel.deliveries.take_leaving_placeholders(is_late);
+
+        let mut to_requeue = channel.deliveries.take_leaving_placeholders(has_timed_out);
         if let ChannelMode::Transaction(transaction) = &mut channel.mode {
-            let settles = transaction
-                .settles
-                .iter_mut()
-                .map(|held| &mut held.delivery);
-            back.extend(
-                settles
-                    .filter(|held| is_late(held))
-                    .map(Delivery::take_leaving_placeholder),
-            );
+            for uncommitted in &mut transaction.settles {
+                if has_timed_out(&uncommitted.delivery) {
+                    to_requeue.push(uncommitted.delivery.take_leaving_placeholder());
+                }
+            }
         }
-        channel.consumer_unacked -= back.len() as u64;
-        for (_, id) in late {
+        channel.consumer_unacked -= to_requeue.len() as u64;
+        for (_, id) in timed_out {
             if let Some(consumer) = self.clients.consumers.get(id) {
                 let consumer_tag = consumer.tag.clone();
                 let output = Output::Cancelled { consumer_tag };
@@ -108,7 +111,8 @@ impl Shard {
                 self.remove_consumer(cx, *id);
             }
         }
-        for delivery in back {
+
+        for delivery in to_requeue {
             self.delivery_settler()
                 .apply_settlement(cx, &delivery, Settlement::Requeue);
         }
@@ -118,12 +122,14 @@ impl Shard {
     /// Closes a bounded number of channels whose `basic.get` deliveries have timed out, since there
     /// is no consumer to cancel.
     pub(crate) fn time_out_unacked_basic_gets(&mut self, cx: &mut Context<'_>) {
-        let due = self
+        let due: Vec<_> = self
             .clients
             .channel_timers
             .iter()
-            .take_while(|(at, _)| *at <= cx.now);
-        let due: Vec<(u64, ChannelKey)> = due.take(EXPIRED_PER_CALL).copied().collect();
+            .take_while(|(at, _)| *at <= cx.now)
+            .take(EXPIRED_PER_CALL)
+            .copied()
+            .collect();
         for (at, key) in due {
             self.clients.channel_timers.remove(&(at, key));
             let channel = self.clients.channels.get_mut(&key);
@@ -187,11 +193,13 @@ impl Clients {
         };
         ack_timeout.timer = ack_timeout.deadline();
         ack_timeout.is_armed = ack_timeout.timer.is_some();
-        self.consumer_timers
-            .extend(ack_timeout.timer.map(|at| (at, id)));
+        if let Some(at) = ack_timeout.timer {
+            self.consumer_timers.insert((at, id));
+        }
     }
 
-    /// Starts the acknowledgement timeout for a `basic.get`: that of the queue, or else `usual`.
+    /// Starts the acknowledgement timeout for a `basic.get`: that of the queue, or else
+    /// `default_timeout`.
     pub(crate) fn start_basic_get_ack_timer(
         &mut self,
         queues: &Queues,
@@ -199,23 +207,26 @@ impl Clients {
         key: ChannelKey,
         queue: QueueId,
         tag: DeliveryTag,
-        usual: Option<u64>,
+        default_timeout: Option<u64>,
     ) {
-        let limit = queues
+        let timeout = queues
             .by_id
             .get(&queue)
-            .and_then(|queue| queue.settings.consumer_timeout.or(usual));
-        let Some(limit) = limit.filter(|limit| *limit > 0) else {
+            .and_then(|queue| queue.settings.consumer_timeout.or(default_timeout));
+        let Some(timeout) = timeout.filter(|timeout| *timeout > 0) else {
             return;
         };
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
+
         let gets = channel.get_timeouts.get_or_insert_default();
-        gets.record_delivery(queue, limit, tag, now);
+        gets.record_delivery(queue, timeout, tag, now);
         if gets.timer.is_none() {
             gets.timer = gets.deadline().map(|(at, _)| at);
-            self.channel_timers.extend(gets.timer.map(|at| (at, key)));
+            if let Some(at) = gets.timer {
+                self.channel_timers.insert((at, key));
+            }
         }
     }
 }

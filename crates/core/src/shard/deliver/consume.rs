@@ -1,4 +1,5 @@
-//! `basic.consume`, `basic.cancel`, `basic.qos`.
+//! Starting and cancelling consumers, and their prefetch limits: `basic.consume`, `basic.cancel`
+//! and `basic.qos`.
 
 use menzil_model::{Name, QueueId};
 
@@ -41,7 +42,8 @@ impl Shard {
             let limit = self.settings.consumers_per_channel_max as u64;
             return Err(Refusal::ConsumerLimit(limit));
         }
-        // A crash loses such deliveries on their way, and the client would not notice.
+
+        // A crash loses the `no-ack` deliveries in transit, and a resumed client would not notice.
         self.queues.has_transient_messages |=
             consume.no_ack && self.client_of(key.connection).is_some();
         if queue.as_bytes() == DIRECT_REPLY_TO {
@@ -60,11 +62,10 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
-        queue: &Name,
+        queue_name: &Name,
         consume: Consume,
     ) -> Result<(), Refusal> {
         let Consume {
-            queue: _,
             consumer_tag,
             no_ack,
             exclusive,
@@ -75,32 +76,35 @@ impl Shard {
         let Some(channel) = self.clients.channels.get(&key) else {
             return Ok(());
         };
-        let (id, name) = self.find_accessible_queue(key, queue)?;
+
+        let (id, name) = self.find_accessible_queue(key, queue_name)?;
         let prefetch = channel.prefetch_next;
         let Some(queue) = self.queues.by_id.get(&id) else {
             return Ok(());
         };
-        let asked = ConsumeArguments::parse(&name, &arguments, queue.type_name())?;
-        let reading = queue
-            .role
-            .stream()
-            .map(|_| self.check_stream_consumer(cx, channel, &name, no_ack, &arguments))
-            .transpose()?;
-        let exclusive = exclusive && !queue.is_single_active_quorum() && reading.is_none();
-        let is_refused =
+        let options = ConsumeArguments::parse(&name, &arguments, queue.type_name())?;
+        let stream_options = if queue.role.is_stream() {
+            Some(self.check_stream_consumer(cx, channel, &name, no_ack, &arguments)?)
+        } else {
+            None
+        };
+
+        let exclusive = exclusive && !queue.is_single_active_quorum() && stream_options.is_none();
+        let forbids_exclusive =
             queue.consumers.is_single_active_consumer() || !queue.consumers.has_no_consumers();
-        if queue.exclusive_consumer || (exclusive && is_refused) {
+        if queue.exclusive_consumer || (exclusive && forbids_exclusive) {
             return Err(Refusal::ExclusiveUse(name));
         }
-        let usual = self
-            .settings
-            .rules
-            .consumer_timeout_ms
-            .filter(|_| reading.is_none());
-        let timeout = asked
+
+        let default_timeout = if stream_options.is_none() {
+            self.settings.rules.consumer_timeout_ms
+        } else {
+            None
+        };
+        let timeout = options
             .timeout
             .or(queue.settings.consumer_timeout)
-            .or(usual)
+            .or(default_timeout)
             .filter(|timeout| *timeout > 0 && !no_ack);
         let consumer_id = ConsumerId(self.clients.next_consumer);
         self.clients.next_consumer += 1;
@@ -112,22 +116,34 @@ impl Shard {
         ) else {
             return Ok(());
         };
+
         self.monitoring.warn_of_misplaced_arguments(
             ArgumentTarget::Consumer,
             &arguments,
             &Object::Queue(name),
         );
         let (tag, tag_index) = if consumer_tag.is_empty() {
-            self.position_tag(cx, id, &arguments, reading.as_ref(), consume.entropy)
+            self.position_tag(cx, id, &arguments, stream_options.as_ref(), consume.entropy)
                 .unwrap_or_else(|| (generated_name("amq.ctag-", consume.entropy), 0))
         } else {
             (consumer_tag, 0)
         };
+
         let link = forwarding::link_of_consumer(&arguments);
-        let reader = reading.as_ref().and_then(|one| one.name.as_ref());
-        let ids = link
-            .is_some()
-            .then(|| Box::new(self.create_message_id_generator(cx, id, reader, consume.entropy)));
+        let reader = stream_options
+            .as_ref()
+            .and_then(|options| options.name.as_ref());
+        let ids = if link.is_some() {
+            Some(Box::new(self.create_message_id_generator(
+                cx,
+                id,
+                reader,
+                consume.entropy,
+            )))
+        } else {
+            None
+        };
+
         let consumer = Consumer {
             channel: key,
             channel_slot,
@@ -136,7 +152,7 @@ impl Shard {
             queue: id,
             no_ack,
             exclusive,
-            priority: asked.priority,
+            priority: options.priority,
             prefetch,
             unsettled: 0,
             last_served: 0,
@@ -144,32 +160,19 @@ impl Shard {
             ids,
             arguments,
         };
-        self.monitoring.emit_consumer_event(
-            &self.queues,
-            &self.settings,
-            "consumer.created",
-            &consumer,
-        );
-        let slot = self.clients.consumers.insert(consumer_id, consumer);
-        let recipient = ConsumerRef {
-            consumer: consumer_id,
-            slot,
-        };
-        if let Some(queue) = self.queues.by_id.get_mut(&id) {
-            queue.consumers.add(recipient, asked.priority);
-            queue.exclusive_consumer = exclusive;
-        }
+        let recipient = self.register_consumer(consumer_id, consumer);
         if let Some(channel) = self.clients.channels.get_mut(&key) {
             channel.consumers.insert(tag.clone(), consumer_id);
             if let Some(link) = link {
                 channel.link_source = Some(LinkSource::new(id, link));
             }
-            channel.reads_streams |= reading.is_some();
+            channel.reads_streams |= stream_options.is_some();
         }
+
         self.record_queue_consumer(cx.log, id);
         self.update_hold_for_consumer(key, id, cx.log);
         self.note_user(key, id, true, cx.log);
-        if let Some(arguments) = reading {
+        if let Some(arguments) = stream_options {
             self.streams.add_stream_consumer(
                 &self.queues,
                 &self.settings,
@@ -180,11 +183,37 @@ impl Shard {
         } else if durable {
             self.advance_delivery_watermark(cx, id, head);
         }
+
         let offset_index = self.commit_offset(cx.log, id, consumer_id).unwrap_or(0);
         let after = self.topology_index.max(offset_index).max(tag_index);
         cx.send_reply(key, nowait, after, Reply::ConsumeOk { consumer_tag: tag });
         self.queues.schedule_queue(id);
         Ok(())
+    }
+
+    /// Adds a new consumer to the shard and to its queue.
+    fn register_consumer(&mut self, id: ConsumerId, consumer: Consumer) -> ConsumerRef {
+        self.monitoring.emit_consumer_event(
+            &self.queues,
+            &self.settings,
+            "consumer.created",
+            &consumer,
+        );
+        let Consumer {
+            queue: queue_id,
+            priority,
+            exclusive,
+            ..
+        } = consumer;
+        let recipient = ConsumerRef {
+            consumer: id,
+            slot: self.clients.consumers.insert(id, consumer),
+        };
+        if let Some(queue) = self.queues.by_id.get_mut(&queue_id) {
+            queue.consumers.add(recipient, priority);
+            queue.exclusive_consumer = exclusive;
+        }
+        recipient
     }
 
     pub(crate) fn handle_basic_cancel(
@@ -200,11 +229,11 @@ impl Shard {
         {
             source.is_released = true;
         }
+
         let channel = self.clients.channels.get(&key);
-        let consumer = channel.and_then(|c| c.consumers.get(&consumer_tag).copied());
-        if !self.clients.cancel_reply_consumer(key, &consumer_tag)
-            && let Some(consumer) = consumer
-        {
+        let consumer = channel.and_then(|channel| channel.consumers.get(&consumer_tag).copied());
+        let was_reply_consumer = self.clients.cancel_reply_consumer(key, &consumer_tag);
+        if !was_reply_consumer && let Some(consumer) = consumer {
             self.remove_consumer(cx, consumer);
         }
         cx.send_reply(
@@ -227,6 +256,7 @@ impl Shard {
             // Other users may have replaced this one since the consumer began.
             self.note_user(consumer.channel, consumer.queue, true, cx.log);
         }
+
         self.hold_link_source(consumer.channel, cx.log);
         let is_interrupted = self
             .clients
@@ -238,13 +268,14 @@ impl Shard {
         if let Some(groups) = &mut queue.groups {
             groups.remove_consumer(id);
         }
+
         if consumer.exclusive {
             queue.exclusive_consumer = false;
         }
         if queue.consumers.has_no_consumers() {
             queue.unused_since = cx.now;
             let is_kept =
-                is_interrupted && queue.is_durable() || self.lockout.is_on_hold(consumer.queue);
+                (is_interrupted && queue.is_durable()) || self.lockout.is_on_hold(consumer.queue);
             if queue.definition.auto_delete && !is_kept {
                 if !self.lockout.keeps(queue) {
                     self.delete_queue(cx, consumer.queue);
@@ -264,15 +295,15 @@ impl DeliverySettler<'_> {
     /// Removes the consumers of a queue that is about to be deleted. Returns the consumers whose
     /// connections support `basic.cancel` notifications.
     pub(crate) fn take_consumers(&mut self, id: QueueId) -> Vec<Consumer> {
-        let queue = self.queues.by_id.get_mut(&id);
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
+            return Vec::new();
+        };
         let mut cancelled = Vec::new();
-        for recipient in queue
-            .map(|queue| queue.consumers.take_all())
-            .unwrap_or_default()
-        {
+        for recipient in queue.consumers.take_all() {
             let Some(consumer) = self.take_consumer(recipient.consumer) else {
                 continue;
             };
+
             let key = consumer.channel;
             let Some(channel) = self.clients.channels.get_mut(&key) else {
                 continue;
@@ -282,7 +313,7 @@ impl DeliverySettler<'_> {
                 .clients
                 .connections
                 .get(&key.connection)
-                .is_some_and(|c| c.cancel_notify)
+                .is_some_and(|connection| connection.cancel_notify)
             {
                 cancelled.push(consumer);
             }
@@ -313,6 +344,7 @@ impl Clients {
         } else {
             let prefetch = u64::from(prefetch_count);
             let previous = std::mem::replace(&mut channel.prefetch_next, prefetch);
+
             // Only an increase matters: no running consumer has a lower prefetch limit than
             // `previous`.
             if is_higher_prefetch(prefetch, previous) {
@@ -350,8 +382,9 @@ pub(crate) fn send_cancel_notifications(
     cancelled: Vec<Consumer>,
 ) {
     for consumer in cancelled {
-        let consumer_tag = consumer.tag;
-        let output = Output::Cancelled { consumer_tag };
+        let output = Output::Cancelled {
+            consumer_tag: consumer.tag,
+        };
         cx.send_to_channel(consumer.channel, topology_index, output);
     }
 }

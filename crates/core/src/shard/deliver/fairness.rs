@@ -39,6 +39,7 @@ impl Shard {
         if let Some(session) = connection.session {
             self.queues.schedule_queue_at_slot(session.id, session.slot);
         }
+
         self.queues
             .schedule_queues_in_order(least_recently_served_queues(
                 self.clients.consumers_of_connection(id),
@@ -61,10 +62,12 @@ impl Shard {
         log: &mut dyn crate::Log,
         effects: &mut dyn crate::Effects,
     ) {
-        let connection = self.clients.connections.get_mut(&id);
-        let Some(connection) = connection.filter(|one| one.is_paused != is_paused) else {
+        let Some(connection) = self.clients.connections.get_mut(&id) else {
             return;
         };
+        if connection.is_paused == is_paused {
+            return;
+        }
         connection.is_paused = is_paused;
         // Granting the credit again schedules the connection's queues.
         let credit = std::mem::take(&mut connection.credit);
@@ -83,22 +86,23 @@ impl Shard {
         let Some(reservation) = self.clients.reservations.remove(&id) else {
             return;
         };
+
         let key = reservation.channel;
         let Some(connection) = self.clients.connections.get_mut(&key.connection) else {
             return;
         };
         // Other queues may have exceeded the connection's credit since, so use only the reserved
         // part.
-        let rest = std::mem::replace(
+        let unreserved = std::mem::replace(
             &mut connection.credit,
             saturating_i64(reservation.credit_bytes),
         );
-        let channel = self.clients.channels.get_mut(&key);
-        let was_full = channel.is_some_and(|channel| {
-            let was_full = !channel.has_prefetch_room();
+        let mut was_full = false;
+        if let Some(channel) = self.clients.channels.get_mut(&key) {
+            was_full = !channel.has_prefetch_room();
             channel.reserved.retain(|queue| *queue != id);
-            was_full
-        });
+        }
+
         if let Some(slot) = self.queues.by_id.slot_of(&id) {
             self.dispatch(cx, id, slot);
         }
@@ -107,7 +111,7 @@ impl Shard {
             self.clients.schedule_channel_queues(&mut self.queues, key);
         }
         if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
-            let unused = std::mem::replace(&mut connection.credit, rest);
+            let unused = std::mem::replace(&mut connection.credit, unreserved);
             self.add_flow_credit(cx, key.connection, unused);
         }
     }
@@ -116,8 +120,8 @@ impl Shard {
 impl Queues {
     /// Schedules the queues ahead of those already scheduled, which would otherwise use up the
     /// freed credit or prefetch.
-    fn schedule_queues_in_order(&mut self, turns: QueueDispatchOrder) {
-        for (id, _) in turns.into_iter().rev() {
+    fn schedule_queues_in_order(&mut self, order: QueueDispatchOrder) {
+        for (id, _) in order.into_iter().rev() {
             if let Some(slot) = self.by_id.slot_of(&id) {
                 self.scheduled_queues.push_front((id, slot));
             }
@@ -170,6 +174,7 @@ impl Clients {
         else {
             return;
         };
+
         let id = consumer.queue;
         let key = consumer.channel;
         if self.reserve_flow_credit(queues, id, key, next_bytes)
@@ -191,10 +196,11 @@ impl Clients {
     ) -> bool {
         let is_shared = self
             .consumers_of_connection(key.connection)
-            .any(|one| one.queue != id);
+            .any(|consumer| consumer.queue != id);
         if !is_shared || self.reservations.contains_key(&id) {
             return false;
         }
+
         let connection = self.connections.get_mut(&key.connection);
         let (Some(connection), Some(queue)) = (connection, queues.by_id.get(&id)) else {
             return false;
@@ -225,11 +231,13 @@ type QueueDispatchOrder = SmallVec<[(QueueId, u64); 8]>;
 fn least_recently_served_queues<'a>(
     consumers: impl Iterator<Item = &'a Consumer>,
 ) -> QueueDispatchOrder {
-    let mut turns: QueueDispatchOrder = consumers.map(|one| (one.queue, one.last_served)).collect();
-    turns.sort_unstable_by_key(|(queue, turn)| (*queue, Reverse(*turn)));
-    turns.dedup_by_key(|(queue, _)| *queue);
-    turns.sort_unstable_by_key(|(queue, turn)| (*turn, *queue));
-    turns
+    let mut order: QueueDispatchOrder = consumers
+        .map(|consumer| (consumer.queue, consumer.last_served))
+        .collect();
+    order.sort_unstable_by_key(|(queue, last_served)| (*queue, Reverse(*last_served)));
+    order.dedup_by_key(|(queue, _)| *queue);
+    order.sort_unstable_by_key(|(queue, last_served)| (*last_served, *queue));
+    order
 }
 
 pub(crate) fn saturating_i64(bytes: u64) -> i64 {

@@ -1,19 +1,35 @@
-//! `basic.get`. If the message is not in memory, or the client has not read earlier output, the
-//! channel is parked: its later requests wait too, so that replies keep their order. A bind that
-//! replays retained messages parks its channel in the same way.
+//! Handles `basic.get`. If the message is not in memory, or the client has not read earlier output,
+//! the channel is blocked: its later requests wait too, so that replies keep their order. A bind
+//! that replays retained messages blocks its channel in the same way.
 
 use bytes::Bytes;
-use menzil_model::{ConnectionId, Name, QueueId};
+use menzil_model::{ConnectionId, Name, QueueId, Sequence};
 
+use super::TakenEntry;
 use super::message_groups::MessageGroupSearchResult;
 use super::requeue::properties_for_delivery;
 use crate::api::{ChannelKey, Context, Output, Refusal, Reply};
 use crate::delivery::{BlockedRequests, ChannelBlockReason, Delivery};
-use crate::queue::MessageLoadState;
+use crate::memory::SlotIndex;
+use crate::queue::{MessageGroupKey, MessageLoadState};
 use crate::shard::clients::method_ids::NO_METHOD;
 use crate::shard::monitoring::Recipient;
+use crate::shard::queues::QueueRef;
 use crate::shard::{Clients, Queues, Shard};
 use crate::statistics::DeliveryCounters;
+
+/// Whether a `basic.get` can be answered now.
+enum GetStatus {
+    /// The queue has no message to return.
+    Empty,
+    /// The request waits for a disk read, for flow-control credit, or for the queue's pending work.
+    MustWait,
+    /// A message is in memory. It is the head, unless the queue has message groups.
+    Ready {
+        slot: SlotIndex,
+        group_entry: Option<(Sequence, MessageGroupKey)>,
+    },
+}
 
 impl Shard {
     pub(crate) fn handle_basic_get(
@@ -34,8 +50,10 @@ impl Shard {
             if queue.is_single_active_quorum() {
                 return Err(Refusal::SingleActiveConsumer(name));
             }
+
             queue.unused_since = cx.now;
-            // An operator who looks at messages does not replace the application.
+            // An operator's request, which comes from within the process, does not count as the
+            // return of the queue's application.
             if !key.connection.is_in_process() {
                 if queue.settings.expires.is_some() && !queue.definition.auto_delete {
                     self.end_hold(key.connection, id, cx.log);
@@ -43,6 +61,7 @@ impl Shard {
                 self.note_user(key, id, true, cx.log);
             }
         }
+
         self.expire_due_entries(cx, id);
         self.queues.schedule_queue(id);
         self.answer_basic_get(cx, key, id, no_ack);
@@ -56,93 +75,111 @@ impl Shard {
         id: QueueId,
         no_ack: bool,
     ) {
-        if let Some(slot) = self.queues.by_id.slot_of(&id)
-            && !self.trim_to_length_limit(cx, id, slot)
-        {
-            self.clients
-                .block_channel(key, ChannelBlockReason::Get { queue: id, no_ack });
-            return;
-        }
-        let has_head = self
-            .queues
-            .by_id
-            .get(&id)
-            .is_some_and(|queue| queue.index.head().is_some());
-        if !has_head {
-            self.clients.send_get_empty(cx, &mut self.queues, key, id);
-            return;
-        }
-        // An expired first message must not be delivered while it awaits dead-lettering.
-        match self.queues.is_expired_head_stuck(cx.now, id) {
-            Some(true) => {
-                self.clients.send_get_empty(cx, &mut self.queues, key, id);
-                return;
-            }
-            Some(false) => {
+        match self.prepare_basic_get(cx, key, id) {
+            GetStatus::Empty => self.clients.send_get_empty(cx, &mut self.queues, key, id),
+            GetStatus::MustWait => {
                 self.clients
                     .block_channel(key, ChannelBlockReason::Get { queue: id, no_ack });
-                return;
             }
-            None => {}
+            GetStatus::Ready { slot, group_entry } => {
+                self.send_get_ok(cx, key, id, slot, group_entry, no_ack);
+            }
         }
-        // `basic.get` returns a whole message, so it uses flow-control credit as deliveries do.
-        let has_credit = self
-            .clients
-            .connections
-            .get(&key.connection)
-            .is_some_and(|c| c.credit > 0);
-        if !has_credit {
-            self.clients
-                .block_channel(key, ChannelBlockReason::Get { queue: id, no_ack });
-            return;
-        }
+    }
+
+    /// Finds the entry that a `basic.get` returns, and requests its message from disk if necessary.
+    fn prepare_basic_get(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        id: QueueId,
+    ) -> GetStatus {
         let Some(slot) = self.queues.by_id.slot_of(&id) else {
-            return;
+            return GetStatus::Empty;
         };
-        let is_grouped = self
-            .queues
-            .by_id
-            .get_by_slot(slot, id)
-            .is_some_and(|queue| queue.groups.is_some());
-        let which = if is_grouped {
-            match self.find_entry_of_unassigned_group(cx, id, slot) {
-                MessageGroupSearchResult::Nothing => {
-                    self.clients.send_get_empty(cx, &mut self.queues, key, id);
-                    return;
-                }
-                MessageGroupSearchResult::Pending => {
-                    self.clients
-                        .block_channel(key, ChannelBlockReason::Get { queue: id, no_ack });
-                    return;
-                }
-                MessageGroupSearchResult::Entry(sequence, group) => Some((sequence, group)),
-            }
-        } else if self.queues.ensure_next_message_loaded(cx, id, slot) {
-            None
-        } else {
-            let head = self
-                .queues
-                .by_id
-                .get_by_slot(slot, id)
-                .and_then(|queue| queue.index.head_with_load_state());
-            if let Some((head, MessageLoadState::Loading)) = head {
-                self.clients
-                    .reserve_flow_credit(&self.queues, id, key, head.extent.total_bytes);
-            }
+        if !self.trim_to_length_limit(cx, id, slot) {
+            return GetStatus::MustWait;
+        }
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return GetStatus::Empty;
+        };
+        let Some(head) = queue.index.head() else {
+            return GetStatus::Empty;
+        };
+
+        // An expired head stays in the queue while too many dead letters are pending, but must not
+        // be delivered. If full target queues block those dead letters, the wait could be long.
+        if let Some(dead_letters) = &queue.pending_dead_letters
+            && dead_letters.remaining_capacity() == 0
+            && head.expires_at.is_some_and(|at| at <= cx.now)
+        {
+            return if dead_letters.is_blocked_by_full_targets() {
+                GetStatus::Empty
+            } else {
+                GetStatus::MustWait
+            };
+        }
+
+        // `basic.get` returns a whole message, so it uses flow-control credit as deliveries do.
+        let connection = self.clients.connections.get(&key.connection);
+        if connection.is_none_or(|connection| connection.credit <= 0) {
+            return GetStatus::MustWait;
+        }
+
+        if queue.groups.is_some() {
+            return match self.find_entry_of_unassigned_group(cx, id, slot) {
+                MessageGroupSearchResult::Nothing => GetStatus::Empty,
+                MessageGroupSearchResult::Pending => GetStatus::MustWait,
+                MessageGroupSearchResult::Entry {
+                    sequence, group, ..
+                } => GetStatus::Ready {
+                    slot,
+                    group_entry: Some((sequence, group)),
+                },
+            };
+        }
+        if self.queues.ensure_next_message_loaded(cx, id, slot) {
+            return GetStatus::Ready {
+                slot,
+                group_entry: None,
+            };
+        }
+
+        if let Some(queue) = self.queues.by_id.get_by_slot(slot, id)
+            && let Some((head, MessageLoadState::Loading)) = queue.index.head_with_load_state()
+        {
             self.clients
-                .block_channel(key, ChannelBlockReason::Get { queue: id, no_ack });
-            return;
-        };
-        let Some((item, after, content)) = self.take_for_delivery(cx, id, slot, which) else {
+                .reserve_flow_credit(&self.queues, id, key, head.extent.total_bytes);
+        }
+        GetStatus::MustWait
+    }
+
+    /// Takes `group_entry`, or else the head, from the queue and sends it in a `basic.get-ok`.
+    fn send_get_ok(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        id: QueueId,
+        slot: SlotIndex,
+        group_entry: Option<(Sequence, MessageGroupKey)>,
+        no_ack: bool,
+    ) {
+        let Some(TakenEntry {
+            item,
+            after,
+            content,
+        }) = self.take_for_delivery(cx, id, slot, group_entry)
+        else {
             return;
         };
         let Some(queue) = self.queues.by_id.get_by_slot(slot, id) else {
             return;
         };
-        let held = || queue.index.unacked_message(item.sequence).cloned();
-        let Some(message) = content.or_else(held) else {
+        let Some(message) = content.or_else(|| queue.index.unacked_message(item.sequence).cloned())
+        else {
             return;
         };
+
         if self.monitoring.is_tracing() {
             self.monitoring
                 .trace_delivery(key, &queue.definition.name, &message, item.redelivered);
@@ -150,16 +187,19 @@ impl Shard {
         if let Some(recorder) = self.monitoring.recorder_mut()
             && let Some(connection) = self.clients.connections.get(&key.connection)
         {
-            let to = Recipient::of_get(key, &connection.user, no_ack);
-            recorder.record_delivery((id, item.sequence), &to, item.redelivered);
+            let recipient = Recipient::of_get(key, &connection.user, no_ack);
+            recorder.record_delivery((id, item.sequence), &recipient, item.redelivered);
         }
+
         let ready = queue.index.ready_count();
         self.clients.charge_flow_credit(key.connection, &message);
         let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
         };
         let delivery_tag = channel.next_delivery_tag();
-        channel.delivery_counters.redelivered += u64::from(item.redelivered);
+        if item.redelivered {
+            channel.delivery_counters.redelivered += 1;
+        }
         if !no_ack {
             channel.deliveries.insert(Delivery {
                 tag: delivery_tag,
@@ -177,6 +217,7 @@ impl Shard {
                 self.settings.rules.consumer_timeout_ms,
             );
         }
+
         let output = Output::GetOk {
             delivery_tag,
             redelivered: item.redelivered,
@@ -192,30 +233,34 @@ impl Shard {
         cx.send_to_channel(key, after, output);
         if no_ack {
             self.queues
-                .settle_auto_acked_entry((id, slot), item.sequence);
+                .settle_auto_acked_entry(QueueRef { id, slot }, item.sequence);
             self.clients
-                .count_basic_get(&mut self.queues, key, id, |manners| manners.get_no_ack += 1);
+                .count_basic_get(&mut self.queues, key, id, |counters| {
+                    counters.get_no_ack += 1;
+                });
         } else {
             self.clients
-                .count_basic_get(&mut self.queues, key, id, |manners| manners.get += 1);
+                .count_basic_get(&mut self.queues, key, id, |counters| counters.get += 1);
         }
     }
 
-    /// If any channel of the connection is parked (waiting for a `basic.get` or a replay), returns
+    /// If any channel of the connection is blocked (waiting for a `basic.get` or a replay), returns
     /// the bytes of the publishes queued on those channels. The I/O driver stops reading from the
     /// connection meanwhile.
     #[inline]
     pub fn parked_bytes(&self, connection: ConnectionId) -> Option<u64> {
         // This is called after every publish, and usually no channel is blocked.
-        self.clients.parked.first()?;
+        if self.clients.blocked_channels.is_empty() {
+            return None;
+        }
         self.clients.blocked_publish_bytes(connection)
     }
 
-    /// Resumes the channels whose `basic.get` waits for the queue `of`.
-    pub(crate) fn resume_blocked_basic_gets(&mut self, cx: &mut Context<'_>, of: QueueId) {
+    /// Resumes the channels whose `basic.get` waits for the queue `id`.
+    pub(crate) fn resume_blocked_basic_gets(&mut self, cx: &mut Context<'_>, id: QueueId) {
         self.resume_blocked_channels_if(
             cx,
-            |_, waiting| matches!(waiting, ChannelBlockReason::Get { queue, .. } if *queue == of),
+            |_, waiting| matches!(waiting, ChannelBlockReason::Get { queue, .. } if *queue == id),
         );
     }
 
@@ -223,65 +268,52 @@ impl Shard {
     pub(crate) fn resume_blocked_channels_if(
         &mut self,
         cx: &mut Context<'_>,
-        goes_on: impl Fn(&ChannelKey, &ChannelBlockReason) -> bool,
+        should_resume: impl Fn(&ChannelKey, &ChannelBlockReason) -> bool,
     ) {
-        let goes_on = |key: &&ChannelKey| {
+        let is_selected = |key: &&ChannelKey| {
             let channel = self.clients.channels.get(key);
-            let parked = channel.and_then(|channel| channel.blocked.as_ref());
-            parked.is_some_and(|parked| goes_on(key, &parked.waiting))
+            let blocked = channel.and_then(|channel| channel.blocked.as_ref());
+            blocked.is_some_and(|blocked| should_resume(key, &blocked.waiting))
         };
         let keys: Vec<ChannelKey> = self
             .clients
-            .parked
+            .blocked_channels
             .iter()
-            .filter(goes_on)
+            .filter(is_selected)
             .copied()
             .collect();
         for key in keys {
-            self.clients.parked.retain(|parked| *parked != key);
-            let Some(parked) = self
+            self.clients
+                .blocked_channels
+                .retain(|blocked| *blocked != key);
+            let Some(blocked) = self
                 .clients
                 .channels
                 .get_mut(&key)
-                .and_then(|c| c.blocked.take())
+                .and_then(|channel| channel.blocked.take())
             else {
                 continue;
             };
-            if let ChannelBlockReason::Get { queue, no_ack } = parked.waiting {
+
+            if let ChannelBlockReason::Get { queue, no_ack } = blocked.waiting {
                 self.answer_basic_get(cx, key, queue, no_ack);
             }
             self.count_request(cx.log, key, NO_METHOD);
-            for request in parked.queued {
+            for request in blocked.queued {
                 self.execute_or_defer_request(cx, key, request);
             }
         }
     }
 }
 
-impl Queues {
-    /// Returns `Some` if the queue's first message has expired but too many dead letters are
-    /// pending to add it. The value is true if a full target queue blocks those, so that the wait
-    /// may be long.
-    fn is_expired_head_stuck(&self, now: u64, id: QueueId) -> Option<bool> {
-        let queue = self.by_id.get(&id)?;
-        let is_over = |at: u64| at <= now;
-        let pending_letters = queue
-            .pending_dead_letters
-            .as_deref()
-            .filter(|pending_letters| pending_letters.remaining_capacity() == 0)?;
-        let is_expired = queue.index.head()?.expires_at.is_some_and(is_over);
-        is_expired.then(|| pending_letters.is_blocked_by_full_targets())
-    }
-}
-
 impl Clients {
     #[cold]
     fn blocked_publish_bytes(&self, connection: ConnectionId) -> Option<u64> {
-        self.parked
+        self.blocked_channels
             .iter()
             .filter(|key| key.connection == connection)
             .filter_map(|key| self.channels.get(key)?.blocked.as_ref())
-            .map(|parked| parked.queued_bytes)
+            .map(|blocked| blocked.queued_bytes)
             .reduce(|sum, bytes| sum + bytes)
     }
 
@@ -294,7 +326,7 @@ impl Clients {
             queued: std::collections::VecDeque::new(),
             queued_bytes: 0,
         });
-        self.parked.push(key);
+        self.blocked_channels.push(key);
     }
 
     fn send_get_empty(
@@ -304,7 +336,7 @@ impl Clients {
         key: ChannelKey,
         id: QueueId,
     ) {
-        self.count_basic_get(queues, key, id, |manners| manners.get_empty += 1);
+        self.count_basic_get(queues, key, id, |counters| counters.get_empty += 1);
         cx.send_reply(key, false, 0, Reply::GetEmpty);
     }
 

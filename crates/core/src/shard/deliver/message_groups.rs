@@ -9,6 +9,7 @@ use crate::delivery::{ConsumerId, ConsumerRef};
 use crate::memory::SlotIndex;
 use crate::queue::{DiskReadLimits, GroupDispatchStep, MessageGroupKey, MessageLoadState};
 use crate::shard::dead_letter::DeadLetterState;
+use crate::shard::queues::QueueRef;
 use crate::shard::queues::fetch::READ_MESSAGES_MAX;
 use crate::shard::{Clients, Queues, Shard};
 
@@ -25,7 +26,12 @@ pub(crate) enum MessageGroupSearchResult {
     /// A message must be read from disk first, or the search reached its limit and resumes later.
     Pending,
     /// A deliverable entry and its group.
-    Entry(Sequence, MessageGroupKey),
+    Entry {
+        sequence: Sequence,
+        group: MessageGroupKey,
+        /// The consumer that the group is assigned to, if any.
+        holder: Option<ConsumerId>,
+    },
 }
 
 impl Shard {
@@ -37,29 +43,40 @@ impl Shard {
         id: QueueId,
         slot: SlotIndex,
     ) {
-        let at = (id, slot);
-        let next =
+        let queue_ref = QueueRef { id, slot };
+        let next_step =
             |queues: &Queues, clients: &Clients| queues.next_group_dispatch_step(clients, id, slot);
-        while let (MessageGroupSearchResult::Entry(sequence, group), holder) = self
-            .queues
-            .find_deliverable_entry(cx, &mut self.clients, &mut self.dead_letter_state, at, next)
-        {
-            let continues = if self.queues.has_entry_expired(cx.now, id, slot, sequence) {
+        while let MessageGroupSearchResult::Entry {
+            sequence,
+            group,
+            holder,
+        } = self.queues.find_deliverable_entry(
+            cx,
+            &mut self.clients,
+            &mut self.dead_letter_state,
+            queue_ref,
+            next_step,
+        ) {
+            let can_continue = if self.queues.has_entry_expired(cx.now, id, slot, sequence) {
                 self.expire_due_entries(cx, id)
-            } else if self.prepare_entry_for_delivery(cx, at, sequence, group) {
+            } else if self.prepare_entry_for_delivery(cx, queue_ref, sequence, group) {
                 let recipient =
                     self.queues
                         .choose_consumer_for_entry(&self.clients, id, slot, holder);
                 recipient.is_some_and(|recipient| {
                     self.dispatcher()
-                        .deliver_message_of_group(cx, at, sequence, group, recipient)
+                        .deliver_message_of_group(cx, queue_ref, sequence, group, recipient)
                 })
             } else {
-                self.queues
-                    .reserve_credit_for_entry(&mut self.clients, at, sequence, holder);
+                self.queues.reserve_credit_for_entry(
+                    &mut self.clients,
+                    queue_ref,
+                    sequence,
+                    holder,
+                );
                 false
             };
-            if !continues {
+            if !can_continue {
                 return;
             }
         }
@@ -72,65 +89,58 @@ impl Shard {
         id: QueueId,
         slot: SlotIndex,
     ) -> MessageGroupSearchResult {
-        let next = |queues: &Queues, _: &Clients| {
-            Some(
-                queues
-                    .by_id
-                    .get_by_slot(slot, id)?
-                    .groups
-                    .as_deref()?
-                    .next_unassigned_group_step(),
-            )
+        let queue_ref = QueueRef { id, slot };
+        let next_step = |queues: &Queues, _: &Clients| {
+            let groups = queues.by_id.get_by_ref(queue_ref)?.groups.as_deref()?;
+            Some(groups.next_unassigned_group_step())
         };
-        match self
-            .queues
-            .find_deliverable_entry(
-                cx,
-                &mut self.clients,
-                &mut self.dead_letter_state,
-                (id, slot),
-                next,
-            )
-            .0
+        let found = self.queues.find_deliverable_entry(
+            cx,
+            &mut self.clients,
+            &mut self.dead_letter_state,
+            queue_ref,
+            next_step,
+        );
+        if let MessageGroupSearchResult::Entry {
+            sequence, group, ..
+        } = found
+            && !self.prepare_entry_for_delivery(cx, queue_ref, sequence, group)
         {
-            MessageGroupSearchResult::Entry(sequence, group)
-                if !self.prepare_entry_for_delivery(cx, (id, slot), sequence, group) =>
-            {
-                MessageGroupSearchResult::Pending
-            }
-            found @ (MessageGroupSearchResult::Entry(..)
-            | MessageGroupSearchResult::Pending
-            | MessageGroupSearchResult::Nothing) => found,
+            return MessageGroupSearchResult::Pending;
         }
+        found
     }
 
     /// Prepares the entry for delivery. Returns false if its message must be read from disk first.
     fn prepare_entry_for_delivery(
         &mut self,
         cx: &mut Context<'_>,
-        (id, slot): (QueueId, SlotIndex),
+        queue_ref: QueueRef,
         sequence: Sequence,
         group: MessageGroupKey,
     ) -> bool {
+        let QueueRef { id, slot } = queue_ref;
         let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
             return false;
         };
-        let Some((item, _, body)) = queue.index.ready_entry_with_message(sequence) else {
+        let Some((item, _, load_state)) = queue.index.ready_entry_with_message(sequence) else {
             return false;
         };
-        match body {
+
+        match load_state {
             MessageLoadState::InMemory => {}
             MessageLoadState::Loading => return false,
             MessageLoadState::OnDisk => {
                 let groups = queue.groups.as_deref();
-                let run = groups.map(|groups| {
+                let sequences = groups.map(|groups| {
                     groups.waiting_entries_from(sequence, group, GROUP_READ_MESSAGES_MAX)
                 });
                 self.queues
-                    .fetch_messages_from_disk(cx, id, slot, &run.unwrap_or_default());
+                    .fetch_messages_from_disk(cx, id, slot, &sequences.unwrap_or_default());
                 return false;
             }
         }
+
         if item.durable && queue.mark.next_watermark_to_journal(sequence).is_some() {
             self.advance_delivery_watermark(cx, id, sequence);
         }
@@ -156,51 +166,56 @@ impl Queues {
         cx: &mut Context<'_>,
         id: QueueId,
         slot: SlotIndex,
-        run: &[Sequence],
+        sequences: &[Sequence],
     ) {
-        let max = DiskReadLimits {
+        let limits = DiskReadLimits {
             messages: READ_MESSAGES_MAX,
             bytes: self.content.disk_read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
         let queue = self.by_id.get_by_slot_mut(slot, id);
-        let wanted = queue.map(|queue| queue.index.plan_disk_reads_for(run, max));
-        self.request_disk_read(cx, id, wanted.unwrap_or_default());
+        let requests = queue.map(|queue| queue.index.plan_disk_reads_for(sequences, limits));
+        self.request_disk_read(cx, id, requests.unwrap_or_default());
     }
 
-    /// Searches for a deliverable entry. Returns it with the consumer that its message group is
-    /// assigned to, if any.
+    /// Searches for a deliverable entry, taking the steps that `next_step` returns.
     fn find_deliverable_entry(
         &mut self,
         cx: &mut Context<'_>,
         clients: &mut Clients,
         dead_letter_state: &mut DeadLetterState,
-        at: (QueueId, SlotIndex),
-        next: impl Fn(&Self, &Clients) -> Option<GroupDispatchStep>,
-    ) -> (MessageGroupSearchResult, Option<ConsumerId>) {
+        queue_ref: QueueRef,
+        next_step: impl Fn(&Self, &Clients) -> Option<GroupDispatchStep>,
+    ) -> MessageGroupSearchResult {
         for _ in 0..SCANNED_PER_DELIVERY {
-            let end = match next(self, clients) {
+            let result = match next_step(self, clients) {
                 None => Some(MessageGroupSearchResult::Nothing),
                 Some(GroupDispatchStep::Deliver {
                     sequence,
                     group,
                     holder,
-                }) => return (MessageGroupSearchResult::Entry(sequence, group), holder),
+                }) => {
+                    return MessageGroupSearchResult::Entry {
+                        sequence,
+                        group,
+                        holder,
+                    };
+                }
                 Some(GroupDispatchStep::Scan(range)) => {
-                    self.read_group_of_next_entry(cx, clients, at, range)
+                    self.read_group_of_next_entry(cx, clients, queue_ref, range)
                 }
                 Some(GroupDispatchStep::Resume {
                     range,
                     group,
                     holder,
-                }) => self.find_next_entry_of_group(cx, clients, at, range, group, holder),
+                }) => self.find_next_entry_of_group(cx, clients, queue_ref, range, group, holder),
             };
-            if let Some(found) = end {
-                return (found, None);
+            if let Some(found) = result {
+                return found;
             }
         }
-        dead_letter_state.defer_queue_work(at.0);
-        (MessageGroupSearchResult::Pending, None)
+        dead_letter_state.defer_queue_work(queue_ref.id);
+        MessageGroupSearchResult::Pending
     }
 
     /// Returns the next step in finding a deliverable entry; `None` if no consumer has capacity.
@@ -213,15 +228,15 @@ impl Queues {
         let queue = self.by_id.get_by_slot(slot, id)?;
         let lookup = clients.consumer_lookup();
         lookup.find_available_consumer(queue)?;
-        let is_in_line = |consumer| {
-            let mut line = queue.consumers.eligible_consumers().iter();
+        let is_eligible = |consumer| {
+            let mut eligible = queue.consumers.eligible_consumers().iter();
             !queue.consumers.is_single_active_consumer()
-                || line.any(|recipient| recipient.consumer == consumer)
+                || eligible.any(|recipient| recipient.consumer == consumer)
         };
         let groups = queue.groups.as_deref()?;
         Some(groups.next_dispatch_step(|consumer| {
             let state = clients.consumers.get(&consumer);
-            state.is_some_and(|state| lookup.can_accept_delivery(state)) && is_in_line(consumer)
+            state.is_some_and(|state| lookup.can_accept_delivery(state)) && is_eligible(consumer)
         }))
     }
 
@@ -240,9 +255,9 @@ impl Queues {
         }
         let queue = self.by_id.get_by_slot_mut(slot, id)?;
         let lookup = clients.consumer_lookup();
-        let (at, recipient, _) = lookup.find_available_consumer(queue)?;
-        queue.consumers.advance_round_robin_past(at);
-        Some(recipient)
+        let available = lookup.find_available_consumer(queue)?;
+        queue.consumers.advance_round_robin_past(available.position);
+        Some(available.recipient)
     }
 
     /// Reserves connection credit and prefetch for the entry's consumer while the message is read
@@ -250,21 +265,25 @@ impl Queues {
     fn reserve_credit_for_entry(
         &mut self,
         clients: &mut Clients,
-        (id, slot): (QueueId, SlotIndex),
+        queue_ref: QueueRef,
         sequence: Sequence,
         holder: Option<ConsumerId>,
     ) {
+        let QueueRef { id, slot } = queue_ref;
         let queue = self.by_id.get_by_slot_mut(slot, id);
         let Some((item, _, MessageLoadState::Loading)) =
             queue.and_then(|queue| queue.index.ready_entry_with_message(sequence))
         else {
             return;
         };
+
         let recipient = match holder {
             Some(_) => self.choose_consumer_for_entry(clients, id, slot, holder),
-            None => self.by_id.get_by_slot(slot, id).and_then(|queue| {
-                Some(clients.consumer_lookup().find_available_consumer(queue)?.1)
-            }),
+            None => self
+                .by_id
+                .get_by_slot(slot, id)
+                .and_then(|queue| clients.consumer_lookup().find_available_consumer(queue))
+                .map(|available| available.recipient),
         };
         if let Some(recipient) = recipient {
             clients.reserve_credit_for_consumer(self, recipient, item.extent.total_bytes);
@@ -277,11 +296,11 @@ impl Queues {
         &mut self,
         cx: &mut Context<'_>,
         clients: &mut Clients,
-        at: (QueueId, SlotIndex),
+        queue_ref: QueueRef,
         range: Range,
     ) -> Option<MessageGroupSearchResult> {
-        let reach = self.content.queue_memory_limit(true);
-        let Some(queue) = self.by_id.get_by_slot_mut(at.1, at.0) else {
+        let memory_limit = self.content.queue_memory_limit(true);
+        let Some(queue) = self.by_id.get_by_ref_mut(queue_ref) else {
             return Some(MessageGroupSearchResult::Nothing);
         };
         queue.index.reencode_excess_entries();
@@ -289,41 +308,42 @@ impl Queues {
             .index
             .first_ready_in_range(range)
             .and_then(|found| queue.index.ready_entry_with_message(found));
-        let (Some((item, message, body)), Some(groups)) = (entry, &mut queue.groups) else {
+        let (Some((item, message, load_state)), Some(groups)) = (entry, &mut queue.groups) else {
             return Some(MessageGroupSearchResult::Nothing);
         };
+
         if let Some(message) = message {
             let group = groups.group_key_of_message(message);
             if groups.record_entry_group(item.sequence, group)
-                && queue.index.evictable_bytes() > reach
+                && queue.index.evictable_bytes() > memory_limit
             {
                 queue.index.evict_message(item.sequence);
             }
             return None;
         }
-        if let MessageLoadState::OnDisk = body {
-            let run = queue
+        if let MessageLoadState::OnDisk = load_state {
+            let sequences = queue
                 .index
                 .ready_entries_in_ranges(&[range], READ_MESSAGES_MAX);
-            self.fetch_messages_from_disk(cx, at.0, at.1, &run);
+            self.fetch_messages_from_disk(cx, queue_ref.id, queue_ref.slot, &sequences);
         }
-        self.reserve_credit_for_entry(clients, at, item.sequence, None);
+        self.reserve_credit_for_entry(clients, queue_ref, item.sequence, None);
         Some(MessageGroupSearchResult::Pending)
     }
 
     /// Searches a range of waiting entries for the next one that belongs to the message group
-    /// `group`.
+    /// `group`. Returns a result if the search for a deliverable entry must stop.
     fn find_next_entry_of_group(
         &mut self,
         cx: &mut Context<'_>,
         clients: &mut Clients,
-        at: (QueueId, SlotIndex),
+        queue_ref: QueueRef,
         range: Range,
         group: MessageGroupKey,
         holder: Option<ConsumerId>,
     ) -> Option<MessageGroupSearchResult> {
-        let reach = self.content.queue_memory_limit(true);
-        let Some(queue) = self.by_id.get_by_slot_mut(at.1, at.0) else {
+        let memory_limit = self.content.queue_memory_limit(true);
+        let Some(queue) = self.by_id.get_by_ref_mut(queue_ref) else {
             return Some(MessageGroupSearchResult::Nothing);
         };
         let Some(groups) = &mut queue.groups else {
@@ -334,26 +354,27 @@ impl Queues {
             .index
             .first_ready_in_range(range)
             .and_then(|found| queue.index.ready_entry_with_message(found));
-        let Some((item, message, body)) = entry else {
+        let Some((item, message, load_state)) = entry else {
             groups.record_waiting_range_scan(group, None);
             return None;
         };
+
         if let Some(message) = message {
-            let own = groups.group_key_of_message(message);
-            groups.record_waiting_range_scan(group, Some((item.sequence, own)));
-            if own != group && queue.index.evictable_bytes() > reach {
+            let entry_group = groups.group_key_of_message(message);
+            groups.record_waiting_range_scan(group, Some((item.sequence, entry_group)));
+            if entry_group != group && queue.index.evictable_bytes() > memory_limit {
                 queue.index.evict_message(item.sequence);
             }
             return None;
         }
-        if let MessageLoadState::OnDisk = body {
+        if let MessageLoadState::OnDisk = load_state {
             let ranges = groups.waiting_ranges_of_group(group, GROUP_READ_MESSAGES_MAX);
-            let run = queue
+            let sequences = queue
                 .index
                 .ready_entries_in_ranges(&ranges, GROUP_READ_MESSAGES_MAX);
-            self.fetch_messages_from_disk(cx, at.0, at.1, &run);
+            self.fetch_messages_from_disk(cx, queue_ref.id, queue_ref.slot, &sequences);
         }
-        self.reserve_credit_for_entry(clients, at, item.sequence, holder);
+        self.reserve_credit_for_entry(clients, queue_ref, item.sequence, holder);
         Some(MessageGroupSearchResult::Pending)
     }
 }

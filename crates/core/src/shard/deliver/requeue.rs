@@ -13,6 +13,7 @@ use crate::headers::{DeadLetterReason, death};
 use crate::memory::SlotIndex;
 use crate::queue::{DeferredRequeue, DelayedRetry, Queue, QueueItem, RetryKind};
 use crate::shard::monitoring::Monitoring;
+use crate::shard::queues::QueueRef;
 use crate::shard::{DiscardReason, Queues, Shard};
 
 /// The most entries that become ready after their retry delay in one call into the shard.
@@ -27,14 +28,14 @@ const QUEUE_ANNOTATION_BYTES_MAX: u64 = 16 << 20;
 impl DelayedRetry {
     /// Returns the retry delay of a requeued entry, which grows with each failure.
     fn retry_delay_ms(&self, failed: u16, has_failed: bool) -> Option<u64> {
-        let waits = match self.kind {
+        let is_delayed = match self.kind {
             RetryKind::Disabled => false,
             RetryKind::All => true,
             RetryKind::Failed => has_failed,
             RetryKind::Returned => !has_failed,
         };
-        let grown = self.min.saturating_mul(u64::from(failed.max(1)));
-        waits.then(|| self.max.map_or(grown, |max| grown.min(max)))
+        let delay = self.min.saturating_mul(u64::from(failed.max(1)));
+        is_delayed.then(|| self.max.map_or(delay, |max| delay.min(max)))
     }
 }
 
@@ -65,6 +66,7 @@ impl Shard {
         else {
             return Ok(());
         };
+
         let before = queue
             .annotations_of(sequence)
             .map_or(&[][..], Table::as_bytes);
@@ -76,6 +78,7 @@ impl Shard {
                 limit: ANNOTATION_BYTES_MAX,
             });
         }
+
         if queue.annotation_bytes() > QUEUE_ANNOTATION_BYTES_MAX {
             queue.remove_stale_annotations();
             if queue.annotation_bytes() > QUEUE_ANNOTATION_BYTES_MAX / 2 {
@@ -88,6 +91,7 @@ impl Shard {
         if !cx.log.may_grow(merged.len() as u64) {
             return Err(Refusal::NoRoom);
         }
+
         let headers = Table::new(merged.into()).unwrap_or_default();
         self.journal_without_fsync(
             cx.log,
@@ -132,18 +136,19 @@ impl Queues {
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
-        let one = DeferredRequeue {
+        let requeue = DeferredRequeue {
             sequence: delivery.sequence,
             has_failed,
         };
         if queue.requeuing.is_some() {
-            queue.defer_requeue(one, now);
+            queue.defer_requeue(requeue, now);
             return;
         }
+
         if self.over_limit.try_spend_requeue_budget() {
-            self.requeue_entry(monitoring, now, id, slot, one);
+            self.requeue_entry(monitoring, now, id, slot, requeue);
         } else {
-            queue.defer_requeue(one, now);
+            queue.defer_requeue(requeue, now);
             self.over_limit.suspend_deliveries(id);
         }
         self.schedule_queue_at_slot(id, slot);
@@ -164,8 +169,8 @@ impl Queues {
                 queue.index.compact_requeued_entries();
                 return false;
             }
-            if let Some((one, at)) = queue.take_next_deferred_requeue() {
-                self.requeue_entry(monitoring, at, id, slot, one);
+            if let Some((requeue, at)) = queue.take_next_deferred_requeue() {
+                self.requeue_entry(monitoring, at, id, slot, requeue);
             }
         }
         true
@@ -177,10 +182,10 @@ impl Queues {
             return;
         };
         while let Some(queue) = self.by_id.get_by_slot_mut(slot, id)
-            && let Some((one, at)) = queue.take_next_deferred_requeue()
+            && let Some((requeue, at)) = queue.take_next_deferred_requeue()
         {
             queue.index.compact_requeued_entries();
-            self.requeue_entry(monitoring, at, id, slot, one);
+            self.requeue_entry(monitoring, at, id, slot, requeue);
         }
     }
 
@@ -190,24 +195,25 @@ impl Queues {
         now: u64,
         id: QueueId,
         slot: SlotIndex,
-        one: DeferredRequeue,
+        requeue: DeferredRequeue,
     ) {
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
-        let is_back = if queue.settings.counts_requeues {
+        let is_requeued = if queue.settings.counts_requeues {
             self.requeue_with_delivery_count(
                 monitoring,
                 now,
                 id,
                 slot,
-                one.sequence,
-                one.has_failed,
+                requeue.sequence,
+                requeue.has_failed,
             )
         } else {
-            queue.requeue(one.sequence)
+            queue.requeue(requeue.sequence)
         };
-        if is_back {
+
+        if is_requeued {
             if let Some(queue) = self.by_id.get_by_slot_mut(slot, id) {
                 queue.counters.requeued += 1;
             }
@@ -233,13 +239,22 @@ impl Queues {
         let Some(item) = queue.index.unacked_item(sequence) else {
             return false;
         };
-        let failed = item.failed.saturating_add(u16::from(has_failed));
+
+        let failed = if has_failed {
+            item.failed.saturating_add(1)
+        } else {
+            item.failed
+        };
         let limit = queue.settings.delivery_limit;
         if limit.is_some_and(|limit| u64::from(failed) > limit) {
             if queue.has_dead_letter_exchange() {
-                self.mark_for_dead_letter((id, slot), sequence, DeadLetterReason::DeliveryLimit);
+                self.mark_for_dead_letter(
+                    QueueRef { id, slot },
+                    sequence,
+                    DeadLetterReason::DeliveryLimit,
+                );
             } else {
-                self.settle((id, slot), sequence, Why::DeliveryLimit);
+                self.settle(QueueRef { id, slot }, sequence, Why::DeliveryLimit);
                 monitoring.record_discard(self, id, DiscardReason::DeliveryLimit, 1);
                 if let Some(recorder) = monitoring.recorder_mut() {
                     recorder.record_drop(id, sequence.0..=sequence.0, "the delivery limit");
@@ -247,6 +262,7 @@ impl Queues {
             }
             return false;
         }
+
         let delay = queue
             .settings
             .delayed_retry
@@ -302,15 +318,16 @@ pub(crate) fn with_annotations(
     message: &Message,
 ) -> Option<Message> {
     let properties = annotated_properties(message, Vec::new(), queue.annotations_of(sequence)?);
-    let changed = || {
-        death::with_routing_and_properties(
-            message,
-            message.exchange(),
-            message.routing_key(),
-            &properties,
-        )
-    };
-    death::fits_in_frame(&properties).then(|| changed().with_notes(message.notes()))
+    if !death::fits_in_frame(&properties) {
+        return None;
+    }
+    let annotated = death::with_routing_and_properties(
+        message,
+        message.exchange(),
+        message.routing_key(),
+        &properties,
+    );
+    Some(annotated.with_notes(message.notes()))
 }
 
 #[cold]
@@ -319,25 +336,16 @@ fn with_delivery_count_headers(
     message: &Message,
     annotations: Option<&Table>,
 ) -> Vec<u8> {
-    let mut ours = Vec::new();
-    let mut put = |name: &str, count: u16| {
-        ours.put_short_string(name.as_bytes());
-        write_value(&mut ours, Value::I64(count.into()));
-    };
-    put("x-acquired-count", item.acquired);
-    // A count that a client has written must not pass for the queue's.
-    let has_count = || {
-        Properties::of_stored(message.properties())
-            .header_fields()
-            .chain(annotations.into_iter().flat_map(Table::fields))
-            .any(|(name, _)| name == b"x-delivery-count")
-    };
-    if item.failed > 0 || has_count() {
-        put("x-delivery-count", item.failed);
+    let mut headers = Vec::new();
+    write_count_header(&mut headers, "x-acquired-count", item.acquired);
+    // A count that a client has written is overwritten, so that it is not mistaken for the queue's.
+    if item.failed > 0 || has_delivery_count_header(message, annotations) {
+        write_count_header(&mut headers, "x-delivery-count", item.failed);
     }
+
     match annotations {
-        Some(annotations) => annotated_properties(message, ours, annotations),
-        None => death::with_headers(message.properties(), &ours),
+        Some(annotations) => annotated_properties(message, headers, annotations),
+        None => death::with_headers(message.properties(), &headers),
     }
 }
 
@@ -346,4 +354,16 @@ fn annotated_properties(message: &Message, mut headers: Vec<u8>, annotations: &T
     write_kept_headers(annotations, &mut headers);
     let properties = death::with_headers(message.properties(), &headers);
     with_kept_annotations(properties, annotations)
+}
+
+fn write_count_header(headers: &mut Vec<u8>, name: &str, count: u16) {
+    headers.put_short_string(name.as_bytes());
+    write_value(headers, Value::I64(count.into()));
+}
+
+fn has_delivery_count_header(message: &Message, annotations: Option<&Table>) -> bool {
+    Properties::of_stored(message.properties())
+        .header_fields()
+        .chain(annotations.into_iter().flat_map(Table::fields))
+        .any(|(name, _)| name == b"x-delivery-count")
 }

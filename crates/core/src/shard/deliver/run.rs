@@ -33,7 +33,7 @@ impl DeliveryTarget<'_> {
         cx: &mut Context<'_>,
         queue: &mut Queue,
         slot: SlotIndex,
-        outcome: &mut DeliveryContext<'_>,
+        shard: &mut DeliveryContext<'_>,
     ) -> bool {
         let room = queue
             .index
@@ -43,13 +43,14 @@ impl DeliveryTarget<'_> {
         if room < RUN_MESSAGES_MIN
             || self.consumer.ids.is_some()
             || self.channel.has_size_limit()
-            || outcome.monitoring.observes_deliveries()
-                && outcome
+            || (shard.monitoring.observes_deliveries()
+                && shard
                     .monitoring
-                    .observes_next_entries(queue, RUN_MESSAGES_MAX as u64)
+                    .observes_next_entries(queue, RUN_MESSAGES_MAX as u64))
         {
             return false;
         }
+
         let first_tag = DeliveryTag(self.channel.last_tag + 1);
         let Some((sequence, count)) = self.send_run(cx, queue, first_tag, room) else {
             return false;
@@ -61,12 +62,12 @@ impl DeliveryTarget<'_> {
             sequence,
             consumer: Some(self.recipient),
         };
-        self.record_run(cx.now, queue, outcome, first, count);
+        self.record_run(cx.now, queue, shard, first, count);
         true
     }
 
     /// Sends up to `room` entries and leaves them in the queue. Returns the first sequence and the
-    /// number of entries, unless that is 0.
+    /// number of entries, or `None` if it sent none.
     #[inline(never)]
     fn send_run(
         &mut self,
@@ -86,6 +87,7 @@ impl DeliveryTarget<'_> {
             if spent >= credit || item.has_expired(cx.now) {
                 break;
             }
+
             let mut after = queue.moved.commit_index_for_delivery(item);
             if item.durable {
                 if queue
@@ -100,7 +102,11 @@ impl DeliveryTarget<'_> {
             spent += credit_bytes(message);
             messages.push((after, message));
         }
-        let first = queue.index.head().filter(|_| !messages.is_empty())?;
+        if messages.is_empty() {
+            return None;
+        }
+
+        let first = queue.index.head()?;
         self.connection.spend_flow_credit(spent);
         cx.effects.deliver_run(&DeliveryRun {
             to: self.consumer.channel,
@@ -117,26 +123,27 @@ impl DeliveryTarget<'_> {
         &mut self,
         now: u64,
         queue: &mut Queue,
-        outcome: &mut DeliveryContext<'_>,
+        shard: &mut DeliveryContext<'_>,
         first: Delivery,
         length: usize,
     ) {
         let count = length as u64;
-        queue.index.take_run(length, outcome.settled.pool);
+        queue.index.take_run(length, shard.settled.pool);
         queue.content.mark_recently_used();
         queue.counters.delivered += count;
-        outcome.counters.delivered += count;
+        shard.counters.delivered += count;
         self.channel.last_tag += count;
         if self.consumer.no_ack {
             queue.delivery_counters.no_ack += count;
             self.channel.delivery_counters.no_ack += count;
-            outcome.counters.manners.no_ack += count;
-            outcome.counters.acknowledged +=
-                queue.acknowledge_run((first.sequence, count), true, &mut outcome.settled);
+            shard.counters.manners.no_ack += count;
+            shard.counters.acknowledged +=
+                queue.acknowledge_run(first.sequence, count, true, &mut shard.settled);
             return;
         }
+
         if self.consumer.record_deliveries(first.tag, count, now) {
-            outcome.unarmed.push(self.recipient.consumer);
+            shard.pending_ack_timers.push(self.recipient.consumer);
         }
         self.channel.consumer_unacked += count;
         self.channel.deliveries.insert_run(first, length);

@@ -1,7 +1,7 @@
 //! Settling deliveries: acknowledge, reject and recover.
 
 use menzil_model::fact::Why;
-use menzil_model::{DeliveryTag, QueueId, Sequence};
+use menzil_model::{DeliveryTag, Sequence};
 
 use crate::api::{ChannelKey, Context, Refusal, Rejection, Reply};
 use crate::delivery::{Channel, ChannelMode, Delivery, Settlement, UncommittedSettlement};
@@ -9,6 +9,7 @@ use crate::headers::DeadLetterReason;
 use crate::memory::SlotIndex;
 use crate::queue::{Queue, SettleContext};
 use crate::shard::monitoring::Monitoring;
+use crate::shard::queues::QueueRef;
 use crate::shard::{Clients, Queues, Shard, ShardSettings};
 use crate::stream::Streams;
 
@@ -59,15 +60,18 @@ impl DeliverySettler<'_> {
             }
             return Ok(());
         }
+
         if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.record_delivery_tags(channel, tags);
         }
-        let mut rest = tags.iter();
-        let mut next = take_next_delivery(channel, &mut rest)?;
+        let mut remaining_tags = tags.iter();
+        let mut next = take_next_delivery(channel, &mut remaining_tags)?;
+        // Each pass handles consecutive tags that have the same queue and consumer.
         while let Some(first) = next {
             let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
                 return Ok(());
             };
+
             let mut queue = self
                 .queues
                 .by_id
@@ -99,21 +103,26 @@ impl DeliverySettler<'_> {
                 {
                     self.queues.counters.acknowledged += 1;
                 }
-                if let (Some(consumer), Some(queue)) = (&mut consumer, &mut queue)
-                    && let count @ 1.. = channel
+                // The following tags may name the queue's following entries, which are settled as
+                // one run.
+                if let (Some(consumer), Some(queue)) = (&mut consumer, &mut queue) {
+                    let count = channel
                         .deliveries
-                        .take_run_after(&delivery, rest.as_slice())
-                    && let Some((run, others)) = rest.as_slice().split_at_checked(count)
-                {
-                    rest = others.iter();
-                    channel.acknowledged += count as u64;
-                    channel.consumer_unacked -= count as u64;
-                    consumer.record_settlements(run);
-                    let run = (Sequence(delivery.sequence.0 + 1), count as u64);
-                    self.queues.counters.acknowledged +=
-                        queue.acknowledge_run(run, false, &mut settled);
+                        .take_run_after(&delivery, remaining_tags.as_slice());
+                    if count > 0
+                        && let Some((run, others)) =
+                            remaining_tags.as_slice().split_at_checked(count)
+                    {
+                        remaining_tags = others.iter();
+                        channel.acknowledged += count as u64;
+                        channel.consumer_unacked -= count as u64;
+                        consumer.record_settlements(run);
+                        let run_start = Sequence(delivery.sequence.0 + 1);
+                        self.queues.counters.acknowledged +=
+                            queue.acknowledge_run(run_start, count as u64, false, &mut settled);
+                    }
                 }
-                match take_next_delivery(channel, &mut rest) {
+                match take_next_delivery(channel, &mut remaining_tags) {
                     Ok(Some(other)) if first.has_same_queue_and_consumer(&other) => {
                         delivery = other;
                     }
@@ -145,12 +154,12 @@ impl DeliverySettler<'_> {
         requeue: bool,
         method: Rejection,
     ) -> Result<(), Refusal> {
-        let verdict = match method {
+        let settlement = match method {
             _ if !requeue => Settlement::Reject,
             Rejection::Reject => Settlement::Fail,
             Rejection::Nack => Settlement::Requeue,
         };
-        self.settle_delivery_tags(cx, key, tag, multiple, verdict)
+        self.settle_delivery_tags(cx, key, tag, multiple, settlement)
     }
 
     /// Settles one delivery or, with `multiple`, all deliveries up to `tag`.
@@ -160,7 +169,7 @@ impl DeliverySettler<'_> {
         key: ChannelKey,
         tag: DeliveryTag,
         multiple: bool,
-        verdict: Settlement,
+        settlement: Settlement,
     ) -> Result<(), Refusal> {
         let Some(slot) = self.clients.channel_slot(key) else {
             return Ok(());
@@ -168,12 +177,15 @@ impl DeliverySettler<'_> {
         let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return Ok(());
         };
+
         let unknown = Refusal::UnknownDeliveryTag(tag);
         if !multiple {
             let delivery = channel.deliveries.take(tag).ok_or(unknown)?;
-            self.settle_or_defer_to_commit(cx, key, slot, &delivery, verdict);
+            self.settle_or_defer_to_commit(cx, key, slot, &delivery, settlement);
             return Ok(());
         }
+
+        // With `multiple`, the tag 0 stands for all deliveries.
         let deliveries = if tag.0 == 0 {
             channel.deliveries.take_all()
         } else if channel.deliveries.contains(tag) {
@@ -181,8 +193,9 @@ impl DeliverySettler<'_> {
         } else {
             return Err(unknown);
         };
+
         for delivery in &deliveries {
-            self.settle_or_defer_to_commit(cx, key, slot, delivery, verdict);
+            self.settle_or_defer_to_commit(cx, key, slot, delivery, settlement);
         }
         Ok(())
     }
@@ -194,43 +207,46 @@ impl DeliverySettler<'_> {
         key: ChannelKey,
         slot: SlotIndex,
         delivery: &Delivery,
-        verdict: Settlement,
+        settlement: Settlement,
     ) {
         let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return;
         };
-        channel.acknowledged += u64::from(verdict == Settlement::Acknowledge);
+        if settlement == Settlement::Acknowledge {
+            channel.acknowledged += 1;
+        }
         if let ChannelMode::Transaction(transaction) = &mut channel.mode {
             transaction.settles.push(UncommittedSettlement {
                 delivery: *delivery,
-                verdict,
+                verdict: settlement,
             });
             return;
         }
         self.clients
             .release_prefetch(self.queues, key, slot, delivery);
-        self.apply_settlement(cx, delivery, verdict);
+        self.apply_settlement(cx, delivery, settlement);
     }
 
-    /// Acknowledges, rejects, dead-letters or requeues the entry according to `verdict`.
+    /// Acknowledges, rejects, dead-letters or requeues the entry according to `settlement`.
     #[inline]
     pub(crate) fn apply_settlement(
         &mut self,
         cx: &mut Context<'_>,
         delivery: &Delivery,
-        verdict: Settlement,
+        settlement: Settlement,
     ) {
         if let Some(recorder) = self.monitoring.recorder_mut() {
-            recorder.record_settlement(self.queues, self.clients, delivery, verdict);
+            recorder.record_settlement(self.queues, self.clients, delivery, settlement);
         }
         if self
             .streams
-            .settle_in_stream(self.queues, delivery, verdict)
+            .settle_in_stream(self.queues, delivery, settlement)
         {
             return;
         }
-        let queue = (delivery.queue, delivery.queue_slot);
-        match verdict {
+
+        let queue = delivery.queue_ref();
+        match settlement {
             Settlement::Acknowledge => {
                 self.queues
                     .settle(queue, delivery.sequence, Why::Acknowledged);
@@ -266,6 +282,7 @@ impl DeliverySettler<'_> {
         let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return Ok(());
         };
+
         for delivery in channel.deliveries.take_all() {
             self.clients
                 .release_prefetch(self.queues, key, slot, &delivery);
@@ -295,6 +312,7 @@ impl Clients {
             }
             return;
         };
+
         let was_full = !channel.has_prefetch_room();
         channel.consumer_unacked -= 1;
         if was_full {
@@ -311,8 +329,8 @@ impl Clients {
 }
 
 impl Queues {
-    pub(crate) fn has_dead_letter_exchange(&self, (id, slot): (QueueId, SlotIndex)) -> bool {
-        let queue = self.by_id.get_by_slot(slot, id);
+    pub(crate) fn has_dead_letter_exchange(&self, queue_ref: QueueRef) -> bool {
+        let queue = self.by_id.get_by_ref(queue_ref);
         queue.is_some_and(Queue::has_dead_letter_exchange)
     }
 }

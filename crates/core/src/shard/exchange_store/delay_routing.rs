@@ -28,9 +28,11 @@ use crate::queue::{
 use crate::shard::dead_letter::DeadLetterState;
 use crate::shard::operator::reroute::republished_properties;
 use crate::shard::publish::route::{Router, has_atomic_routing};
-use crate::shard::publish::{AdmissionResult, PendingEntries, write_or_reuse_body_chunks};
+use crate::shard::publish::{
+    AdmissionResult, PendingEntries, SourceChanges, write_or_reuse_body_chunks,
+};
 use crate::shard::session::{Subscribers, with_mqtt_metadata};
-use crate::shard::{Queues, Shard};
+use crate::shard::{DiscardReason, DiscardSource, Queues, Shard};
 use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing_ingest_queues};
 
 /// The most delayed messages, and their bytes, that are routed in one call into the shard.
@@ -79,7 +81,7 @@ enum DelayedRoutingResult {
 
 /// The target queues of a delayed message that is due.
 struct DelayedMessageRoute {
-    held: RoutedPublish,
+    publish: RoutedPublish,
     /// Whether all target queues or none must get the message.
     atomic: bool,
     /// Whether other queues accepted the message in an earlier attempt.
@@ -97,9 +99,10 @@ impl Queue {
         if overdue.is_some_and(RefusedMessageLists::is_full) {
             return None;
         }
-        let (head, body) = self.index.head_with_load_state()?;
+
+        let (head, load_state) = self.index.head_with_load_state()?;
         let due_at = time_of_sequence(head.sequence);
-        let at = match body {
+        let at = match load_state {
             MessageLoadState::InMemory => due_at,
             MessageLoadState::OnDisk => due_at.saturating_sub(READ_AHEAD_MS),
             MessageLoadState::Loading => return None,
@@ -144,21 +147,22 @@ impl Shard {
             let Some(overdue) = queue.overdue.as_deref_mut() else {
                 return true;
             };
-            let Some((by, sequence)) = overdue.next_due_retry(cx.now) else {
+            let Some((target, sequence)) = overdue.next_due_retry(cx.now) else {
                 if overdue.next_retry_at().is_none() {
                     queue.overdue = None;
                 }
                 return true;
             };
+
             let message = match queue.index.dead_letter_load_state(sequence) {
                 DeadLetterLoadState::InMemory(message) => message,
                 DeadLetterLoadState::Loading => {
-                    overdue.record_disk_read_started(by, cx.now + RETRY_DELAY_MS);
+                    overdue.record_disk_read_started(target, cx.now + RETRY_DELAY_MS);
                     continue;
                 }
                 DeadLetterLoadState::OnDisk => {
-                    overdue.record_disk_read_started(by, cx.now + RETRY_DELAY_MS);
-                    self.queues.fetch_refused_messages(cx, id, by);
+                    overdue.record_disk_read_started(target, cx.now + RETRY_DELAY_MS);
+                    self.queues.fetch_refused_messages(cx, id, target);
                     continue;
                 }
                 // The delayed message was cancelled.
@@ -173,22 +177,23 @@ impl Shard {
             if !budget.try_charge_message(&message) {
                 return false;
             }
+
             match self.route_due_message(cx, id, item, &message) {
                 DelayedRoutingResult::Removed => {
                     if let Some(overdue) = self.queues.refused_delayed_messages_mut(id) {
                         overdue.set_queues_to_wait_for(sequence, &[], 0);
                     }
                 }
-                DelayedRoutingResult::Refused(left) => {
+                DelayedRoutingResult::Refused(remaining) => {
                     self.queues.hold_refused_message(
                         cx,
                         &mut self.dead_letter_state,
                         id,
                         sequence,
-                        &left,
+                        &remaining,
                     );
-                    if left.contains(&by) {
-                        self.queues.postpone_refused_messages(cx, id, by);
+                    if remaining.contains(&target) {
+                        self.queues.postpone_refused_messages(cx, id, target);
                     }
                 }
                 DelayedRoutingResult::DiskFull => {
@@ -216,11 +221,12 @@ impl Shard {
             {
                 return;
             }
-            let Some((item, body)) = queue.index.head_with_load_state() else {
+            let Some((&item, load_state)) = queue.index.head_with_load_state() else {
                 return;
             };
-            let (item, due_at) = (*item, time_of_sequence(item.sequence));
-            match body {
+
+            let due_at = time_of_sequence(item.sequence);
+            match load_state {
                 MessageLoadState::Loading => return,
                 MessageLoadState::OnDisk => {
                     if due_at <= cx.now.saturating_add(READ_AHEAD_MS) {
@@ -230,28 +236,30 @@ impl Shard {
                 }
                 MessageLoadState::InMemory => {}
             }
+
             if queue.index.needs_read_ahead() {
                 self.queues.fetch_next_messages(cx, id);
             }
+            if due_at > cx.now {
+                return;
+            }
+
             let content = self
                 .queues
                 .by_id
                 .get(&id)
                 .and_then(|queue| queue.index.head_message());
-            let Some(message) = content.filter(|_| due_at <= cx.now).cloned() else {
+            let Some(message) = content.cloned() else {
                 return;
             };
             if !budget.try_charge_message(&message) {
                 return;
             }
+
             match self.route_due_message(cx, id, item, &message) {
                 DelayedRoutingResult::Removed => {}
-                DelayedRoutingResult::Refused(left) => {
-                    if DeadLetterMetadata::from_message(&message)
-                        .pending_target_queues()
-                        .next()
-                        .is_none()
-                    {
+                DelayedRoutingResult::Refused(remaining) => {
+                    if !is_partly_routed(&message) {
                         self.queues.counters.delays_refused += 1;
                         self.delays.sample_undeliverable_message(
                             &self.queues,
@@ -266,7 +274,7 @@ impl Shard {
                         &mut self.dead_letter_state,
                         id,
                         item.sequence,
-                        &left,
+                        &remaining,
                     );
                 }
                 DelayedRoutingResult::DiskFull => {
@@ -292,76 +300,103 @@ impl Shard {
             self.drop_unroutable_delayed(cx, id, item, message);
             return DelayedRoutingResult::Removed;
         };
-        if route.held.has_no_recipients() && !route.held.retain {
+        if route.publish.has_no_recipients() && !route.publish.retain {
             self.drop_unroutable_delayed(cx, id, item, message);
-            if route.held.is_viewed {
-                self.show_message(cx.now, &route.held.message);
+            if route.publish.is_viewed {
+                self.show_message(cx.now, &route.publish.message);
             }
             return DelayedRoutingResult::Removed;
         }
-        let is_persistent = self.queues.is_persistent(&route.held);
+
+        let is_persistent = self.queues.is_persistent(&route.publish);
         if !rules::fits_on_disk(cx.log, is_persistent, message.total_bytes()) {
             return DelayedRoutingResult::DiskFull;
         }
-        let target_count = route.held.targets.len();
-        let mut left = self
+        let target_count = route.publish.targets.len();
+        let mut remaining = self
             .queues
             .take_blocked_target_queues(id, item.sequence, &mut route);
-        if !left.is_empty() && (route.atomic || route.held.targets.is_empty()) {
-            return DelayedRoutingResult::Refused(left);
+        if !remaining.is_empty() && (route.atomic || route.publish.targets.is_empty()) {
+            return DelayedRoutingResult::Refused(remaining);
         }
-        let held = &route.held;
+
+        let publish = &route.publish;
         let mut pending = PendingEntries::default();
-        self.make_room_in_target_queues(cx, &held.targets);
+        self.make_room_in_target_queues(cx, &publish.targets);
         let admission =
             self.admission_checker()
-                .check_admission(cx, held, route.atomic, &mut pending);
-        left.extend(
+                .check_admission(cx, publish, route.atomic, &mut pending);
+        remaining.extend(
             self.queues
                 .remaining_target_queues(&admission, route.atomic),
         );
-        let notes =
-            DeadLetterMetadata::from_message(&held.message).encode_with_pending_queues(&left);
-        let stays = route.atomic
-            || left.len() == target_count
+        let notes = DeadLetterMetadata::from_message(&publish.message)
+            .encode_with_pending_queues(&remaining);
+
+        // Routing to only some queues writes the message twice: for them, and for the retry.
+        let waits_for_all = route.atomic
+            || remaining.len() == target_count
             || notes.len() > NOTES_BYTES_MAX
             || !cx.log.has_room(2 * message.total_bytes());
-        if !left.is_empty() && stays {
-            return DelayedRoutingResult::Refused(left);
+        if !remaining.is_empty() && waits_for_all {
+            return DelayedRoutingResult::Refused(remaining);
         }
-        self.queues.counters.routed +=
-            u64::from(!route.is_remainder && admission.reaches_a_queue());
-        self.record_if_captured(cx.now, None, held);
+        if !route.is_remainder && admission.reaches_a_queue() {
+            self.queues.counters.routed += 1;
+        }
+
+        self.record_if_captured(cx.now, None, publish);
         pending.chunks = self.queues.reusable_body_chunks(&item);
         self.dead_letter_state.schedule_refused_republish(
             &mut self.queues,
             &mut self.monitoring,
             &admission,
-            held,
+            publish,
             None,
         );
-        let gone = build_settlement_record(id, item.sequence, Why::Acknowledged);
-        let also = if left.is_empty() {
+        let removal = build_settlement_record(id, item.sequence, Why::Acknowledged);
+        let source_changes = if remaining.is_empty() {
             self.queues.counters.undelayed += 1;
-            (vec![gone], item.durable)
-        } else {
-            // The message's metadata lists queue ids, so a transient queue's id must not be reused
-            // after a crash.
-            let mut queues = left.iter().filter_map(|id| self.queues.by_id.get(id));
-            if item.durable && !queues.all(Queue::is_durable) {
-                let exchange = self.next_exchange;
-                let queue = self.next_queue;
-                self.journal_and_apply(cx, Fact::Numbering { exchange, queue }, true);
+            SourceChanges {
+                facts: vec![removal],
+                is_durable: item.durable,
             }
-            let rest = route.held.message.as_ref().clone().with_notes(&notes);
-            let (rest, durable) = self.queues.build_retry_record(cx, id, item, rest);
-            (vec![gone, rest], item.durable || durable)
+        } else {
+            if item.durable {
+                self.reserve_queue_ids(cx, &remaining);
+            }
+
+            let remainder = route.publish.message.as_ref().clone().with_notes(&notes);
+            let (retry, durable) = self.queues.build_retry_record(cx, id, item, remainder);
+            SourceChanges {
+                facts: vec![removal, retry],
+                is_durable: item.durable || durable,
+            }
         };
-        self.enqueue_message(cx, route.held.message, admission, &pending, also);
-        if left.is_empty() {
+        self.enqueue_message(
+            cx,
+            route.publish.message,
+            admission,
+            &pending,
+            source_changes,
+        );
+        if remaining.is_empty() {
             DelayedRoutingResult::Removed
         } else {
-            DelayedRoutingResult::Refused(left)
+            DelayedRoutingResult::Refused(remaining)
+        }
+    }
+
+    /// Journals the next ids if one of these queues is transient. A stored message is about to list
+    /// the queues, so their ids must not be reused after a crash.
+    fn reserve_queue_ids(&mut self, cx: &mut Context<'_>, ids: &[QueueId]) {
+        let mut queues = ids.iter().filter_map(|id| self.queues.by_id.get(id));
+        if !queues.all(Queue::is_durable) {
+            let fact = Fact::Numbering {
+                exchange: self.next_exchange,
+                queue: self.next_queue,
+            };
+            self.journal_and_apply(cx, fact, true);
         }
     }
 
@@ -375,11 +410,7 @@ impl Shard {
     ) {
         self.queues.counters.undelayed += 1;
         // A message that some queues accepted is not unroutable: its remaining queues were deleted.
-        if DeadLetterMetadata::from_message(message)
-            .pending_target_queues()
-            .next()
-            .is_none()
-        {
+        if !is_partly_routed(message) {
             self.queues.counters.unroutable_delayed += 1;
             self.delays
                 .sample_undeliverable_message(&self.queues, id, item, message, false);
@@ -392,12 +423,9 @@ impl Shard {
                 &exchange,
                 message,
             );
-            let source = crate::shard::DiscardSource::Exchange(exchange);
-            self.monitoring.record_discard_from(
-                source,
-                crate::shard::DiscardReason::DelayedUnroutable,
-                1,
-            );
+            let source = DiscardSource::Exchange(exchange);
+            self.monitoring
+                .record_discard_from(source, DiscardReason::DelayedUnroutable, 1);
         }
         let settled = build_settlement_record(id, item.sequence, Why::Acknowledged);
         self.journal_without_fsync(cx.log, settled, item.durable);
@@ -416,14 +444,19 @@ impl Router<'_> {
     ) -> Option<DelayedMessageRoute> {
         let (exchange, _) = id.store()?;
         let notes = DeadLetterMetadata::from_message(message);
-        let is_rest = notes.pending_target_queues().next().is_some();
+        let is_remainder = notes.pending_target_queues().next().is_some();
         // On a retry for the remaining queues, the `x-delay` header is already negated.
-        let rewritten = negate_delay_header(message.properties()).filter(|_| !is_rest);
-        let properties = rewritten.as_deref().unwrap_or_else(|| message.properties());
-        let properties = republished_properties(properties, is_durable);
-        let mut found = Subscribers::default();
+        let rewritten = if is_remainder {
+            None
+        } else {
+            negate_delay_header(message.properties())
+        };
+
+        let encoded = rewritten.as_deref().unwrap_or_else(|| message.properties());
+        let properties = republished_properties(encoded, is_durable);
+        let mut subscribers = Subscribers::default();
         let mut is_viewed = false;
-        let queues = if is_rest {
+        let queues = if is_remainder {
             let queues = notes.pending_target_queues();
             queues
                 .filter(|id| self.queues.by_id.contains_key(id))
@@ -433,10 +466,11 @@ impl Router<'_> {
             let keys = keys.with_extra_keys(notes.bcc_keys());
 
             let _routed = self.topology.route(exchange, &keys, &properties, targets);
-            found = self.mqtt_recipients(targets, &keys, &properties, &mut TrieScratch::default());
+            subscribers =
+                self.mqtt_recipients(targets, &keys, &properties, &mut TrieScratch::default());
             is_viewed = self.is_viewed(targets, &keys);
             let mut queues = [targets.queues(), targets.stores()].concat();
-            add_missing_ingest_queues(&mut queues, &found.backlogs);
+            add_missing_ingest_queues(&mut queues, &subscribers.backlogs);
 
             queues
         };
@@ -450,22 +484,22 @@ impl Router<'_> {
                 self.settings.chunk_bytes,
             )
             .with_notes(message.notes()),
-            None if is_rest => message
+            None if is_remainder => message
                 .clone()
                 .with_notes(&notes.encode_without_pending_queues()),
             None => message.clone(),
         };
         let definition = self.topology.exchange_by_id(exchange);
         Some(DelayedMessageRoute {
-            held: RoutedPublish {
-                message: Arc::new(with_mqtt_metadata(message, &found.notes)),
+            publish: RoutedPublish {
+                message: Arc::new(with_mqtt_metadata(message, &subscribers.notes)),
                 persistent: properties.is_persistent(),
                 ttl: ttl.unwrap_or_default(),
                 priority: properties.priority.unwrap_or_default(),
                 targets: queues,
-                sessions: found.sessions,
-                groups: found.groups,
-                retain: found.retains,
+                sessions: subscribers.sessions,
+                groups: subscribers.groups,
+                retain: subscribers.retains,
                 is_viewed,
                 unroutable: false,
                 delay: 0,
@@ -475,7 +509,7 @@ impl Router<'_> {
                 replies: Vec::new(),
             },
             atomic: definition.is_some_and(|definition| has_atomic_routing(&definition.arguments)),
-            is_remainder: is_rest,
+            is_remainder,
         })
     }
 }
@@ -485,27 +519,29 @@ impl Queues {
         self.by_id.get_mut(&id)?.overdue.as_deref_mut()
     }
 
-    /// Postpones the due messages that wait for room in the queue `by`, which refused the first one
-    /// again.
-    fn postpone_refused_messages(&mut self, cx: &Context<'_>, id: QueueId, by: QueueId) {
+    /// Postpones the due messages that wait for room in the queue `target`, which refused the first
+    /// one again.
+    fn postpone_refused_messages(&mut self, cx: &Context<'_>, id: QueueId, target: QueueId) {
         if let Some(queue) = self.by_id.get_mut(&id)
             && let Some(overdue) = queue.overdue.as_deref_mut()
         {
-            for sequence in overdue.postpone_retry(by, cx.now + RETRY_DELAY_MS) {
+            for sequence in overdue.postpone_retry(target, cx.now + RETRY_DELAY_MS) {
                 queue.index.evict_dead_letter_message(sequence);
             }
         }
     }
 
+    /// Pauses the routing of a delay store. In such a queue, `unused_since` is the earliest time at
+    /// which routing continues.
     fn wait_for_disk_space(&mut self, cx: &Context<'_>, id: QueueId) {
         if let Some(queue) = self.by_id.get_mut(&id) {
             queue.unused_since = cx.now + RETRY_DELAY_MS;
         }
     }
 
-    /// Requests a disk read of the next due messages that wait for room in the queue `by`.
-    fn fetch_refused_messages(&mut self, cx: &mut Context<'_>, id: QueueId, by: QueueId) {
-        let max = DiskReadLimits {
+    /// Requests a disk read of the next due messages that wait for room in the queue `target`.
+    fn fetch_refused_messages(&mut self, cx: &mut Context<'_>, id: QueueId, target: QueueId) {
+        let limits = DiskReadLimits {
             messages: ROUTED_PER_CALL,
             bytes: self.content.disk_read_batch_bytes(),
             below: Sequence(u64::MAX),
@@ -513,14 +549,15 @@ impl Queues {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
         };
-        let run = queue
+
+        let sequences = queue
             .overdue
             .as_deref()
-            .map(|overdue| overdue.entries_to_read_from_disk(by))
+            .map(|overdue| overdue.entries_to_read_from_disk(target))
             .unwrap_or_default()
             .into_iter();
-        let wanted = queue.index.plan_dead_letter_disk_reads(run, max);
-        self.request_disk_read(cx, id, wanted);
+        let requests = queue.index.plan_dead_letter_disk_reads(sequences, limits);
+        self.request_disk_read(cx, id, requests);
     }
 
     /// Removes from the route, and returns, the target queues that have yet to accept an earlier
@@ -535,12 +572,14 @@ impl Queues {
         let Some(overdue) = queue.and_then(|queue| queue.overdue.as_deref()) else {
             return Vec::new();
         };
-        let targets = &mut route.held.targets;
+        let targets = &mut route.publish.targets;
         if route.atomic {
             return overdue.blocking_target_queues(sequence, targets);
         }
         targets
-            .extract_if(.., |by| overdue.has_earlier_waiting_message(*by, sequence))
+            .extract_if(.., |target| {
+                overdue.has_earlier_waiting_message(*target, sequence)
+            })
             .collect()
     }
 
@@ -548,13 +587,13 @@ impl Queues {
     /// it is excluded, unless routing is atomic.
     fn remaining_target_queues(&self, admission: &AdmissionResult, atomic: bool) -> Vec<QueueId> {
         let refused = admission.refused_by.iter().copied();
-        let is_left = |id: &QueueId| {
+        let is_remaining = |id: &QueueId| {
             let queue = self.by_id.get(id);
-            let dies = admission.dead_letters.contains(id)
+            let is_dead_lettered = admission.dead_letters.contains(id)
                 && queue.is_some_and(Queue::has_dead_letter_exchange);
-            queue.is_some() && (atomic || !dies)
+            queue.is_some() && (atomic || !is_dead_lettered)
         };
-        refused.filter(is_left).collect()
+        refused.filter(is_remaining).collect()
     }
 
     /// Builds the journal fact that keeps a delayed message at its position, for a retry to the
@@ -568,12 +607,9 @@ impl Queues {
     ) -> (Fact, bool) {
         let queue = self.by_id.get(&id);
         let durable = queue.is_some_and(Queue::is_durable);
-        let extent = write_or_reuse_body_chunks(
-            cx,
-            &message,
-            self.reusable_body_chunks(&item),
-            durable.into(),
-        );
+        let references = usize::from(durable);
+        let extent =
+            write_or_reuse_body_chunks(cx, &message, self.reusable_body_chunks(&item), references);
         let entry = Entry {
             queue: id,
             sequence: item.sequence,
@@ -596,7 +632,7 @@ impl Queues {
         dead_letter_state: &mut DeadLetterState,
         id: QueueId,
         sequence: Sequence,
-        left: &[QueueId],
+        remaining: &[QueueId],
     ) {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
@@ -606,9 +642,9 @@ impl Queues {
         }
         queue.index.evict_dead_letter_message(sequence);
         let overdue = queue.overdue.get_or_insert_default();
-        overdue.set_queues_to_wait_for(sequence, left, cx.now + RETRY_DELAY_MS);
-        for by in left {
-            dead_letter_state.wait_for_target_capacity(*by, id, 0);
+        overdue.set_queues_to_wait_for(sequence, remaining, cx.now + RETRY_DELAY_MS);
+        for target in remaining {
+            dead_letter_state.wait_for_target_capacity(*target, id, 0);
         }
     }
 }
@@ -624,4 +660,12 @@ pub(crate) fn build_settlement_record(queue: QueueId, sequence: Sequence, why: W
 /// Returns the sequence of the first delayed message that is due too late to be read from disk now.
 pub(crate) fn read_ahead_end_sequence(now: u64) -> Sequence {
     first_sequence_at_time(now.saturating_add(READ_AHEAD_MS + 1))
+}
+
+/// Whether some queues have accepted the delayed message, and it lists the ones that remain.
+fn is_partly_routed(message: &Message) -> bool {
+    DeadLetterMetadata::from_message(message)
+        .pending_target_queues()
+        .next()
+        .is_some()
 }

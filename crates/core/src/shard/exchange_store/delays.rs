@@ -1,7 +1,7 @@
 //! Delayed messages, which wait in an exchange until they are due.
 //!
 //! They are entries of the exchange's delay store, an internal queue whose sequence numbers encode
-//! the due time. The `due` module routes them when that time comes.
+//! the due time. The `delay_routing` module routes them when that time comes.
 
 use std::sync::Arc;
 
@@ -114,6 +114,7 @@ impl DelayedMessageState {
                 exchange.name
             );
         }
+
         for queue in queues.by_id.values() {
             let name = &queue.definition.name;
             if !queue.holds_delayed_messages() {
@@ -127,6 +128,7 @@ impl DelayedMessageState {
                 queue.consumers.has_no_consumers() && queue.pending_dead_letters.is_none(),
                 "the delay store of {name} has consumers or dead letters"
             );
+
             // Among an exchange's delayed messages, only due ones that a queue refused are
             // unacknowledged.
             assert!(
@@ -160,9 +162,9 @@ impl Shard {
         let ids = self
             .topology
             .exchanges()
-            .filter(|one| one.delays())
-            .map(|one| QueueId::store_of(one.id, StorePurpose::Delay));
-        let mut all: Vec<_> = ids
+            .filter(|exchange| exchange.delays())
+            .map(|exchange| QueueId::store_of(exchange.id, StorePurpose::Delay));
+        let mut summaries: Vec<_> = ids
             .filter_map(|id| self.queues.by_id.get(&id))
             .map(|queue| DelaySummary {
                 exchange: queue.definition.name.clone(),
@@ -172,8 +174,8 @@ impl Shard {
                 next_due_at: next_due_at(queue),
             })
             .collect();
-        all.sort_unstable_by(|a, b| a.exchange.cmp(&b.exchange));
-        all
+        summaries.sort_unstable_by(|a, b| a.exchange.cmp(&b.exchange));
+        summaries
     }
 
     pub(crate) fn exchange_has_delayed_messages(&self, exchange: &[u8]) -> bool {
@@ -231,6 +233,7 @@ impl Shard {
         if !queue.index.has_ready_or_unacked(number) {
             return false;
         }
+
         let durable = queue.is_durable();
         self.queues.counters.delays_cancelled += 1;
         self.journal_without_fsync(
@@ -249,11 +252,13 @@ impl Queues {
     /// Counts the entries that are added to exchanges' queues of delayed messages.
     pub(crate) fn count_delayed_messages(&mut self, entries: &Entries) {
         for entry in entries.iter().filter(|entry| entry.queue.is_store()) {
-            let delays = self
+            let is_delayed = self
                 .by_id
                 .get(&entry.queue)
                 .is_some_and(Queue::holds_delayed_messages);
-            self.counters.delayed += u64::from(delays);
+            if is_delayed {
+                self.counters.delayed += 1;
+            }
         }
     }
 
@@ -270,9 +275,9 @@ impl Queues {
     ) {
         let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
         if exchange.delays() && !self.by_id.contains_key(&id) {
-            let entries = settings.index_page_entries;
+            let page_entries = settings.index_page_entries;
             let page_budget = Arc::clone(&self.page_budget);
-            let queue = Queue::for_delayed_messages(exchange, entries, page_budget);
+            let queue = Queue::for_delayed_messages(exchange, page_entries, page_budget);
             self.add_queue(queue);
         }
     }
@@ -285,12 +290,12 @@ impl Queues {
 }
 
 fn unacked_bytes(queue: &Queue) -> u64 {
-    let out = queue.index.unacked_items();
-    out.map(|item| item.extent.body_bytes).sum()
+    let refused = queue.index.unacked_items();
+    refused.map(|item| item.extent.body_bytes).sum()
 }
 
 fn next_due_at(queue: &Queue) -> Option<u64> {
-    let out = queue.index.unacked_items().map(|item| item.sequence);
+    let refused = queue.index.unacked_items().map(|item| item.sequence);
     let head = queue.index.head().map(|item| item.sequence);
-    out.chain(head).min().map(time_of_sequence)
+    refused.chain(head).min().map(time_of_sequence)
 }

@@ -53,8 +53,8 @@ impl Replays {
     }
 
     /// Detaches a closed channel from its replay, which then completes without a reply.
-    pub(crate) fn detach_closed_channel(&mut self, parked: &BlockedRequests) {
-        if let ChannelBlockReason::Replay(id) = parked.waiting
+    pub(crate) fn detach_closed_channel(&mut self, blocked: &BlockedRequests) {
+        if let ChannelBlockReason::Replay(id) = blocked.waiting
             && let Some(replay) = self.running.get_mut(&id)
         {
             replay.requester.channel = None;
@@ -83,7 +83,7 @@ impl Shard {
         cx: &mut Context<'_>,
         binding: Binding,
         durable: bool,
-        from: ReplayStart,
+        start: ReplayStart,
         requester: ReplayRequester,
     ) {
         let name_of = |destination| match self
@@ -95,6 +95,7 @@ impl Shard {
         let Some(source) = self.topology.exchange_by_id(binding.source) else {
             return;
         };
+
         let store = retention_queue_of(source);
         let probe = BindingMatcher::new(&self.topology, source, &binding, name_of);
         let ends = [
@@ -102,7 +103,8 @@ impl Shard {
             self.queues
                 .destination_to_object(&self.topology, binding.destination),
         ];
-        let reads = probe.is_some()
+        // Messages are read only if they must be matched, routed further or sorted by priority.
+        let needs_content = probe.is_some()
             || match binding.destination {
                 Destination::Exchange(_) => true,
                 Destination::Queue(id) => {
@@ -114,9 +116,10 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get_mut(&store) else {
             return;
         };
+
         let end = queue.sequence_for_new_message(0, 0, 0);
-        if let Some(kept) = queue.role.retention_state_mut() {
-            kept.readers += 1;
+        if let Some(state) = queue.role.retention_state_mut() {
+            state.readers += 1;
         }
         let mut replay = Replay {
             requester,
@@ -129,16 +132,18 @@ impl Shard {
             next: end,
             first,
             end,
-            needs_content: reads,
+            needs_content,
             found: BTreeMap::new(),
             live: BTreeMap::new(),
             waits_for: None,
         };
-        replay.set_scan_start(from);
+        replay.set_scan_start(start);
         let channel = replay.requester.channel;
         let id = self.replays.add(replay);
         self.advance_replay(cx, id);
-        if let Some(key) = channel.filter(|_| self.replays.running.contains_key(&id)) {
+        if let Some(key) = channel
+            && self.replays.running.contains_key(&id)
+        {
             self.clients
                 .block_channel(key, ChannelBlockReason::Replay(id));
         }
@@ -150,20 +155,22 @@ impl Shard {
             self.advance_replay(cx, id);
             if !self.replays.running.contains_key(&id) {
                 // The replay has completed, so its channel is no longer blocked.
-                self.resume_blocked_channels_if(
-                    cx,
-                    |_, waiting| matches!(waiting, ChannelBlockReason::Replay(of) if *of == id),
-                );
+                self.resume_blocked_channels_if(cx, |_, waiting| match waiting {
+                    ChannelBlockReason::Replay(replay_id) => *replay_id == id,
+                    ChannelBlockReason::Get { .. } => false,
+                });
             }
         }
     }
 
+    /// Scans a bounded number of retained messages for one replay, and completes it if none are
+    /// left.
     fn advance_replay(&mut self, cx: &mut Context<'_>, id: u64) {
         self.replay_matcher().match_newly_retained_messages(cx);
         let Some(mut replay) = self.replays.running.remove(&id) else {
             return;
         };
-        let mut left = ENTRIES_PER_CALL;
+        let mut budget = ENTRIES_PER_CALL;
         while replay.waits_for.is_none() {
             let Some(queue) = self.queues.by_id.get(&replay.store) else {
                 self.send_bind_reply(
@@ -173,6 +180,7 @@ impl Shard {
                 );
                 return;
             };
+
             let mut entries = match replay.backward_scan {
                 Some((_, 0)) => Vec::new(),
                 Some((below, _)) => queue.index.scan_entries_before(below, ENTRIES_PER_READ),
@@ -184,10 +192,11 @@ impl Shard {
                 self.complete_replay(cx, replay);
                 return;
             }
-            if left == 0 {
+
+            if budget == 0 {
                 break;
             }
-            left = left.saturating_sub(entries.len());
+            budget = budget.saturating_sub(entries.len());
             self.replay_matcher()
                 .match_or_fetch_messages(cx, &mut replay, entries);
         }
@@ -211,9 +220,9 @@ impl Shard {
                 if attach_fetched_messages(&mut entries, messages) {
                     // Drop the unreadable retained messages, unless another replay of this exchange
                     // runs.
-                    let store = self.queues.by_id.get(&replay.store);
-                    if store.and_then(|queue| Some(queue.role.retention_state()?.readers))
-                        == Some(1)
+                    if let Some(queue) = self.queues.by_id.get(&replay.store)
+                        && let Some(state) = queue.role.retention_state()
+                        && state.readers == 1
                     {
                         for lost in entries.iter().filter(|entry| entry.content.is_none()) {
                             self.drop_damaged_entry(cx, replay.store, lost.item.sequence);
@@ -231,16 +240,17 @@ impl Shard {
 
     /// Applies the binding and its replayed entries in one record, and sends the reply.
     fn complete_replay(&mut self, cx: &mut Context<'_>, mut replay: Replay) {
-        let page = self.settings.index_page_entries.max(1);
-        let before = replay.backward_scan.is_some();
-        for found in replay.found.values_mut() {
-            found.encode_remaining_matches(page, &self.queues.page_budget, before);
+        let page_entries = self.settings.index_page_entries.max(1);
+        let is_backward = replay.backward_scan.is_some();
+        for matches in replay.found.values_mut() {
+            matches.encode_remaining_matches(page_entries, &self.queues.page_budget, is_backward);
         }
-        for (key, mut found) in std::mem::take(&mut replay.live) {
-            found.encode_remaining_matches(page, &self.queues.page_budget, false);
-            replay.found.entry(key).or_default().append(found);
+        for (key, mut matches) in std::mem::take(&mut replay.live) {
+            matches.encode_remaining_matches(page_entries, &self.queues.page_budget, false);
+            replay.found.entry(key).or_default().append(matches);
         }
-        let done = self.enqueue_replayed_messages(cx, &mut replay);
+
+        let result = self.enqueue_replayed_messages(cx, &mut replay);
         if let Some(queue) = self.queues.by_id.get_mut(&replay.store)
             && let Some(store) = queue.role.retention_state_mut()
         {
@@ -250,17 +260,17 @@ impl Shard {
             }
         }
         self.queues.schedule_queue(replay.store);
-        self.send_bind_reply(cx, &replay.requester, done);
+        self.send_bind_reply(cx, &replay.requester, result);
     }
 
     pub(crate) fn send_bind_reply(
         &mut self,
         cx: &mut Context<'_>,
         requester: &ReplayRequester,
-        done: Result<(), Refusal>,
+        result: Result<(), Refusal>,
     ) {
         let Some(key) = requester.channel else { return };
-        match done {
+        match result {
             Ok(()) => cx.send_reply(
                 key,
                 requester.nowait,
@@ -303,14 +313,15 @@ fn attach_fetched_messages(
     entries: &mut [ScannedEntry],
     messages: &[(Sequence, Option<Arc<Message>>)],
 ) -> bool {
-    let is_away = |entry: &ScannedEntry| entry.content.is_none();
-    let asked = entries.iter().filter(|entry| is_away(entry));
-    let given = messages.iter().map(|(sequence, _)| *sequence);
-    if !asked.map(|entry| entry.item.sequence).eq(given) {
+    let lacks_message = |entry: &ScannedEntry| entry.content.is_none();
+    let requested = entries.iter().filter(|entry| lacks_message(entry));
+    let fetched = messages.iter().map(|(sequence, _)| *sequence);
+    if !requested.map(|entry| entry.item.sequence).eq(fetched) {
         return false;
     }
-    let away = entries.iter_mut().filter(|entry| is_away(entry));
-    for (entry, (_, message)) in away.zip(messages) {
+
+    let incomplete = entries.iter_mut().filter(|entry| lacks_message(entry));
+    for (entry, (_, message)) in incomplete.zip(messages) {
         entry.content.clone_from(message);
     }
     true
@@ -326,18 +337,18 @@ pub(crate) fn replay_start_of(
     let Some(exchange) = topology.exchange_by_id(binding.source) else {
         return Ok(None);
     };
-    let keeps = topology.retains_messages(exchange.id);
-    let from = ReplayStart::from_arguments(
+    let retains_messages = topology.retains_messages(exchange.id);
+    let start = ReplayStart::from_arguments(
         &binding.arguments,
         exchange,
-        keeps,
+        retains_messages,
         settings.to_wall_clock(now),
     )?;
-    if let Some(ReplayStart::Time(at)) = from {
-        return Ok(Some(ReplayStart::Time(
-            at.saturating_add(settings.clock_lead_ms),
-        )));
-    }
-    let is_history = exchange.kind == ExchangeKind::RecentHistory;
-    Ok(from.or_else(|| is_history.then_some(ReplayStart::First)))
+    Ok(match start {
+        Some(ReplayStart::Time(at)) => {
+            Some(ReplayStart::Time(at.saturating_add(settings.clock_lead_ms)))
+        }
+        None if exchange.kind == ExchangeKind::RecentHistory => Some(ReplayStart::First),
+        other => other,
+    })
 }

@@ -31,7 +31,7 @@ impl Shard {
         self.sessions
             .check_invariants(&self.queues, &self.clients, &self.settings.sessions);
         self.clients.check_consumers(&self.queues);
-        if !self.policies.is_empty() && self.sweep.is_up_to_date() {
+        if !self.policies.is_empty() && self.policy_refresh.is_up_to_date() {
             for queue in self
                 .queues
                 .by_id

@@ -10,7 +10,7 @@ use super::Shard;
 use crate::api::{Context, Effects, Log};
 use crate::delivery::RoutedPublish;
 use crate::headers::TRACE_EXCHANGE;
-use crate::shard::publish::PendingEntries;
+use crate::shard::publish::{PendingEntries, SourceChanges};
 use crate::topology::RoutingKeys;
 
 pub(crate) const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
@@ -182,7 +182,7 @@ impl Shard {
             publish.message,
             admission,
             &pending,
-            (Vec::new(), false),
+            SourceChanges::default(),
         );
         self.process_pending_work(cx);
         is_accepted

@@ -14,10 +14,17 @@ use crate::shard::Shard;
 
 const RECORD_SECTION: &str = "audit";
 const STORED_SECTION: &str = "audit-stored";
+
+/// The maximum number of records that wait for the catalog.
 const RECORDS_MAX: usize = 2000;
 
+/// The estimated checkpoint size of a record, without its content.
+const RECORD_OVERHEAD_BYTES: usize = 64;
+
+/// The audit records that wait to be copied to the catalog.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AuditOutbox {
+    /// Each record with its number, oldest first.
     records: VecDeque<(u64, Bytes)>,
     /// The highest number that the catalog is known to have.
     stored: u64,
@@ -33,7 +40,8 @@ impl AuditOutbox {
             let record = Bytes::copy_from_slice(value.unwrap_or_default());
             self.records.push_back((number, record));
         } else if section.as_bytes() == STORED_SECTION.as_bytes() {
-            self.records.retain(|(own, _)| *own > number);
+            self.records
+                .retain(|(record_number, _)| *record_number > number);
             self.records.shrink_to_fit();
             self.stored = self.stored.max(number);
         }
@@ -49,7 +57,10 @@ impl AuditOutbox {
     }
 
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
-        let sizes = self.records.iter().map(|(_, record)| 64 + record.len());
+        let sizes = self
+            .records
+            .iter()
+            .map(|(_, record)| RECORD_OVERHEAD_BYTES + record.len());
         sizes.sum::<usize>() as u64
     }
 }
@@ -107,21 +118,30 @@ impl Shard {
 
     /// Records that a connection has begun to import into a queue.
     pub(crate) fn audit_import(&mut self, cx: &mut Context<'_>, key: ChannelKey, queue: &[u8]) {
-        if let Some(id) = self.topology.queue(queue)
-            && let Some(channel) = self.clients.channel(key)
-            && channel.import_queue.replace(id) != Some(id)
-            && let Some(connection) = self.clients.connections.get_mut(&key.connection)
-            && connection
-                .import_queue
-                .as_deref()
-                .is_none_or(|(_, last)| *last != id)
-        {
-            connection.import_queue = Some(Box::new((Name::cut(queue), id)));
-            let record =
-                cx.effects
-                    .audit_record(key.connection, "messages.imported", queue, None, &[]);
-            self.add_or_defer_audit_record(cx, record);
+        let Some(id) = self.topology.queue(queue) else {
+            return;
+        };
+        let Some(channel) = self.clients.channel(key) else {
+            return;
+        };
+        if channel.import_queue == Some(id) {
+            return;
         }
+        channel.import_queue = Some(id);
+
+        let Some(connection) = self.clients.connections.get_mut(&key.connection) else {
+            return;
+        };
+        if let Some((_, last)) = connection.import_queue.as_deref()
+            && *last == id
+        {
+            return;
+        }
+        connection.import_queue = Some(Box::new((Name::cut(queue), id)));
+        let record = cx
+            .effects
+            .audit_record(key.connection, "messages.imported", queue, None, &[]);
+        self.add_or_defer_audit_record(cx, record);
     }
 
     /// Records that a connection is about to delete an exchange.
@@ -160,18 +180,22 @@ impl Shard {
                 ("q", queue.map(|queue| &queue.definition.name))
             }
         };
-        let Some((source, destination)) = exchange_name(binding.source).zip(destination) else {
+        let (Some(source), Some(destination)) = (exchange_name(binding.source), destination) else {
             return;
         };
+
         let details = [
             ("kind", kind.as_bytes()),
             ("destination", destination.as_bytes()),
             ("routing_key", binding.key.as_bytes()),
         ];
-        let source = source.as_bytes();
-        let record = cx
-            .effects
-            .audit_record(connection, "binding.deleted", source, None, &details);
+        let record = cx.effects.audit_record(
+            connection,
+            "binding.deleted",
+            source.as_bytes(),
+            None,
+            &details,
+        );
         self.add_or_defer_audit_record(cx, record);
     }
 

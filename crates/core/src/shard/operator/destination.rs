@@ -1,8 +1,13 @@
-//! Stores a message that an operator moves, copies, replays or imports (ADR 0044).
+//! Stores a message that an operator moves, copies, replays or imports (ADR 0044). One run of such
+//! an operation is called an *action*.
+//!
+//! `verdict` predicts what each target would do with the message, and `checks` decides from those
+//! predictions. This module then stores the message.
 //!
 //! Invariant: the message is stored unchanged, even if it is a duplicate. Unless the operator
-//! allows otherwise, it is stored only if a target is known to keep it and none discards another
-//! message for it at once. A stream may discard any message but those of the same action.
+//! allows otherwise, it is stored only if some target is known to keep it, and no target
+//! immediately discards another message to make room. A stream may discard old messages, but not
+//! those of the same action.
 
 mod actions;
 mod checks;
@@ -24,7 +29,7 @@ use crate::headers::restart_cycle_detection;
 use crate::queue::{QueueItem, QueueRole};
 use crate::shard::Shard;
 use crate::shard::deliver::requeue::with_annotations;
-use crate::shard::publish::PendingEntries;
+use crate::shard::publish::{PendingEntries, SourceChanges};
 
 pub use actions::ActionStep;
 pub(crate) use actions::Actions;
@@ -35,15 +40,17 @@ pub(crate) use verdict::{Verdict, expires_at_once};
 /// The queue that messages are moved, copied or imported to.
 #[derive(Clone, Copy, Debug)]
 pub struct TransferTarget {
-    /// The queue's ID. A queue that is declared again has another.
+    /// The queue's ID. A queue that is deleted and declared again has a different ID.
     pub queue: QueueId,
     /// Whether a message that is on disk may be moved to a queue that is not durable.
     pub allows_transient: bool,
     /// See [`ReplayOptions::allows_discard`].
     pub allows_discard: bool,
-    /// Whether the action has waited in vain for busy consumers. No option overrides that wait.
+    /// Whether the action has already waited for busy consumers without success. No option skips
+    /// that wait.
     pub has_waited: bool,
-    /// The action that sends the message. `None` for a link, which only a stream's retention limits.
+    /// The action that sends the message. It is `None` for a link, whose messages a stream's
+    /// retention may discard like any others.
     pub step: Option<ActionStep>,
 }
 
@@ -61,26 +68,28 @@ pub struct DryRunTotals {
 pub(crate) enum Source<'a> {
     /// The record removes this entry.
     Entry(QueueId, &'a QueueItem),
-    /// The original stays in this queue. A dry run names none, because it does not wait.
+    /// The original stays in this queue. A dry run passes `None`, because it does not wait.
     Copy(Option<QueueId>),
     /// The record has the deduplication key, and any identifier by which a retry is recognized.
     Import(Option<ForwardedMessageId>),
 }
 
 impl Shard {
-    /// Checks a message for the target queue alone. `original` also says whether it is on disk.
+    /// Checks whether a message may be stored in one target queue. `is_durable` says whether the
+    /// original is on disk.
     pub(crate) fn check_destination(
         &mut self,
         cx: &Context<'_>,
         source: Source<'_>,
-        original: (&Arc<Message>, bool),
+        message: &Arc<Message>,
+        is_durable: bool,
         target: TransferTarget,
         pending: DryRunTotals,
     ) -> Result<Checked, TransferError> {
         if !self.queues.by_id.contains_key(&target.queue) {
             return Err(TransferError::TargetDeleted);
         }
-        let (message, is_durable) = original;
+
         let requirements = Requirements {
             is_durable,
             options: ReplayOptions {
@@ -100,7 +109,8 @@ impl Shard {
             .map_err(|refused| refused.error)
     }
 
-    /// Stores the message in its targets with one record, or in none of them.
+    /// Stores the message in its targets with one record, or in none of them. Returns the journal
+    /// index to wait for.
     pub(crate) fn store_checked(
         &mut self,
         cx: &mut Context<'_>,
@@ -115,6 +125,7 @@ impl Shard {
         {
             pending.chunks = self.queues.reusable_body_chunks(item);
         }
+
         let mut admission =
             self.admission_checker()
                 .check_admission(cx, publish, true, &mut pending);
@@ -131,6 +142,7 @@ impl Shard {
         if admission.entries.is_empty() && !requirements.options.allows_discard {
             return Err(TransferError::TargetDeleted.into());
         }
+
         if let Source::Import(_) = source {
             admission.keys = self.queues.deduplication_keys_of_import(cx.now, publish);
         }
@@ -142,6 +154,7 @@ impl Shard {
         if is_written && let Source::Import(Some(id)) = source {
             admission.companions.push(id.to_journal_record());
         }
+
         let index = self.enqueue_message(
             cx,
             Arc::clone(&publish.message),
@@ -179,6 +192,7 @@ impl Shard {
         }
     }
 
+    /// Returns the message in the form in which the target stores it.
     fn transferred_message(&self, source: Source<'_>, message: Arc<Message>) -> Arc<Message> {
         let changed = match source {
             Source::Entry(id, item) => self
@@ -203,17 +217,20 @@ impl Source<'_> {
         }
     }
 
-    /// The facts that remove the message from its source, and whether they are durable.
-    fn removal(self) -> (Vec<Fact>, bool) {
+    /// Returns the changes that remove the message from its source.
+    fn removal(self) -> SourceChanges {
         let Self::Entry(queue, item) = self else {
-            return (Vec::new(), false);
+            return SourceChanges::default();
         };
         let settled = Fact::Settled {
             queue,
             ranges: sequences_to_ranges(vec![item.sequence]),
             why: Why::Acknowledged,
         };
-        (vec![settled], item.durable)
+        SourceChanges {
+            facts: vec![settled],
+            is_durable: item.durable,
+        }
     }
 }
 
@@ -221,7 +238,8 @@ fn ttl_of(message: &Message) -> Option<u64> {
     parse_expiration(Properties::of_stored(message.properties()).expiration?).ok()
 }
 
-/// A message from a batch of the stream protocol has its body in one piece, however large it is.
+/// Splits a large body into chunks, or returns `None` if that is not needed. A message from a batch
+/// of the stream protocol has its body in one piece, however large it is.
 fn with_chunked_body(message: &Message, chunk_bytes: usize) -> Option<Message> {
     if !message.chunks().is_empty() || message.body_bytes() <= chunk_bytes as u64 {
         return None;
@@ -230,6 +248,7 @@ fn with_chunked_body(message: &Message, chunk_bytes: usize) -> Option<Message> {
     for part in message.body_parts() {
         parts.extend(part.chunks(chunk_bytes).map(|chunk| part.slice_ref(chunk)));
     }
+
     let exchange = Name::cut(message.exchange());
     let key = Name::cut(message.routing_key());
     let chunked = Message::new(&exchange, &key, message.properties(), parts, chunk_bytes);

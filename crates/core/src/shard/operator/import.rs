@@ -17,11 +17,11 @@ use crate::publish_rules::{is_entry_durable, is_persistent};
 use crate::routing::Route;
 use crate::shard::Shard;
 
-/// Where a request imports its lines.
+/// The queue and options of a request that imports lines, each of which is one message.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct ImportTarget {
-    /// A queue that is declared again has another ID.
+    /// The queue's ID. A queue that is deleted and declared again has a different ID.
     pub queue: QueueId,
     /// Identifies the import if its lines do not.
     pub step: ActionStep,
@@ -50,6 +50,14 @@ enum Sender {
     Channel,
 }
 
+/// The result of storing an imported message.
+struct StoredImport {
+    /// The journal index at whose commit the message is stored.
+    index: u64,
+    /// Whether a target may discard this message or another one.
+    is_incomplete: bool,
+}
+
 impl Shard {
     /// Executes an import that [`Shard::permit`] has allowed. A refusal leaves the channel open.
     #[doc(hidden)]
@@ -65,15 +73,15 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         let stored = self.store_import(&mut cx, key, publish, Sender::Request(target));
         self.process_pending_work(&mut cx);
-        let (_, is_incomplete) = stored?;
+        let is_incomplete = stored?.is_incomplete;
         let import = Import::from_properties(publish.properties)?;
-        let is_requested =
+        let wants_persistence =
             import.is_durable || Properties::of_stored(import.properties).is_persistent();
         let queue = self.queues.by_id.get(&target.queue);
         let is_durable = queue.is_some_and(|queue| {
             is_entry_durable(
                 queue,
-                is_persistent(is_requested, || queue.settings.persists_all_messages()),
+                is_persistent(wants_persistence, || queue.settings.persists_all_messages()),
             )
         });
         Ok(ImportedLine {
@@ -104,28 +112,31 @@ impl Shard {
             announced.map_or(Sender::Channel, Sender::Link),
         );
         self.queues.is_resending = false;
-        let (index, _) = stored?;
+        let index = stored?.index;
         self.audit_import(cx, key, publish.routing_key);
         self.queues
             .send_confirm(cx, key, Some(sequence), index, true);
         Ok(())
     }
 
-    /// Counts the publish. Returns the number of its confirm, and the identifier that a link gave it.
+    /// Counts the publish. Returns the number of its confirm, and the identifier that a link gave
+    /// it.
     fn count_import(
         &mut self,
         key: ChannelKey,
         publish: &PublishRef<'_>,
     ) -> Result<(u64, Option<ForwardedMessageId>), Refusal> {
-        let unconfirmed = Refusal::InvalidImport("use an AMQP 0-9-1 channel in confirm mode");
+        let needs_confirm_mode =
+            Refusal::InvalidImport("use an AMQP 0-9-1 channel in confirm mode");
         if self.clients.is_amqp1_link(key) {
-            return Err(unconfirmed);
+            return Err(needs_confirm_mode);
         }
         let Some(channel) = self.clients.channel(key) else {
-            return Err(unconfirmed);
+            return Err(needs_confirm_mode);
         };
+
         let ChannelMode::Confirm { last } = &mut channel.mode else {
-            return Err(unconfirmed);
+            return Err(needs_confirm_mode);
         };
         *last += 1;
         let sequence = *last;
@@ -135,24 +146,22 @@ impl Shard {
         self.queues.counters.published += 1;
         if self.queues.is_replicated {
             let mut route = Route::default();
-            let queue = self.topology.queue(publish.routing_key);
-            route
-                .targets
-                .extend(queue.map(|id| (id, SlotIndex::default())));
+            if let Some(id) = self.topology.queue(publish.routing_key) {
+                route.targets.push((id, SlotIndex::default()));
+            }
             self.queues.is_resending = self.begin_replicated_publish(key, &route);
         }
         Ok((sequence, announced))
     }
 
-    /// Returns the journal index at whose commit the message is stored, and whether a target may
-    /// discard a message for it.
+    /// Validates an imported message and stores it, unless it is a retry of a stored one.
     fn store_import(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
         publish: &PublishRef<'_>,
         sender: Sender,
-    ) -> Result<(u64, bool), Refusal> {
+    ) -> Result<StoredImport, Refusal> {
         let import = Import::from_properties(publish.properties)?;
         let announced = match sender {
             Sender::Link(id) => Some(id),
@@ -171,6 +180,7 @@ impl Shard {
                 error: TransferError::TargetDeleted,
             });
         }
+
         let is_unverified = self.claims_internal_exchange(&import);
         let message = validation::checked_message(
             &import,
@@ -180,22 +190,29 @@ impl Shard {
         )?;
         self.permit_user_id(key, &message)?;
         let id = announced.or_else(|| self.id_of_line(key, queue, import.id?));
+
         // A line does not say whether it was sent before, so each one is looked up.
-        let original = id.and_then(|id| {
-            let is_resent = id.is_resent || announced.is_none();
-            self.forwarded
-                .find_original_of_resend(ForwardedMessageId { is_resent, ..id })
-        });
-        if let Some(index) = original {
-            return Ok((index, false));
+        if let Some(id) = id {
+            let lookup = ForwardedMessageId {
+                is_resent: id.is_resent || announced.is_none(),
+                ..id
+            };
+            if let Some(index) = self.forwarded.find_original_of_resend(lookup) {
+                return Ok(StoredImport {
+                    index,
+                    is_incomplete: false,
+                });
+            }
         }
+
         let step = match sender {
             Sender::Request(ImportTarget { step, .. }) => Some(ActionStep {
                 action: id.map_or(step.action, |id| id.link),
                 ..step
             }),
             Sender::Link(_) => None,
-            // An outbox keeps the identifiers of its lines from one run to the next.
+            // An outbox keeps the identifiers of its lines from one run to the next, so the
+            // connection identifies the action.
             Sender::Channel => Some(ActionStep {
                 action: key.connection.0,
                 earlier_bytes: import.earlier_bytes,
@@ -210,15 +227,28 @@ impl Shard {
             has_waited: false,
             step,
         };
-        let original = (&Arc::new(message), import.is_durable);
-        self.check_destination(cx, source, original, target, DryRunTotals::default())
-            .and_then(|checked| {
-                let index = self
-                    .store_checked(cx, source, &checked)
-                    .map_err(|refused| refused.error)?;
-                Ok((index, !checked.missed.is_empty()))
-            })
-            .map_err(|error| Refusal::Destination { queue: name, error })
+        let to_refusal = |error| Refusal::Destination {
+            queue: name.clone(),
+            error,
+        };
+        let message = Arc::new(message);
+        let checked = self
+            .check_destination(
+                cx,
+                source,
+                &message,
+                import.is_durable,
+                target,
+                DryRunTotals::default(),
+            )
+            .map_err(to_refusal)?;
+        let index = self
+            .store_checked(cx, source, &checked)
+            .map_err(|refused| to_refusal(refused.error))?;
+        Ok(StoredImport {
+            index,
+            is_incomplete: !checked.missed.is_empty(),
+        })
     }
 
     /// The queue that had this name when the sender imported its earlier lines.
@@ -234,7 +264,9 @@ impl Shard {
         }
     }
 
-    /// The lines of another user, or for a queue that was declared again, are not retries.
+    /// Returns the identifier by which a retry of a line is recognized. It includes the user and
+    /// the queue's ID, so that the lines of another user, or for a queue that was declared again,
+    /// do not count as retries.
     fn id_of_line(
         &self,
         key: ChannelKey,
@@ -245,6 +277,7 @@ impl Shard {
         Some(ForwardedMessageId {
             link: link_id(id.import, &[user.as_bytes(), &queue.0.to_be_bytes()]),
             keep: LINES_REMEMBERED,
+            // The lowest bit of an identifier is reserved for a flag.
             number: id.line << 1,
             is_resent: false,
         })

@@ -34,7 +34,7 @@ pub struct QueueSlice {
 /// A copy of an entry.
 #[derive(Clone, Debug)]
 pub struct PeekedEntry {
-    held: LoadedItem,
+    loaded: LoadedItem,
     arrivals: Arrivals,
     order: DeliveryOrder,
     /// When the entry's retry delay ends, in milliseconds since 1970.
@@ -78,8 +78,8 @@ impl QueueSlice {
         let (entries, remaining) = self.slice.into_entries();
         let peeked = (1..)
             .zip(entries)
-            .map(|(number, (held, retry_at))| PeekedEntry {
-                held,
+            .map(|(number, (loaded, retry_at))| PeekedEntry {
+                loaded,
                 order: self.order,
                 arrivals: self.arrivals.clone(),
                 retry_at,
@@ -93,7 +93,7 @@ impl PeekedEntry {
     /// Builds an entry for a message that is on disk but in no queue, such as a retained message.
     pub(crate) fn from_stored_item(item: QueueItem) -> Self {
         Self {
-            held: LoadedItem::new(item, None),
+            loaded: LoadedItem::new(item, None),
             order: DeliveryOrder::Arrival,
             arrivals: Arrivals::default(),
             retry_at: None,
@@ -103,7 +103,7 @@ impl PeekedEntry {
 
     /// The entry's position in the queue, which never changes.
     pub fn sequence(&self) -> Sequence {
-        self.held.sequence()
+        self.loaded.sequence()
     }
 
     /// The entry's number in order of arrival; see [`Shard::next_arrival`].
@@ -124,7 +124,7 @@ impl PeekedEntry {
 
     /// Whether the entry survives a restart.
     pub fn is_durable(&self) -> bool {
-        self.held.item.durable
+        self.loaded.item.durable
     }
 
     /// The delivery QoS, if the entry is in the queue of an MQTT session.
@@ -135,49 +135,49 @@ impl PeekedEntry {
 
     /// The `redelivered` flag of the entry's next delivery, or of its unacknowledged one.
     pub fn is_redelivered(&self) -> bool {
-        self.held.item.redelivered
+        self.loaded.item.redelivered
     }
 
     /// Whether the entry's TTL has passed.
     pub fn has_expired(&self, now: u64) -> bool {
-        self.held.item.has_expired(now)
+        self.loaded.item.has_expired(now)
     }
 
     /// The arrival time and the kind of rule that matched. Valid only in a database ingest queue.
     pub fn receipt(&self) -> Receipt {
-        Receipt::decode(self.held.item.expires_at.unwrap_or_default())
+        Receipt::decode(self.loaded.item.expires_at.unwrap_or_default())
     }
 
     /// Whether an array is to be split into documents. Valid only in a database ingest queue.
     #[doc(hidden)]
     pub fn is_split(&self) -> bool {
-        Receipt::is_split(self.held.item.expires_at.unwrap_or_default())
+        Receipt::is_split(self.loaded.item.expires_at.unwrap_or_default())
     }
 
     /// The size of the message body.
     pub fn body_bytes(&self) -> u64 {
-        self.held.item.extent.body_bytes
+        self.loaded.item.extent.body_bytes
     }
 
     /// The size of the whole message.
     pub fn total_bytes(&self) -> u64 {
-        self.held.item.extent.total_bytes
+        self.loaded.item.extent.total_bytes
     }
 
     /// The message, if it was in memory.
     pub fn content(&self) -> Option<&Arc<Message>> {
-        self.held.content.as_ref()
+        self.loaded.content.as_ref()
     }
 
     /// The message's location on disk, or `None` if it is only in memory.
     pub fn stored(&self) -> Option<FetchRequest> {
-        let item = &self.held.item;
+        let item = &self.loaded.item;
         item.is_on_disk().then(|| item.disk_read_request())
     }
 
     /// The message's properties with the delivery count headers that a consumer would get, if any.
     pub fn counted_properties(&self, message: &Message) -> Option<Vec<u8>> {
-        properties_with_delivery_count(&self.held.item, message)
+        properties_with_delivery_count(&self.loaded.item, message)
     }
 }
 
@@ -195,7 +195,7 @@ impl Shard {
             .queues
             .by_id
             .get(&queue)
-            .filter(|one| !one.role.is_stream())?;
+            .filter(|queue| !queue.role.is_stream())?;
         Some(QueueSlice {
             slice: queue.index.snapshot_entries(state, first, count),
             arrivals: queue.arrivals.clone(),
@@ -237,27 +237,29 @@ impl Shard {
     ) -> Option<(Vec<Holder>, usize)> {
         let mut holders = Vec::new();
         let mut next = from;
-        let mut seen = 0;
+        let mut scanned = 0;
         while next < from + VIEW_PAGE_SLOTS
-            && seen < DELIVERIES_PER_SCAN
+            && scanned < DELIVERIES_PER_SCAN
             && let Some(slot) = self.clients.channels.entries_in_slots(next, 1)
         {
             for (key, channel) in slot {
-                seen += channel.deliveries.len();
+                scanned += channel.deliveries.len();
                 let deliveries = channel.deliveries.iter().take(DELIVERIES_PER_SCAN);
-                let wanted = deliveries
-                    .filter(|one| one.queue == queue)
-                    .filter(|one| sequences.binary_search(&one.sequence).is_ok());
-                holders.extend(wanted.map(|one| {
-                    let consumer = one
+                for delivery in deliveries {
+                    if delivery.queue != queue
+                        || sequences.binary_search(&delivery.sequence).is_err()
+                    {
+                        continue;
+                    }
+                    let consumer = delivery
                         .consumer
-                        .and_then(|by| self.clients.consumers.get(&by.consumer));
-                    Holder {
-                        sequence: one.sequence,
+                        .and_then(|recipient| self.clients.consumers.get(&recipient.consumer));
+                    holders.push(Holder {
+                        sequence: delivery.sequence,
                         channel: key,
                         consumer_tag: consumer.map(|consumer| consumer.tag.clone()),
-                    }
-                }));
+                    });
+                }
             }
             next += 1;
         }
@@ -266,14 +268,14 @@ impl Shard {
 
     /// Returns the first message of each queue in a batch, paginated like [`Shard::view_queues`].
     pub fn view_heads(&self, from: usize) -> Option<Vec<QueueHead>> {
-        let some = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
-        let heads = some
+        let queues = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
+        let heads = queues
             .filter(|queue| queue.role.is_visible_to_clients() && !queue.role.is_stream())
             .map(|queue| {
                 let ready = queue.index.ready_count();
-                let letters = &queue.settings.dead_letters;
-                let head = queue.index.peek_first().map(|held| PeekedEntry {
-                    held,
+                let dead_letters = &queue.settings.dead_letters;
+                let head = queue.index.peek_first().map(|loaded| PeekedEntry {
+                    loaded,
                     arrivals: queue.arrivals.clone(),
                     order: queue.order,
                     retry_at: None,
@@ -284,9 +286,9 @@ impl Shard {
                     name: queue.definition.name.clone(),
                     ready,
                     consumers: queue.consumers.count() as u64,
-                    dead_letter_route: letters
+                    dead_letter_route: dead_letters
                         .as_deref()
-                        .map(|to| (to.exchange.clone(), to.routing_key.clone())),
+                        .map(|route| (route.exchange.clone(), route.routing_key.clone())),
                     head: head.map(Box::new),
                 }
             });
@@ -305,13 +307,16 @@ impl Shard {
             return Vec::new();
         };
         let is_by_key = matches!(exchange.kind, ExchangeKind::Direct | ExchangeKind::Topic);
-        if let Some(key) = routing_key.filter(|_| is_by_key) {
+        if let Some(key) = routing_key
+            && is_by_key
+        {
             let keys = RoutingKeys::one(key.as_bytes());
             let _routed = self
                 .topology
                 .route(exchange.id, &keys, &Properties::default(), scratch);
             return scratch.queues().to_vec();
         }
+
         let bindings = self.topology.ranked_bindings_from(exchange.id);
         bindings
             .take(BINDINGS_MAX)

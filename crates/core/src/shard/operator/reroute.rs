@@ -20,6 +20,8 @@ use crate::shard::publish::route::Router;
 use crate::shard::session::with_mqtt_metadata;
 use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing_ingest_queues};
 
+const PERSISTENT_DELIVERY_MODE: u8 = 2;
+
 /// The reason why a message could not be moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MoveError {
@@ -64,13 +66,13 @@ pub struct ReplayedMessage<'a> {
     pub message: &'a Arc<Message>,
     /// What the operator allows.
     pub options: ReplayOptions,
-    /// `None` if the message is replayed alone.
+    /// The action that the message belongs to, or `None` if it is replayed alone.
     pub step: Option<ActionStep>,
     /// The targets that had no room for an earlier message.
     pub full: &'a FullTargets,
     /// Whether the replay has waited in vain for busy consumers.
     pub has_waited: bool,
-    /// Whether it is a captured unroutable message, and not a dead letter.
+    /// Whether the message is a captured unroutable message, and not a dead letter.
     pub is_captured: bool,
 }
 
@@ -79,8 +81,8 @@ pub struct ReplayedMessage<'a> {
 pub struct ReplayOptions {
     /// Whether full targets are left out, and a stream may discard earlier messages of the replay.
     pub allows_full: bool,
-    /// Whether a message that is on disk may be replayed although no target keeps it there, and
-    /// any message although the limits of its MQTT clients are unknown.
+    /// Whether a message that is on disk may be replayed although no target keeps it there. This
+    /// also allows a replay to MQTT clients whose limits are unknown.
     pub allows_transient: bool,
     /// Whether a message is stored although a target may discard it or another message.
     pub allows_discard: bool,
@@ -128,22 +130,25 @@ impl Shard {
         let delivery = self
             .clients
             .channel(key)
-            .and_then(|open| open.deliveries.take(tag));
-        let (slot, delivery) = slot.zip(delivery).ok_or(MoveError::Unroutable)?;
+            .and_then(|channel| channel.deliveries.take(tag));
+        let (Some(slot), Some(delivery)) = (slot, delivery) else {
+            return Err(MoveError::Unroutable);
+        };
+
         let moved = self.reroute_delivery(&mut cx, &delivery, replayed);
         if moved.is_ok() {
             self.clients
                 .release_prefetch(&mut self.queues, key, slot, &delivery);
             self.queues.schedule_queue(delivery.queue);
-        } else if let Some(open) = self.clients.channel(key) {
-            open.deliveries.insert(delivery);
+        } else if let Some(channel) = self.clients.channel(key) {
+            channel.deliveries.insert(delivery);
         }
         self.process_pending_work(&mut cx);
         moved.map_err(MoveError::from)
     }
 
-    /// Replaces a ready entry by `message` in the queue `origin`, or in the queues that its
-    /// exchange routes it to. `None` if the entry is not ready or has expired.
+    /// Replaces a ready entry by `message` in the queue that `target` names, or in the queues that
+    /// its exchange routes it to. Returns `None` if the entry is not ready or has expired.
     pub fn replay_dead_letter(
         &mut self,
         now: u64,
@@ -165,7 +170,8 @@ impl Shard {
             .map(|moved| moved.map(drop).map_err(MoveError::from))
     }
 
-    /// As [`Shard::replay_dead_letter`], with options. Returns the targets that may miss it.
+    /// Like [`Shard::replay_dead_letter`], with options. Returns the targets that were left out or
+    /// may discard a message.
     #[doc(hidden)]
     pub fn replay_ready_entry(
         &mut self,
@@ -181,25 +187,26 @@ impl Shard {
             .queues
             .by_id
             .get(&source)
-            .filter(|one| !one.role.is_stream())?;
+            .filter(|queue| !queue.role.is_stream())?;
         let item = queue
             .index
             .find_ready_entry(sequence)
             .filter(|item| !item.has_expired(now))?;
         let message = &self.marked_if_unverified(replayed.message);
-        let held = match target {
+        let publish = match target {
             ReplayTarget::Queue => route_to_queue(&self.topology, origin, message, &item),
             ReplayTarget::Exchange => self
                 .with_router(|router, targets| router.route_via_exchange(message, &item, targets)),
         };
-        let moved = held.and_then(|held| self.replay_entry(&mut cx, source, &item, held, replayed));
+        let moved = publish
+            .and_then(|publish| self.replay_entry(&mut cx, source, &item, publish, replayed));
         self.queues.schedule_queue(source);
         self.process_pending_work(&mut cx);
         Some(moved)
     }
 
-    /// Without the mark, the next death would record a client's claim of an internal exchange as
-    /// the message's origin.
+    /// Marks the message's origin as unverified if only a client has named its internal exchange.
+    /// Without the mark, the next dead-lettering would record that claim as the true origin.
     fn marked_if_unverified(&self, message: &Arc<Message>) -> Arc<Message> {
         if self.permit_replay_to_exchange(message).is_ok() {
             return Arc::clone(message);
@@ -221,9 +228,9 @@ impl Shard {
         let item = queue
             .and_then(|queue| queue.index.unacked_item(delivery.sequence).copied())
             .ok_or(ReplayError::Unroutable)?;
-        let held =
+        let publish =
             self.with_router(|router, targets| router.route_via_exchange(message, &item, targets))?;
-        self.replay_entry(cx, delivery.queue, &item, held, replayed)
+        self.replay_entry(cx, delivery.queue, &item, publish, replayed)
             .map(drop)
     }
 
@@ -233,11 +240,11 @@ impl Shard {
         cx: &mut Context<'_>,
         source: QueueId,
         item: &QueueItem,
-        held: RoutedPublish,
+        publish: RoutedPublish,
         replayed: ReplayedMessage<'_>,
     ) -> Result<Vec<TargetName>, ReplayError> {
         let ReplayedMessage { options, step, .. } = replayed;
-        if held.has_no_recipients() || held.targets.contains(&source) {
+        if publish.has_no_recipients() || publish.targets.contains(&source) {
             return Err(ReplayError::Unroutable);
         }
         let requirements = Requirements {
@@ -251,7 +258,7 @@ impl Shard {
         };
         let entry = Source::Entry(source, item);
         let stored = self
-            .check_targets(cx, entry, held, requirements)
+            .check_targets(cx, entry, publish, requirements)
             .and_then(|checked| {
                 replayed.full.check(checked.publish())?;
                 self.store_checked(cx, entry, &checked)?;
@@ -336,17 +343,23 @@ impl Router<'_> {
         } else {
             self.topology.route(exchange, &keys, properties, targets)
         };
-        let found = self.mqtt_recipients(targets, &keys, properties, &mut TrieScratch::default());
-        let message = if found.notes.is_empty() {
+
+        let subscribers =
+            self.mqtt_recipients(targets, &keys, properties, &mut TrieScratch::default());
+        let message = if subscribers.notes.is_empty() {
             Arc::clone(message)
         } else {
-            Arc::new(with_mqtt_metadata(message.as_ref().clone(), &found.notes))
+            Arc::new(with_mqtt_metadata(
+                message.as_ref().clone(),
+                &subscribers.notes,
+            ))
         };
+
         let mut queues = [targets.queues(), targets.delays()].concat();
-        add_missing_ingest_queues(&mut queues, &found.backlogs);
+        add_missing_ingest_queues(&mut queues, &subscribers.backlogs);
         RoutedPublish {
-            sessions: found.sessions,
-            groups: found.groups,
+            sessions: subscribers.sessions,
+            groups: subscribers.groups,
             is_viewed: self.is_viewed(targets, &keys),
             delay,
             ..republish_to_queues(queues, message, properties)
@@ -359,7 +372,7 @@ impl Router<'_> {
 pub(crate) fn republished_properties(stored: &[u8], was_durable: bool) -> Properties<'_> {
     let mut properties = Properties::of_stored(stored);
     if was_durable {
-        properties.delivery_mode = Some(2);
+        properties.delivery_mode = Some(PERSISTENT_DELIVERY_MODE);
     }
     properties
 }

@@ -33,8 +33,8 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         let queue = self.queues.by_id.get(&source);
         let item = queue
-            .filter(|one| !one.role.is_stream())
-            .and_then(|one| one.index.find_ready_entry(sequence))
+            .filter(|queue| !queue.role.is_stream())
+            .and_then(|queue| queue.index.find_ready_entry(sequence))
             .filter(|item| !item.has_expired(now))
             .ok_or(TransferError::NotReady)?;
         let entry = Source::Entry(source, &item);
@@ -72,7 +72,7 @@ impl Shard {
         target: TransferTarget,
     ) -> Result<(u64, Vec<TargetName>), TransferError> {
         let pending = DryRunTotals::default();
-        let checked = self.check_destination(cx, source, (message, is_durable), target, pending)?;
+        let checked = self.check_destination(cx, source, message, is_durable, target, pending)?;
         self.store_checked(cx, source, &checked)
             .map_err(|refused| refused.error)?;
         Ok((
@@ -87,7 +87,7 @@ impl Shard {
     pub fn check_transfer(
         &mut self,
         now: u64,
-        original: (&Arc<Message>, bool),
+        (message, is_durable): (&Arc<Message>, bool),
         target: TransferTarget,
         totals: &mut DryRunTotals,
         log: &mut dyn Log,
@@ -106,13 +106,15 @@ impl Shard {
             .is_some_and(|due_at| due_at > now + WAIT_MS_MIN);
         let cx = Context { now, log, effects };
         let source = Source::Copy(None);
-        let checked = match self.check_destination(&cx, source, original, target, pending) {
+        let checked = match self
+            .check_destination(&cx, source, message, is_durable, target, pending)
+        {
             // The action would give up before a consumer could receive a retry.
             Err(TransferError::TargetBusy) if has_only_late_retries && !target.allows_discard => {
                 return Err(TransferError::TargetFull);
             }
             Err(error) if error.is_busy() => {
-                let needs_disk = original.1 && !target.allows_transient && !target.allows_discard;
+                let needs_disk = is_durable && !target.allows_transient && !target.allows_discard;
                 return match self.queues.by_id.get(&target.queue) {
                     Some(queue) if needs_disk && !queue.is_durable() => {
                         Err(TransferError::WouldBeTransient)
@@ -170,20 +172,23 @@ impl Shard {
             .queues
             .by_id
             .get(&id)
-            .filter(|one| !one.role.is_stream());
+            .filter(|queue| !queue.role.is_stream());
         let (Some(queue), Some(&first), Some(&last)) = (queue, sequences.first(), sequences.last())
         else {
             return 0;
         };
-        // One pass finds all but the requeued entries, where each lookup would decode an index page.
-        let listed: Vec<_> = queue
+
+        // Looking up each entry would decode an index page every time. One scan finds all entries
+        // except the requeued ones, which are then looked up.
+        let scanned: Vec<_> = queue
             .index
             .ready_items_after(Sequence(first.0.saturating_sub(1)))
             .map(|item| item.sequence)
-            .take_while(|one| *one <= last)
+            .take_while(|sequence| *sequence <= last)
             .collect();
-        sequences.retain(|one| {
-            listed.binary_search(one).is_ok() || queue.index.find_ready_entry(*one).is_some()
+        sequences.retain(|sequence| {
+            scanned.binary_search(sequence).is_ok()
+                || queue.index.find_ready_entry(*sequence).is_some()
         });
         let count = sequences.len();
         let durable = queue.is_durable();
@@ -206,7 +211,8 @@ impl PeekedEntry {
     /// The highest sequence with this entry's priority. Valid only if [`Self::has_priority`].
     #[doc(hidden)]
     pub fn last_sequence_of_priority(&self) -> Sequence {
-        Sequence(self.sequence().0 | u64::MAX >> u8::BITS)
+        // The highest byte of a sequence encodes the priority.
+        Sequence(self.sequence().0 | (u64::MAX >> u8::BITS))
     }
 
     /// When the entry is due, in milliseconds since 1970. Valid only for a delayed message.

@@ -59,15 +59,17 @@ impl Shard {
         self.viewers.take(id, rights)
     }
 
+    /// Gives viewers copies of an MQTT publish.
     #[cold]
     pub(crate) fn show_topic_publish(&mut self, now: u64, publish: &TopicPublish<'_>) {
-        let at = self.settings.to_wall_clock(now);
+        let received_at = self.settings.to_wall_clock(now);
         let ids = self.viewers.of_topic(publish.topic);
-        self.viewers
-            .show(&ids, |bytes_max| copy_publish(publish, bytes_max, at));
+        self.viewers.show(&ids, |bytes_max| {
+            copy_publish(publish, bytes_max, received_at)
+        });
     }
 
-    /// Shows an AMQP message for which [`Router::is_viewed`] holds.
+    /// Gives viewers copies of an AMQP message for which [`Router::is_viewed`] is true.
     #[cold]
     pub(crate) fn show_message(&mut self, now: u64, message: &Message) {
         let properties = Properties::of_stored(message.properties());
@@ -120,11 +122,12 @@ impl Shard {
     }
 
     fn show_system_topics(&mut self, now: u64, id: ViewerId) {
-        let at = self.settings.to_wall_clock(now);
+        let received_at = self.settings.to_wall_clock(now);
         for publish in self.sessions.system_topics() {
             if self.viewers.of_topic(publish.topic).contains(&id) {
-                self.viewers
-                    .show(&[id], |bytes_max| copy_publish(&publish, bytes_max, at));
+                self.viewers.show(&[id], |bytes_max| {
+                    copy_publish(&publish, bytes_max, received_at)
+                });
             }
         }
     }
@@ -162,7 +165,7 @@ impl Router<'_> {
             .topology
             .exchange(self.settings.sessions.exchange.as_bytes());
         let mut topics = keys.iter().filter_map(|key| topic_of(self.settings, key));
-        exchange.is_some_and(|one| targets.passed_through_exchange(self.topology, one.id))
+        exchange.is_some_and(|exchange| targets.passed_through_exchange(self.topology, exchange.id))
             && topics.any(|topic| self.viewers.has_filter_for(&topic))
     }
 }

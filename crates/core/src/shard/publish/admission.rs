@@ -10,7 +10,7 @@ use super::chunks::write_or_reuse_body_chunks;
 use crate::api::Context;
 use crate::delivery::RoutedPublish;
 use crate::publish_rules as rules;
-use crate::queue::Overflow;
+use crate::queue::{Overflow, Queue};
 use crate::shard::ingest::DatabaseIngestState;
 use crate::shard::monitoring::Monitoring;
 use crate::shard::publish::deduplicate::{
@@ -29,6 +29,7 @@ pub(crate) struct PendingEntries {
     /// The bytes of the messages that must be written to the journal.
     pub(crate) durable_bytes: u64,
     by_queue: Map<QueueId, PendingQueueEntries>,
+    /// The queues in `by_queue`, in the order in which they were added.
     pub(super) order: SmallVec<[QueueId; 2]>,
     keys: PendingDeduplicationKeys,
     /// The journal records that already hold the chunks of the message's large body, if any.
@@ -38,9 +39,17 @@ pub(crate) struct PendingEntries {
 /// The pending entries of one queue.
 #[derive(Debug, Default)]
 struct PendingQueueEntries {
-    /// Each entry's sequence, its size as the queue's limit counts it, and whether it is durable.
-    entries: SmallVec<[(Sequence, u64, bool); 1]>,
-    weight: u64,
+    entries: SmallVec<[PendingEntry; 1]>,
+    size: u64,
+}
+
+/// What a length limit needs to know about an entry.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingEntry {
+    pub(super) sequence: Sequence,
+    /// The entry's size, as the queue's limit counts it.
+    pub(super) size: u64,
+    pub(super) durable: bool,
 }
 
 impl PendingEntries {
@@ -51,7 +60,7 @@ impl PendingEntries {
         }
     }
 
-    pub(super) fn entries_of(&self, queue: QueueId) -> &[(Sequence, u64, bool)] {
+    pub(super) fn entries_of(&self, queue: QueueId) -> &[PendingEntry] {
         self.by_queue
             .get(&queue)
             .map_or(&[], |added| &added.entries)
@@ -60,16 +69,20 @@ impl PendingEntries {
     /// Returns the number and total size of a queue's pending entries.
     pub(crate) fn count_and_size_of(&self, queue: QueueId) -> (u64, u64) {
         let added = self.by_queue.get(&queue);
-        added.map_or((0, 0), |added| (added.entries.len() as u64, added.weight))
+        added.map_or((0, 0), |added| (added.entries.len() as u64, added.size))
     }
 
-    pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, weight: u64, durable: bool) {
+    pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, size: u64, durable: bool) {
         let added = self.by_queue.entry(queue).or_default();
         if added.entries.is_empty() {
             self.order.push(queue);
         }
-        added.entries.push((sequence, weight, durable));
-        added.weight += weight;
+        added.entries.push(PendingEntry {
+            sequence,
+            size,
+            durable,
+        });
+        added.size += size;
     }
 }
 
@@ -128,7 +141,7 @@ impl AdmissionResult {
         chunks: Chunks,
         part: usize,
     ) -> (Fact, Vec<Fact>) {
-        let readers = if self.has_durable_entry() {
+        let mut references = if self.has_durable_entry() {
             self.entries.len()
         } else {
             0
@@ -139,8 +152,11 @@ impl AdmissionResult {
             };
             kept.as_mut()
         });
-        let extent =
-            write_or_reuse_body_chunks(cx, &message, chunks, readers + usize::from(kept.is_some()));
+        if kept.is_some() {
+            references += 1;
+        }
+
+        let extent = write_or_reuse_body_chunks(cx, &message, chunks, references);
         if let Some(kept) = kept {
             kept.extent = extent;
             kept.origin.part = u32::try_from(part).unwrap_or(u32::MAX);
@@ -191,17 +207,17 @@ impl AdmissionChecker<'_> {
     pub(crate) fn check_admission(
         &mut self,
         cx: &mut Context<'_>,
-        held: &RoutedPublish,
+        publish: &RoutedPublish,
         atomic: bool,
         pending: &mut PendingEntries,
     ) -> AdmissionResult {
         let mut admission = AdmissionResult::default();
         let mut keys = SmallVec::new();
-        let bytes = pending.durable_bytes + held.message.total_bytes();
-        let persistent = self.queues.is_persistent(held);
-        for id in &held.targets {
+        let bytes = pending.durable_bytes + publish.message.total_bytes();
+        let persistent = self.queues.is_persistent(publish);
+        for id in &publish.targets {
             if id.is_backlog() {
-                self.check_ingest_queue_accepts(cx, *id, held, (pending, bytes), &mut admission);
+                self.check_ingest_queue_accepts(cx, *id, publish, pending, bytes, &mut admission);
                 continue;
             }
             let Some(queue) = self.queues.by_id.get(id) else {
@@ -212,10 +228,11 @@ impl AdmissionChecker<'_> {
                 }
                 continue;
             };
+
             // A delayed message is stored on disk regardless of its delivery mode.
             let durable =
                 rules::is_entry_durable(queue, persistent || queue.holds_delayed_messages());
-            let key = self.queues.deduplication_key(*id, held);
+            let key = self.queues.deduplication_key(*id, publish);
             let original = key.and_then(|key| {
                 self.queues
                     .find_original_of_duplicate(cx.now, *id, key, durable, &pending.keys)
@@ -226,11 +243,12 @@ impl AdmissionChecker<'_> {
                 admission.duplicates.add(*id, after);
                 continue;
             }
+
             let overflow = queue.settings.overflow;
             let is_full = overflow != Overflow::DropHead
                 && self
                     .queues
-                    .is_queue_full(self.clients, *id, pending, &held.message);
+                    .is_queue_full(self.clients, *id, pending, &publish.message);
             let is_disk_full = !is_full && !rules::fits_on_disk(cx.log, durable, bytes);
             if is_full || is_disk_full {
                 admission.is_disk_full |= is_disk_full;
@@ -240,29 +258,18 @@ impl AdmissionChecker<'_> {
                 }
                 if let Some(queue) = self.queues.by_id.get_mut(id) {
                     queue.counters.refused += 1;
-                    queue.counters.refused_for_disk += u64::from(is_disk_full);
+                    if is_disk_full {
+                        queue.counters.refused_for_disk += 1;
+                    }
                 }
                 continue;
             }
             let Some(queue) = self.queues.by_id.get(id) else {
                 continue;
             };
-            let mut behind = pending.entries_of(*id).len() as u64;
-            // The TTL of a delayed message starts when it is due.
-            let (at, ttl) = if queue.holds_delayed_messages() {
-                behind += queue.delay_counter_offset(cx.now);
-                (cx.now.saturating_add(held.delay), None)
-            } else {
-                (cx.now, held.ttl)
-            };
-            let has_priority = || Properties::stored_has_priority(held.message.properties());
-            let priority = queue.order.effective_priority(held.priority, has_priority);
-            admission.entries.push(Entry {
-                queue: *id,
-                sequence: queue.sequence_for_new_message(priority, at, behind),
-                expires_at: queue.expires_at(cx.now, ttl),
-                durable,
-            });
+
+            let entry = new_entry(cx.now, queue, publish, pending, durable);
+            admission.entries.push(entry);
             if let Some(key) = key {
                 keys.push((*id, key));
                 if pending.is_transaction {
@@ -274,17 +281,18 @@ impl AdmissionChecker<'_> {
             admission.entries.clear();
             keys.clear();
         } else {
-            admission.is_viewed = held.is_viewed;
-            self.admit_to_sessions(cx, held, pending, &mut admission);
+            admission.is_viewed = publish.is_viewed;
+            self.admit_to_sessions(cx, publish, pending, &mut admission);
             self.sessions.admit_retained_message(
                 self.monitoring,
                 &self.settings.sessions,
                 cx,
-                held,
+                publish,
                 bytes,
                 &mut admission,
             );
         }
+
         if admission.needs_journal_record() {
             pending.durable_bytes = bytes;
         }
@@ -292,11 +300,42 @@ impl AdmissionChecker<'_> {
             if let Some(queue) = self.queues.by_id.get(&entry.queue)
                 && (pending.is_transaction || queue.has_length_limit())
             {
-                let weight = queue.message_size_for_limit(&held.message);
-                pending.add(entry.queue, entry.sequence, weight, entry.durable);
+                let size = queue.message_size_for_limit(&publish.message);
+                pending.add(entry.queue, entry.sequence, size, entry.durable);
             }
         }
         admission.keys = deduplication_keys_of(cx.now, keys);
         admission
+    }
+}
+
+/// Builds the entry that places a message in a queue, behind the queue's pending entries.
+#[inline]
+fn new_entry(
+    now: u64,
+    queue: &Queue,
+    publish: &RoutedPublish,
+    pending: &PendingEntries,
+    durable: bool,
+) -> Entry {
+    let id = queue.definition.id;
+    let mut offset = pending.entries_of(id).len() as u64;
+    // The TTL of a delayed message starts when it is due.
+    let (at, ttl) = if queue.holds_delayed_messages() {
+        offset += queue.delay_counter_offset(now);
+        (now.saturating_add(publish.delay), None)
+    } else {
+        (now, publish.ttl)
+    };
+
+    let has_priority = || Properties::stored_has_priority(publish.message.properties());
+    let priority = queue
+        .order
+        .effective_priority(publish.priority, has_priority);
+    Entry {
+        queue: id,
+        sequence: queue.sequence_for_new_message(priority, at, offset),
+        expires_at: queue.expires_at(now, ttl),
+        durable,
     }
 }

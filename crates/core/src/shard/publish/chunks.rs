@@ -15,6 +15,7 @@ fn write_body_chunks(cx: &mut Context<'_>, message: &Message, references: usize)
     } else {
         &[]
     };
+
     let mut written = Chunks::default();
     for chunk in chunks {
         let index = cx.log.append(&Fact::Chunk(chunk.clone()), references);

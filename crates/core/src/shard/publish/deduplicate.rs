@@ -30,7 +30,9 @@ impl QueuesWithDuplicate {
 
 /// Deduplication keys of messages that are accepted but not yet enqueued, by queue and durability.
 #[derive(Debug, Default)]
-pub(crate) struct PendingDeduplicationKeys(Map<(QueueId, bool), DeduplicationKeyPositions>);
+pub(crate) struct PendingDeduplicationKeys {
+    by_window: Map<(QueueId, bool), DeduplicationKeyPositions>,
+}
 
 #[derive(Debug, Default)]
 struct DeduplicationKeyPositions {
@@ -41,9 +43,9 @@ struct DeduplicationKeyPositions {
 
 impl PendingDeduplicationKeys {
     pub(crate) fn add(&mut self, queue: QueueId, key: MessageKey, durable: bool) {
-        let keyed = self.0.entry((queue, durable)).or_default();
-        keyed.last.insert(key, keyed.count);
-        keyed.count += 1;
+        let positions = self.by_window.entry((queue, durable)).or_default();
+        positions.last.insert(key, positions.count);
+        positions.count += 1;
     }
 }
 
@@ -52,17 +54,17 @@ impl Queues {
     pub(crate) fn deduplication_key(
         &self,
         queue: QueueId,
-        held: &RoutedPublish,
+        publish: &RoutedPublish,
     ) -> Option<MessageKey> {
         let rule = self.by_id.get(&queue)?.settings.deduplication.as_deref()?;
-        if held.is_moved {
+        if publish.is_moved {
             return None;
         }
-        deduplication_key_of(rule.header.as_ref(), held.message.properties())
+        deduplication_key_of(rule.header.as_ref(), publish.message.properties())
     }
 
-    /// An imported message is always stored, but leaves its key so that a publisher's retry is
-    /// dropped.
+    /// Returns the deduplication keys of an imported message. The message is always stored, but its
+    /// keys are recorded so that a publisher's retry is dropped.
     pub(crate) fn deduplication_keys_of_import(
         &self,
         now: u64,
@@ -89,18 +91,22 @@ impl Queues {
     ) -> Option<u64> {
         let queue = self.by_id.get(&id)?;
         let rule = queue.settings.deduplication.as_deref()?;
-        let among = |is_durable| {
-            let pending = pending.0.get(&(id, is_durable));
-            let count = pending.map_or(0, |keyed| keyed.count);
-            let last = pending.and_then(|keyed| keyed.last.get(&key));
-            if last.is_some_and(|number| count - number <= rule.size) {
+        let find_in_window = |is_durable| {
+            let pending = pending.by_window.get(&(id, is_durable));
+            let count = pending.map_or(0, |positions| positions.count);
+            let last = pending.and_then(|positions| positions.last.get(&key));
+            if last.is_some_and(|position| count - position <= rule.size) {
                 // The original message is in the same transaction, whose commit is awaited anyway.
                 return Some(0);
             }
             let window = queue.windows.as_ref()?.window_for_durability(is_durable);
             window.find(key, count, now, rule).map(|seen| seen.index)
         };
-        among(true).or_else(|| if durable { None } else { among(false) })
+        let durable_original = find_in_window(true);
+        if durable || durable_original.is_some() {
+            return durable_original;
+        }
+        find_in_window(false)
     }
 
     /// Updates the counters for duplicates that were not stored.
@@ -117,7 +123,10 @@ impl Queues {
 /// Builds the deduplication keys for the record of a message that is enqueued now.
 pub(crate) fn deduplication_keys_of(
     now: u64,
-    of: SmallVec<[(QueueId, MessageKey); 1]>,
+    keys: SmallVec<[(QueueId, MessageKey); 1]>,
 ) -> Option<Box<Keys>> {
-    (!of.is_empty()).then(|| Box::new(Keys { at: now, of }))
+    if keys.is_empty() {
+        return None;
+    }
+    Some(Box::new(Keys { at: now, of: keys }))
 }

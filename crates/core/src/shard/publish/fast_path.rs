@@ -18,7 +18,8 @@ use crate::memory::{MessagePool, SlotIndex};
 use crate::publish_rules as rules;
 use crate::queue::{Queue, QueueItem};
 use crate::routing::Route;
-use crate::shard::deliver::{ConsumerLookup, Dispatcher};
+use crate::shard::deliver::{AvailableConsumer, ConsumerLookup, Dispatcher};
+use crate::shard::queues::NewlyRetained;
 use crate::shard::{Queues, Shard};
 
 /// A publish on the fast path.
@@ -61,8 +62,10 @@ impl<'a> FastPathPublish<'a> {
         if self.route.targets.len() == 1 {
             return pool.build_message(self.publish);
         }
-        let made = || pool.build_message(self.publish);
-        Arc::clone(self.message.get_or_insert_with(made))
+        Arc::clone(
+            self.message
+                .get_or_insert_with(|| pool.build_message(self.publish)),
+        )
     }
 
     #[inline]
@@ -82,36 +85,39 @@ impl Shard {
         slot: SlotIndex,
         publish: &PublishRef<'_>,
     ) -> bool {
-        let Some(open) = self.clients.channels.get_by_slot_mut(slot, key) else {
+        let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return false;
         };
-        let confirm = match &open.mode {
+        let confirm = match &channel.mode {
             ChannelMode::Plain => None,
             ChannelMode::Confirm { last } => Some(last + 1),
             ChannelMode::Transaction(_) => return false,
         };
-        if open.blocked.is_some() || open.publish_ids.is_some() {
+        if channel.blocked.is_some() || channel.publish_ids.is_some() {
             return false;
         }
-        let Some(mut route) = open.route.take() else {
+        let Some(mut route) = channel.route.take() else {
             return false;
         };
+
         let is_published = self.reuse_route(key, publish, &mut route)
             && route.is_fast_path
             && self
                 .dispatcher()
                 .try_publish_on_fast_path(cx, key, publish, &route, confirm);
-        self.queues.counters.published += u64::from(is_published);
-        if let Some(open) = self.clients.channels.get_by_slot_mut(slot, key) {
+        if is_published {
+            self.queues.counters.published += 1;
+        }
+        if let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) {
             if is_published {
                 let copies = route.targets.len() - route.stores;
-                open.publishes.count_publish(copies, false);
+                channel.publishes.count_publish(copies, false);
                 self.topology.count_publish(route.exchange, copies, false);
+                if let ChannelMode::Confirm { last } = &mut channel.mode {
+                    *last += 1;
+                }
             }
-            open.route = Some(route);
-            if let ChannelMode::Confirm { last } = &mut open.mode {
-                *last += u64::from(is_published);
-            }
+            channel.route = Some(route);
         }
         is_published
     }
@@ -144,11 +150,14 @@ impl Dispatcher<'_> {
         {
             return false;
         }
+
         let after = rules::confirm_waits_for(fast.origin.index, 0);
         self.queues.send_confirm(cx, key, confirm, after, true);
-        self.queues.counters.routed += u64::from(!route.is_unroutable());
-        for target in &route.targets {
-            self.deliver_or_enqueue(cx, &mut fast, *target);
+        if !route.is_unroutable() {
+            self.queues.counters.routed += 1;
+        }
+        for &(id, slot) in &route.targets {
+            self.deliver_or_enqueue(cx, &mut fast, id, slot);
         }
         true
     }
@@ -159,13 +168,14 @@ impl Dispatcher<'_> {
         &mut self,
         cx: &mut Context<'_>,
         fast: &mut FastPathPublish<'_>,
-        target: (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
     ) {
-        if !self.deliver_directly(cx, fast, target)
-            && let Some(entry) = self.queues.queue_entry_for_route(cx, target, fast.route)
+        if !self.deliver_directly(cx, fast, id, slot)
+            && let Some(entry) = self.queues.queue_entry_for_route(cx, id, slot, fast.route)
         {
             self.queues
-                .enqueue_on_fast_path(cx.now, fast, target, &entry);
+                .enqueue_on_fast_path(cx.now, fast, id, slot, &entry);
         }
     }
 
@@ -175,7 +185,8 @@ impl Dispatcher<'_> {
         &mut self,
         cx: &mut Context<'_>,
         fast: &mut FastPathPublish<'_>,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
     ) -> bool {
         let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
             return false;
@@ -186,6 +197,7 @@ impl Dispatcher<'_> {
         {
             return false;
         }
+
         let sequence = if fast.route.has_ttl_or_order {
             sequence_for_route(queue, fast.route, cx.now)
         } else {
@@ -197,18 +209,25 @@ impl Dispatcher<'_> {
         if durable && queue.mark.next_watermark_to_journal(sequence).is_some() {
             return false;
         }
+
         let lookup = ConsumerLookup {
             consumers: &self.clients.consumers,
             connections: &self.clients.connections,
             channels: &self.clients.channels,
         };
-        let Some((at, recipient, consumer)) = lookup.find_available_consumer(queue) else {
+        let Some(AvailableConsumer {
+            position,
+            recipient,
+            consumer,
+        }) = lookup.find_available_consumer(queue)
+        else {
             return false;
         };
         if consumer.ids.is_some() {
             return false;
         }
-        queue.consumers.advance_round_robin_past(at);
+
+        queue.consumers.advance_round_robin_past(position);
         let to = consumer.channel;
         let Some(channel) = self
             .clients
@@ -217,13 +236,19 @@ impl Dispatcher<'_> {
         else {
             return false;
         };
+
         let delivery_tag = channel.next_delivery_tag();
-        let mark = if durable {
+        let watermark_index = if durable {
             queue.mark.record_delivery(sequence)
         } else {
             0
         };
-        let after = rules::delivery_waits_for(fast.origin.index, mark, self.queues.is_replicated);
+
+        let after = rules::delivery_waits_for(
+            fast.origin.index,
+            watermark_index,
+            self.queues.is_replicated,
+        );
         if fast.route.has_ttl_or_order {
             queue.order.record_sequence(sequence);
         }
@@ -232,14 +257,14 @@ impl Dispatcher<'_> {
         queue.counters.entered += 1;
         queue.counters.delivered += 1;
         self.queues.counters.delivered += 1;
-        let connection = consumer.connection_slot;
         if let Some(connection) = self
             .clients
             .connections
-            .get_by_slot_mut(connection, to.connection)
+            .get_by_slot_mut(consumer.connection_slot, to.connection)
         {
             connection.spend_flow_credit(fast.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
         }
+
         if self.monitoring.is_tracing() {
             let message = fast.publish.message(self.settings.chunk_bytes);
             self.monitoring
@@ -260,6 +285,7 @@ impl Dispatcher<'_> {
         if channel.has_size_limit() {
             channel.stop_ended_link(to, cx.effects);
         }
+
         if consumer.no_ack {
             queue.counters.acknowledged += 1;
             self.queues.counters.acknowledged += 1;
@@ -270,6 +296,7 @@ impl Dispatcher<'_> {
                 return true;
             }
         }
+
         let entry = Entry {
             queue: id,
             sequence,
@@ -284,7 +311,7 @@ impl Dispatcher<'_> {
                 self.queues.settle_batch.add_auto_ack(id, sequence);
             }
         } else {
-            self.track_direct_delivery(cx.now, fast, (id, slot), &entry, (recipient, delivery_tag));
+            self.track_direct_delivery(cx.now, fast, slot, &entry, recipient, delivery_tag);
         }
         true
     }
@@ -295,10 +322,12 @@ impl Dispatcher<'_> {
         &mut self,
         now: u64,
         fast: &mut FastPathPublish<'_>,
-        (id, slot): (QueueId, SlotIndex),
+        slot: SlotIndex,
         entry: &Entry,
-        (recipient, tag): (ConsumerRef, DeliveryTag),
+        recipient: ConsumerRef,
+        tag: DeliveryTag,
     ) {
+        let id = entry.queue;
         let item = fast.queue_item(entry);
         let message = (!item.is_on_disk()).then(|| fast.shared_message(&mut self.queues.pool));
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
@@ -308,6 +337,7 @@ impl Dispatcher<'_> {
                 self.queues.update_message_memory_usage(id, slot);
             }
         }
+
         let delivery = Delivery {
             tag,
             queue: id,
@@ -326,10 +356,12 @@ impl Queues {
     #[inline]
     pub(crate) fn is_within_limits(&self, targets: &[(QueueId, SlotIndex)], size: &Extent) -> bool {
         targets.iter().all(|&(id, slot)| {
-            self.by_id.get_by_slot(slot, id).is_some_and(|queue| {
-                let weight = queue.size_for_byte_limit(size.body_bytes, size.total_bytes);
-                !rules::exceeds_limit(queue, (0, 0), weight)
-            }) && !self.over_limit.has_not_resumed_deliveries(id)
+            let Some(queue) = self.by_id.get_by_slot(slot, id) else {
+                return false;
+            };
+            let bytes = queue.size_for_byte_limit(size.body_bytes, size.total_bytes);
+            !rules::exceeds_limit(queue, (0, 0), bytes)
+                && !self.over_limit.has_not_resumed_deliveries(id)
         })
     }
 
@@ -346,11 +378,12 @@ impl Queues {
         let publish = fast.publish;
         let route = fast.route;
         let mut entries = Entries::new();
-        for target in &route.targets {
-            if let Some(entry) = self.queue_entry_for_route(cx, *target, route) {
+        for &(id, slot) in &route.targets {
+            if let Some(entry) = self.queue_entry_for_route(cx, id, slot, route) {
                 entries.push(entry);
             }
         }
+
         let published = PublishedRef {
             exchange: publish.exchange,
             routing_key: publish.routing_key,
@@ -370,7 +403,8 @@ impl Queues {
         &mut self,
         now: u64,
         fast: &mut FastPathPublish<'_>,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
         entry: &Entry,
     ) {
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
@@ -383,18 +417,26 @@ impl Queues {
         } else {
             queue.next_sequence += 1;
         }
+
         queue.counters.entered += 1;
         let item = fast.queue_item(entry);
-        let reach =
+        let memory_limit =
             self.content
                 .memory_limit_for_entry(queue, &item, !queue.consumers.has_no_consumers());
         queue
             .index
-            .insert_with_lazy_message(item, reach, || Some(fast.shared_message(&mut self.pool)));
+            .insert_with_lazy_message(item, memory_limit, || {
+                Some(fast.shared_message(&mut self.pool))
+            });
         if queue.is_being_replayed() {
             let message = fast.shared_message(&mut self.pool);
-            self.arrived.push((id, item, message));
+            self.newly_retained.push(NewlyRetained {
+                store: id,
+                item,
+                message,
+            });
         }
+
         // A message with a higher priority may overtake the messages that are being read from disk.
         let is_behind = had_ready && !queue.may_be_new_head(entry.sequence);
         if is_behind
@@ -417,7 +459,8 @@ impl Queues {
     fn queue_entry_for_route(
         &self,
         cx: &Context<'_>,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
         route: &Route,
     ) -> Option<Entry> {
         let queue = self.by_id.get_by_slot(slot, id)?;

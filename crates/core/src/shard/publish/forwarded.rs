@@ -29,14 +29,21 @@ const EPOCHS_LINK: u64 = u64::from_be_bytes(*b"\xffepochs\xff");
 /// The number of epochs (starts of the shard) that are remembered. A message older than all of them
 /// gets a different identifier, and may then be forwarded twice.
 const EPOCHS_MAX: u32 = 1024;
+/// The estimated checkpoint size of one message identifier.
+const ID_BYTES: usize = 9;
+/// The estimated checkpoint size of the fact for a link or an epoch, without its identifiers.
+const FACT_BYTES: usize = 64;
 
+/// The identifiers of the messages that links have recently stored in this shard.
 #[derive(Debug, Default)]
 pub(crate) struct ForwardedIds {
     identity: Option<u64>,
     /// A hash seed for the identifiers of transient messages, which changes at every restart.
     transient_seed: Option<u64>,
     epochs: Vec<RestartEpoch>,
+    /// The recent identifiers of each link, by the link's id.
     windows: Map<u64, RecentForwardedIds>,
+    /// The number of identifiers in all windows.
     total: usize,
     /// A logical clock that advances with each addition, for least-recently-used eviction.
     clock: u64,
@@ -46,6 +53,7 @@ pub(crate) struct ForwardedIds {
 struct RecentForwardedIds {
     /// The identifiers of one link's forwarded messages, oldest first. Shared with checkpoints.
     ids: Arc<VecDeque<u64>>,
+    /// The number of identifiers to remember.
     keep: u32,
     /// The identifiers of messages that were stored when the link resent them. The first attempt
     /// may still arrive, on a connection that the link has abandoned.
@@ -59,9 +67,16 @@ struct RecentForwardedIds {
 pub(crate) struct ForwardedIdsSnapshot {
     identity: Option<u64>,
     epochs: Vec<RestartEpoch>,
-    /// For each link: the time of last use, the link's id, how many identifiers it keeps, and the
-    /// identifiers.
-    windows: Vec<(u64, u64, u32, Arc<VecDeque<u64>>)>,
+    windows: Vec<WindowSnapshot>,
+}
+
+/// The remembered identifiers of one link, copied for a checkpoint.
+#[derive(Debug)]
+struct WindowSnapshot {
+    link: u64,
+    keep: u32,
+    used_at: u64,
+    ids: Arc<VecDeque<u64>>,
 }
 
 impl ForwardedMessageId {
@@ -95,7 +110,7 @@ impl ForwardedIds {
         let window = self.windows.get(&id.link)?;
         let mut newest_first = window.ids.iter().rev();
         let is_known = window.resent.contains(&id.number)
-            || id.is_resent && newest_first.any(|other| other & !TRANSIENT_BIT == id.number);
+            || (id.is_resent && newest_first.any(|other| other & !TRANSIENT_BIT == id.number));
         is_known.then_some(window.index)
     }
 
@@ -134,14 +149,15 @@ impl ForwardedIds {
             }
             ids.push_back(*id);
         }
+
         self.total += ids.len();
         while self.total > TOTAL_IDS_MAX || self.windows.len() > LINKS_MAX {
-            let idlest = self
+            let least_recent = self
                 .windows
                 .iter()
                 .min_by_key(|(_, window)| window.used_at)
                 .map(|(link, _)| *link);
-            let Some(window) = idlest.and_then(|link| self.windows.remove(&link)) else {
+            let Some(window) = least_recent.and_then(|link| self.windows.remove(&link)) else {
                 break;
             };
             self.total -= window.ids.len();
@@ -149,9 +165,12 @@ impl ForwardedIds {
     }
 
     fn add_restart_epochs(&mut self, numbers: &[u64]) {
-        for &[after, seed] in numbers.as_chunks().0 {
-            let after = after >> 1;
-            self.epochs.push(RestartEpoch { after, seed });
+        let (pairs, _) = numbers.as_chunks();
+        for &[after, seed] in pairs {
+            self.epochs.push(RestartEpoch {
+                after: after >> 1,
+                seed,
+            });
         }
         let excess = self.epochs.len().saturating_sub(EPOCHS_MAX as usize);
         self.epochs.drain(..excess);
@@ -163,13 +182,18 @@ impl ForwardedIds {
             identity: self.identity,
             epochs: self.epochs.clone(),
             windows: windows
-                .map(|(link, one)| (one.used_at, *link, one.keep, Arc::clone(&one.ids)))
+                .map(|(&link, window)| WindowSnapshot {
+                    link,
+                    keep: window.keep,
+                    used_at: window.used_at,
+                    ids: Arc::clone(&window.ids),
+                })
                 .collect(),
         }
     }
 
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
-        (9 * self.total + 64 * (self.windows.len() + self.epochs.len())) as u64
+        (ID_BYTES * self.total + FACT_BYTES * (self.windows.len() + self.epochs.len())) as u64
     }
 }
 
@@ -181,12 +205,18 @@ impl ForwardedIdsSnapshot {
         for epoch in self.epochs {
             sink(&epoch.to_journal_record());
         }
-        self.windows.sort_unstable_by_key(|(used_at, ..)| *used_at);
-        for (_, link, keep, ids) in self.windows {
+        self.windows.sort_unstable_by_key(|window| window.used_at);
+        for WindowSnapshot {
+            link, keep, ids, ..
+        } in self.windows
+        {
             let stored = ids.iter().copied().filter(|id| id & TRANSIENT_BIT == 0);
             for ids in stored.collect::<Vec<_>>().chunks(IDS_PER_FACT) {
-                let ids = ids.into();
-                sink(&Fact::Forwarded { link, keep, ids });
+                sink(&Fact::Forwarded {
+                    link,
+                    keep,
+                    ids: ids.into(),
+                });
             }
         }
     }
@@ -204,8 +234,9 @@ impl Shard {
         }
     }
 
-    /// Tells a queue from all others, also in a virtual host that was created again. The shard's
-    /// first call is a topology change, whose commit the caller must wait for.
+    /// Returns a number that distinguishes a queue from all others, even in a virtual host that was
+    /// created again. The first call on a shard journals a topology change, whose commit the caller
+    /// must wait for.
     pub(crate) fn queue_identity(
         &mut self,
         cx: &mut Context<'_>,
@@ -257,7 +288,11 @@ impl Clients {
             channel.publish_ids = Some(Box::new(AnnouncedMessageIds {
                 // Remap the link id that stores the shard's restarts, so that no client writes
                 // them.
-                link: identify.link ^ u64::from(identify.link == EPOCHS_LINK),
+                link: if identify.link == EPOCHS_LINK {
+                    EPOCHS_LINK ^ 1
+                } else {
+                    identify.link
+                },
                 keep: redeliveries_after_crash_max(identify.prefetch),
                 ids: identify.ids.into(),
             }));
@@ -281,28 +316,35 @@ mod tests {
 
     #[test]
     fn a_window_keeps_the_newest_identifiers() {
-        let mut all = ForwardedIds::default();
+        let mut forwarded = ForwardedIds::default();
         for number in [2, 4, 6, 8] {
-            all.remember_id(resent_message_id(1, number), false, 0);
+            forwarded.remember_id(resent_message_id(1, number), false, 0);
         }
         let known = [2, 4, 6, 8].map(|number| {
-            all.find_original_of_resend(resent_message_id(1, number))
+            forwarded
+                .find_original_of_resend(resent_message_id(1, number))
                 .is_some()
         });
         assert_eq!(known, [false, true, true, true]);
-        assert_eq!((all.total, all.windows[&1].resent.len()), (3, 3));
+        assert_eq!(
+            (forwarded.total, forwarded.windows[&1].resent.len()),
+            (3, 3)
+        );
     }
 
     #[test]
     fn the_least_recently_used_link_is_evicted() {
-        let mut all = ForwardedIds::default();
+        let mut forwarded = ForwardedIds::default();
         for link in (0..LINKS_MAX as u64).chain([0, u64::MAX]) {
-            all.add_message_ids(7, link, 3, &[2]);
+            forwarded.add_message_ids(7, link, 3, &[2]);
         }
-        let known =
-            [0, 1, 2, u64::MAX].map(|link| all.find_original_of_resend(resent_message_id(link, 2)));
+        let known = [0, 1, 2, u64::MAX]
+            .map(|link| forwarded.find_original_of_resend(resent_message_id(link, 2)));
         assert_eq!(known, [Some(7), None, Some(7), Some(7)]);
-        all.add_message_ids(8, 0, u32::MAX, &vec![4; TOTAL_IDS_MAX - 3]);
-        assert_eq!((all.total, all.windows.len()), (TOTAL_IDS_MAX, 2));
+        forwarded.add_message_ids(8, 0, u32::MAX, &vec![4; TOTAL_IDS_MAX - 3]);
+        assert_eq!(
+            (forwarded.total, forwarded.windows.len()),
+            (TOTAL_IDS_MAX, 2)
+        );
     }
 }

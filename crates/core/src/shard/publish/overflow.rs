@@ -3,7 +3,7 @@
 use menzil_model::fact::{Ranges, Why};
 use menzil_model::{Fact, Message, QueueId};
 
-use super::admission::PendingEntries;
+use super::admission::{PendingEntries, PendingEntry};
 use crate::delivery::{ConsumerRef, sequences_to_ranges};
 use crate::publish_rules as rules;
 use crate::queue::Overflow;
@@ -40,8 +40,12 @@ impl Queues {
             .filter_map(|&queue| {
                 let (ranges, durable) =
                     self.find_overflow_entries(clients, queue, pending, DROPPED_PER_CALL)?;
-                let why = Why::Overflow;
-                Some((Fact::Settled { queue, ranges, why }, durable))
+                let fact = Fact::Settled {
+                    queue,
+                    ranges,
+                    why: Why::Overflow,
+                };
+                Some((fact, durable))
             })
             .collect()
     }
@@ -49,17 +53,17 @@ impl Queues {
     /// Returns the entries that a `drop-head` queue drops because of `pending`, and whether any is
     /// durable. They are dropped in delivery order, so a priority queue drops its highest
     /// priorities first, as in RabbitMQ. Since a policy may lower a limit by a lot, at most
-    /// `at_once` plus the number of pending entries are dropped.
+    /// `drops_max` plus the number of pending entries are dropped.
     pub(crate) fn find_overflow_entries(
         &self,
         clients: &Clients,
         id: QueueId,
         pending: &PendingEntries,
-        at_once: usize,
+        drops_max: usize,
     ) -> Option<(Ranges, bool)> {
         let queue = self.by_id.get(&id)?;
         let added = pending.entries_of(id);
-        let at_once = at_once.saturating_add(added.len());
+        let drops_max = drops_max.saturating_add(added.len());
         let (_, added_bytes) = pending.count_and_size_of(id);
         // A queue that dead-letters removes its excess after the new entries are enqueued.
         if queue.settings.overflow != Overflow::DropHead
@@ -68,46 +72,59 @@ impl Queues {
         {
             return None;
         }
-        let mut added = added.to_vec();
-        added.sort_unstable_by_key(|(sequence, _, _)| *sequence);
+
+        let mut sorted = added.to_vec();
+        sorted.sort_unstable_by_key(|entry| entry.sequence);
         // Entries that consumers take immediately do not count against the limit.
         let taken = usize::try_from(self.immediate_consumer_capacity(clients, id))
             .unwrap_or(usize::MAX)
             .min(added.len());
-        let added = added.get(taken..).unwrap_or_default();
-        let mut count = queue.index.ready_count() + added.len() as u64;
-        let mut bytes = queue.ready_size_for_limit() + added.iter().map(|(_, b, _)| b).sum::<u64>();
-        let ready = queue
+        let queued = sorted.get(taken..).unwrap_or_default();
+        let mut count = queue.index.ready_count() + queued.len() as u64;
+        let mut bytes =
+            queue.ready_size_for_limit() + queued.iter().map(|entry| entry.size).sum::<u64>();
+
+        // Merge the ready entries and the new ones in delivery order.
+        let mut old_entries = queue
             .index
             .ready_items()
             .filter(|item| !queue.index.is_exempt_from_expiry(item))
-            .map(|i| (i.sequence, queue.entry_size_for_limit(&i), i.durable));
-        let mut ready = ready.peekable();
-        let mut added = added.iter().copied().peekable();
-        let in_order = std::iter::from_fn(|| match (ready.peek(), added.peek()) {
-            (Some(waits), Some(comes)) if comes.0 < waits.0 => added.next(),
-            (Some(_), _) => ready.next(),
-            (None, _) => added.next(),
+            .map(|item| PendingEntry {
+                sequence: item.sequence,
+                size: queue.entry_size_for_limit(&item),
+                durable: item.durable,
+            })
+            .peekable();
+        let mut new_entries = queued.iter().copied().peekable();
+        let in_order = std::iter::from_fn(|| match (old_entries.peek(), new_entries.peek()) {
+            (Some(old), Some(new)) if new.sequence < old.sequence => new_entries.next(),
+            (Some(_), _) => old_entries.next(),
+            (None, _) => new_entries.next(),
         });
-        let mut gone = Vec::new();
+        let mut dropped = Vec::new();
         let mut durable = false;
-        for (sequence, weight, is_durable) in in_order {
-            if !queue.settings.exceeds_length_limit(count, bytes) || gone.len() >= at_once {
+        for entry in in_order {
+            if !queue.settings.exceeds_length_limit(count, bytes) || dropped.len() >= drops_max {
                 break;
             }
-            gone.push(sequence);
-            durable |= is_durable;
+            dropped.push(entry.sequence);
+            durable |= entry.durable;
             count -= 1;
-            bytes -= weight;
+            bytes -= entry.size;
         }
-        (!gone.is_empty()).then(|| (sequences_to_ranges(gone), durable))
+        (!dropped.is_empty()).then(|| (sequences_to_ranges(dropped), durable))
     }
 
     /// Returns how many entries the queue's consumers could take now, or 0 if it has ready entries.
     pub(crate) fn immediate_consumer_capacity(&self, clients: &Clients, id: QueueId) -> u64 {
-        let Some(queue) = self.by_id.get(&id).filter(|q| q.index.ready_count() == 0) else {
+        let Some(queue) = self
+            .by_id
+            .get(&id)
+            .filter(|queue| queue.index.ready_count() == 0)
+        else {
             return 0;
         };
+
         let room = |recipient: &ConsumerRef| {
             let consumer = clients
                 .consumers
@@ -115,12 +132,13 @@ impl Queues {
             if !clients.can_accept_delivery(consumer) {
                 return Some(0);
             }
+
             let channel = clients.channels.get(&consumer.channel)?;
-            let own = match consumer.prefetch {
+            let consumer_room = match consumer.prefetch {
                 0 => u64::MAX,
                 limit => limit.saturating_sub(consumer.unsettled),
             };
-            Some(own.min(channel.remaining_prefetch()))
+            Some(consumer_room.min(channel.remaining_prefetch()))
         };
         queue
             .consumers

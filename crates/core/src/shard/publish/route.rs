@@ -1,6 +1,8 @@
 //! Computes and caches the route of a publish: its target queues and the relevant properties.
+//!
+//! A message is *plain* if it has no header that changes its routing, such as `CC` or `BCC`.
 
-use menzil_model::{ExchangeId, Name, Properties, QueueId};
+use menzil_model::{ConnectionId, ExchangeId, Name, Properties, QueueId};
 use smallvec::SmallVec;
 
 use crate::api::{ChannelKey, DIRECT_REPLY_TO, Object, PublishRef, Refusal};
@@ -29,6 +31,15 @@ pub(crate) struct Router<'a> {
     pub(crate) settings: &'a ShardSettings,
 }
 
+/// The parts of a publish that decide which queues it reaches.
+struct RouteRequest<'a, 'keys> {
+    exchange: ExchangeId,
+    keys: &'a RoutingKeys<'keys>,
+    properties: &'a Properties<'a>,
+    publisher: ConnectionId,
+    mandatory: bool,
+}
+
 impl Shard {
     #[inline]
     pub(crate) fn router(&self) -> Router<'_> {
@@ -47,11 +58,12 @@ impl Shard {
     /// otherwise computes a new one.
     pub(crate) fn cached_or_new_route(
         &mut self,
-        (key, slot): (ChannelKey, SlotIndex),
+        key: ChannelKey,
+        slot: SlotIndex,
         publish: &PublishRef<'_>,
     ) -> Result<Box<Route>, Refusal> {
-        let open = self.clients.channels.get_by_slot_mut(slot, key);
-        let mut route = match open.and_then(|open| open.route.take()) {
+        let channel = self.clients.channels.get_by_slot_mut(slot, key);
+        let mut route = match channel.and_then(|channel| channel.route.take()) {
             Some(mut route) => {
                 if self.reuse_route(key, publish, &mut route) {
                     return Ok(route);
@@ -86,7 +98,8 @@ impl Shard {
     }
 
     /// Adapts a route to a plain message with other properties, or with an exchange and a routing
-    /// key that are in the route cache. Every refusal is left to [`Shard::find_route`].
+    /// key that are in the route cache. Every refusal is left to [`Shard::find_route`]. Returns
+    /// `None` if the route cannot be adapted.
     #[inline(never)]
     fn adapt_route(
         &mut self,
@@ -108,6 +121,7 @@ impl Shard {
         } else if !route.is_plain {
             return None;
         }
+
         if let Some(cached) = cached {
             route.change_key(generation, publish, cached);
         }
@@ -116,67 +130,82 @@ impl Shard {
         Some(())
     }
 
+    /// Validates a publish and fills in its route, from the route cache or the topology.
     fn find_route(
         &mut self,
         key: ChannelKey,
         publish: &PublishRef<'_>,
         route: &mut Route,
     ) -> Result<(), Refusal> {
-        let Some((exchange, slot)) = self.topology.exchange_with_slot(publish.exchange) else {
+        let Some((definition, slot)) = self.topology.exchange_with_slot(publish.exchange) else {
             let name = Name::cut(publish.exchange);
             return Err(Refusal::NotFound(Object::Exchange(name)));
         };
-        if exchange.internal {
+        if definition.internal {
             return Err(Refusal::InternalExchange(Name::cut(publish.exchange)));
         }
         route.exchange = slot;
-        route.atomic = has_atomic_routing(&exchange.arguments);
-        let exchange = exchange.id;
+        route.atomic = has_atomic_routing(&definition.arguments);
+        let exchange = definition.id;
         let mut is_plain = true;
-        let list = Properties::split(publish.properties).1;
-        let properties =
-            Properties::parse_with_header_names(list, |name| is_plain &= !is_routing_header(name))
-                .unwrap_or_default();
+        let (_, property_list) = Properties::split(publish.properties);
+        let properties = Properties::parse_with_header_names(property_list, |name| {
+            is_plain &= !is_routing_header(name);
+        })
+        .unwrap_or_default();
         route.is_plain = is_plain;
-        let named = self.clients.rewrite_reply_to_property(key, &properties)?;
+        let with_reply_to = self.clients.rewrite_reply_to_property(key, &properties)?;
         route.set_entry_properties(EntryProperties::of(&properties)?);
         let keys = if is_plain {
             RoutingKeys::one(publish.routing_key)
         } else {
             RoutingKeys::new(publish.routing_key, &properties)?
         };
+
         if let Some(given) = properties.user_id {
             self.clients.check_user_id_property(key, given)?;
         }
-        let as_named = named.as_deref().unwrap_or(publish.properties);
-        route.stored_properties = if is_plain { None } else { strip_bcc(as_named) };
-        route.reply_to_properties = named;
+        let current_properties = with_reply_to.as_deref().unwrap_or(publish.properties);
+        route.stored_properties = if is_plain {
+            None
+        } else {
+            strip_bcc(current_properties)
+        };
+        route.reply_to_properties = with_reply_to;
         if publish.exchange.is_empty() {
             self.clients.find_reply_consumers(keys.iter(), route);
         }
+
         let generation = self.topology.generation();
         let address = (publish.exchange, publish.routing_key);
         if is_plain && let Some(cached) = self.route_cache.find(generation, address) {
             route.fill_from_cached_route(cached);
             return Ok(());
         }
+
         let mut targets = std::mem::take(&mut self.targets);
-        let request = (exchange, &keys, &properties);
-        let grounds = self.measure_routing(exchange, &mut targets, |router, targets| {
-            router.find_target_queues(request, (key, publish.mandatory), route, targets)
+        let request = RouteRequest {
+            exchange,
+            keys: &keys,
+            properties: &properties,
+            publisher: key.connection,
+            mandatory: publish.mandatory,
+        };
+        let dependency = self.measure_routing(exchange, &mut targets, |router, targets| {
+            router.find_target_queues(&request, route, targets)
         });
         self.add_mqtt_recipients_to_route(&targets, &keys, &properties, route);
         route.is_viewed = self.router().is_viewed(&targets, &keys);
         route.depends_on_key_only = is_plain
             && !route.is_viewed
-            && grounds == RouteDependency::Keys
+            && dependency == RouteDependency::Keys
             && !targets.used_headers()
             && route.notes.is_empty()
             && route.replies.is_empty();
         self.targets = targets;
         let summary = self.queues.summarize_target_queues(route);
         route.set_target_summary(summary);
-        if grounds == RouteDependency::Chance {
+        if dependency == RouteDependency::Chance {
             route.mark_uncacheable();
         } else if route.depends_on_key_only
             && route.stores == 0
@@ -211,17 +240,24 @@ impl Router<'_> {
     /// depends on, which decides whether the route can be cached.
     fn find_target_queues(
         &self,
-        (exchange, keys, properties): (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
-        (from, mandatory): (ChannelKey, bool),
+        request: &RouteRequest<'_, '_>,
         route: &mut Route,
         targets: &mut Targets,
     ) -> RouteDependency {
+        let RouteRequest {
+            exchange,
+            keys,
+            properties,
+            publisher,
+            mandatory,
+        } = *request;
         if !route.is_plain {
             route.delay = message_delay_ms(properties).unwrap_or_default();
         }
+
         let topology = self.topology;
         let _routed = self.route_for_publisher(
-            Some(from.connection),
+            Some(publisher),
             exchange,
             keys,
             properties,
@@ -233,22 +269,25 @@ impl Router<'_> {
             .targets
             .extend(found.map(|queue| (*queue, SlotIndex::default())));
         route.stores = targets.stores().len();
-        let grounds = targets.route_dependency();
+        let dependency = targets.route_dependency();
         if targets.delays().is_empty() {
             route.delay = 0;
-            return grounds;
+            return dependency;
         }
+
         let delays: SmallVec<[QueueId; 2]> = targets.delays().into();
         // For a mandatory publish, check now whether the message would be routable without the
         // delay.
         if mandatory && targets.queues().is_empty() {
-            let is_nowhere = topology.route(exchange, keys, properties, targets) == Routed::Nowhere
+            let is_unroutable = topology.route(exchange, keys, properties, targets)
+                == Routed::Nowhere
                 && self
                     .mqtt_recipients(targets, keys, properties, &mut TrieScratch::default())
                     .is_empty();
+
             // Route with the delay again: the caller uses `targets` to find MQTT subscribers.
             let _routed = topology.route_delayed(exchange, keys, properties, targets);
-            if is_nowhere {
+            if is_unroutable {
                 return RouteDependency::Chance;
             }
         }
@@ -263,32 +302,33 @@ impl Router<'_> {
 impl Queues {
     /// Looks up the target queues and notes whether any has limits, a TTL or durability.
     fn summarize_target_queues(&self, route: &mut Route) -> TargetSummary {
-        let mut known = TargetSummary {
+        let mut summary = TargetSummary {
             allows_fast_path: true,
             ..TargetSummary::default()
         };
-        for (id, at) in &mut route.targets {
+        for (id, target_slot) in &mut route.targets {
             let slot = self.by_id.slot_of(id);
-            *at = slot.unwrap_or_default();
+            *target_slot = slot.unwrap_or_default();
             let Some(queue) = slot.and_then(|slot| self.by_id.get_by_slot(slot, *id)) else {
-                known.allows_fast_path = false;
+                summary.allows_fast_path = false;
                 continue;
             };
+
             // Only the general path records the messages in a capture queue as unroutable.
-            let captures = queue.has_length_limit()
+            let is_capture_queue = queue.has_length_limit()
                 && queue
                     .definition
                     .name
                     .as_bytes()
                     .starts_with(CAPTURE_PREFIX.as_bytes());
-            known.allows_fast_path &= rules::allows_fast_path(*id, queue) && !captures;
-            known.has_limit |= queue.has_length_limit();
-            known.is_durable |= queue.is_durable();
-            known.is_quorum |= queue.settings.persists_all_messages();
-            known.has_ttl_or_order |= queue.settings.message_ttl.is_some();
-            known.has_ttl_or_order |= !queue.order.uses_default_sequence();
+            summary.allows_fast_path &= rules::allows_fast_path(*id, queue) && !is_capture_queue;
+            summary.has_limit |= queue.has_length_limit();
+            summary.is_durable |= queue.is_durable();
+            summary.is_quorum |= queue.settings.persists_all_messages();
+            summary.has_ttl_or_order |= queue.settings.message_ttl.is_some();
+            summary.has_ttl_or_order |= !queue.order.uses_default_sequence();
         }
-        known
+        summary
     }
 }
 
@@ -296,7 +336,8 @@ impl Clients {
     /// Stores the route in the channel for its next publish.
     pub(crate) fn cache_route_in_channel(
         &mut self,
-        (key, slot): (ChannelKey, SlotIndex),
+        key: ChannelKey,
+        slot: SlotIndex,
         route: Box<Route>,
     ) {
         if let Some(channel) = self.channels.get_by_slot_mut(slot, key)
@@ -315,10 +356,11 @@ impl Clients {
         publish: &PublishRef<'_>,
     ) -> Option<EntryProperties> {
         let mut is_plain = true;
-        let list = Properties::split(publish.properties).1;
-        let properties =
-            Properties::parse_with_header_names(list, |name| is_plain &= !is_routing_header(name))
-                .ok()?;
+        let (_, property_list) = Properties::split(publish.properties);
+        let properties = Properties::parse_with_header_names(property_list, |name| {
+            is_plain &= !is_routing_header(name);
+        })
+        .ok()?;
         if !is_plain || properties.reply_to == Some(DIRECT_REPLY_TO) {
             return None;
         }
@@ -334,18 +376,16 @@ impl Clients {
         key: ChannelKey,
         given: &[u8],
     ) -> Result<(), Refusal> {
-        match self
-            .connections
-            .get(&key.connection)
-            .filter(|connection| !connection.is_impersonator)
-            .map(|connection| &connection.user)
+        if let Some(connection) = self.connections.get(&key.connection)
+            && !connection.is_impersonator
+            && connection.user.as_bytes() != given
         {
-            Some(user) if user.as_bytes() != given => Err(Refusal::UserId {
+            return Err(Refusal::UserId {
                 given: Name::cut(given),
-                user: user.clone(),
-            }),
-            _ => Ok(()),
+                user: connection.user.clone(),
+            });
         }
+        Ok(())
     }
 }
 

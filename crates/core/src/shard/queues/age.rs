@@ -1,7 +1,7 @@
 //! The arrival times of entries (ADR 0038).
 //!
-//! No record of the log holds them. The caller that executes or applies sets the time, and a
-//! checkpoint keeps the result:
+//! Journal records do not hold these times. The driver sets the current time before it executes
+//! commands or applies facts, and a checkpoint stores the recorded times:
 //!
 //! ```text
 //! value := queue:varint block       of a `Catalogued` fact in the section "arrivals"
@@ -24,7 +24,8 @@ impl OldestView {
         Self(queue.oldest_entries())
     }
 
-    /// Looks up their arrival times. This may read from disk, so the shard must not be locked.
+    /// Looks up the entries' arrival times. This may read from disk, so the shard must not be
+    /// locked.
     pub fn resolve(&self) -> Oldest {
         let entries = self.0.as_deref();
         entries.map(OldestEntries::resolve).unwrap_or_default()

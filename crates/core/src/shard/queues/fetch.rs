@@ -14,12 +14,13 @@ use crate::shard::{Queues, Shard};
 /// The maximum number of messages in one disk read.
 pub(crate) const READ_MESSAGES_MAX: usize = 512;
 
-/// The same for a read ahead of a consumer, which waits for none of its messages. Half of it must
-/// last a fast consumer until the read completes.
+/// The maximum number of messages that are read ahead for a consumer. Half of this number must keep
+/// a fast consumer busy until the next read completes.
 const READ_AHEAD_MESSAGES_MAX: usize = 1024;
 
-/// Limits the message count of a read in proportion to the queue's share of memory. Small messages take several
-/// times their size in memory, so many queues would otherwise evict each other's reads.
+/// Limits the message count of a read in proportion to the queue's share of memory. Small messages
+/// take several times their size in memory, so many queues would otherwise evict each other's
+/// reads.
 const READ_BYTES_PER_MESSAGE: u64 = 512;
 const READ_MESSAGES_MIN: usize = 32;
 
@@ -46,6 +47,7 @@ impl Shard {
         if queue.role.is_stream() {
             return self.handle_stream_read_result(cx, id, &messages);
         }
+
         queue.index.record_disk_read_completed();
         if let Some(overdue) = queue.overdue.as_deref_mut() {
             overdue.record_disk_read_completed();
@@ -53,7 +55,8 @@ impl Shard {
         let mut damaged = Vec::new();
         for (sequence, message) in messages {
             let is_lost = message.is_none();
-            if queue.index.store_fetched_message(sequence, message) && is_lost {
+            let was_awaited = queue.index.store_fetched_message(sequence, message);
+            if was_awaited && is_lost {
                 damaged.push(sequence);
             }
         }
@@ -93,7 +96,8 @@ impl Shard {
         self.queues.content.used_bytes() + self.shared_stream_bytes()
     }
 
-    /// Replaces [`crate::shard::ShardSettings::content_bytes_max`], and frees what is over the new limit.
+    /// Replaces [`crate::shard::ShardSettings::content_bytes_max`], and frees what is over the new
+    /// limit.
     pub fn set_content_bytes_max(&mut self, bytes_max: u64) {
         if self.queues.content.set_bytes_max(bytes_max) {
             // No queue has this id, so messages may be evicted from every queue.
@@ -115,7 +119,11 @@ impl Queues {
         let Some(queue) = self.by_id.get_by_slot(slot, id) else {
             return false;
         };
-        match queue.index.head_with_load_state().map(|(_, body)| body) {
+        match queue
+            .index
+            .head_with_load_state()
+            .map(|(_, load_state)| load_state)
+        {
             Some(MessageLoadState::InMemory) => {
                 if queue.index.needs_read_ahead() {
                     self.fetch_next_messages(cx, id);
@@ -130,6 +138,7 @@ impl Queues {
         }
     }
 
+    /// Requests a disk read of the queue's next messages, sized to its share of memory.
     pub(crate) fn fetch_next_messages(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
@@ -138,14 +147,15 @@ impl Queues {
         let readers = self.content.eviction_list_len().max(1) as u64;
         let share = bytes.max(self.content.queue_memory_limit(true) / readers);
         let messages = usize::try_from(share / READ_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
-        let is_ahead = queue.index.needs_read_ahead() && !queue.consumers.has_no_consumers();
-        let most = if is_ahead {
+        let is_read_ahead = queue.index.needs_read_ahead() && !queue.consumers.has_no_consumers();
+        let messages_max = if is_read_ahead {
             READ_AHEAD_MESSAGES_MAX
         } else {
             READ_MESSAGES_MAX
         };
-        let max = DiskReadLimits {
-            messages: messages.clamp(READ_MESSAGES_MIN, most),
+
+        let limits = DiskReadLimits {
+            messages: messages.clamp(READ_MESSAGES_MIN, messages_max),
             bytes,
             below: if matches!(id.store(), Some((_, StorePurpose::Delay))) {
                 read_ahead_end_sequence(cx.now)
@@ -153,7 +163,7 @@ impl Queues {
                 Sequence(u64::MAX)
             },
         };
-        let wanted = queue.index.plan_disk_reads(max);
+        let wanted = queue.index.plan_disk_reads(limits);
         self.request_disk_read(cx, id, wanted);
     }
 
@@ -190,9 +200,10 @@ impl Queues {
     /// messages of the queue `id`.
     #[cold]
     fn evict_messages(&mut self, id: QueueId) {
-        let mut turns = 2 * self.content.eviction_list_len();
-        while self.content.is_over_limit() && turns > 0 {
-            turns -= 1;
+        // Two passes are allowed, because the first skips the recently used queues.
+        let mut attempts = 2 * self.content.eviction_list_len();
+        while self.content.is_over_limit() && attempts > 0 {
+            attempts -= 1;
             let Some(next) = self.content.next_queue_to_evict() else {
                 return;
             };
@@ -200,6 +211,7 @@ impl Queues {
                 self.content.decrement_deleted_queue_count();
                 continue;
             };
+
             if next == id {
                 self.content.postpone_eviction(id);
             } else if !self.content.skip_if_recently_used(next, &mut queue.content) {
@@ -212,6 +224,7 @@ impl Queues {
                     .record_eviction(next, &mut queue.content, bytes);
             }
         }
+
         let is_large = |queue: &Queue| {
             queue.content.has_pageable_messages(&queue.index)
                 && queue.index.pageable_bytes() > PAGE_OUT_BYTES_MIN

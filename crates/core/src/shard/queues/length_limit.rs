@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use menzil_model::fact::Why;
 use menzil_model::{Fact, QueueId};
 
+use super::QueueRef;
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::queue::{PendingDeadLetters, Queue};
@@ -44,11 +45,14 @@ impl OverLimitQueues {
         self.requeues = REQUEUES_PER_CALL;
     }
 
-    /// Counts one requeue against the limit for this call into the shard. False if that is reached.
+    /// Counts one requeue against the limit for this call into the shard. Returns false if the
+    /// limit is reached.
     pub(crate) fn try_spend_requeue_budget(&mut self) -> bool {
-        let left = self.requeues.checked_sub(1);
-        self.requeues = left.unwrap_or_default();
-        left.is_some()
+        if self.requeues == 0 {
+            return false;
+        }
+        self.requeues -= 1;
+        true
     }
 
     /// Suspends the queue's deliveries until [`Shard::trim_to_length_limit`] completes.
@@ -97,6 +101,7 @@ impl Shard {
             self.dead_letter_state.defer_queue_work(id);
             return false;
         }
+
         self.expire_due_entries(cx, id);
         let Some(queue) = self.queues.by_id.get_by_slot(slot, id) else {
             return true;
@@ -107,10 +112,11 @@ impl Shard {
             let before = queue.index.ready_count();
             self.drop_overflow(cx, id, self.queues.over_limit.drops);
             let queue = self.queues.by_id.get_by_slot(slot, id);
-            let left = queue.map_or(0, |queue| queue.index.ready_count());
-            let dropped = usize::try_from(before - left).unwrap_or(usize::MAX);
+            let after = queue.map_or(0, |queue| queue.index.ready_count());
+            let dropped = usize::try_from(before - after).unwrap_or(usize::MAX);
             self.queues.over_limit.drops = self.queues.over_limit.drops.saturating_sub(dropped);
         }
+
         let queue = self.queues.by_id.get_by_slot(slot, id);
         let is_done = queue.is_none_or(|queue| !queue.needs_trim_to_length_limit());
         if is_done {
@@ -118,19 +124,19 @@ impl Shard {
                 .over_limit
                 .queues
                 .insert(id, LengthLimitState::Trimmed);
-        } else if !self.queues.has_dead_letter_exchange((id, slot)) {
+        } else if !self.queues.has_dead_letter_exchange(QueueRef { id, slot }) {
             self.dead_letter_state.defer_queue_work(id);
         }
         is_done
     }
 
-    /// Drops up to `at_once` entries that exceed the queue's limit.
-    pub(crate) fn drop_overflow(&mut self, cx: &mut Context<'_>, queue: QueueId, at_once: usize) {
+    /// Drops up to `drops_max` entries that exceed the queue's limit.
+    pub(crate) fn drop_overflow(&mut self, cx: &mut Context<'_>, queue: QueueId, drops_max: usize) {
         if let Some((ranges, durable)) = self.queues.find_overflow_entries(
             &self.clients,
             queue,
             &PendingEntries::default(),
-            at_once,
+            drops_max,
         ) {
             let fact = Fact::Settled {
                 queue,
@@ -158,12 +164,14 @@ impl Queue {
     /// Whether the queue is over its limit and can be trimmed. It cannot be while its pending dead
     /// letters are at their limit and blocked by a queue that refuses them.
     fn needs_trim_to_length_limit(&self) -> bool {
-        let waits = |queue: &Self| {
-            let pending_letters = queue.pending_dead_letters.as_deref();
-            pending_letters.is_some_and(PendingDeadLetters::is_blocked_by_full_targets)
-        };
-        self.drops_head_on_overflow()
-            && self.would_exceed_length_limit(0, 0)
-            && !(self.has_dead_letter_exchange() && waits(self))
+        if !self.drops_head_on_overflow() || !self.would_exceed_length_limit(0, 0) {
+            return false;
+        }
+        let is_blocked = self.has_dead_letter_exchange()
+            && self
+                .pending_dead_letters
+                .as_deref()
+                .is_some_and(PendingDeadLetters::is_blocked_by_full_targets);
+        !is_blocked
     }
 }

@@ -42,7 +42,7 @@ impl Shard {
             self.queues.ensure_retention_queue(
                 &self.settings,
                 &self.topology,
-                &mut self.sweep,
+                &mut self.policy_refresh,
                 *queue,
             );
             if self.queues.by_id.contains_key(queue) {
@@ -89,7 +89,7 @@ impl Shard {
             .release_next_batch(log, &self.queues.page_budget);
         self.queues.releases.has_pending_releases()
             || self.topology.has_pending_cleanup()
-            || !self.sweep.is_up_to_date()
+            || !self.policy_refresh.is_up_to_date()
     }
 
     /// Drops a shard that is no longer needed, without writing anything. Its paged-out messages are

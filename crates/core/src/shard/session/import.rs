@@ -20,7 +20,7 @@ use crate::mqtt::{
 };
 use crate::publish_rules as rules;
 use crate::shard::Shard;
-use crate::shard::publish::{AdmissionResult, PendingEntries};
+use crate::shard::publish::{AdmissionResult, PendingEntries, SourceChanges};
 use crate::shard::queues::QueueRef;
 
 /// An incomplete session expires after this many seconds.
@@ -89,7 +89,7 @@ impl Shard {
             outgoing.message,
             admission,
             &pending,
-            (Vec::new(), false),
+            SourceChanges::default(),
         );
         Ok(())
     }
@@ -152,7 +152,7 @@ impl Shard {
             outgoing.message,
             admission,
             &pending,
-            (Vec::new(), false),
+            SourceChanges::default(),
         );
         if stage != Stage::Queued && publish.qos > 0 {
             self.mark_as_sent(cx, id, slot, sequence, publish.packet_id);

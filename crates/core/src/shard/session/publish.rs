@@ -17,7 +17,7 @@ use crate::mqtt::{
     TopicMatch, TopicNotes, TopicPublish, TopicRoute, Verdict,
 };
 use crate::publish_rules as rules;
-use crate::shard::publish::{AdmissionChecker, AdmissionResult, PendingEntries};
+use crate::shard::publish::{AdmissionChecker, AdmissionResult, PendingEntries, SourceChanges};
 use crate::shard::queues::{QueueRef, Queues};
 use crate::shard::{Shard, ShardSettings};
 
@@ -357,7 +357,10 @@ impl Shard {
             outgoing.message,
             admission,
             &pending,
-            (facts, is_durable_will),
+            SourceChanges {
+                facts,
+                is_durable: is_durable_will,
+            },
         );
 
         let direct = DirectPublish {

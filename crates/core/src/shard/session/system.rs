@@ -15,7 +15,7 @@ use crate::mqtt::{Options, SessionTarget, Subscriptions, TopicPublish, TopicRout
 use crate::publish_rules as rules;
 use crate::shard::Shard;
 use crate::shard::monitoring::summary::QUEUES_COUNTED;
-use crate::shard::publish::{AdmissionResult, PendingEntries};
+use crate::shard::publish::{AdmissionResult, PendingEntries, SourceChanges};
 use crate::shard::queues::QueueRef;
 
 /// Statistics of all sessions of a shard.
@@ -134,12 +134,13 @@ impl Shard {
             queue.is_some_and(|queue| !rules::exceeds_limit(queue, (0, 0), publish.total_bytes()))
         });
         for backlog in &outgoing.targets {
-            let room = (&pending, outgoing.message.total_bytes());
+            let bytes = outgoing.message.total_bytes();
             self.admission_checker().check_ingest_queue_accepts(
                 cx,
                 *backlog,
                 &outgoing,
-                room,
+                &pending,
+                bytes,
                 &mut admission,
             );
         }
@@ -149,7 +150,7 @@ impl Shard {
             outgoing.message,
             admission,
             &pending,
-            (Vec::new(), false),
+            SourceChanges::default(),
         );
     }
 

@@ -24,7 +24,9 @@ pub struct ObjectLimits {
 #[derive(Debug)]
 pub struct ObjectLimit {
     limit: u64,
+    /// The number of objects in this node's shards.
     here: AtomicU64,
+    /// The number of objects in the virtual hosts that other nodes lead.
     elsewhere: AtomicU64,
 }
 
@@ -64,9 +66,11 @@ impl ObjectLimit {
         Err(Refusal::ClusterLimit { object, limit })
     }
 
+    /// Changes one shard's contribution to the count from `counted` to `count`.
     fn replace(&self, counted: &mut u64, count: usize) {
         let before = std::mem::replace(counted, count as u64);
         if before != *counted {
+            // The difference wraps around if the count fell, so that adding it subtracts.
             self.here
                 .fetch_add(counted.wrapping_sub(before), Ordering::Relaxed);
         }
@@ -99,22 +103,24 @@ impl Drop for CountedObjects {
 impl Shard {
     /// Includes this shard in the counts. Only a shard that serves clients is counted.
     pub(crate) fn start_counting_objects(&mut self) {
-        self.counted = self.counted.take().or_else(|| {
-            Some(CountedObjects {
-                limits: self.settings.rules.object_limits.clone()?,
+        if self.counted_objects.is_none()
+            && let Some(limits) = &self.settings.rules.object_limits
+        {
+            self.counted_objects = Some(CountedObjects {
+                limits: Arc::clone(limits),
                 queues: 0,
                 exchanges: 0,
-            })
-        });
+            });
+        }
         self.count_objects();
     }
 
     /// Updates the shared counts and returns them, if there are limits.
     pub(crate) fn count_objects(&mut self) -> Option<&ObjectLimits> {
-        self.counted.as_ref()?;
+        self.counted_objects.as_ref()?;
         let queues = self.queue_count_for_limit();
         let exchanges = self.topology.exchange_count();
-        let counted = self.counted.as_mut()?;
+        let counted = self.counted_objects.as_mut()?;
         counted.set(queues, exchanges);
         Some(&counted.limits)
     }
@@ -125,27 +131,29 @@ impl Shard {
         planned: usize,
         queue: &Name,
     ) -> Result<(), Refusal> {
-        self.terms
+        self.options
             .check_queue_limit(self.queue_count_for_limit() + planned, queue)?;
-        self.count_objects().map_or(Ok(()), |limits| {
-            limits.queues.check(planned, Object::Queue(queue.clone()))
-        })
+        match self.count_objects() {
+            Some(limits) => limits.queues.check(planned, Object::Queue(queue.clone())),
+            None => Ok(()),
+        }
     }
 
     /// Checks that the cluster has room for `exchange`.
     pub(crate) fn check_room_for_exchange(&mut self, exchange: &Name) -> Result<(), Refusal> {
-        self.count_objects().map_or(Ok(()), |limits| {
-            limits
+        match self.count_objects() {
+            Some(limits) => limits
                 .exchanges
-                .check(0, Object::Exchange(exchange.clone()))
-        })
+                .check(0, Object::Exchange(exchange.clone())),
+            None => Ok(()),
+        }
     }
 
-    /// Returns how many more queues the virtual host and the cluster allow; `None` is any number.
+    /// Returns how many more queues the virtual host and the cluster allow; `None` means no limit.
     pub(crate) fn room_for_queues(&mut self) -> Option<u64> {
         let count = self.queue_count_for_limit() as u64;
         let in_vhost = self
-            .terms
+            .options
             .queues_max
             .map(|limit| limit.saturating_sub(count));
         let in_cluster = self.count_objects().map(|limits| limits.queues.room());

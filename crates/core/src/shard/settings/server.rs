@@ -69,7 +69,11 @@ pub enum Stamp {
 
 impl Stamp {
     fn applies(self, is_present: bool) -> bool {
-        self == Self::Overwrite || self == Self::IfMissing && !is_present
+        match self {
+            Self::Off => false,
+            Self::IfMissing => !is_present,
+            Self::Overwrite => true,
+        }
     }
 }
 
@@ -84,7 +88,7 @@ impl ShardRules {
     }
 
     pub(crate) fn disables(&self, feature: &str) -> bool {
-        self.disabled.iter().any(|one| one == feature)
+        self.disabled.iter().any(|disabled| disabled == feature)
     }
 
     /// Refuses a client's new queue if it needs a disabled feature.
@@ -92,38 +96,45 @@ impl ShardRules {
         if self.disabled.is_empty() {
             return Ok(());
         }
-        let of_type = format!("{}_queues", queue_type(&declare.arguments));
+        let type_feature = format!("{}_queues", queue_type(&declare.arguments));
         let has_locator = declare.arguments.find(MASTER_LOCATOR.as_bytes()).is_some();
         let is_transient = !declare.durable && !declare.exclusive;
         for (is_used, argument, feature) in [
-            (true, QUEUE_TYPE, of_type.as_str()),
+            (true, QUEUE_TYPE, type_feature.as_str()),
             (is_transient, "durable", "transient_queues"),
             (has_locator, MASTER_LOCATOR, "queue_master_locator"),
         ] {
             if is_used && self.disables(feature) {
                 let object = Object::Queue(declare.queue.clone());
-                return Err(disabled(object, argument, feature));
+                return Err(disabled_feature_refusal(object, argument, feature));
             }
         }
         Ok(())
     }
 
-    /// The same for a new exchange.
+    /// Refuses a client's new exchange if it needs a disabled feature.
     pub(crate) fn check_exchange(&self, name: &Name, kind: &[u8]) -> Result<(), Refusal> {
         let feature = "local_random_exchanges";
         if kind == ExchangeKind::LocalRandom.name().as_bytes() && self.disables(feature) {
-            return Err(disabled(Object::Exchange(name.clone()), "type", feature));
+            return Err(disabled_feature_refusal(
+                Object::Exchange(name.clone()),
+                "type",
+                feature,
+            ));
         }
         Ok(())
     }
 
-    /// Without the type check, a quorum queue may be redeclared as a classic queue.
+    /// Turns a classic redeclaration of a quorum queue into a quorum one, if the feature
+    /// `queue_type_check` is disabled.
     pub(crate) fn relax_redeclaration(&self, current: &Table, declare: &mut QueueDeclare) {
         if !self.disables("queue_type_check")
-            || (queue_type(current), queue_type(&declare.arguments)) != ("quorum", "classic")
+            || queue_type(current) != "quorum"
+            || queue_type(&declare.arguments) != "classic"
         {
             return;
         }
+
         let others = declare.arguments.without(QUEUE_TYPE.as_bytes());
         let mut content = others.as_bytes().to_vec();
         content.put_short_string(QUEUE_TYPE.as_bytes());
@@ -135,7 +146,7 @@ impl ShardRules {
     }
 }
 
-fn disabled(object: Object, argument: &'static str, feature: &str) -> Refusal {
+fn disabled_feature_refusal(object: Object, argument: &'static str, feature: &str) -> Refusal {
     Refusal::InvalidArgument {
         object,
         argument: Name::from(argument),
@@ -165,11 +176,7 @@ impl ShardSettings {
         client_id: Option<&[u8]>,
     ) -> Option<Vec<u8>> {
         let stamps = self.rules.stamps.as_ref()?;
-        Some(stamps.add(
-            now.saturating_sub(self.clock_lead_ms),
-            properties,
-            client_id,
-        ))
+        Some(stamps.add(self.to_wall_clock(now), properties, client_id))
     }
 }
 
@@ -180,7 +187,7 @@ impl Stamps {
         let mut added = Vec::new();
         let time = Value::I64(wall_clock_ms.cast_signed());
         let node = Value::LongString(self.node_name.as_bytes());
-        let wanted: [(Stamp, &[u8], _); 3] = [
+        let candidates: [(Stamp, &[u8], _); 3] = [
             (self.timestamp, b"timestamp_in_ms", Some(time)),
             (self.node, b"x-routed-by", Some(node)),
             (
@@ -189,12 +196,17 @@ impl Stamps {
                 client_id.map(Value::LongString),
             ),
         ];
-        for (stamp, name, value) in wanted {
-            let is_present = properties.header_fields().any(|(own, _)| own == name);
-            if let Some(value) = value.filter(|_| stamp.applies(is_present)) {
+        for (stamp, name, value) in candidates {
+            let is_present = properties
+                .header_fields()
+                .any(|(existing, _)| existing == name);
+            if let Some(value) = value
+                && stamp.applies(is_present)
+            {
                 added.push((name, value));
             }
         }
+
         let headers = headers_with(&properties, &added);
         if !headers.is_empty() {
             properties.headers = Some(&headers);
@@ -214,6 +226,7 @@ fn headers_with(properties: &Properties<'_>, added: &[(&[u8], Value<'_>)]) -> Ve
             headers.put(encoded);
         }
     }
+
     for (name, value) in added {
         headers.put_short_string(name);
         write_value(&mut headers, *value);

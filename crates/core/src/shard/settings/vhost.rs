@@ -8,6 +8,8 @@ use menzil_model::{Name, Table, Value};
 use crate::api::{QueueDeclare, Refusal};
 use crate::shard::Shard;
 
+const QUEUE_TYPE: &[u8] = b"x-queue-type";
+
 /// Limits and defaults of a virtual host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VirtualHostOptions {
@@ -15,7 +17,7 @@ pub struct VirtualHostOptions {
     pub queues_max: Option<u64>,
     /// Whether the default queue type is `quorum`.
     pub prefers_quorum: bool,
-    /// Whether it is `stream`.
+    /// Whether the default queue type is `stream`.
     #[doc(hidden)]
     pub prefers_stream: bool,
 }
@@ -23,15 +25,16 @@ pub struct VirtualHostOptions {
 impl VirtualHostOptions {
     /// Adds the default queue type to a declaration that names no type and is compatible with it.
     pub fn apply_default_type(self, declare: &mut QueueDeclare) {
-        let can_be = declare.durable && !declare.exclusive && !declare.auto_delete;
+        let is_compatible = declare.durable && !declare.exclusive && !declare.auto_delete;
         let kind: &[u8] = match (self.prefers_quorum, self.prefers_stream) {
             (true, _) => b"quorum",
             (false, true) => b"stream",
             (false, false) => return,
         };
-        if !can_be || declare.arguments.find(QUEUE_TYPE).is_some() {
+        if !is_compatible || declare.arguments.find(QUEUE_TYPE).is_some() {
             return;
         }
+
         let mut content = declare.arguments.as_bytes().to_vec();
         content.put_short_string(QUEUE_TYPE);
         write_value(&mut content, Value::LongString(kind));
@@ -59,10 +62,8 @@ impl Shard {
     }
 
     /// Sets the limits and defaults for future declarations.
-    pub fn set_virtual_host_options(&mut self, terms: VirtualHostOptions) {
-        self.terms = terms;
+    pub fn set_virtual_host_options(&mut self, options: VirtualHostOptions) {
+        self.options = options;
         self.start_counting_objects();
     }
 }
-
-const QUEUE_TYPE: &[u8] = b"x-queue-type";

@@ -1,4 +1,4 @@
-//! Records which links hold each source queue.
+//! Records which shovels and federation links hold each source queue.
 //!
 //! ```text
 //! key := queue link     of a `Catalogued` fact in the section "link-hold", in decimal
@@ -13,25 +13,30 @@ use super::{key_of_queue, queue_of_key};
 
 const SECTION: &str = "link-hold";
 
-/// The further links of a queue have one hold together, which deleting a link does not end.
+/// The maximum number of links that have their own hold on one queue.
 const LINKS_MAX: usize = 1024;
+/// The identifier of the hold that all links beyond [`LINKS_MAX`] share. Deleting a link does not
+/// end this hold.
 pub(super) const FURTHER_LINKS: u64 = 0;
 
-/// For each queue and link, whether the journal records the hold.
+/// The holds that links have on their source queues.
 #[derive(Debug, Default)]
-pub(super) struct LinkHolds(BTreeMap<QueueId, BTreeMap<u64, bool>>);
+pub(super) struct LinkHolds {
+    /// For each queue and link, whether the journal records the hold.
+    by_queue: BTreeMap<QueueId, BTreeMap<u64, bool>>,
+}
 
 impl LinkHolds {
     pub(super) fn has_any(&self, id: QueueId) -> bool {
-        self.0.contains_key(&id)
+        self.by_queue.contains_key(&id)
     }
 
     pub(super) fn queues(&self) -> impl Iterator<Item = QueueId> {
-        self.0.keys().copied()
+        self.by_queue.keys().copied()
     }
 
     pub(super) fn links_of(&self, id: QueueId) -> Vec<u64> {
-        self.0
+        self.by_queue
             .get(&id)
             .into_iter()
             .flat_map(BTreeMap::keys)
@@ -39,25 +44,29 @@ impl LinkHolds {
             .collect()
     }
 
-    /// `None` if the link does not hold the queue.
+    /// Returns whether the journal records the link's hold, or `None` if the link does not hold the
+    /// queue.
     pub(super) fn is_journaled(&self, id: QueueId, link: u64) -> Option<bool> {
-        self.0.get(&id)?.get(&link).copied()
+        self.by_queue.get(&id)?.get(&link).copied()
     }
 
     /// The identifier under which the link's hold is recorded.
     pub(super) fn holder(&self, id: QueueId, link: u64) -> u64 {
-        match self.0.get(&id) {
+        match self.by_queue.get(&id) {
             Some(links) if links.len() >= LINKS_MAX && !links.contains_key(&link) => FURTHER_LINKS,
             _ => link,
         }
     }
 
     pub(super) fn insert(&mut self, id: QueueId, link: u64, is_journaled: bool) {
-        self.0.entry(id).or_default().insert(link, is_journaled);
+        self.by_queue
+            .entry(id)
+            .or_default()
+            .insert(link, is_journaled);
     }
 
     pub(super) fn forget_queue(&mut self, id: QueueId) {
-        self.0.remove(&id);
+        self.by_queue.remove(&id);
     }
 
     /// Applies a metadata fact, if it concerns the hold of a link.
@@ -68,12 +77,12 @@ impl LinkHolds {
         let link = key
             .get(1)
             .and_then(|link| link.to_string().parse::<u64>().ok());
-        let Some((id, link)) = queue_of_key(key).zip(link) else {
+        let (Some(id), Some(link)) = (queue_of_key(key), link) else {
             return;
         };
         if value.is_some() {
             self.insert(id, link, true);
-        } else if let Some(links) = self.0.get_mut(&id) {
+        } else if let Some(links) = self.by_queue.get_mut(&id) {
             links.remove(&link);
             if links.is_empty() {
                 self.forget_queue(id);
@@ -81,10 +90,11 @@ impl LinkHolds {
         }
     }
 
-    /// The facts of either the journaled holds or the others.
+    /// Returns the facts for the holds that are in the journal or, if `is_journaled` is false, for
+    /// those that are not.
     pub(super) fn facts(&self, is_journaled: bool) -> Vec<Fact> {
         let mut facts = Vec::new();
-        for (id, links) in &self.0 {
+        for (id, links) in &self.by_queue {
             let selected = links.iter().filter(|(_, state)| **state == is_journaled);
             facts.extend(selected.map(|(link, _)| link_hold_fact(*id, *link, true)));
         }

@@ -1,22 +1,23 @@
-//! Marks the connections whose password was cleared after their login.
+//! Outdated logins: open connections whose user's password was cleared after they logged in.
 //!
-//! Invariant: such a connection ends no hold, because its client could not log in again.
+//! Invariant: such a connection never ends the hold on a queue, because its client could not log in
+//! again.
 
 use menzil_model::{ConnectionId, Name, QueueId};
 
-use super::is_at_risk;
+use super::may_be_deleted_when_unused;
 use crate::api::Log;
 use crate::shard::Shard;
 
 impl Shard {
-    /// Marks or unmarks the open connections of the selected users.
+    /// Sets whether the logins of the selected users' open connections are outdated.
     #[doc(hidden)]
     pub fn set_logins_outdated(&mut self, is_selected: impl Fn(&Name) -> bool, is_outdated: bool) {
         let connections = &self.clients.connections;
         for id in connections.keys() {
             if !connections
                 .get(id)
-                .is_some_and(|open| is_selected(&open.user))
+                .is_some_and(|connection| is_selected(&connection.user))
             {
                 continue;
             }
@@ -28,27 +29,34 @@ impl Shard {
         }
     }
 
-    /// Puts a queue on hold if a marked connection's user reads it. Call it when a policy may have
-    /// added an expiry.
+    /// Puts a queue on hold if one of its readers has an outdated login. Call this when a policy
+    /// may have given the queue an expiry.
     pub(crate) fn hold_for_outdated_logins(&mut self, id: QueueId, log: &mut dyn Log) {
-        let Some(queue) = self.queues.by_id.get(&id).filter(|queue| is_at_risk(queue)) else {
+        let Some(queue) = self
+            .queues
+            .by_id
+            .get(&id)
+            .filter(|queue| may_be_deleted_when_unused(queue))
+        else {
             return;
         };
+
         let has_outdated_reader = self
             .lockout
             .outdated_logins
             .iter()
             .filter_map(|connection| self.clients.connections.get(connection))
-            .any(|open| {
-                self.lockout.users.has_reader(id, &open.user)
-                    && !self.is_user_replaced(&queue.definition.name, &open.user)
+            .any(|connection| {
+                self.lockout.users.has_reader(id, &connection.user)
+                    && !self.is_user_replaced(&queue.definition.name, &connection.user)
             });
         if has_outdated_reader {
             self.hold_queue(id, log);
         }
     }
 
-    /// Marks a connection from the previous leader. Call it before its consumers are restored.
+    /// Marks the login of a connection from the previous leader as outdated. Call this before its
+    /// consumers are restored.
     #[doc(hidden)]
     pub fn mark_login_outdated(&mut self, connection: ConnectionId) {
         self.lockout.outdated_logins.insert(connection);

@@ -49,8 +49,9 @@ impl Shard {
         }
     }
 
-    /// A link's consumer begins its own hold, so that the journal has it before a crash. Any other
-    /// consumer replaces the disconnected links, which may have been deleted without saying so.
+    /// Updates the holds on a queue that has a new consumer. A link's consumer starts its hold now,
+    /// so that the journal has it before a crash. Any other consumer ends the holds of disconnected
+    /// links, which may have been deleted without notice.
     pub(crate) fn update_hold_for_consumer(
         &mut self,
         key: ChannelKey,
@@ -69,6 +70,7 @@ impl Shard {
             if !connected.is_empty() {
                 connected.insert(FURTHER_LINKS);
             }
+
             for link in self.lockout.link_holds.links_of(id) {
                 if !connected.contains(&link) {
                     self.remove_link_hold(id, link, log);
@@ -78,8 +80,9 @@ impl Shard {
         self.end_hold(key.connection, id, log);
     }
 
-    /// Also call it before a consumer or a channel ends, because the link's definition may no
-    /// longer keep the source. A source without an expiry is included, since a policy can add one.
+    /// Puts the source queue of the channel's link on hold, if it needs that. Call this also before
+    /// a consumer or channel ends, because the link's definition may no longer protect the source.
+    /// A source without an expiry is held too, since a policy can add one.
     pub(crate) fn hold_link_source(&mut self, key: ChannelKey, log: &mut dyn Log) {
         let Some(source) = self.link_source(key) else {
             return;
@@ -92,10 +95,12 @@ impl Shard {
         if !self.lockout.link_holds.has_any(id) {
             self.warn_of_hold(id);
         }
+
         let link = self.lockout.link_holds.holder(id, source.link);
-        if self.lockout.link_holds.is_journaled(id, link) != Some(true)
-            && !self.journal_hold(link_hold_fact(id, link, true), log)
-        {
+        if self.lockout.link_holds.is_journaled(id, link) == Some(true) {
+            return;
+        }
+        if !self.journal_hold(link_hold_fact(id, link, true), log) {
             self.lockout.link_holds.insert(id, link, false);
         }
     }
@@ -108,6 +113,7 @@ impl Shard {
         }
     }
 
+    /// Returns the identifiers of the links that have an open channel on this source queue.
     fn connected_links(&self, id: QueueId) -> BTreeSet<u64> {
         self.clients
             .channels
@@ -128,10 +134,11 @@ impl Shard {
             return false;
         };
         let name = &queue.definition.name;
-        // An upstream's `expires` exists to delete the link's own queue.
-        let is_own = is_forwarding_object_name(name.as_bytes()) && !queue.definition.auto_delete;
+        // A queue that the link declared itself is meant to be deleted by the upstream's `expires`.
+        let belongs_to_link =
+            is_forwarding_object_name(name.as_bytes()) && !queue.definition.auto_delete;
         let is_defined = key.connection.is_in_process() && self.lockout.link_sources.contains(name);
-        queue.is_durable() && !queue.role.is_stream() && !is_own && !is_defined
+        queue.is_durable() && !queue.role.is_stream() && !belongs_to_link && !is_defined
     }
 
     fn remove_link_hold(&mut self, id: QueueId, link: u64, log: &mut dyn Log) {
@@ -140,8 +147,8 @@ impl Shard {
         }
     }
 
-    /// A deleted link has closed its channel. If it was the last one, a source with messages stays
-    /// on hold until it has another consumer.
+    /// Ends the hold of a deleted link that has closed its channel. If no other link holds the
+    /// source and it has messages, it stays on hold until it has another consumer.
     pub(crate) fn end_link_hold(&mut self, cx: &mut Context<'_>, source: LinkSource) {
         let id = source.queue;
         let Some(queue) = self.queues.by_id.get(&id) else {
@@ -151,6 +158,7 @@ impl Shard {
         if !links.contains(&source.link) || self.connected_links(id).contains(&source.link) {
             return;
         }
+
         let is_unused = queue.definition.auto_delete && queue.consumers.has_no_consumers();
         if links.len() == 1 && queue.index.len() > 0 {
             self.hold_queue(id, cx.log);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use menzil_model::{Fact, Name, QueueId};
 
-use super::{is_at_risk, key_of_queue, queue_of_key};
+use super::{key_of_queue, may_be_deleted_when_unused, queue_of_key};
 use crate::api::{ChannelKey, Log};
 use crate::shard::Shard;
 
@@ -20,7 +20,8 @@ const SECTION: &str = "queue-users";
 const READER: u8 = 1;
 const CONFIGURED: u8 = 2;
 
-/// A further user replaces the earliest one, preferably one who has not read the queue.
+/// The maximum number of users remembered for one queue. A further user replaces the earliest one,
+/// preferably one who has not read the queue.
 const USERS_MAX: usize = 8;
 
 /// A user who has declared or read a queue.
@@ -30,22 +31,32 @@ pub struct QueueUser {
     pub name: Name,
     /// Whether the user has consumed from the queue or sent `basic.get`.
     pub is_reader: bool,
-    /// Whether the settings defined the user. Only this tells a removed user from a backend's.
+    /// Whether the settings defined the user. This distinguishes a user who was removed from the
+    /// settings from a user of an authentication backend.
     pub is_configured: bool,
 }
 
 impl QueueUser {
     fn flags(&self) -> u8 {
-        u8::from(self.is_reader) * READER + u8::from(self.is_configured) * CONFIGURED
+        let mut flags = 0;
+        if self.is_reader {
+            flags |= READER;
+        }
+        if self.is_configured {
+            flags |= CONFIGURED;
+        }
+        flags
     }
 }
 
+/// The users of each durable queue, earliest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QueueUsers {
     journaled: BTreeMap<QueueId, Arc<[QueueUser]>>,
-    /// These take precedence.
+    /// The lists that have changed since they were journaled. They take precedence over
+    /// `journaled`.
     unjournaled: BTreeMap<QueueId, Arc<[QueueUser]>>,
-    /// Consecutive queues with the same users share one list.
+    /// The list that was created last. Consecutive queues with the same users share it.
     latest: Arc<[QueueUser]>,
     refusals: refusals::Refusals,
     configured: Arc<BTreeSet<Name>>,
@@ -55,11 +66,14 @@ impl Shard {
     /// Records that the channel's user declares or reads a queue.
     #[doc(hidden)]
     pub fn note_user(&mut self, key: ChannelKey, id: QueueId, is_reader: bool, log: &mut dyn Log) {
-        let queue = self.queues.by_id.get(&id);
-        if !queue.is_some_and(|queue| queue.is_durable() && !queue.definition.exclusive) {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return;
+        };
+        if !queue.is_durable() || queue.definition.exclusive {
             return;
         }
-        let expires = queue.is_some_and(|queue| queue.settings.expires.is_some());
+
+        let expires = queue.settings.expires.is_some();
         if let Some(connection) = self.clients.connections.get(&key.connection) {
             self.lockout.users.refusals.forget_queue(id);
             if is_reader && expires {
@@ -68,10 +82,10 @@ impl Shard {
                     .replace_overdue_queues(id, &connection.user);
             }
             self.lockout.users.add(id, &connection.user, is_reader);
-            // After a crash, nothing would tell that this reader cannot log in again.
+
+            // Outdated logins are forgotten in a crash, so the queue is put on hold now.
             if is_reader
                 && self.lockout.outdated_logins.contains(&key.connection)
-                && let Some(queue) = queue
                 && !self.is_user_replaced(&queue.definition.name, &connection.user)
             {
                 self.hold_queue(id, log);
@@ -81,8 +95,9 @@ impl Shard {
         self.note_link_creator(id, log);
     }
 
-    /// Sets, for each source, the creator of a link who may read it. That user counts as a reader,
-    /// so the next leader or start notices a lost permission even if the link has never consumed.
+    /// Sets, for each source queue, a user who created a link from it and may read it. That user
+    /// counts as a reader, so a lost permission is noticed after a restart or a change of leader
+    /// even if the link has never consumed.
     #[doc(hidden)]
     pub fn set_link_creators(&mut self, creators: &Arc<BTreeMap<Name, Name>>, log: &mut dyn Log) {
         self.lockout.link_creators = Arc::clone(creators);
@@ -108,7 +123,11 @@ impl Shard {
     /// Journals the changed users of a queue that can expire or be auto-deleted.
     pub(crate) fn journal_users(&mut self, id: QueueId, log: &mut dyn Log) {
         if self.lockout.journals_holds
-            && self.queues.by_id.get(&id).is_some_and(is_at_risk)
+            && self
+                .queues
+                .by_id
+                .get(&id)
+                .is_some_and(may_be_deleted_when_unused)
             && let Some(users) = self.lockout.users.unjournaled.get(&id)
             && log.may_grow(0)
         {
@@ -123,8 +142,9 @@ impl Shard {
         let mut found = Vec::new();
         for (id, users) in self.lockout.users.all() {
             for user in users.iter().filter(|user| is_selected(&user.name)) {
-                let queue = self.queues.by_id.get(id);
-                found.extend(queue.map(|queue| (queue.definition.name.clone(), user.clone())));
+                if let Some(queue) = self.queues.by_id.get(id) {
+                    found.push((queue.definition.name.clone(), user.clone()));
+                }
             }
         }
         found
@@ -159,19 +179,19 @@ impl Shard {
         let Some(queue) = id.and_then(|id| self.queues.by_id.get(&id)) else {
             return false;
         };
-        let consumes = |name: &Name| {
+        let has_consumer = |name: &Name| {
             queue
                 .consumers
                 .iter_all()
-                .filter_map(|one| self.clients.consumers.get(&one.consumer))
-                .filter_map(|one| self.clients.connections.get(&one.channel.connection))
+                .filter_map(|recipient| self.clients.consumers.get(&recipient.consumer))
+                .filter_map(|consumer| self.clients.connections.get(&consumer.channel.connection))
                 .any(|connection| connection.user == *name)
         };
-        let users = self.lockout.users.of(queue.definition.id).iter();
-        !consumes(user)
+        let users = self.lockout.users.of_queue(queue.definition.id).iter();
+        !has_consumer(user)
             && users
-                .skip_while(|one| one.name != *user)
-                .any(|one| consumes(&one.name))
+                .skip_while(|other| other.name != *user)
+                .any(|other| has_consumer(&other.name))
     }
 
     /// Sets the users that the settings define, for [`QueueUser::is_configured`].
@@ -182,7 +202,7 @@ impl Shard {
 }
 
 impl QueueUsers {
-    fn of(&self, id: QueueId) -> &[QueueUser] {
+    fn of_queue(&self, id: QueueId) -> &[QueueUser] {
         match self
             .unjournaled
             .get(&id)
@@ -201,17 +221,18 @@ impl QueueUsers {
     }
 
     fn add(&mut self, id: QueueId, name: &Name, is_reader: bool) {
-        let known = self.of(id);
-        let before = known.iter().find(|user| user.name == *name);
+        let known = self.of_queue(id);
+        let previous = known.iter().find(|user| user.name == *name);
         let user = QueueUser {
             name: name.clone(),
-            is_reader: is_reader || before.is_some_and(|user| user.is_reader),
-            is_configured: before.is_some_and(|user| user.is_configured)
+            is_reader: is_reader || previous.is_some_and(|user| user.is_reader),
+            is_configured: previous.is_some_and(|user| user.is_configured)
                 || self.configured.contains(name),
         };
-        if before == Some(&user) {
+        if previous == Some(&user) {
             return;
         }
+
         let mut users = known.to_vec();
         users.retain(|user| user.name != *name);
         if users.len() >= USERS_MAX {
@@ -222,9 +243,9 @@ impl QueueUsers {
         self.unjournaled.insert(id, users);
     }
 
-    /// Returns whether the user was known.
+    /// Removes a user from a queue's list. Returns whether the user was in it.
     fn remove(&mut self, id: QueueId, name: &Name) -> bool {
-        let mut users = self.of(id).to_vec();
+        let mut users = self.of_queue(id).to_vec();
         let Some(index) = users.iter().position(|user| user.name == *name) else {
             return false;
         };
@@ -234,6 +255,7 @@ impl QueueUsers {
         true
     }
 
+    /// Returns the users as a shared list, reusing the latest list if it is equal.
     fn share(&mut self, users: Vec<QueueUser>) -> Arc<[QueueUser]> {
         if *self.latest != *users {
             self.latest = users.into();
@@ -267,7 +289,7 @@ impl QueueUsers {
         self.unjournaled.remove(&id);
     }
 
-    /// The part that belongs in a checkpoint.
+    /// Copies the journaled lists for a checkpoint.
     pub(crate) fn snapshot(&self) -> Self {
         Self {
             journaled: self.journaled.clone(),

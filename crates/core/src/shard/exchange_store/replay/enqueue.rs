@@ -7,69 +7,71 @@ use crate::api::{Context, Refusal};
 use crate::publish_rules as rules;
 use crate::queue::Overflow;
 use crate::retention::{MatchedMessages, Replay, ReplayMatches};
-use crate::shard::publish::write_or_reuse_body_chunks;
+use crate::shard::publish::{combine_into_atomic_record, write_or_reuse_body_chunks};
 use crate::shard::{Queues, Shard};
 
 impl Shard {
+    /// Creates the binding of a completed replay, and enqueues the messages that it matched. The
+    /// durable changes are one journal record.
     pub(super) fn enqueue_replayed_messages(
         &mut self,
         cx: &mut Context<'_>,
         replay: &mut Replay,
     ) -> Result<(), Refusal> {
         let binding = replay.binding.clone();
-        let is_there = match binding.destination {
+        let destination_exists = match binding.destination {
             Destination::Queue(id) => self.queues.by_id.contains_key(&id),
             Destination::Exchange(id) => self.topology.exchange_by_id(id).is_some(),
         };
-        if !is_there {
+        if !destination_exists {
             let [_, destination] = &replay.ends;
             return Err(Refusal::NotFound(destination.clone()));
         }
         if self.topology.has_binding(&binding) {
             return Ok(());
         }
-        let mut written = Vec::new();
-        let mut volatile = Vec::new();
+
+        let mut durable_facts = Vec::new();
+        let mut transient_facts = Vec::new();
         if !replay.durable {
             self.record_transient_binding(cx, binding.source);
         }
         let bound = Fact::Bound(binding);
         if replay.durable {
-            written.push(bound);
+            durable_facts.push(bound);
         } else {
-            volatile.push(bound);
+            transient_facts.push(bound);
         }
-        let found = std::mem::take(&mut replay.found);
-        let mut queues: Vec<QueueId> = found.keys().map(|(queue, _)| *queue).collect();
+
+        let matches = std::mem::take(&mut replay.found);
+        let mut queues: Vec<QueueId> = matches.keys().map(|(queue, _)| *queue).collect();
         queues.dedup();
         let mut bytes = 0;
-        let mut ahead = ReplayedMessageTotals::default();
+        let mut totals = ReplayedMessageTotals::default();
         // Enqueue in delivery order: each queue's highest priority first.
-        for ((queue, class), found) in found.into_iter().rev() {
-            ahead = ahead.reset_if_other_queue(queue);
+        for ((queue, priority), matches) in matches.into_iter().rev() {
+            totals = totals.reset_if_other_queue(queue);
             bytes += self.queues.build_replay_records(
                 cx.now,
-                &mut ahead,
-                class,
-                found,
-                &mut written,
-                &mut volatile,
+                &mut totals,
+                priority,
+                matches,
+                &mut durable_facts,
+                &mut transient_facts,
             );
         }
-        if !rules::fits_on_disk(cx.log, !written.is_empty() || bytes > 0, bytes) {
+        if !rules::fits_on_disk(cx.log, !durable_facts.is_empty() || bytes > 0, bytes) {
             return Err(Refusal::NoRoom);
         }
-        let written = match written.len() {
-            0 | 1 => written.pop(),
-            _ => Some(Fact::Group(written)),
-        };
-        if let Some(fact) = written {
+
+        if let Some(fact) = combine_into_atomic_record(durable_facts) {
             let index = self.journal_and_apply(cx, fact, true);
             self.topology_index = self.topology_index.max(index);
         }
-        for fact in volatile {
+        for fact in transient_facts {
             self.apply_transient_replay(cx, fact);
         }
+
         for queue in queues {
             // Consumers take replayed entries before the length limit drops the excess.
             if let Some(slot) = self.queues.by_id.slot_of(&queue) {
@@ -103,57 +105,58 @@ impl Queues {
     fn build_replay_records(
         &mut self,
         now: u64,
-        ahead: &mut ReplayedMessageTotals,
-        class: u8,
-        mut found: ReplayMatches,
-        written: &mut Vec<Fact>,
-        volatile: &mut Vec<Fact>,
+        totals: &mut ReplayedMessageTotals,
+        priority: u8,
+        mut matches: ReplayMatches,
+        durable_facts: &mut Vec<Fact>,
+        transient_facts: &mut Vec<Fact>,
     ) -> u64 {
-        let id = ahead.queue;
+        let id = totals.queue;
         let Some(queue) = self.by_id.get_mut(&id) else {
             return 0;
         };
         if queue.settings.overflow != Overflow::DropHead {
-            let room =
-                |max: Option<u64>, used| max.map_or(u64::MAX, |max: u64| max.saturating_sub(used));
-            let count = queue.index.ready_count() + ahead.count;
-            let count = room(queue.settings.length_max, count);
-            let bytes = queue.index.ready_bytes() + ahead.body_bytes;
-            let bytes = room(queue.settings.bytes_max, bytes);
-            queue.counters.refused += found.truncate(count, bytes, &self.page_budget);
+            let count = queue.index.ready_count() + totals.count;
+            let bytes = queue.index.ready_bytes() + totals.body_bytes;
+            let count_max = room_below(queue.settings.length_max, count);
+            let bytes_max = room_below(queue.settings.bytes_max, bytes);
+            queue.counters.refused += matches.truncate(count_max, bytes_max, &self.page_budget);
         }
-        let mut next = queue.sequence_for_new_message(class, now, ahead.count);
-        ahead.count += found.count();
+
+        let mut next = queue.sequence_for_new_message(priority, now, totals.count);
+        totals.count += matches.count();
         let mut bytes = 0;
-        for piece in found.into_encoded_matches() {
-            match piece {
+        for batch in matches.into_encoded_matches() {
+            match batch {
                 MatchedMessages::Stored(page, count) => {
                     let entries = page.load_encoded_entries().shifted(next.0 - 1);
                     next.0 += count;
                     bytes += entries.as_bytes().len() as u64;
-                    ahead.body_bytes += entries.summary().body_bytes;
+                    totals.body_bytes += entries.summary().body_bytes;
                     let fact = Fact::Copied { queue: id, entries };
                     if queue.is_durable() {
-                        written.push(fact);
+                        durable_facts.push(fact);
                     } else {
-                        volatile.push(fact);
+                        transient_facts.push(fact);
                     }
                 }
                 MatchedMessages::Volatile(messages) => {
-                    for one in messages {
-                        ahead.body_bytes += one.extent.body_bytes;
+                    for matched in messages {
+                        totals.body_bytes += matched.extent.body_bytes;
                         let durable = queue.settings.persists_all_messages();
-                        bytes += if durable { one.extent.total_bytes } else { 0 };
+                        if durable {
+                            bytes += matched.extent.total_bytes;
+                        }
                         let entry = Entry {
                             queue: id,
                             sequence: next,
-                            expires_at: one.expires_at,
+                            expires_at: matched.expires_at,
                             durable,
                         };
                         next.0 += 1;
-                        volatile.push(Fact::Published(Published {
-                            message: Some(one.message),
-                            extent: one.extent,
+                        transient_facts.push(Fact::Published(Published {
+                            message: Some(matched.message),
+                            extent: matched.extent,
                             entries: std::iter::once(entry).collect(),
                             keys: None,
                         }));
@@ -194,4 +197,9 @@ impl ReplayedMessageTotals {
             ..Self::default()
         }
     }
+}
+
+/// Returns how much of an optional limit is unused.
+fn room_below(limit: Option<u64>, used: u64) -> u64 {
+    limit.map_or(u64::MAX, |limit| limit.saturating_sub(used))
 }

@@ -9,7 +9,8 @@ use super::Replays;
 use crate::api::{Context, Effect, FetchRequest};
 use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::{QueueItem, ScannedEntry, time_of_sequence};
-use crate::retention::{BindingMatcher, Replay};
+use crate::retention::Replay;
+use crate::shard::queues::NewlyRetained;
 use crate::shard::{Queues, Shard, ShardSettings};
 use crate::topology::{RoutingKeys, Targets, Topology};
 
@@ -45,22 +46,25 @@ impl ReplayMatcher<'_> {
         let has_copies = entries
             .iter()
             .any(|entry| self.queues.must_copy_message_to_journal(&entry.item));
-        let is_away = |entry: &ScannedEntry| entry.content.is_none();
-        if !(replay.needs_content || has_copies) || !entries.iter().any(is_away) {
+        let lacks_message = |entry: &ScannedEntry| entry.content.is_none();
+        if !(replay.needs_content || has_copies) || !entries.iter().any(lacks_message) {
             self.match_entries(cx, replay, entries);
             return;
         }
+
         // The replay keeps copied messages in memory until it completes, so smaller disk reads
         // would save no memory.
-        let run_bytes = if has_copies {
+        let read_bytes_max = if has_copies {
             READ_BATCH_BYTES_MAX
         } else {
             self.queues.content.disk_read_batch_bytes()
         };
-        let entries = truncate_to_one_disk_read(entries, run_bytes, replay.backward_scan.is_some());
+
+        let entries =
+            truncate_to_one_disk_read(entries, read_bytes_max, replay.backward_scan.is_some());
         let wanted: Vec<FetchRequest> = entries
             .iter()
-            .filter(|entry| is_away(entry))
+            .filter(|entry| lacks_message(entry))
             .map(|entry| FetchRequest {
                 sequence: entry.item.sequence,
                 origin: entry.item.origin,
@@ -71,6 +75,7 @@ impl ReplayMatcher<'_> {
             self.match_entries(cx, replay, entries);
             return;
         }
+
         let spare = self.queues.pool.take_pooled_messages(wanted.len());
         cx.effects.effect(Effect::Fetch {
             queue: replay.store,
@@ -80,6 +85,8 @@ impl ReplayMatcher<'_> {
         replay.waits_for = Some(entries);
     }
 
+    /// Matches a batch of scanned entries. A backward scan stops once it has the requested number
+    /// of matches.
     pub(super) fn match_entries(
         &mut self,
         cx: &Context<'_>,
@@ -92,9 +99,9 @@ impl ReplayMatcher<'_> {
                 let is_wanted = matches!(replay.backward_scan, Some((_, 1..)));
                 if is_wanted
                     && self.match_entry(cx, replay, InsertPosition::Before, &entry)
-                    && let Some((_, left)) = &mut replay.backward_scan
+                    && let Some((_, remaining)) = &mut replay.backward_scan
                 {
-                    *left -= 1;
+                    *remaining -= 1;
                 }
             }
         } else {
@@ -110,14 +117,17 @@ impl ReplayMatcher<'_> {
         &mut self,
         cx: &Context<'_>,
         replay: &mut Replay,
-        side: InsertPosition,
+        position: InsertPosition,
         entry: &ScannedEntry,
     ) -> bool {
-        let Some(expires_at) =
-            self.queues
-                .expiry_of_replayed_entry(replay.store, &entry.item, cx.now)
-        else {
-            return false;
+        let expires_at = match entry.item.expires_at {
+            // A recent-history exchange restarts the TTL.
+            Some(at) if self.queues.is_recent_history(replay.store) => {
+                let ttl = at.saturating_sub(time_of_sequence(entry.item.sequence));
+                Some(cx.now.saturating_add(ttl))
+            }
+            Some(at) if at <= cx.now => return false,
+            unchanged => unchanged,
         };
         let mut item = QueueItem {
             expires_at,
@@ -128,49 +138,59 @@ impl ReplayMatcher<'_> {
             item.origin = Origin::default();
             item.extent.chunks = Chunks::default();
         }
+
         let targets = match &entry.content {
             Some(message) => self.target_queues_of(replay, message),
             None if must_copy => Vec::new(),
             None => match (&replay.probe, replay.binding.destination) {
-                (None, Destination::Queue(queue)) => vec![queue],
+                (None, Destination::Queue(id)) => vec![id],
                 // The message's journal record could not be read.
                 _ => Vec::new(),
             },
         };
-        for queue in &targets {
-            let Some(of_queue) = self.queues.by_id.get_mut(queue) else {
+        for id in &targets {
+            let Some(queue) = self.queues.by_id.get_mut(id) else {
                 continue;
             };
+
             if must_copy && entry.item.is_journaled() {
-                of_queue
+                queue
                     .moved
                     .wait_for_queue_move_commit(false, entry.item.origin.index);
             }
-            let own = item.expires_at.filter(|_| !of_queue.role.is_stream());
-            let expires_at = [own, of_queue.expires_at(cx.now, None)];
+            let message_expiry = if queue.role.is_stream() {
+                None
+            } else {
+                item.expires_at
+            };
+
+            let queue_expiry = queue.expires_at(cx.now, None);
             let item = QueueItem {
-                expires_at: expires_at.into_iter().flatten().min(),
+                expires_at: message_expiry.into_iter().chain(queue_expiry).min(),
                 ..item
             };
-            let all = match side {
+            let matches_by_queue = match position {
                 InsertPosition::Before | InsertPosition::After => &mut replay.found,
                 InsertPosition::Live => &mut replay.live,
             };
-            let priority = entry
-                .content
-                .as_deref()
-                .filter(|_| of_queue.order.has_priorities())
-                .and_then(|one| Properties::of_stored(one.properties()).priority);
-            let class = of_queue
+            let priority = match &entry.content {
+                Some(message) if queue.order.has_priorities() => {
+                    Properties::of_stored(message.properties()).priority
+                }
+                Some(_) | None => None,
+            };
+            let effective_priority = queue
                 .order
                 .effective_priority(priority.unwrap_or_default(), || priority.is_some());
-            let found = all.entry((*queue, class)).or_default();
-            let before = side == InsertPosition::Before;
-            found.add(item, entry.content.clone(), before);
-            found.encode_matches_if_batch_full(
+            let matches = matches_by_queue
+                .entry((*id, effective_priority))
+                .or_default();
+            let is_backward = position == InsertPosition::Before;
+            matches.add(item, entry.content.clone(), is_backward);
+            matches.encode_matches_if_batch_full(
                 self.settings.index_page_entries.max(1),
                 &self.queues.page_budget,
-                before,
+                is_backward,
             );
         }
         !targets.is_empty()
@@ -180,10 +200,12 @@ impl ReplayMatcher<'_> {
         let properties = Properties::of_stored(message.properties());
         let keys = RoutingKeys::new(message.routing_key(), &properties)
             .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()));
-        let takes = |probe: &mut BindingMatcher| probe.matches(&keys, &properties);
-        if !replay.probe.as_mut().is_none_or(takes) {
+        if let Some(matcher) = &mut replay.probe
+            && !matcher.matches(&keys, &properties)
+        {
             return Vec::new();
         }
+
         match replay.binding.destination {
             Destination::Queue(queue) => vec![queue],
             Destination::Exchange(exchange) => {
@@ -198,10 +220,15 @@ impl ReplayMatcher<'_> {
 
     /// Matches newly retained messages against the replays that are running on their exchanges.
     pub(crate) fn match_newly_retained_messages(&mut self, cx: &Context<'_>) {
-        if self.queues.arrived.is_empty() {
+        if self.queues.newly_retained.is_empty() {
             return;
         }
-        for (store, item, message) in std::mem::take(&mut self.queues.arrived) {
+        for NewlyRetained {
+            store,
+            item,
+            message,
+        } in std::mem::take(&mut self.queues.newly_retained)
+        {
             for id in self.replays.ids() {
                 let Some(mut replay) = self.replays.running.remove(&id) else {
                     continue;
@@ -222,27 +249,12 @@ impl ReplayMatcher<'_> {
 }
 
 impl Queues {
-    /// Returns the expiry time of a replayed entry: `None` if it has expired, `Some(None)` if it
-    /// never expires. A recent-history exchange restarts the TTL.
-    #[expect(clippy::option_option, reason = "no expiry is not expired")]
-    fn expiry_of_replayed_entry(
-        &self,
-        store: QueueId,
-        item: &QueueItem,
-        now: u64,
-    ) -> Option<Option<u64>> {
-        let Some(at) = item.expires_at else {
-            return Some(None);
-        };
-        let store = self
-            .by_id
+    /// Whether the store belongs to a recent-history exchange.
+    fn is_recent_history(&self, store: QueueId) -> bool {
+        self.by_id
             .get(&store)
-            .and_then(|queue| queue.role.retention_state());
-        if store.is_some_and(|store| store.retention.is_history) {
-            let lives = at.saturating_sub(time_of_sequence(item.sequence));
-            return Some(Some(now.saturating_add(lives)));
-        }
-        (at > now).then_some(Some(at))
+            .and_then(|queue| queue.role.retention_state())
+            .is_some_and(|state| state.retention.is_history)
     }
 }
 
@@ -256,11 +268,11 @@ enum InsertPosition {
 }
 
 /// Truncates the entries to one disk read of `bytes_max`, keeping the first ones or, with
-/// `from_behind`, the last ones.
+/// `is_backward`, the last ones.
 fn truncate_to_one_disk_read(
     mut entries: Vec<ScannedEntry>,
     bytes_max: u64,
-    from_behind: bool,
+    is_backward: bool,
 ) -> Vec<ScannedEntry> {
     let mut room = bytes_max;
     let mut is_first = true;
@@ -271,7 +283,7 @@ fn truncate_to_one_disk_read(
         room = room.saturating_sub(bytes);
         fits
     };
-    if from_behind {
+    if is_backward {
         let count = entries.iter().rev().take_while(|entry| fits(entry)).count();
         entries.drain(..entries.len() - count);
     } else {

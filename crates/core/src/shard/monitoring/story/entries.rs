@@ -243,8 +243,8 @@ impl Recorder {
             }
         }
 
-        let is_dead_letter = verdict == Settlement::Reject
-            && queues.has_dead_letter_exchange((delivery.queue, delivery.queue_slot));
+        let is_dead_letter =
+            verdict == Settlement::Reject && queues.has_dead_letter_exchange(delivery.queue_ref());
         if !is_stream && !is_dead_letter {
             self.record.unfollow(key);
         }

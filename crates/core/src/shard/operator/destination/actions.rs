@@ -8,7 +8,8 @@ use menzil_model::QueueId;
 
 use crate::queue::Queue;
 
-/// The most pairs of an action and a target. Beyond it, the least recently changed is forgotten.
+/// The maximum number of counts, one for each action and stream. Beyond it, the least recently
+/// changed count is forgotten.
 const TARGETS_MAX: usize = 8192;
 
 /// One run of a move, copy, replay or import.
@@ -16,13 +17,17 @@ const TARGETS_MAX: usize = 8192;
 pub struct ActionStep {
     /// Identifies the action across its requests.
     pub action: u64,
-    /// The most bytes that it stored before a restart, a reconnection or a change of leader.
+    /// An upper bound for the bytes that the action stored before a restart, a reconnection or a
+    /// change of leader.
     pub earlier_bytes: u64,
 }
 
+/// The bytes that recent actions have stored in streams.
 #[derive(Debug, Default)]
 pub(crate) struct Actions {
+    /// The counts, by action and stream.
     targets: BTreeMap<(u64, QueueId), Progress>,
+    /// A logical clock that advances with each change.
     clock: u64,
 }
 
@@ -47,14 +52,20 @@ impl Actions {
         self.progress(step, stream.definition.id).stream_bytes = total;
     }
 
+    /// Returns the count for an action and a stream, creating it if necessary, and marks it as
+    /// changed.
     fn progress(&mut self, step: ActionStep, target: QueueId) -> &mut Progress {
         let key = (step.action, target);
         if self.targets.len() >= TARGETS_MAX
             && !self.targets.contains_key(&key)
-            && let Some((&oldest, _)) = self.targets.iter().min_by_key(|(_, one)| one.changed_at)
+            && let Some((&oldest, _)) = self
+                .targets
+                .iter()
+                .min_by_key(|(_, progress)| progress.changed_at)
         {
             self.targets.remove(&oldest);
         }
+
         self.clock += 1;
         let progress = self.targets.entry(key).or_default();
         progress.changed_at = self.clock;

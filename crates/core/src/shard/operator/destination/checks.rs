@@ -1,6 +1,7 @@
 //! Decides whether a moved message is stored, from the verdicts on all of its targets.
 //!
-//! Invariant: only this module creates a [`Checked`], and nothing else can be stored or counted.
+//! Invariant: only this module creates a [`Checked`], and a message must be in one to be stored or
+//! counted.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use crate::delivery::RoutedPublish;
 use crate::queue::{Overflow, Queue};
 use crate::shard::{ReplayOptions, Shard};
 
-/// What the targets of a message must meet.
+/// The conditions that the targets of a message must meet.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Requirements {
     /// Whether the original is on disk.
@@ -25,7 +26,8 @@ pub(crate) struct Requirements {
     pub(crate) has_waited: bool,
     /// Whether the message is replayed because it had no route.
     pub(crate) is_captured: bool,
-    /// The queue to which a replayed message must not be routed. It may return as a dead letter.
+    /// The queue that is being replayed. The message must not be routed to it, but may return to it
+    /// as a dead letter.
     pub(crate) replayed_queue: Option<QueueId>,
 }
 
@@ -42,7 +44,7 @@ pub(crate) struct Checked {
     pub(super) requirements: Requirements,
     /// The targets, and the queues to which they pass the message on.
     pub(super) reached: BTreeSet<QueueId>,
-    /// The targets that were left out, or that may drop the message or another for it.
+    /// The targets that were left out, or that may drop this message or another one to make room.
     pub(crate) missed: BTreeSet<QueueId>,
 }
 
@@ -60,7 +62,7 @@ pub(crate) struct TargetError {
 }
 
 impl TargetError {
-    fn of(target: QueueId, error: TransferError) -> Self {
+    fn new(target: QueueId, error: TransferError) -> Self {
         Self {
             error,
             target: Some(target),
@@ -90,57 +92,65 @@ impl Shard {
         publish.ttl = ttl_of(&publish.message);
         let predictions = self.predict(cx, source, &publish, requirements);
         let options = requirements.options;
-        let full: BTreeSet<QueueId> = predictions
+        // With `allows_full`, the full targets are left out.
+        let skipped: BTreeSet<QueueId> = predictions
             .iter()
-            .filter(|one| options.allows_full && one.outcome.is_err_and(TransferError::is_full))
-            .map(|one| one.first)
+            .filter(|prediction| {
+                options.allows_full && prediction.outcome.is_err_and(TransferError::is_full)
+            })
+            .map(|prediction| prediction.target)
             .collect();
         let mut is_kept = false;
-        let mut why_not_kept = TargetError::from(TransferError::TargetDeleted);
+        let mut error_if_not_kept = TargetError::from(TransferError::TargetDeleted);
         let mut refusals = Vec::new();
         let mut reached = BTreeSet::new();
         let mut missed = BTreeSet::new();
         for Prediction {
-            first,
-            last,
+            target,
+            final_target,
             outcome,
         } in predictions
         {
-            if full.contains(&first) {
-                missed.extend([first, last]);
+            if skipped.contains(&target) {
+                missed.extend([target, final_target]);
                 if let Err(error) = outcome {
-                    why_not_kept = TargetError::of(first, error);
+                    error_if_not_kept = TargetError::new(target, error);
                 }
                 continue;
             }
-            reached.extend([first, last]);
+            reached.extend([target, final_target]);
             match outcome {
-                Err(error) if !self.is_overridden(first, error, requirements) => {
-                    refusals.push(TargetError::of(first, error));
+                Err(error) if !self.is_overridden(target, error, requirements) => {
+                    refusals.push(TargetError::new(target, error));
                 }
                 Ok(Verdict::Takes(error) | Verdict::MayDrop(error)) if !options.allows_discard => {
-                    // This reason has the least harmful override.
-                    if why_not_kept.error != TransferError::WouldBeTransient {
-                        why_not_kept = TargetError::of(last, error);
+                    // Prefer to report `WouldBeTransient`, because the option that overrides it is
+                    // the least harmful.
+                    if error_if_not_kept.error != TransferError::WouldBeTransient {
+                        error_if_not_kept = TargetError::new(final_target, error);
                     }
                 }
                 Ok(_) | Err(_) => is_kept = true,
             }
             if matches!(outcome, Ok(Verdict::MayDrop(_)) | Err(_)) {
-                missed.insert(last);
+                missed.insert(final_target);
             }
         }
-        // A message that waiting cannot help must not block later messages.
-        refusals.sort_by_key(|one| (one.error.is_temporary(), one.error.is_busy()));
+
+        // Report permanent errors first. Otherwise the caller would wait for a message that can
+        // never be stored, and block later ones.
+        refusals.sort_by_key(|refusal| (refusal.error.is_temporary(), refusal.error.is_busy()));
         if !is_kept {
-            refusals.push(why_not_kept);
+            refusals.push(error_if_not_kept);
         }
         if let Some(&refusal) = refusals.first() {
             return Err(refusal);
         }
-        publish.targets.retain(|id| !full.contains(id));
-        publish.sessions.retain(|one| !full.contains(&one.session));
-        publish.groups.retain(|(id, _)| !full.contains(id));
+        publish.targets.retain(|id| !skipped.contains(id));
+        publish
+            .sessions
+            .retain(|target| !skipped.contains(&target.session));
+        publish.groups.retain(|(id, _)| !skipped.contains(id));
         Ok(Checked {
             publish,
             requirements,
@@ -149,6 +159,7 @@ impl Shard {
         })
     }
 
+    /// Whether the operator's options allow the message to be stored despite this error.
     fn is_overridden(&self, id: QueueId, error: TransferError, requirements: Requirements) -> bool {
         requirements.options.allows_discard
             && !matches!(

@@ -1,4 +1,5 @@
-//! Keeps a replayed message from overtaking one that found no room. The caller holds the state.
+//! Keeps the messages of a replay in order: once a target has had no room for one message, later
+//! messages for it are refused too. The caller keeps this state between messages.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +10,16 @@ use super::verdict::recipients;
 use crate::api::{ReplayRefusal, TransferError};
 use crate::delivery::RoutedPublish;
 
-/// The most targets that a replay remembers. They must fit into its position.
+/// The maximum number of full targets that a replay remembers. They must fit into the position from
+/// which the replay continues.
 const TARGETS_MAX: usize = 8192;
 
-/// What has refused a message of one replay for lack of room.
+/// The targets that have refused a message of one replay for lack of room.
 #[derive(Clone, Debug, Default)]
 pub struct FullTargets {
     /// The queues, streams and sessions, each with its first error.
     pub queues: BTreeMap<QueueId, TransferError>,
-    /// Whether the disk has.
+    /// Whether a message was refused because the disk was full.
     pub has_disk: bool,
 }
 

@@ -9,15 +9,18 @@ use crate::queue::Queue;
 /// The limit of `menzil-documents`, above which a collection truncates a payload.
 const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
 
+/// The length of `\u0000`, the longest escape of one byte in a JSON string.
+const UNICODE_ESCAPE_BYTES: u64 = 6;
+
 /// Messages that may enter a queue before the one that is checked.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Earlier {
+pub(super) struct EarlierMessages {
     pub(super) count: u64,
     pub(super) body_bytes: u64,
     pub(super) total_bytes: u64,
 }
 
-impl Earlier {
+impl EarlierMessages {
     /// The entries of a queue that are not being delivered.
     fn stored_in(queue: &Queue) -> Self {
         let index = &queue.index;
@@ -28,7 +31,7 @@ impl Earlier {
         }
     }
 
-    /// The entries that a queue has yet to pass on, each of which grows by `growth_bytes`.
+    /// The entries that a queue has yet to dead-letter. Dead-lettering adds `growth_bytes` to each.
     pub(super) fn waiting_in(queue: &Queue, growth_bytes: u64, now: u64) -> Self {
         let index = &queue.index;
         let mut waiting = Self::default();
@@ -36,6 +39,7 @@ impl Earlier {
         {
             waiting = Self::stored_in(queue);
         }
+
         let dead_letters = queue
             .pending_dead_letters
             .iter()
@@ -55,18 +59,20 @@ impl Earlier {
     }
 }
 
+/// Checks that the queue stays within its limits with the earlier messages and this one.
 /// `is_delivered` says whether a consumer is certain to take the message at once.
 pub(super) fn check_room(
     queue: &Queue,
     message: &Message,
-    earlier: Earlier,
+    earlier: EarlierMessages,
     is_delivered: bool,
 ) -> Result<(), TransferError> {
     let settings = &queue.settings;
     let size = queue.message_size_for_limit(message);
-    // A queue with a limit of 0 is meant to keep nothing that a consumer returns.
-    let drops_on_return = queue.drops_head_on_overflow() && !settings.exceeds_length_limit(1, 1);
-    if settings.bytes_max.is_some_and(|limit| size > limit) && (drops_on_return || !is_delivered) {
+    // A `drop-head` queue may drop a message when it is requeued. That is ignored for a queue with
+    // a limit of 0, which is meant to keep nothing.
+    let drops_on_requeue = queue.drops_head_on_overflow() && !settings.exceeds_length_limit(1, 1);
+    if settings.bytes_max.is_some_and(|limit| size > limit) && (drops_on_requeue || !is_delivered) {
         return Err(TransferError::TooLarge);
     }
     if !is_delivered && rules::exceeds_limit(queue, (0, 0), size) {
@@ -76,9 +82,10 @@ pub(super) fn check_room(
         }
         return Err(TransferError::TargetFull);
     }
+
     let mut count = earlier.count;
     let mut bytes = queue.size_for_byte_limit(earlier.body_bytes, earlier.total_bytes);
-    if drops_on_return {
+    if drops_on_requeue {
         count += queue.index.delayed_count();
         bytes += queue.index.delayed_body_bytes();
     }
@@ -93,19 +100,25 @@ pub(super) fn check_room(
 
 /// Whether the body fits into a document both as base64 and as a JSON string.
 pub(super) fn fits_in_document(message: &Message) -> bool {
-    let escaped_bytes = |byte: &u8| match byte {
-        b'"' | b'\\' => 2,
-        0..0x20 => 6,
-        _ => 1_u64,
-    };
-    let quoted_bytes = || {
-        let mut total = 2;
-        for part in message.body_parts() {
-            total += part.iter().map(escaped_bytes).sum::<u64>();
-        }
-        total
-    };
     let bytes = message.body_bytes();
-    bytes < DOCUMENT_BYTES_MAX / 6
-        || (bytes <= DOCUMENT_BYTES_MAX / 4 * 3 && quoted_bytes() <= DOCUMENT_BYTES_MAX)
+    if bytes < DOCUMENT_BYTES_MAX / UNICODE_ESCAPE_BYTES {
+        return true;
+    }
+    // Base64 encodes three bytes as four.
+    bytes <= DOCUMENT_BYTES_MAX / 4 * 3 && json_string_bytes(message) <= DOCUMENT_BYTES_MAX
+}
+
+/// Returns the size of the body as a JSON string, including its two quotation marks.
+fn json_string_bytes(message: &Message) -> u64 {
+    let mut total = 2;
+    for part in message.body_parts() {
+        for byte in &part {
+            total += match byte {
+                b'"' | b'\\' => 2,
+                0..0x20 => UNICODE_ESCAPE_BYTES,
+                _ => 1,
+            };
+        }
+    }
+    total
 }

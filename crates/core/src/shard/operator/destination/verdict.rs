@@ -1,13 +1,13 @@
 //! Predicts what each target does with a moved message.
 //!
-//! Invariant: an outcome is an error unless the target is known to discard no other message at once.
-//! This module names every queue role and setting, so a new one needs a decision here.
+//! Invariant: an outcome is an error unless the target is known to discard no other message at
+//! once. This module names every queue role and setting, so a new one needs a decision here.
 
 use std::collections::BTreeSet;
 
 use menzil_model::{Message, QueueId};
 
-use super::room::{Earlier, check_room, fits_in_document};
+use super::room::{EarlierMessages, check_room, fits_in_document};
 use super::{Requirements, Source, ttl_of};
 use crate::api::{Context, TransferError};
 use crate::delivery::RoutedPublish;
@@ -19,28 +19,27 @@ use crate::topology::{RouteDependency, Targets};
 /// The metadata that fits the smallest `frame_max`, 4096, with the headers that a delivery adds.
 const METADATA_BYTES_MAX: usize = 3584;
 
-/// What a target does with a message for which it discards no other.
+/// What a target does with a message that displaces no other message.
 #[derive(Clone, Copy)]
 pub(crate) enum Verdict {
-    /// It stores the message or delivers it at once.
+    /// The target stores the message or delivers it at once.
     Keeps,
-    /// It takes the message, but must not have the only copy, for this reason.
+    /// The target accepts the message, but must not have the only copy. The error says why.
     Takes(TransferError),
-    /// It may drop the message, for this reason.
+    /// The target may drop the message. The error says why.
     MayDrop(TransferError),
 }
 
-const DISCARDS: Verdict = Verdict::MayDrop(TransferError::WouldExpire);
-
+/// A target's verdict, or the reason why the message must not be stored there.
 type Outcome = Result<Verdict, TransferError>;
 
 /// What becomes of one copy of a message.
 #[derive(Clone, Copy)]
 pub(super) struct Prediction {
     /// The target that the message enters now.
-    pub(super) first: QueueId,
-    /// The same target, or one to which it passes the message on.
-    pub(super) last: QueueId,
+    pub(super) target: QueueId,
+    /// The same target, or one that the message reaches as its dead letter.
+    pub(super) final_target: QueueId,
     pub(super) outcome: Outcome,
 }
 
@@ -55,23 +54,27 @@ enum Path {
     Expired,
 }
 
+/// A message that arrives at a target.
 #[derive(Clone, Copy)]
 struct Arrival<'a> {
     publish: &'a RoutedPublish,
     path: Path,
-    earlier: Earlier,
+    earlier: EarlierMessages,
 }
 
+/// Follows one message to its final targets, without changing the shard.
 struct Predictor<'a, 'c> {
     shard: &'a Shard,
     cx: &'a Context<'c>,
     source: Source<'a>,
     requirements: Requirements,
     route: Targets,
+    /// The targets that the message has reached so far.
     reached: BTreeSet<QueueId>,
 }
 
 impl Shard {
+    /// Predicts the outcome for every copy of a message.
     pub(super) fn predict(
         &mut self,
         cx: &Context<'_>,
@@ -91,18 +94,18 @@ impl Shard {
         let arrival = Arrival {
             publish,
             path: Path::Direct,
-            earlier: Earlier {
+            earlier: EarlierMessages {
                 count: requirements.pending.count,
                 body_bytes: requirements.pending.bytes,
                 total_bytes: requirements.pending.bytes,
             },
         };
         let mut predictions = Vec::new();
-        for (first, qos_max) in recipients(publish) {
-            for (last, outcome) in predictor.outcomes(first, qos_max, arrival) {
+        for (target, qos_max) in recipients(publish) {
+            for (final_target, outcome) in predictor.outcomes(target, qos_max, arrival) {
                 predictions.push(Prediction {
-                    first,
-                    last,
+                    target,
+                    final_target,
                     outcome,
                 });
             }
@@ -113,6 +116,7 @@ impl Shard {
 }
 
 impl Predictor<'_, '_> {
+    /// Predicts the outcomes of a message that enters the target `id`.
     fn outcomes(&mut self, id: QueueId, qos_max: u8, arrival: Arrival<'_>) -> Outcomes {
         let mut outcomes = self
             .outcomes_by_role(id, qos_max, arrival)
@@ -125,9 +129,10 @@ impl Predictor<'_, '_> {
             ) && !queue.is_durable()
         });
         if is_transient && self.requirements.needs_disk() {
-            for one in &mut outcomes {
-                if matches!(one.1, Ok(Verdict::Keeps)) {
-                    *one = (id, Ok(Verdict::Takes(TransferError::WouldBeTransient)));
+            for (target, outcome) in &mut outcomes {
+                if matches!(outcome, Ok(Verdict::Keeps)) {
+                    *target = id;
+                    *outcome = Ok(Verdict::Takes(TransferError::WouldBeTransient));
                 }
             }
         }
@@ -172,7 +177,7 @@ impl Predictor<'_, '_> {
         Ok(vec![(id, Ok(verdict))])
     }
 
-    /// Refuses the settings whose effect on this path the verdicts do not cover.
+    /// Returns an error if the effect of the queue's settings on this message cannot be predicted.
     fn check_predictable(
         &mut self,
         queue: &Queue,
@@ -204,13 +209,14 @@ impl Predictor<'_, '_> {
             is_lazy: _,
             priority_max: _,
         } = &*queue.settings;
-        let passes_on = dead_letters.is_some() && expires_at_once(queue, arrival.publish.ttl);
+        let dead_letters_at_once =
+            dead_letters.is_some() && expires_at_once(queue, arrival.publish.ttl);
         let is_unpredictable = match arrival.path {
-            Path::Direct => passes_on && !matches!(queue.role, QueueRole::Classic),
+            Path::Direct => dead_letters_at_once && !matches!(queue.role, QueueRole::Classic),
             Path::Expired => {
                 let is_reached_twice = !self.reached.insert(queue.definition.id);
                 let is_limited = queue.has_length_limit() || queue.role.is_database_ingest_queue();
-                passes_on
+                dead_letters_at_once
                     || queue.holds_delayed_messages()
                     || (is_reached_twice && is_limited)
                     || stream.is_some_and(|retention| retention.bytes_max.is_some())
@@ -222,6 +228,7 @@ impl Predictor<'_, '_> {
         Ok(())
     }
 
+    /// Predicts the outcomes in a classic or quorum queue, from its TTL, limits and consumers.
     fn queue_outcomes(
         &mut self,
         queue: &Queue,
@@ -239,13 +246,15 @@ impl Predictor<'_, '_> {
         if !expires && !queue.has_length_limit() {
             return Ok(vec![(id, Ok(Verdict::Keeps))]);
         }
+
         let has_consumers = arrival.path == Path::Direct && !queue.consumers.has_no_consumers();
         let is_idle =
             has_consumers && shard.queues.immediate_consumer_capacity(&shard.clients, id) > 0;
         let is_accepted = has_consumers && self.all_consumers_accept(queue, &publish.message);
         let is_delivered = is_idle && is_accepted;
         let should_wait = has_consumers && !is_idle && (is_accepted || options.allows_discard);
-        if queue.settings.exceeds_length_limit(1, 1) {
+        let has_zero_limit = queue.settings.exceeds_length_limit(1, 1);
+        if has_zero_limit {
             if should_wait && !has_waited {
                 return Err(TransferError::ConsumersBusy);
             }
@@ -257,14 +266,15 @@ impl Predictor<'_, '_> {
         if !expires || is_delivered {
             return Ok(vec![(id, Ok(Verdict::Keeps))]);
         }
+
         let outcomes = self.expiry_outcomes(queue, publish);
-        let is_kept = outcomes.iter().all(|(_, one)| one.is_ok())
+        let is_kept = outcomes.iter().all(|(_, outcome)| outcome.is_ok())
             && outcomes
                 .iter()
-                .any(|(_, one)| matches!(one, Ok(Verdict::Keeps)));
+                .any(|(_, outcome)| matches!(outcome, Ok(Verdict::Keeps)));
         let returns_to_source = outcomes
             .iter()
-            .any(|(last, _)| self.source.queue() == Some(*last));
+            .any(|(final_target, _)| self.source.queue() == Some(*final_target));
         if should_wait && (!is_kept || returns_to_source) {
             return Err(TransferError::ConsumersBusy);
         }
@@ -278,17 +288,21 @@ impl Predictor<'_, '_> {
         let is_only_target = self.reached.len() == 1;
         queue.groups.is_none()
             && message.properties().len() + message.notes().len() <= METADATA_BYTES_MAX
-            && queue.consumers.eligible_consumers().iter().all(|one| {
-                clients
-                    .consumers
-                    .get_by_slot(one.slot, one.consumer)
-                    .and_then(|consumer| clients.channels.get(&consumer.channel))
-                    .is_some_and(|channel| {
-                        let shares_prefetch =
-                            channel.prefetch_channel > 0 && channel.consumers.len() > 1;
-                        channel.link.is_none() && (is_only_target || !shares_prefetch)
-                    })
-            })
+            && queue
+                .consumers
+                .eligible_consumers()
+                .iter()
+                .all(|recipient| {
+                    clients
+                        .consumers
+                        .get_by_slot(recipient.slot, recipient.consumer)
+                        .and_then(|consumer| clients.channels.get(&consumer.channel))
+                        .is_some_and(|channel| {
+                            let shares_prefetch =
+                                channel.prefetch_channel > 0 && channel.consumers.len() > 1;
+                            channel.link.is_none() && (is_only_target || !shares_prefetch)
+                        })
+                })
     }
 
     fn collection_verdict(&self, backlog: &Queue, arrival: Arrival<'_>) -> Outcome {
@@ -305,8 +319,9 @@ impl Predictor<'_, '_> {
         }
     }
 
-    /// A document lacks the message's properties, so it replaces only a captured message that is
-    /// not a dead letter.
+    /// Returns the verdict of a collection that has room. A document lacks the message's
+    /// properties, so it must not be the only copy, unless the message was captured as unroutable
+    /// and is not a dead letter.
     fn document_verdict(&self, message: &Message) -> Verdict {
         if !fits_in_document(message) {
             Verdict::MayDrop(TransferError::Unpredictable)
@@ -317,7 +332,8 @@ impl Predictor<'_, '_> {
         }
     }
 
-    /// Being at its limit is a stream's normal state, so only the action's own messages count.
+    /// Checks a message against a stream's size limit. Being at its limit is a stream's normal
+    /// state, so only the action's own messages count.
     fn stream_verdict(&self, queue: &Queue, arrival: Arrival<'_>) -> Outcome {
         let Requirements { step, options, .. } = self.requirements;
         let stored = arrival.earlier.total_bytes
@@ -328,6 +344,7 @@ impl Predictor<'_, '_> {
             .and_then(|retention| retention.bytes_max);
         let fits =
             bytes_max.is_none_or(|limit| stored + arrival.publish.message.total_bytes() <= limit);
+
         // A stream always keeps its newest message.
         if fits || stored == 0 || options.allows_full {
             Ok(Verdict::Keeps)
@@ -336,11 +353,11 @@ impl Predictor<'_, '_> {
         }
     }
 
-    /// Follows the dead letter of a message that expires at once in `from`.
-    fn expiry_outcomes(&mut self, from: &Queue, publish: &RoutedPublish) -> Outcomes {
+    /// Follows the dead letter of a message that expires at once in `queue`.
+    fn expiry_outcomes(&mut self, queue: &Queue, publish: &RoutedPublish) -> Outcomes {
         let shard = self.shard;
-        let id = from.definition.id;
-        let is_durable = from.is_durable() && shard.queues.is_persistent(publish);
+        let id = queue.definition.id;
+        let is_durable = queue.is_durable() && shard.queues.is_persistent(publish);
         let dead_letter = shard.router().route_on_expiry(
             self.cx,
             id,
@@ -348,11 +365,11 @@ impl Predictor<'_, '_> {
             is_durable,
             &mut self.route,
         );
-        if self.has_dead_letter_route(from) && self.is_route_random() {
+        if self.has_dead_letter_route(queue) && self.is_route_random() {
             return vec![(id, Err(TransferError::Unpredictable))];
         }
         let Some(mut next) = dead_letter.filter(|next| recipients(next).next().is_some()) else {
-            return vec![(id, Ok(DISCARDS))];
+            return vec![(id, Ok(Verdict::MayDrop(TransferError::WouldExpire)))];
         };
         next.ttl = ttl_of(&next.message);
         let growth_bytes = next
@@ -362,7 +379,7 @@ impl Predictor<'_, '_> {
         let arrival = Arrival {
             publish: &next,
             path: Path::Expired,
-            earlier: Earlier::waiting_in(from, growth_bytes, self.cx.now),
+            earlier: EarlierMessages::waiting_in(queue, growth_bytes, self.cx.now),
         };
         recipients(&next)
             .flat_map(|(id, qos_max)| self.outcomes(id, qos_max, arrival))
@@ -376,10 +393,10 @@ impl Predictor<'_, '_> {
 
     fn has_dead_letter_route(&self, queue: &Queue) -> bool {
         let settings = queue.settings.dead_letters.as_deref();
-        settings.is_some_and(|to| {
+        settings.is_some_and(|dead_letters| {
             self.shard
                 .topology
-                .exchange(to.exchange.as_bytes())
+                .exchange(dead_letters.exchange.as_bytes())
                 .is_some()
         })
     }
@@ -398,7 +415,7 @@ pub(super) fn recipients(publish: &RoutedPublish) -> impl Iterator<Item = (Queue
     let sessions = publish
         .sessions
         .iter()
-        .map(|one| (one.session, one.options.qos()));
+        .map(|recipient| (recipient.session, recipient.options.qos()));
     let queues = publish
         .groups
         .iter()
@@ -407,6 +424,8 @@ pub(super) fn recipients(publish: &RoutedPublish) -> impl Iterator<Item = (Queue
     sessions.chain(queues.map(|id| (*id, u8::MAX)))
 }
 
+/// Whether a message with this TTL expires on entering the queue, unless it is delivered
+/// immediately.
 pub(crate) fn expires_at_once(queue: &Queue, ttl: Option<u64>) -> bool {
     !queue.role.is_stream() && (ttl == Some(0) || queue.settings.message_ttl == Some(0))
 }

@@ -1,4 +1,5 @@
-//! The user, exchanges and routing keys that an imported message claims to have been published with.
+//! The user, exchanges and routing keys that an imported message claims to have been published
+//! with.
 //!
 //! Consumers trust them, and replays and dead letters are routed by them, so the importer needs the
 //! permission to publish with each.
@@ -24,13 +25,14 @@ impl Shard {
     #[doc(hidden)]
     pub fn permit_user_id(&self, key: ChannelKey, message: &Message) -> Result<(), Refusal> {
         match Properties::of_stored(message.properties()).user_id {
-            Some(given) if self.clients.check_user_id_property(key, given).is_err() => {
-                Err(Refusal::Impersonation(Name::cut(given)))
+            Some(user_id) if self.clients.check_user_id_property(key, user_id).is_err() => {
+                Err(Refusal::Impersonation(Name::cut(user_id)))
             }
             _ => Ok(()),
         }
     }
 
+    /// Returns every exchange and routing key that an imported message names as its origin.
     pub(crate) fn claims_of_import(&self, publish: &PublishRef<'_>) -> Result<Vec<Claim>, Refusal> {
         let import = Import::from_properties(publish.properties)?;
         let message = without_body(&import);
@@ -55,6 +57,7 @@ impl Shard {
                 key.into(),
             ));
         }
+
         // A replay trusts the origins in a history that the broker wrote.
         for death in LastDeath::candidates(&message).filter(|death| !death.is_from_client) {
             let mut keys = death.cc_keys;
@@ -64,8 +67,9 @@ impl Shard {
         Ok(claims)
     }
 
-    /// No permission allows a publish to an internal exchange, so none can verify such a claim.
-    /// A missing exchange may be declared as internal later.
+    /// Whether the message names an origin that is, or may later be declared as, an internal
+    /// exchange. No permission allows a publish to such an exchange, so the claim cannot be
+    /// verified.
     pub(super) fn claims_internal_exchange(&self, import: &Import<'_>) -> bool {
         let message = without_body(import);
         let may_be_internal = |name: &[u8]| {
@@ -78,6 +82,7 @@ impl Shard {
     }
 }
 
+/// Builds the imported message without its body, for reading its headers and notes.
 fn without_body(import: &Import<'_>) -> Message {
     let properties = Properties::of_stored(import.properties);
     let notes = DeadLetterMetadata::from_notes(import.notes).encode_for_import(&properties);

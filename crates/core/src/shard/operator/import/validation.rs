@@ -12,7 +12,8 @@ use crate::headers::death::fits_in_frame;
 use crate::mqtt::are_valid_properties;
 use crate::topology::{RoutingKeys, strip_bcc};
 
-/// Builds the message that is stored.
+/// Validates an import and builds the message to store. `is_unverified` marks its origin as one
+/// that no permission check could verify.
 pub(super) fn checked_message(
     import: &Import<'_>,
     body: Body<'_>,
@@ -25,6 +26,7 @@ pub(super) fn checked_message(
     {
         parse_expiration(expiration)?;
     }
+
     let stripped = strip_bcc(import.properties);
     let publish = PublishRef {
         exchange: import.exchange,
@@ -43,7 +45,8 @@ pub(super) fn checked_message(
     Ok(message.with_notes(&checked_notes(import, is_unverified)?))
 }
 
-/// Release 0.3.0 stores any Message Expiry Interval, even one above the limit of `expiration`.
+/// Whether an `expiration` could come from an MQTT Message Expiry Interval. Release 0.3.0 stores
+/// any such interval, even one above the limit of `expiration`.
 fn is_mqtt_expiry(expiration: &[u8]) -> bool {
     str::from_utf8(expiration)
         .ok()
@@ -51,11 +54,12 @@ fn is_mqtt_expiry(expiration: &[u8]) -> bool {
         .is_some_and(|seconds| seconds.parse::<u32>().is_ok())
 }
 
+/// Checks the exchange name and the properties.
 fn check_envelope(import: &Import<'_>) -> Result<(), Refusal> {
-    let (_, list) = Properties::split(import.properties);
+    let (_, property_list) = Properties::split(import.properties);
     let problem = if import.exchange == EXCHANGE.as_bytes() {
         "its exchange is reserved"
-    } else if Properties::check(list).is_err() {
+    } else if Properties::check(property_list).is_err() {
         "its properties are malformed"
     } else if !fits_in_frame(import.properties) {
         "its properties do not fit into a frame of 128 KiB; shorten its headers"
@@ -72,34 +76,36 @@ fn check_envelope(import: &Import<'_>) -> Result<(), Refusal> {
     Err(Refusal::InvalidImport(problem))
 }
 
-/// The notes are encoded anew, so that they cannot name queues or mark a batch of a stream.
+/// Validates the message's notes, its internal metadata. They are encoded again, so that they
+/// cannot name queues or mark a batch of a stream.
 fn checked_notes(import: &Import<'_>, is_unverified: bool) -> Result<Vec<u8>, Refusal> {
     let mut metadata = DeadLetterMetadata::from_notes(import.notes);
     if is_unverified {
         metadata = metadata.with_unverified_origin();
     }
     let others = metadata.encode_for_import(&Properties::of_stored(import.properties));
-    let Some(of_topic) = TopicNotes::read(import.notes) else {
+    let Some(topic_notes) = TopicNotes::read(import.notes) else {
         return Ok(others);
     };
-    if of_topic.qos > 2
-        || !is_topic_name(of_topic.topic)
-        || !are_valid_properties(of_topic.properties)
+    if topic_notes.qos > 2
+        || !is_topic_name(topic_notes.topic)
+        || !are_valid_properties(topic_notes.properties)
     {
         return Err(Refusal::InvalidImport(
             "its MQTT topic name or properties are malformed; remove menzil.notes",
         ));
     }
+
     let checked = TopicNotes {
         others: &others,
-        ..of_topic
+        ..topic_notes
     };
     let mut encoded = Vec::new();
     checked.write(&mut encoded);
     Ok(encoded)
 }
 
-/// MQTT 5.0 §4.7.3.
+/// Whether this is a valid topic name (MQTT 5.0 §4.7.3).
 fn is_topic_name(topic: &[u8]) -> bool {
     (1..=usize::from(u16::MAX)).contains(&topic.len())
         && str::from_utf8(topic).is_ok_and(|text| !text.contains(['\0', '+', '#']))

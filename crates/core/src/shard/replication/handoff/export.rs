@@ -162,10 +162,10 @@ impl Exporter<'_> {
         let refused = shard
             .dead_letter_state
             .refused_publishes()
-            .map(|(by, message, was_durable)| MovedRefusal {
-                by,
-                message: self.messages.add(message),
-                was_durable,
+            .map(|refused| MovedRefusal {
+                by: refused.queue,
+                message: self.messages.add(&refused.message),
+                was_durable: refused.was_durable,
             })
             .collect();
         let connections: Vec<_> = self

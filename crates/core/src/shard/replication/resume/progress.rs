@@ -10,7 +10,7 @@ use super::record::{insert_or_replace, limit_outcomes};
 use crate::api::resume::{ChannelProgress, ClientId, Outcome, Progress};
 use crate::api::{ChannelKey, Log};
 use crate::delivery::ChannelMode;
-use crate::shard::clients::method_ids::{ACK, IDENTIFY, NACK, PUBLISH, REJECT};
+use crate::shard::clients::method_ids::{ACK, IDENTIFY, MethodId, NACK, PUBLISH, REJECT};
 use crate::shard::{Clients, Shard};
 
 /// The progress of a leader's resumable clients.
@@ -327,7 +327,7 @@ impl Clients {
 impl Shard {
     /// Counts a request that has succeeded, unless it has parked or closed its channel.
     #[inline(never)]
-    pub(crate) fn count_request(&mut self, log: &mut dyn Log, key: ChannelKey, method: (u16, u16)) {
+    pub(crate) fn count_request(&mut self, log: &mut dyn Log, key: ChannelKey, method: MethodId) {
         if matches!(method, PUBLISH | ACK | REJECT | NACK)
             || self
                 .clients

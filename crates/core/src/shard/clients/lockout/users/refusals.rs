@@ -1,8 +1,12 @@
-//! Remembers when each user was last refused. A queue whose expiry is due looks up its readers
-//! here, so a refusal visits no queue and writes nothing.
+//! Postpones the expiry of queues whose readers the broker refuses.
 //!
-//! A queue that only refusals keep is *overdue*. Its renewals end when its reader begins to read
-//! another expiring queue, so the queues of an application's past instances do not accumulate.
+//! A refusal *renews* the queues that the user has read: their `x-expires` period starts again.
+//! Only the time of each user's last refusal is stored, and a queue looks it up when it is due to
+//! expire. A refusal therefore visits no queue and writes nothing.
+//!
+//! A queue that would have expired without renewals is *overdue*. It counts as *replaced*, and is
+//! no longer renewed, when its reader begins to read another expiring queue. This keeps the queues
+//! of an application's past instances from accumulating.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,16 +20,17 @@ const NEW_USERS_MAX: usize = 4096;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Refusals {
+    /// When each user was last refused.
     times: BTreeMap<Name, u64>,
     /// How many users the last cleanup kept.
-    kept: usize,
+    users_after_cleanup: usize,
     overdue: BTreeSet<QueueId>,
     /// The queues that are no longer renewed, each with the time of its last renewal.
     replaced: BTreeMap<QueueId, u64>,
 }
 
 impl Refusals {
-    /// The queue is used again or deleted.
+    /// Stops tracking a queue that is used again or deleted.
     pub(super) fn forget_queue(&mut self, id: QueueId) {
         self.overdue.remove(&id);
         self.replaced.remove(&id);
@@ -33,12 +38,12 @@ impl Refusals {
 }
 
 impl QueueUsers {
-    /// When a refusal of a reader last renewed the queue, or 0.
+    /// Returns when a refusal of a reader last renewed the queue, or 0 if none has.
     pub(crate) fn refused_at(&self, id: QueueId) -> u64 {
         if let Some(at) = self.refusals.replaced.get(&id) {
             return *at;
         }
-        self.of(id)
+        self.of_queue(id)
             .iter()
             .filter(|user| user.is_reader)
             .filter_map(|user| self.refusals.times.get(&user.name).copied())
@@ -46,21 +51,24 @@ impl QueueUsers {
             .unwrap_or(0)
     }
 
-    /// The queue was due, and its expiry now counts from `since`.
+    /// Records that a due queue's expiry period restarted at `since`. The queue becomes overdue if
+    /// a refusal was the cause.
     pub(crate) fn note_renewal(&mut self, id: QueueId, since: u64) {
         if since == self.refused_at(id) && !self.refusals.replaced.contains_key(&id) {
             self.refusals.overdue.insert(id);
         }
     }
 
-    /// If the user reads this queue for the first time, ends the renewals that its refusals cause.
-    pub(super) fn replace_overdue_queues(&mut self, new: QueueId, user: &Name) {
+    /// Marks the overdue queues that this user renews as replaced, if the user reads `new_queue`
+    /// for the first time.
+    pub(super) fn replace_overdue_queues(&mut self, new_queue: QueueId, user: &Name) {
         let Some(at) = self.refusals.times.get(user).copied() else {
             return;
         };
-        if self.has_reader(new, user) {
+        if self.has_reader(new_queue, user) {
             return;
         }
+
         for id in self.refusals.overdue.clone() {
             if self.has_reader(id, user) && self.refused_at(id) == at {
                 self.refusals.overdue.remove(&id);
@@ -70,7 +78,7 @@ impl QueueUsers {
     }
 
     pub(crate) fn has_reader(&self, id: QueueId, name: &Name) -> bool {
-        self.of(id)
+        self.of_queue(id)
             .iter()
             .any(|user| user.is_reader && user.name == *name)
     }
@@ -94,7 +102,7 @@ impl Shard {
     pub fn renew_queues_of(&mut self, now: u64, user: Name) {
         let mut refusals = std::mem::take(&mut self.lockout.users.refusals);
         refusals.times.insert(user, now);
-        if refusals.times.len() > refusals.kept + NEW_USERS_MAX {
+        if refusals.times.len() > refusals.users_after_cleanup + NEW_USERS_MAX {
             let readers: BTreeSet<_> = self
                 .lockout
                 .users
@@ -104,12 +112,13 @@ impl Shard {
                 .map(|user| &user.name)
                 .collect();
             refusals.times.retain(|name, _| readers.contains(name));
-            refusals.kept = refusals.times.len();
+            refusals.users_after_cleanup = refusals.times.len();
         }
         self.lockout.users.refusals = refusals;
     }
 
-    /// A reader that is refused on the queue itself still needs it, so the queue is not replaced.
+    /// Makes a replaced queue overdue again, because a reader that is refused on the queue itself
+    /// still needs it.
     pub(crate) fn resume_renewals(&mut self, connection: ConnectionId, queue: &Name) {
         if let Some(id) = self.queue_id(queue.as_bytes())
             && let Some(connection) = self.clients.connections.get(&connection)

@@ -1,0 +1,142 @@
+//! Starts a shard once recovery has applied its facts.
+
+use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
+use menzil_model::{ExchangeId, Fact, Name, Table};
+
+use super::Shard;
+use super::monitoring::{EVENT_EXCHANGE, LOG_EXCHANGE};
+use crate::api::{Context, Log};
+use crate::queue::Queue;
+use crate::statistics::Counters;
+
+/// The exchanges of every virtual host: each one's name, its type, and whether it is internal.
+const PREDECLARED: [(&str, ExchangeKind, bool); 7] = [
+    ("", ExchangeKind::Direct, false),
+    ("amq.direct", ExchangeKind::Direct, false),
+    ("amq.fanout", ExchangeKind::Fanout, false),
+    ("amq.headers", ExchangeKind::Headers, false),
+    ("amq.match", ExchangeKind::Headers, false),
+    ("amq.rabbitmq.trace", ExchangeKind::Topic, true),
+    ("amq.topic", ExchangeKind::Topic, false),
+];
+
+impl Shard {
+    /// Starts an empty or recovered shard: writes its name and predeclared exchanges if they are
+    /// missing, and starts its timers. Call it once, after the last [`Shard::apply`] and after
+    /// [`Shard::needs`].
+    pub fn start(&mut self, now: u64, name: &Name, log: &mut dyn Log) {
+        let mut effects = Vec::new();
+        let mut cx = Context {
+            now,
+            log,
+            effects: &mut effects,
+        };
+        self.recover_state(&mut cx, name);
+        self.begin_service(&mut cx);
+    }
+
+    /// The first half of [`Shard::start`]: all exchanges, queues and sessions exist afterwards.
+    pub(crate) fn recover_state(&mut self, cx: &mut Context<'_>, name: &Name) {
+        // Reset the counters: what recovery replayed was already counted when it first happened.
+        self.queues.counters = Counters::default();
+        self.monitoring.clear_deleted_totals();
+        self.take_discards();
+        self.queues.releases.enable_reference_release();
+        // A follower may be promoted while its checkpoint is being prepared.
+        self.abandon_draft();
+        self.targets.seed(cx.now);
+        let is_new = self.name.is_empty();
+        if is_new {
+            self.journal_and_apply(cx, Fact::VirtualHostCreated { name: name.clone() }, true);
+            self.add_first_policies(cx, name);
+        }
+
+        self.declare_builtin_exchanges(cx, name);
+        self.restore_transient_state(cx, is_new);
+        self.delete_unbound_exchanges(cx);
+        self.begin_message_id_epoch(cx);
+        self.start_database_ingest(cx);
+        self.policy_applier().apply_policies_after_recovery(cx.now);
+        for id in self.queues.by_id.keys().copied().collect::<Vec<_>>() {
+            if let Some(queue) = self.queues.by_id.get_mut(&id) {
+                queue.bound_unknown_arrivals(self.queues.arrival_second);
+                queue.reset_counters();
+                if !queue.holds_delayed_messages() {
+                    queue.finish_recovery(cx.now);
+                }
+            }
+        }
+    }
+
+    fn declare_builtin_exchanges(&mut self, cx: &mut Context<'_>, virtual_host: &Name) {
+        for (name, kind, internal) in PREDECLARED {
+            self.declare_exchange_if_missing(cx, name, kind, internal);
+        }
+        if self.settings.event_virtual_host.as_ref() == Some(virtual_host) {
+            self.declare_exchange_if_missing(cx, EVENT_EXCHANGE, ExchangeKind::Topic, true);
+        }
+        if self.settings.rules.log_virtual_host.as_ref() == Some(virtual_host) {
+            self.declare_exchange_if_missing(cx, LOG_EXCHANGE, ExchangeKind::Topic, true);
+        }
+    }
+
+    fn declare_exchange_if_missing(
+        &mut self,
+        cx: &mut Context<'_>,
+        name: &'static str,
+        kind: ExchangeKind,
+        internal: bool,
+    ) {
+        if self.topology.exchange(name.as_bytes()).is_some() {
+            return;
+        }
+        let definition = ExchangeDefinition {
+            id: ExchangeId(self.next_exchange),
+            name: Name::from(name),
+            kind,
+            durable: true,
+            auto_delete: false,
+            internal,
+            arguments: Table::empty(),
+        };
+        self.journal_and_apply(cx, Fact::ExchangeDeclared(definition), true);
+    }
+
+    /// The second half of [`Shard::start`]: does what is due, and starts the timers.
+    pub(crate) fn begin_service(&mut self, cx: &mut Context<'_>) {
+        self.delete_unclaimed_queues(cx);
+        self.resumption.note_pending_sessions();
+        // As in `basic.consume`, deliveries to `no-ack` consumers count as transient messages. Such
+        // consumers exist here after a handoff.
+        self.queues.has_transient_messages |= !self.clients.reply_consumers.is_empty()
+            || self
+                .clients
+                .consumers
+                .values()
+                .any(|consumer| consumer.no_ack);
+        let mut ids: Vec<_> = self.queues.by_id.keys().copied().collect();
+        ids.sort_unstable();
+        for id in ids {
+            if self
+                .queues
+                .by_id
+                .get(&id)
+                .is_some_and(Queue::holds_delayed_messages)
+            {
+                // Leave disk reads to the timer: read requests are discarded during startup.
+                self.queues.reset_queue_timer(id);
+                continue;
+            }
+
+            if let Some(slot) = self.queues.by_id.slot_of(&id) {
+                self.queues.suspend_if_over_limit(id, slot);
+            }
+            self.queues.schedule_queue(id);
+        }
+        self.recover_sessions(cx);
+        // Disk reads are not possible yet, so dead-lettering waits for the first call after
+        // startup.
+        self.process_scheduled_queues(cx);
+        self.finish(cx.log);
+    }
+}
