@@ -14,7 +14,9 @@ use crate::service::{self, Incoming};
 const PROTOCOL_HEADER_BYTES: usize = 8;
 
 /// The service of an AMQP listener.
-pub(crate) struct Service(Arc<Listener>);
+pub(crate) struct Service {
+    listener: Arc<Listener>,
+}
 
 impl service::Service for Service {
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
@@ -27,21 +29,21 @@ impl service::Service for Service {
         let mut input = first.to_vec();
         let since_ms = state.now_ms();
         tokio::spawn(async move {
-            let deadline_ms = since_ms.saturating_add(self.0.config.handshake_ms);
+            let deadline_ms = since_ms.saturating_add(self.listener.config.handshake_ms);
             state
                 .read_ahead(&mut input, PROTOCOL_HEADER_BYTES, deadline_ms)
                 .await;
             if menzil_amqp1::is_protocol_header(&input) {
                 spawn(crate::amqp1::Connection::new(state, since_ms), &mut input);
             } else {
-                let listener = Arc::clone(&self.0);
+                let listener = Arc::clone(&self.listener);
                 spawn(Connection::new(state, listener, since_ms), &mut input);
             }
         });
     }
 
     fn restore(self: Arc<Self>, arrival: Arrival) -> Result<(), String> {
-        Connection::restore(Arc::clone(&self.0), arrival)
+        Connection::restore(Arc::clone(&self.listener), arrival)
     }
 }
 
@@ -61,7 +63,10 @@ impl Service {
             handshake_ms: settings.handshake_timeout_seconds.saturating_mul(1000),
             ..SessionConfig::default()
         });
-        let name = name.to_owned();
-        Self(Arc::new(Listener { name, config }))
+        let listener = Arc::new(Listener {
+            name: name.to_owned(),
+            config,
+        });
+        Self { listener }
     }
 }

@@ -1,8 +1,8 @@
 //! The connection loop, shared by all protocols.
 //!
-//! Each connection is one task. It wakes for input, for room in a full socket, for its timer and for
-//! a notification on its link, but never for a message: the thread that produces
-//! output writes it. A protocol supplies the decisions by implementing [`Handler`] or the smaller
+//! Each connection is one task. It wakes for input, for room in a full socket, for its timer and
+//! for a notification on its handle, but never for a message: the thread that produces output
+//! writes it. A protocol supplies the decisions by implementing [`Handler`] or the smaller
 //! [`FrameHandler`].
 //!
 //! Invariant: the shard is never locked across an await.
@@ -39,17 +39,17 @@ use menzil_base::login::LoginRefused;
 use menzil_base::websocket::WebSocket;
 use menzil_core::resume::Relay;
 use menzil_node::auth::access::PermissionCache;
-use menzil_node::cluster::state::DeferredStep;
-
+use menzil_node::auth::sessions::cleared_passwords;
 use menzil_node::cluster::moves::Exported;
+use menzil_node::cluster::state::DeferredStep;
 use menzil_node::driver::link::Refused;
 use tokio::time::{Instant, Sleep};
 
 use self::closing::Closing;
 use self::events::{Event, Events};
 
-pub(crate) use batch::LazyBatch;
-pub(crate) use blocked::{CloseCause, probe};
+pub(crate) use batch::{LazyBatch, Verdict};
+pub(crate) use blocked::{CloseCause, enable_keepalive};
 pub(crate) use boundary::{Boundary, big_endian};
 pub(crate) use closing::take_entry_message;
 pub(crate) use entry::accept_offer;
@@ -60,7 +60,7 @@ pub(crate) use restoration::{Offered, Start, StartBarrier};
 pub(crate) use resumable::{Negotiation, Origin, Restored, Suspended};
 pub(crate) use route::{Route, await_catalog};
 pub(crate) use state::{ConnectionState, discard_uncommitted};
-pub(crate) use virtual_host::{NotOpened, log_denial, why_not_opened};
+pub(crate) use virtual_host::{NotOpened, describe_open_error, log_denial};
 
 const WRITE_FAILED: &str = "writing to the socket failed";
 
@@ -78,7 +78,7 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     fn state(&mut self) -> &mut ConnectionState<Self::CloseReason>;
 
     /// The permission cache; `None` if the user may do everything.
-    fn guard(&mut self) -> Option<&mut PermissionCache>;
+    fn permission_cache(&mut self) -> Option<&mut PermissionCache>;
 
     /// Whether to read from the socket.
     fn wants_input(&self) -> bool;
@@ -112,7 +112,8 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// Applies the answers that the backend has given so far.
     fn on_permissions_known(&mut self);
 
-    /// Acts on [`ConnectionState::check_alarms`]. Returns true to restart the loop.
+    /// Acts on [`ConnectionState::check_alarms`]. Returns whether the loop must start its round
+    /// again.
     fn handle_alarms(&mut self) -> bool;
 
     /// The shard has closed a channel, the session or the connection.
@@ -124,7 +125,7 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// When [`Handler::on_timer`] is due, in the node's milliseconds.
     fn deadline_ms(&self) -> Option<u64>;
 
-    /// May be called early.
+    /// Handles the timeouts that are due. This may be called before the deadline.
     fn on_timer(&mut self, now_ms: u64);
 
     /// An orderly close has begun, so the arrived input must not wait for a rate limit.
@@ -141,18 +142,18 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// Releases what the connection holds in its shard. May be called more than once.
     fn leave(&mut self);
 
-    /// Queues output that follows the session's last.
+    /// Queues the transport's final output, after the last output of the protocol session.
     fn before_linger(&mut self) {}
 
     /// In a tunnel, this is called for each byte of the head of a frame from the leader. Once
     /// [`Boundary::head`] is complete, it returns how many bytes of the frame follow.
     fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize>;
 
-    /// Sees the client's input in a tunnel that cannot resume; at the tunnel's start it is empty.
+    /// Observes the client's input in a tunnel that cannot resume. The first call has no bytes.
     fn on_forwarded(&mut self, _bytes: &[u8]) {}
 
     /// The bytes that close a client whose connection is tunnelled to another node. `is_open` says
-    /// whether that has answered the last frame of the handshake.
+    /// whether that node has answered the last frame of the handshake.
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8>;
 
     /// A relay that has seen nothing yet, for a client that is tunnelled to another node.
@@ -166,19 +167,20 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
         None
     }
 
-    /// What the handshake has established. `None` unless the connection is open, is not closing, and
-    /// can continue on another leader.
+    /// What the handshake has established. `None` unless the connection is open, is not closing,
+    /// and can continue on another leader.
     fn negotiation(&mut self) -> Option<Negotiation> {
         None
     }
 
-    /// Whether all that was decoded is executed or can be handed over, so that a move can begin.
+    /// Whether all decoded input is executed or can be handed over, so that a move can begin.
     fn can_suspend(&self) -> bool {
         false
     }
 
     /// Stops the session after its shard's export, when all of its output is encoded. After that,
-    /// [`Handler::leave`] executes no command. `None` changes nothing.
+    /// [`Handler::leave`] executes no command. Returns `None`, and changes nothing, if the session
+    /// cannot be suspended.
     fn suspend(&mut self, _exported: &Exported) -> Option<Suspended> {
         None
     }
@@ -186,8 +188,8 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     fn log_end(&self, end: &End<Self::CloseReason>);
 
     /// Ends the connection once pending output is sent, and logs the reason at that level.
-    fn end(&mut self, level: Logger, why: &str) {
-        self.state().end = Some(End::Described(level, why.to_owned()));
+    fn end(&mut self, level: Logger, reason: &str) {
+        self.state().end = Some(End::Described(level, reason.to_owned()));
     }
 }
 
@@ -196,7 +198,7 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
 pub(crate) enum End<R> {
     /// The protocol session closed it. Pending output is still sent.
     Closed(R),
-    /// The same, with the level and the text for the log.
+    /// Like `Closed`, but with the log level and the text of the reason.
     Described(Logger, String),
     /// The transport (WebSocket) closed it. Pending output is still sent.
     Transport(String),
@@ -212,7 +214,7 @@ pub(crate) type Logger = fn(&str, &[log::Field<'_>]);
 pub(crate) enum ServerClose<'a> {
     Shutdown,
     Maintenance,
-    /// With the operator's reason.
+    /// An operator has closed the connection with this reason.
     Operator(&'a str),
     /// The client should reconnect: the connection cannot follow its virtual host to the next
     /// leader, or its authorization backend is unavailable.
@@ -235,7 +237,7 @@ pub(crate) fn spawn<H: Handler>(mut handler: H, first: &mut [u8]) {
     if let Some(recording) = &mut handler.state().recording {
         recording.is_resumable = H::IS_RESUMABLE;
     }
-    Task(handler).spawn(first);
+    Task { handler }.spawn(first);
 }
 
 /// The size of the future that [`spawn`] starts.
@@ -260,7 +262,7 @@ pub(crate) async fn await_login<T>(
             () = tokio::time::sleep_until(deadline(handler)) => {}
         }
         let state = handler.state();
-        if !is_renewal && blocked::has_peer_closed(&state.link) {
+        if !is_renewal && blocked::has_peer_closed(&state.connection) {
             state.abort(state::CLOSED_BY_PEER);
         } else {
             let now_ms = state.now_ms();
@@ -272,7 +274,7 @@ pub(crate) async fn await_login<T>(
 }
 
 /// Applies what other tasks have decided about the connection. This must precede any input.
-pub(crate) fn catch_up(handler: &mut impl Handler) {
+pub(crate) fn apply_pending_changes(handler: &mut impl Handler) {
     apply_refusals(handler);
     // Input may be ready before the timer is.
     review_if_expired(handler);
@@ -281,7 +283,9 @@ pub(crate) fn catch_up(handler: &mut impl Handler) {
 
 /// Whether input waits for a permission lookup. The connection handles all other events meanwhile.
 fn awaits_backend(handler: &mut impl Handler) -> bool {
-    handler.guard().is_some_and(|guard| guard.has_unknown())
+    handler
+        .permission_cache()
+        .is_some_and(|cache| cache.has_unknown())
         && (!handler.awaits_close_reply() || handler.has_waiting_input())
 }
 
@@ -290,40 +294,40 @@ fn review_if_expired(handler: &mut impl Handler) {
         && at_ms <= handler.state().now_ms()
         && handler.state().end.is_none()
     {
-        handler.state().link.request_permission_check();
+        handler.state().connection.request_permission_check();
         handler.review_permissions();
     }
 }
 
 fn apply_refusals(handler: &mut impl Handler) {
-    for refused in handler.state().link.take_refusals() {
+    for refused in handler.state().connection.take_refusals() {
         handler.on_refusal(refused);
     }
 }
 
 /// Passes input to the protocol, under the current permissions.
 pub(crate) fn receive(handler: &mut impl Handler, bytes: &mut [u8]) {
-    catch_up(handler);
+    apply_pending_changes(handler);
     handler.state().record(bytes);
     if handler.state().end.is_some() {
         return;
     }
     let clock = handler.state().node.clock;
-    if let Some(guard) = handler.guard() {
-        guard.trim(clock.now_ms());
+    if let Some(cache) = handler.permission_cache() {
+        cache.trim(clock.now_ms());
     }
     let step = DeferredStep::begin();
     handler.receive(bytes);
     step.finish(handler.state().node.cluster.as_ref());
 }
 
+/// Returns the earliest time at which the connection's timer is needed.
 fn deadline(handler: &mut impl Handler) -> Instant {
-    let own_ms = handler
-        .deadline_ms()
-        .unwrap_or(u64::MAX)
-        .min(handler.expires_at_ms().unwrap_or(u64::MAX));
+    let protocol_ms = handler.deadline_ms().unwrap_or(u64::MAX);
+    let expiry_ms = handler.expires_at_ms().unwrap_or(u64::MAX);
     let state = handler.state();
-    let at_ms = own_ms.min(state.deadline_ms().unwrap_or(u64::MAX));
+    let alarm_ms = state.deadline_ms().unwrap_or(u64::MAX);
+    let at_ms = protocol_ms.min(expiry_ms).min(alarm_ms);
     state.node.clock.instant(at_ms).into()
 }
 
@@ -343,175 +347,203 @@ fn on_timer(handler: &mut impl Handler) {
 
 /// Ends a connection whose stream has failed. An entry node closes a tunnel in order only when its
 /// client has left, so any other end was caused by that node's stop or failure.
-fn lose_socket<R>(state: &mut ConnectionState<R>, why: &str) {
-    if state.link.tunnel_origin.is_some() && !state.link.writer().is_closed_by_peer() {
+fn lose_socket<R>(state: &mut ConnectionState<R>, reason: &str) {
+    if state.connection.tunnel_origin.is_some() && !state.connection.writer().is_closed_by_peer() {
         state.interrupt();
     }
-    state.abort(why);
+    state.abort(reason);
 }
 
 /// Owns a handler, and makes it leave its shard however the task ends.
-struct Task<H: Handler>(H);
+struct Task<H: Handler> {
+    handler: H,
+}
 
 impl<H: Handler> Task<H> {
     fn spawn(mut self, first: &mut [u8]) {
         if !first.is_empty() {
-            receive(&mut self.0, first);
+            receive(&mut self.handler, first);
         }
         tokio::spawn(self.into_future());
     }
 
     #[expect(
         clippy::manual_async_fn,
-        reason = "an `async fn` would have room for the task twice"
+        reason = "the future of an `async fn` would store the task twice"
     )]
     fn into_future(mut self) -> impl Future<Output = ()> + Send {
         async move { isolation::contain(pin!(self.serve())).await }
     }
 
+    /// Leaves the shard, runs the tunnel if there is one, sends the last output and logs the end.
     async fn finish(&mut self, mut end: End<H::CloseReason>) {
-        let is_closed_by_entry = closing::is_closed_by_entry(self.0.state());
+        let is_closed_by_entry = closing::is_closed_by_entry(self.handler.state());
         if is_closed_by_entry {
-            self.0.state().interrupt();
+            self.handler.state().interrupt();
         }
-        self.0.leave();
-        let state = self.0.state();
-        suspension::await_last_commit(&state.node, &state.link).await;
-        if let Some(tunnel) = self.0.state().tunnel.take() {
-            end = End::Transport(Box::pin(tunnel.run(&mut self.0)).await);
-            self.0.state().linger().await;
+        self.handler.leave();
+        let state = self.handler.state();
+        suspension::await_last_commit(&state.node, &state.connection).await;
+
+        if let Some(tunnel) = self.handler.state().tunnel.take() {
+            end = End::Transport(Box::pin(tunnel.run(&mut self.handler)).await);
+            self.handler.state().linger().await;
         } else if is_closed_by_entry || !matches!(end, End::Aborted(_)) {
-            closing::send_confirms(&mut self.0).await;
+            closing::send_confirms(&mut self.handler).await;
             if !is_closed_by_entry {
-                self.0.before_linger();
+                self.handler.before_linger();
             }
-            self.0.state().linger().await;
+            self.handler.state().linger().await;
         } else {
-            if !blocked::has_peer_closed(&self.0.state().link) {
-                closing::send_confirms(&mut self.0).await;
+            if !blocked::has_peer_closed(&self.handler.state().connection) {
+                closing::send_confirms(&mut self.handler).await;
             }
-            if self.0.state().is_resumable() {
+            if self.handler.state().is_resumable() {
                 // After a reset, the entry node would wait for another leader.
-                pipe::close_write(self.0.state().link.writer());
+                pipe::close_write(self.handler.state().connection.writer());
             }
         }
-        self.0.log_end(&end);
+        self.handler.log_end(&end);
     }
 
+    /// Runs the connection until it ends. Each round finishes pending work, then awaits one event.
     async fn serve(&mut self) {
-        log::debug("connected", &self.0.state().link.fields(&[]));
-        let link = Arc::clone(&self.0.state().link);
+        log::debug("connected", &self.handler.state().connection.fields(&[]));
+        let connection = Arc::clone(&self.handler.state().connection);
         let mut gathering = gathering::Gathering::new(std::time::Instant::now());
-        let woken = pin!(link.wake.notified());
-        let timer = pin!(tokio::time::sleep_until(deadline(&mut self.0)));
-        let mut events = Events::new(&link, woken, timer);
-        let mut gathers = false;
-        let mut yields = false;
+        let woken = pin!(connection.wake.notified());
+        let timer = pin!(tokio::time::sleep_until(deadline(&mut self.handler)));
+        let mut events = Events::new(&connection, woken, timer);
+        let mut should_gather = false;
+        let mut should_yield = false;
         let mut has_sent_confirms = false;
         let mut closing = None;
-        let mut is_asked_to_move = false;
-        if *self.0.state().node.stopping.borrow() {
-            link.wake.notify_one();
+        let mut has_move_request = false;
+        if *self.handler.state().node.stopping.borrow() {
+            connection.wake.notify_one();
         }
-        while self.0.state().end.is_none() {
-            if std::mem::take(&mut gathers) {
-                Box::pin(gathering::wait(link.writer())).await;
+
+        while self.handler.state().end.is_none() {
+            if should_gather {
+                should_gather = false;
+                Box::pin(gathering::wait(connection.writer())).await;
             }
-            if std::mem::take(&mut yields) {
+            if should_yield {
+                should_yield = false;
                 // A long backlog takes many rounds; other tasks run in between.
                 tokio::task::yield_now().await;
             }
-            // Rare waits are boxed, so that an idle task has no room for their state.
-            if self.0.wants_authentication() {
-                Box::pin(self.0.authenticate()).await;
-                self.0.state().end_admission();
+
+            // Rare waits are boxed, so that their state does not enlarge an idle task.
+            if self.handler.wants_authentication() {
+                Box::pin(self.handler.authenticate()).await;
+                self.handler.state().end_admission();
                 continue;
             }
             if closing.is_some() && self.close_if_due(&mut closing) {
                 continue;
             }
-            if self.0.awaits_close_reply() && !has_sent_confirms {
+            if self.handler.awaits_close_reply() && !has_sent_confirms {
                 has_sent_confirms = true;
-                Box::pin(closing::send_confirms(&mut self.0)).await;
+                Box::pin(closing::send_confirms(&mut self.handler)).await;
             }
-            if self.0.handle_alarms() {
+            if self.handler.handle_alarms() {
                 continue;
             }
-            if !awaits_backend(&mut self.0) && self.0.resume() {
-                yields = true;
+            if !awaits_backend(&mut self.handler) && self.handler.resume() {
+                should_yield = true;
                 continue;
             }
-            if is_asked_to_move && closing.is_none() && suspension::can_answer(&mut self.0) {
-                is_asked_to_move = false;
+            if has_move_request && closing.is_none() && suspension::can_answer(&mut self.handler) {
+                has_move_request = false;
                 events.unregister();
-                Box::pin(suspension::take_part(&mut self.0)).await;
+                Box::pin(suspension::answer_move_request(&mut self.handler)).await;
                 continue;
             }
-            // Before the timer is set, because resuming changes the deadline.
-            if (!awaits_backend(&mut self.0) && self.0.wants_input()) == events.is_paused {
-                events.is_paused = !events.is_paused;
-                let now_ms = self.0.state().now_ms();
-                self.0.set_paused(now_ms, events.is_paused);
-            }
-            arm(events.timer.as_mut(), deadline(&mut self.0));
-            if closing.is_some() {
-                let interval = Duration::from_millis(closing::CHECK_INTERVAL_MS);
-                arm(events.timer.as_mut(), Instant::now() + interval);
-            }
-            events.awaits_turn = events.turn.start_if_needed(&self.0.state().node, &link);
+
+            // This precedes the timer, because resuming changes the deadline.
+            self.update_paused(&mut events);
+            self.arm_timer(&mut events, closing.is_some());
+            events.awaits_turn = events
+                .turn
+                .start_if_needed(&self.handler.state().node, &connection);
             match poll_fn(|cx| self.poll_event(cx, &mut events)).await {
                 Event::Turn => {}
                 Event::Review => self.continue_review(),
                 Event::Lookup(outcome) => self.after_lookup(outcome),
                 Event::Read(bytes) => {
-                    gathers = self.0.state().node.settings.gather_small_writes
+                    should_gather = self.handler.state().node.settings.gather_small_writes
                         && gathering.after_read(bytes, std::time::Instant::now);
                 }
                 Event::Writable => {
-                    link.blocked.store(false, Ordering::Release);
-                    self.0.state().flush();
+                    connection.blocked.store(false, Ordering::Release);
+                    self.handler.state().flush();
                 }
                 Event::Woken => {
-                    if closing.is_none() && !self.0.awaits_close_reply() {
-                        closing = Closing::begin(self.0.state());
-                        if closing.is_some() {
-                            self.0.lift_rate_limits();
-                        }
-                    }
-                    // First, so that the client is told this cause and not one that follows from it.
-                    if self.0.state().end.is_none() {
-                        self.close_if_due(&mut closing);
-                    }
-                    if self.0.state().end.is_none() {
-                        self.on_wake(closing.is_some());
-                    }
-                    yields = true;
-                    is_asked_to_move = link.has_move_request();
+                    self.on_notification(&mut closing);
+                    should_yield = true;
+                    has_move_request = connection.has_move_request();
                 }
-                Event::Timer => on_timer(&mut self.0),
+                Event::Timer => on_timer(&mut self.handler),
             }
         }
-        // Its registration would take a notification that the closing steps wait for.
+
+        // A registered waiter would take a notification that the closing steps wait for.
         events.unregister();
-        let end = self.0.state().end.take();
+        let end = self.handler.state().end.take();
         let Some(finish) = end.map(|end| Box::pin(self.finish(end))) else {
             return;
         };
         finish.await;
     }
 
+    /// Pauses or resumes reading, depending on whether the protocol can take input.
+    #[inline]
+    fn update_paused(&mut self, events: &mut Events<'_, '_>) {
+        let is_paused = awaits_backend(&mut self.handler) || !self.handler.wants_input();
+        if is_paused != events.is_paused {
+            events.is_paused = is_paused;
+            let now_ms = self.handler.state().now_ms();
+            self.handler.set_paused(now_ms, is_paused);
+        }
+    }
+
+    #[inline]
+    fn arm_timer(&mut self, events: &mut Events<'_, '_>, is_closing: bool) {
+        arm(events.timer.as_mut(), deadline(&mut self.handler));
+        if is_closing {
+            let interval = Duration::from_millis(closing::CHECK_INTERVAL_MS);
+            arm(events.timer.as_mut(), Instant::now() + interval);
+        }
+    }
+
+    /// Begins or completes a close that another task has requested, then applies other changes.
+    fn on_notification(&mut self, closing: &mut Option<Box<Closing>>) {
+        if closing.is_none() && !self.handler.awaits_close_reply() {
+            *closing = Closing::begin(self.handler.state());
+            if closing.is_some() {
+                self.handler.lift_rate_limits();
+            }
+        }
+        // The close comes first, so that the client is told its cause and not a consequence of it.
+        if self.handler.state().end.is_none() {
+            self.close_if_due(closing);
+        }
+        if self.handler.state().end.is_none() {
+            self.on_wake(closing.is_some());
+        }
+    }
+
     #[inline]
     fn poll_event(&mut self, cx: &mut Context<'_>, events: &mut Events<'_, '_>) -> Poll<Event> {
-        if self
-            .0
-            .guard()
-            .is_some_and(|guard| guard.poll_review(cx).is_ready())
+        if let Some(cache) = self.handler.permission_cache()
+            && cache.poll_review(cx).is_ready()
         {
             return Poll::Ready(Event::Review);
         }
-        if awaits_backend(&mut self.0)
-            && let Some(guard) = self.0.guard()
-            && let Poll::Ready(outcome) = guard.poll_unknown(cx)
+        if awaits_backend(&mut self.handler)
+            && let Some(cache) = self.handler.permission_cache()
+            && let Poll::Ready(outcome) = cache.poll_unknown(cx)
         {
             return Poll::Ready(Event::Lookup(outcome));
         }
@@ -519,37 +551,40 @@ impl<H: Handler> Task<H> {
     }
 
     fn continue_review(&mut self) {
-        catch_up(&mut self.0);
-        if self.0.state().end.is_none() {
-            self.0.on_permissions_known();
+        apply_pending_changes(&mut self.handler);
+        if self.handler.state().end.is_none() {
+            self.handler.on_permissions_known();
         }
     }
 
-    /// Without the backend's answers, input can be neither executed nor denied.
+    /// Applies the backend's answers. If the lookup failed, this closes the connection, because its
+    /// input can be neither executed nor denied.
     fn after_lookup(&mut self, outcome: Result<(), LoginRefused>) {
-        let link = &self.0.state().link;
-        if link.broken.load(Ordering::Acquire) {
+        let connection = &self.handler.state().connection;
+        if connection.broken.load(Ordering::Acquire) {
             // `on_wake` lets the waiting input finish before it acts on a failed write.
-            link.wake.notify_one();
+            connection.wake.notify_one();
         }
         match outcome {
-            Ok(()) => self.0.on_permissions_known(),
-            Err(why) => {
-                self.0.state().interrupt();
-                apply_refusals(&mut self.0);
-                self.0.close(ServerClose::Transfer(why.retry_text()));
+            Ok(()) => self.handler.on_permissions_known(),
+            Err(reason) => {
+                self.handler.state().interrupt();
+                apply_refusals(&mut self.handler);
+                self.handler
+                    .close(ServerClose::Transfer(reason.retry_text()));
             }
         }
     }
 
     /// Completes a close that no longer waits for input. Returns whether it did.
     fn close_if_due(&mut self, closing: &mut Option<Box<Closing>>) -> bool {
-        let Some(due) = closing.take_if(|closing| closing.is_due(&mut self.0)) else {
+        let Some(due) = closing.take_if(|closing| closing.is_due(&mut self.handler)) else {
             return false;
         };
-        due.complete(&mut self.0);
-        if self.0.state().link.broken.load(Ordering::Acquire) && self.0.state().end.is_none() {
-            self.0.state().abort(WRITE_FAILED);
+        due.complete(&mut self.handler);
+        let state = self.handler.state();
+        if state.connection.broken.load(Ordering::Acquire) && state.end.is_none() {
+            state.abort(WRITE_FAILED);
         }
         true
     }
@@ -557,27 +592,27 @@ impl<H: Handler> Task<H> {
     /// Reads and processes input. Returns how many bytes.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
         state::with_buffer(|buffer| {
-            Poll::Ready(match ready!(self.0.state().poll_read(cx, buffer)) {
+            Poll::Ready(match ready!(self.handler.state().poll_read(cx, buffer)) {
                 Ok(bytes) => {
-                    receive(&mut self.0, bytes);
+                    receive(&mut self.handler, bytes);
                     bytes.len()
                 }
-                Err(why) => {
-                    lose_socket(self.0.state(), &why);
+                Err(reason) => {
+                    lose_socket(self.handler.state(), &reason);
                     0
                 }
             })
         })
     }
 
-    /// Another task has changed something on the link, or reading may resume.
+    /// Applies the changes that other tasks have made to the connection, and flushes its output.
     fn on_wake(&mut self, is_closing: bool) {
-        let handler = &mut self.0;
+        let handler = &mut self.handler;
         if handler.state().is_entry_lost() {
             return lose_socket(handler.state(), "the client's node is unreachable");
         }
-        let reads_on = H::READS_AFTER_WRITE_ERROR || is_closing || awaits_backend(handler);
-        if !reads_on && handler.state().link.broken.load(Ordering::Acquire) {
+        let keeps_reading = H::READS_AFTER_WRITE_ERROR || is_closing || awaits_backend(handler);
+        if !keeps_reading && handler.state().connection.broken.load(Ordering::Acquire) {
             return lose_socket(handler.state(), WRITE_FAILED);
         }
         apply_refusals(handler);
@@ -590,10 +625,12 @@ impl<H: Handler> Task<H> {
 impl<H: Handler> Drop for Task<H> {
     /// Also runs after a panic and when the runtime shuts down.
     fn drop(&mut self) {
-        self.0.leave();
-        let ConnectionState { node, link, .. } = self.0.state();
-        if !link.protocol.is_mqtt() {
-            menzil_node::auth::sessions::cleared_passwords::after_disconnect(node, link, None);
+        self.handler.leave();
+        let ConnectionState {
+            node, connection, ..
+        } = self.handler.state();
+        if !connection.protocol.is_mqtt() {
+            cleared_passwords::after_disconnect(node, connection, None);
         }
     }
 }

@@ -24,6 +24,10 @@ pub(crate) const SERVICE: &str = "client";
 /// Room for the fields other than the input, and the limit of the leader's answer.
 pub(crate) const DETAILS_BYTES_MAX: usize = 256 << 10;
 
+/// The bytes that a client may send after its login without waiting for the reply.
+const PIPELINED_BYTES_MAX: usize = 256 << 10;
+
+/// A client that an entry node passes to the leader.
 pub(crate) struct Handover {
     pub(crate) vhost: Name,
     pub(crate) listener: String,
@@ -35,7 +39,7 @@ pub(crate) struct Handover {
 
 /// The most input that is kept for a handover: a CONNECT, and what a client may send ahead.
 pub(crate) fn input_bytes_max(settings: &menzil_base::config::Settings) -> usize {
-    settings.mqtt_connect_bytes_max.as_u32() as usize + (256 << 10)
+    settings.mqtt_connect_bytes_max.as_u32() as usize + PIPELINED_BYTES_MAX
 }
 
 impl Handover {
@@ -53,17 +57,18 @@ impl Handover {
         out
     }
 
-    /// `node` is the sender. Bytes after the known fields are ignored, for later versions.
+    /// Decodes a handover from `node`. Bytes after the known fields are ignored, for later
+    /// versions.
     pub(crate) fn decode(node: u64, bytes: &[u8]) -> Option<Self> {
         let reader = &mut Reader::new(bytes);
-        let vhost = name(reader)?;
-        let listener = text(reader)?;
-        let peer = text(reader)?.parse().ok()?;
-        let local = text(reader)?.parse().ok()?;
+        let vhost = read_name(reader)?;
+        let listener = read_text(reader)?;
+        let peer = read_text(reader)?.parse().ok()?;
+        let local = read_text(reader)?.parse().ok()?;
         let input = reader.long_string().ok()?.to_vec();
         let tls = match reader.u8().ok()? {
             0 => None,
-            _ => Some(tls(reader)?),
+            _ => Some(read_tls(reader)?),
         };
         let entry = TunnelOrigin::new(node, local, tls);
         Some(Self {
@@ -95,34 +100,34 @@ fn put_tls(tls: &Details, out: &mut Vec<u8>) {
     }
 }
 
-fn tls(reader: &mut Reader<'_>) -> Option<Details> {
+fn read_tls(reader: &mut Reader<'_>) -> Option<Details> {
     Some(Details {
-        key_exchange: text(reader)?,
-        cipher: text(reader)?,
-        hash: text(reader)?,
+        key_exchange: read_text(reader)?,
+        cipher: read_text(reader)?,
+        hash: read_text(reader)?,
         protocol: match reader.short_string().ok()? {
             b"tlsv1.2" => "tlsv1.2",
             _ => "tlsv1.3",
         },
         peer: match reader.u8().ok()? {
             0 => None,
-            _ => Some(certificate(reader)?),
+            _ => Some(read_certificate(reader)?),
         },
     })
 }
 
-fn certificate(reader: &mut Reader<'_>) -> Option<Certificate> {
+fn read_certificate(reader: &mut Reader<'_>) -> Option<Certificate> {
     Some(Certificate {
-        subject: text(reader)?,
-        issuer: text(reader)?,
+        subject: read_text(reader)?,
+        issuer: read_text(reader)?,
         not_before: reader.u64().ok()?,
         not_after: reader.u64().ok()?,
         user_names: (0..reader.varint().ok()?)
-            .map(|_| name(reader))
+            .map(|_| read_name(reader))
             .collect::<Option<_>>()?,
         // A node of release 0.2.0 sends none.
         client_ids: (0..reader.varint().unwrap_or(0))
-            .map(|_| text(reader))
+            .map(|_| read_text(reader))
             .collect::<Option<_>>()?,
     })
 }
@@ -133,10 +138,10 @@ fn put_texts<const N: usize>(texts: [&String; N], out: &mut Vec<u8>) {
     }
 }
 
-fn text(reader: &mut Reader<'_>) -> Option<String> {
+fn read_text(reader: &mut Reader<'_>) -> Option<String> {
     String::from_utf8(reader.long_string().ok()?.to_vec()).ok()
 }
 
-fn name(reader: &mut Reader<'_>) -> Option<Name> {
+fn read_name(reader: &mut Reader<'_>) -> Option<Name> {
     Name::new(reader.short_string().ok()?)
 }

@@ -46,8 +46,8 @@ pub fn service_for(
             Arc::new(mqtt::Service::new(node, listener, rules)?)
         }
         Protocol::Resp => {
-            let shared = mqtt::Service::new(node, listener, rules)?;
-            Arc::new(resp::Service(Arc::new(shared)))
+            let mqtt = Arc::new(mqtt::Service::new(node, listener, rules)?);
+            Arc::new(resp::Service { mqtt })
         }
         Protocol::Stream => Arc::new(stream::Service),
         Protocol::Stomp | Protocol::StompWs => Arc::new(stomp::Service::new(listener)),

@@ -1,4 +1,4 @@
-//! MQTT connections, their logins and their permissions. Redis clients share the last two.
+//! MQTT connections. Redis clients use the same logins and permissions.
 
 mod connection;
 mod executor;

@@ -15,13 +15,14 @@ use menzil_node::driver::Node;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
+/// The PROXY and TLS settings of one listener.
 pub struct Preamble {
     /// The listener's name.
     listener: String,
     has_proxy: bool,
     has_tls: bool,
-    places: Semaphore,
-    lines: RateLimiter,
+    pending_handshakes: Semaphore,
+    log_limiter: RateLimiter,
 }
 
 impl Preamble {
@@ -29,12 +30,15 @@ impl Preamble {
     pub fn of(settings: &Settings, listener: &Listener) -> Option<Self> {
         let has_proxy = settings.proxy_listeners.contains(&listener.name);
         let has_tls = listener.is_tls;
-        (has_proxy || has_tls).then(|| Self {
+        if !has_proxy && !has_tls {
+            return None;
+        }
+        Some(Self {
             listener: listener.name.clone(),
             has_proxy,
             has_tls,
-            places: Semaphore::new(settings.connections_max),
-            lines: RateLimiter::default(),
+            pending_handshakes: Semaphore::new(settings.connections_max),
+            log_limiter: RateLimiter::default(),
         })
     }
 
@@ -45,33 +49,40 @@ impl Preamble {
         socket: TcpStream,
         mut peer: SocketAddr,
     ) -> Option<(Stream, SocketAddr)> {
-        let patience = Duration::from_secs(match node.settings.tls_handshake_timeout_seconds {
-            seconds if seconds > 0 && self.has_tls => seconds,
-            _ => node.settings.handshake_timeout_seconds,
-        });
-        let why = match tokio::time::timeout(patience, self.open(node, socket, &mut peer)).await {
+        let tls_seconds = node.settings.tls_handshake_timeout_seconds;
+        let timeout = if self.has_tls && tls_seconds > 0 {
+            Duration::from_secs(tls_seconds)
+        } else {
+            Duration::from_secs(node.settings.handshake_timeout_seconds)
+        };
+        let reason = match tokio::time::timeout(timeout, self.open(node, socket, &mut peer)).await {
             Ok(Ok(stream)) => return Some((stream?, peer)),
-            Ok(Err(why)) => why,
+            Ok(Err(reason)) => reason,
             Err(_) => "handshake timed out".to_owned(),
         };
-        if self.lines.take(node.clock.uptime_ms()) {
+        if self.log_limiter.take(node.clock.uptime_ms()) {
             log::info(
                 "connection rejected",
-                &[("listener", &self.listener), ("peer", &peer), ("why", &why)],
+                &[
+                    ("listener", &self.listener),
+                    ("peer", &peer),
+                    ("why", &reason),
+                ],
             );
         }
         None
     }
 
-    /// `None` if the peer closes without sending anything, as a load balancer's health check does.
+    /// Reads the PROXY header and performs the TLS handshake. Returns `None` if the peer closes
+    /// without sending anything, as a load balancer's health check does.
     async fn open(
         &self,
         node: &Node,
         mut socket: TcpStream,
         peer: &mut SocketAddr,
     ) -> Result<Option<Stream>, String> {
-        let _place = self
-            .places
+        let _permit = self
+            .pending_handshakes
             .try_acquire()
             .map_err(|_| "the number of pending handshakes has reached connections_max")?;
         if self.has_proxy {
@@ -85,8 +96,9 @@ impl Preamble {
             let source = proxy::read(&mut socket)
                 .await
                 .map_err(|error| format!("PROXY: {error}"))?;
-            *peer = client(*peer, source);
+            *peer = client_address(*peer, source);
         }
+
         if !self.has_tls {
             return Ok(Some(Stream::Plain(socket)));
         }
@@ -111,7 +123,7 @@ async fn has_left(socket: &TcpStream) -> bool {
 }
 
 /// The address of a proxy's client. It is loopback only if the client is known to be local.
-fn client(proxy: SocketAddr, source: Option<SocketAddr>) -> SocketAddr {
+fn client_address(proxy: SocketAddr, source: Option<SocketAddr>) -> SocketAddr {
     match (source, is_loopback(proxy.ip())) {
         (Some(source), false) if is_loopback(source.ip()) => proxy,
         (Some(source), _) => source,
@@ -126,9 +138,12 @@ mod tests {
 
     #[test]
     fn the_loopback_of_another_machine_is_not_ours() {
-        let [far, near] = ["10.0.0.1:9", "127.0.0.1:9"].map(|one| one.parse().unwrap());
-        assert_eq!(client(far, Some(near)), far);
-        assert_eq!(client(far, "[::ffff:127.0.0.1]:9".parse().ok()), far);
-        assert_eq!(client(near, Some(near)), near);
+        let [remote, local] = ["10.0.0.1:9", "127.0.0.1:9"].map(|address| address.parse().unwrap());
+        assert_eq!(client_address(remote, Some(local)), remote);
+        assert_eq!(
+            client_address(remote, "[::ffff:127.0.0.1]:9".parse().ok()),
+            remote
+        );
+        assert_eq!(client_address(local, Some(local)), local);
     }
 }

@@ -17,17 +17,19 @@ use crate::mqtt;
 use crate::service::{self, Incoming};
 
 /// A Redis listener has the virtual host, login rules and topic rules of MQTT.
-pub(crate) struct Service(pub(crate) Arc<mqtt::Service>);
+pub(crate) struct Service {
+    pub(crate) mqtt: Arc<mqtt::Service>,
+}
 
 impl service::Service for Service {
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
         let outbound = Outbound::Resp(Box::default());
         if let Some(state) = incoming.admit(Protocol::Resp, outbound, None) {
-            crate::connection::spawn(Connection::new(state, Arc::clone(&self.0)), first);
+            crate::connection::spawn(Connection::new(state, Arc::clone(&self.mqtt)), first);
         }
     }
 
     fn reload(&self, settings: &Settings, rules: Option<Arc<TopicRules>>) {
-        self.0.reload(settings, rules);
+        self.mqtt.reload(settings, rules);
     }
 }

@@ -41,8 +41,8 @@ const TRUNK_TIMEOUT: Duration = Duration::from_millis(500);
 
 const UNREADABLE: &str = "the new leader cannot verify the connection; reconnect";
 
-/// One promotion.
-struct Succession {
+/// The takeover of one virtual host's clients after a promotion.
+struct Takeover {
     node: Arc<Node>,
     services: Arc<Services>,
     shard: Arc<ShardDriver>,
@@ -61,19 +61,20 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, services: Arc<Services>
         } = promotion;
         let Some(cluster) = &node.cluster else { return };
         let lost_leader = former_leaders.take_lost(cluster, &shard);
-        let succession = Arc::new(Succession {
+        let takeover = Arc::new(Takeover {
             node: Arc::clone(node),
             services: Arc::clone(&services),
             shard,
             term,
         });
-        succession.take_pending(pending, lost_leader);
-        succession.take_moved(cluster, moved);
+        takeover.take_pending(pending, lost_leader);
+        takeover.take_moved(cluster, moved);
     });
 }
 
-impl Succession {
-    /// The clients of the lost leader go at once: they may already be reconnecting, and would find
+impl Takeover {
+    /// Offers to resume each client that has a record in the shard. The clients whose entry node
+    /// was the lost leader are abandoned at once: they may already be reconnecting, and would find
     /// their exclusive queues locked.
     fn take_pending(
         self: &Arc<Self>,
@@ -87,20 +88,18 @@ impl Succession {
                 lost.push(client);
                 continue;
             }
-            let succession = Arc::clone(self);
+            let takeover = Arc::clone(self);
             let barrier = barrier.clone();
             tokio::spawn(async move {
-                if succession.resume(client, progress, barrier).await.is_none() {
-                    succession
-                        .shard
-                        .abandon_clients(&succession.node, &[client]);
+                if takeover.resume(client, progress, barrier).await.is_none() {
+                    takeover.shard.abandon_clients(&takeover.node, &[client]);
                 }
             });
         }
         self.shard.abandon_clients(&self.node, &lost);
     }
 
-    /// `None` if the client's entry node does not ask to resume it.
+    /// Offers to resume one client. Returns `None` if its entry node does not accept the offer.
     async fn resume(
         &self,
         client: ClientId,
@@ -108,20 +107,27 @@ impl Succession {
         mut barrier: StartBarrier,
     ) -> Option<()> {
         let cluster = self.node.cluster.as_ref()?;
-        let is_alive = || {
-            let is_alive = cluster.view().alive.contains(&client.node);
-            is_alive.then_some(()).ok_or(Unavailable::CatchingUp)
+        let check_alive = || {
+            if cluster.view().alive.contains(&client.node) {
+                Ok(())
+            } else {
+                Err(Unavailable::CatchingUp)
+            }
         };
-        if is_alive().is_err() {
+        if check_alive().is_err() {
             barrier.arrive();
-            cluster.wait_for(NODE_TIMEOUT, is_alive).await.ok()?;
+            cluster.wait_for(NODE_TIMEOUT, check_alive).await.ok()?;
         }
+
         let substream = cluster.trunks.open(client.node).await.ok()?;
         let offered = self.offer(client, Some(progress), substream);
-        let answer = timeout(ANSWER_TIMEOUT, offered.substream.control()).await;
-        let TunnelMessage::Resume { ticket, state } = TunnelMessage::decode(&answer.ok()??)? else {
+        let Ok(Some(answer)) = timeout(ANSWER_TIMEOUT, offered.substream.control()).await else {
             return None;
         };
+        let TunnelMessage::Resume { ticket, state } = TunnelMessage::decode(&answer)? else {
+            return None;
+        };
+
         let start = Start {
             offered: offered.clone(),
             barrier,
@@ -129,34 +135,40 @@ impl Succession {
             input: Vec::new(),
             closing: None,
         };
-        let id = ConnectionId(
-            self.node
-                .connections_accepted
-                .fetch_add(1, Ordering::Relaxed)
-                + 1,
-        );
-        if let Err(why) = self.restore(id, &ticket, Origin::Crash(state), start) {
-            offered.refuse(&self.node, &why);
+        let accepted_before = self
+            .node
+            .connections_accepted
+            .fetch_add(1, Ordering::Relaxed);
+        let id = ConnectionId(accepted_before + 1);
+        if let Err(reason) = self.restore(id, &ticket, Origin::Crash(state), start) {
+            offered.refuse(&self.node, &reason);
         }
         Some(())
     }
 
-    /// Moved connections do not wait for pending ones, whose entry nodes may be slow to answer.
+    /// Restores the connections of a planned move. They do not wait for the pending clients, whose
+    /// entry nodes may be slow to answer.
     fn take_moved(&self, cluster: &Cluster, moved: Vec<MovedClient>) {
-        let nodes: BTreeSet<u64> = moved.iter().map(|one| one.client.node).collect();
+        let nodes: BTreeSet<u64> = moved
+            .iter()
+            .map(|moved_client| moved_client.client.node)
+            .collect();
         for node in nodes {
             await_trunk(cluster, node);
         }
         let barrier = StartBarrier::new();
-        for one in moved {
-            let Some(substream) = cluster.trunks.try_open(one.client.node) else {
-                self.shard.close_imported(&self.node, one.connection);
+        for moved_client in moved {
+            let Some(substream) = cluster.trunks.try_open(moved_client.client.node) else {
+                self.shard
+                    .close_imported(&self.node, moved_client.connection);
                 continue;
             };
-            let offered = self.offer(one.client, None, substream);
-            if let Err(why) = self.restore_moved(&one, offered.clone(), barrier.clone()) {
-                self.shard.close_imported(&self.node, one.connection);
-                offered.refuse(&self.node, &why);
+            let offered = self.offer(moved_client.client, None, substream);
+            if let Err(reason) = self.restore_moved(&moved_client, offered.clone(), barrier.clone())
+            {
+                self.shard
+                    .close_imported(&self.node, moved_client.connection);
+                offered.refuse(&self.node, &reason);
             }
         }
     }
@@ -202,10 +214,11 @@ impl Succession {
         origin: Origin,
         start: Start,
     ) -> Result<(), String> {
-        let is_own = |ticket: &Ticket| {
-            ticket.client == start.offered.client && ticket.handover.vhost == self.shard.name
-        };
-        let ticket = Ticket::decode(ticket).filter(is_own).ok_or(UNREADABLE)?;
+        let ticket = Ticket::decode(ticket).ok_or(UNREADABLE)?;
+        if ticket.client != start.offered.client || ticket.handover.vhost != self.shard.name {
+            return Err(UNREADABLE.to_owned());
+        }
+
         let listener = &ticket.handover.listener;
         let (_, service) = self
             .services
@@ -233,7 +246,7 @@ impl Succession {
     }
 }
 
-/// Blocks the thread, but only if the node is reachable and has no trunk yet.
+/// Waits for a trunk to the node. This blocks the thread if the node is reachable and has none yet.
 fn await_trunk(cluster: &Cluster, node: u64) {
     if cluster.view().alive.contains(&node) && cluster.trunks.try_open(node).is_none() {
         let trunks = Arc::clone(&cluster.trunks);

@@ -25,21 +25,21 @@ pub(crate) struct Response {
 
 impl Response {
     /// The claimed user name; empty if the certificate names none.
-    pub(crate) fn user(&self, node: &Node, link: &ConnectionHandle) -> Vec<u8> {
+    pub(crate) fn user(&self, node: &Node, connection: &ConnectionHandle) -> Vec<u8> {
         let anonymous = &node.settings.amqp_anonymous_user;
         match self.mechanism {
             Mechanism::Plain | Mechanism::AmqPlain => self.user.clone(),
             Mechanism::Anonymous if anonymous.is_empty() => GUEST.into(),
             Mechanism::Anonymous => anonymous.as_bytes().to_vec(),
-            Mechanism::External => link
+            Mechanism::External => connection
                 .certificate()
                 .and_then(|certificate| certificate.user_names.first())
                 .map_or_else(Vec::new, |name| name.as_bytes().to_vec()),
         }
     }
 
-    /// Authenticates the client, gives the link its identity, and returns its user name. A refusal
-    /// is logged. `None` if the connection ended meanwhile.
+    /// Authenticates the client, sets the connection's identity, and returns the user name. A
+    /// refusal is logged. Returns `None` if the connection ended meanwhile.
     pub(crate) async fn log_in(
         self,
         handler: &mut impl Handler,
@@ -47,33 +47,43 @@ impl Response {
     ) -> Option<Result<Name, LoginRefused>> {
         let state = handler.state();
         let node = Arc::clone(&state.node);
-        let link = Arc::clone(&state.link);
-        let user = self.user(&node, &link);
-        let verdict = await_login(handler, is_renewal, pin!(self.check(&node, &link))).await?;
-        if let Err(refused) = verdict {
-            let user = Escaped(&user);
-            let why = refused.advice();
-            let fields = link.fields(&[("user", &user), ("why", &why)]);
-            node.logins.log_refusal(node.clock.uptime_ms(), &fields);
+        let connection = Arc::clone(&state.connection);
+        let user = self.user(&node, &connection);
+        let verdict =
+            await_login(handler, is_renewal, pin!(self.check(&node, &connection))).await?;
+        match verdict {
+            Ok(identity) => {
+                let name = identity.name.clone();
+                connection.set_identity(identity);
+                Some(Ok(name))
+            }
+            Err(refused) => {
+                let escaped_user = Escaped(&user);
+                let reason = refused.advice();
+                let fields = connection.fields(&[("user", &escaped_user), ("why", &reason)]);
+                node.logins.log_refusal(node.clock.uptime_ms(), &fields);
+                Some(Err(refused))
+            }
         }
-        Some(verdict.map(|identity| {
-            let name = identity.name.clone();
-            link.set_identity(identity);
-            name
-        }))
     }
 
-    async fn check(self, node: &Node, link: &ConnectionHandle) -> Result<Identity, LoginRefused> {
+    async fn check(
+        self,
+        node: &Node,
+        connection: &ConnectionHandle,
+    ) -> Result<Identity, LoginRefused> {
         // Only a token can be renewed. As in RabbitMQ, `connection.update-secret` succeeds for any
         // other login and changes nothing.
-        if let Some(identity) = link.identity().filter(|now| now.expires_at_ms.is_none())
-            && link.protocol.names().renews_only_tokens
+        if let Some(identity) = connection.identity()
+            && identity.expires_at_ms.is_none()
+            && connection.protocol.names().renews_only_tokens
         {
             return Ok(identity);
         }
-        let user = &self.user(node, link);
-        let from = link.peer.ip();
-        let protocol = link.client_protocol();
+
+        let user = &self.user(node, connection);
+        let from = connection.peer.ip();
+        let protocol = connection.client_protocol();
         let password = match self.mechanism {
             Mechanism::Plain | Mechanism::AmqPlain => self.password,
             // This grants nothing beyond RabbitMQ's well-known default login.
@@ -84,7 +94,7 @@ impl Response {
                 return login_proved(node, user, from, protocol).await;
             }
             Mechanism::External => {
-                let certificate = link.certificate().ok_or(LoginRefused::Credentials)?;
+                let certificate = connection.certificate().ok_or(LoginRefused::Credentials)?;
                 return login_certified(node, certificate, (from, protocol), None, false).await;
             }
         };
@@ -95,24 +105,24 @@ impl Response {
             protocol,
         };
         let identity = login(node, attempt).await?;
-        if link
-            .identity()
-            .is_some_and(|before| before.name != identity.name)
+
+        // A renewal must keep the user, and the access to the open virtual host.
+        if let Some(previous) = connection.identity()
+            && previous.name != identity.name
         {
             return Err(OTHER_USER);
         }
-        if let Some(shard) = link.shard()
-            && !identity
-                .may(
-                    &node.users,
-                    PermissionCheck::virtual_host(shard.name.as_bytes()),
-                )
+        if let Some(shard) = connection.shard() {
+            let check = PermissionCheck::virtual_host(shard.name.as_bytes());
+            let has_access = identity
+                .may(&node.users, check)
                 .await
-                .ok_or(LoginRefused::Unreachable)?
-        {
-            return Err(LoginRefused::Unproved(
-                "the new secret grants no access to this virtual host",
-            ));
+                .ok_or(LoginRefused::Unreachable)?;
+            if !has_access {
+                return Err(LoginRefused::Unproved(
+                    "the new secret grants no access to this virtual host",
+                ));
+            }
         }
         Ok(identity)
     }
@@ -123,8 +133,12 @@ pub(crate) fn offered(settings: &Settings, has_certificate: bool) -> Vec<Mechani
     settings
         .amqp_mechanisms
         .iter()
-        .filter_map(|name| Mechanism::ALL.into_iter().find(|one| one.name() == name))
-        .filter(|one| has_certificate || *one != Mechanism::External)
+        .filter_map(|name| {
+            Mechanism::ALL
+                .into_iter()
+                .find(|mechanism| mechanism.name() == name)
+        })
+        .filter(|mechanism| has_certificate || *mechanism != Mechanism::External)
         .collect()
 }
 
@@ -132,10 +146,10 @@ pub(crate) fn offered(settings: &Settings, has_certificate: bool) -> Vec<Mechani
 pub(crate) fn session_config(
     node: &Node,
     common: &Arc<SessionConfig>,
-    link: &ConnectionHandle,
+    connection: &ConnectionHandle,
 ) -> Arc<SessionConfig> {
     let mut config = Arc::clone(common);
-    if link.certificate().is_some() {
+    if connection.certificate().is_some() {
         Arc::make_mut(&mut config).mechanisms = offered(&node.settings, true);
     }
     config

@@ -61,41 +61,52 @@ impl Incoming<'_> {
             entry,
         } = self;
         let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
-        let max = node.settings.connections_max;
-        let of_node = || (node.connection_count() >= max).then_some(max);
-        let of_protocol = || reached_limit_of(node, protocol);
-        let Some(limit) = limit_reached.or_else(of_node).or_else(of_protocol) else {
-            let (reader, writer) = stream.into_split();
-            let names = (ConnectionId(number), peer, protocol);
-            let link = ConnectionHandle::new(names, writer, outbound).with_tunnel(entry);
-            let state = ConnectionState::new(node, link, reader, listener);
-            if node.settings.reverse_dns_lookups {
-                crate::reverse_dns::look_up(&state.link);
-            }
-            return Some(state);
-        };
-        let refused = node.connections_refused.fetch_add(1, Ordering::Relaxed);
-        if refused.is_multiple_of(REFUSALS_PER_LOG_LINE) {
-            log::warn(
-                "connection refused: connections_max is reached; raise it, or check for clients \
-                 that leak connections",
-                &[("peer", &peer), ("connections_max", &limit)],
-            );
+        if let Some(limit) = limit_reached.or_else(|| reached_limit_of(node, protocol)) {
+            count_refusal(node, peer, limit);
+            return None;
         }
-        None
+
+        let (reader, writer) = stream.into_split();
+        let connection =
+            ConnectionHandle::new((ConnectionId(number), peer, protocol), writer, outbound)
+                .with_tunnel(entry);
+        let state = ConnectionState::new(node, connection, reader, listener);
+        if node.settings.reverse_dns_lookups {
+            crate::reverse_dns::look_up(&state.connection);
+        }
+        Some(state)
     }
 }
 
-/// The protocol's limit in `protocol_connections_max`, if it is reached.
+fn count_refusal(node: &Node, peer: SocketAddr, limit: usize) {
+    let refused = node.connections_refused.fetch_add(1, Ordering::Relaxed);
+    if refused.is_multiple_of(REFUSALS_PER_LOG_LINE) {
+        log::warn(
+            "connection refused: connections_max is reached; raise it, or check for clients \
+             that leak connections",
+            &[("peer", &peer), ("connections_max", &limit)],
+        );
+    }
+}
+
+/// Returns `connections_max` or the protocol's `protocol_connections_max`, if either is reached.
 fn reached_limit_of(node: &Node, protocol: Protocol) -> Option<usize> {
+    if node.connection_count() >= node.settings.connections_max {
+        return Some(node.settings.connections_max);
+    }
+
     let mut limits = pairs(&node.settings.protocol_connections_max);
-    let (_, limit) = limits.find(|(name, _)| Some(*name) == protocol.names().stats)?;
-    let limit = limit.parse().ok()?;
-    let all = node.connections.lock();
-    let own = all
+    let (_, limit_text) = limits.find(|(name, _)| Some(*name) == protocol.names().stats)?;
+    let limit = limit_text.parse().ok()?;
+    let connections = node.connections.lock();
+    if connections.len() < limit {
+        return None;
+    }
+    let count = connections
         .values()
-        .filter(|link| link.protocol == protocol && !node.is_own_tunnel(link));
-    (all.len() >= limit && own.count() >= limit).then_some(limit)
+        .filter(|connection| connection.protocol == protocol && !node.is_own_tunnel(connection))
+        .count();
+    (count >= limit).then_some(limit)
 }
 
 const REFUSALS_PER_LOG_LINE: u64 = 1000;

@@ -40,21 +40,28 @@ impl Service {
             transaction_frames_max: settings.tx_messages_max,
             chunk_bytes: settings.chunk_bytes(),
         };
-        let options = || websocket::Options {
-            is_stomp: true,
-            path: settings.stomp_ws_path.clone(),
-            origins: settings.stomp_ws_origins.clone(),
-            reads_credentials: settings.stomp_ws_http_auth,
+        let framing = if !is_websocket {
+            Framing::Plain
+        } else if settings.stomp_ws_frame == "binary" {
+            Framing::Binary
+        } else {
+            Framing::Text
+        };
+        let websocket = if is_websocket {
+            Some(Arc::new(websocket::Options {
+                is_stomp: true,
+                path: settings.stomp_ws_path.clone(),
+                origins: settings.stomp_ws_origins.clone(),
+                reads_credentials: settings.stomp_ws_http_auth,
+            }))
+        } else {
+            None
         };
         Self {
             protocol: listener.protocol,
             config: Arc::new(config),
-            framing: match settings.stomp_ws_frame.as_str() {
-                _ if !is_websocket => Framing::Plain,
-                "binary" => Framing::Binary,
-                _ => Framing::Text,
-            },
-            websocket: is_websocket.then(options).map(Arc::new),
+            framing,
+            websocket,
         }
     }
 }

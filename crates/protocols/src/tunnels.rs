@@ -20,7 +20,8 @@ use crate::connection::accept_offer;
 use crate::handover::{self, Handover};
 use crate::service::{Incoming, Service, Services};
 
-/// Other nodes may learn of a leader just before its shard has started.
+/// How long a tunnel waits for its shard. Other nodes may learn of a leader before that has
+/// started.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -29,12 +30,17 @@ pub fn serve_tunnels(node: &Arc<Node>, services: Services) {
     let Some(cluster) = &node.cluster else {
         return;
     };
-    let node = Arc::clone(node);
     let services = Arc::new(services);
-    crate::resume::serve(&node, cluster, Arc::clone(&services));
-    let shared = (Arc::clone(&node), Arc::clone(&services));
+    crate::resume::serve(node, cluster, Arc::clone(&services));
+    serve_substreams(cluster, Arc::clone(node), Arc::clone(&services));
+    serve_connections(cluster, Arc::clone(node), services);
+}
+
+/// Accepts the tunnels and offers that arrive as substreams of a trunk.
+fn serve_substreams(cluster: &Cluster, node: Arc<Node>, services: Arc<Services>) {
     cluster.trunks.serve(move |from, substream| {
-        let (node, services) = shared.clone();
+        let node = Arc::clone(&node);
+        let services = Arc::clone(&services);
         async move {
             let _ = timeout(
                 HANDOVER_TIMEOUT,
@@ -43,6 +49,10 @@ pub fn serve_tunnels(node: &Arc<Node>, services: Services) {
             .await;
         }
     });
+}
+
+/// Accepts the tunnels that arrive on connections of their own.
+fn serve_connections(cluster: &Cluster, node: Arc<Node>, services: Arc<Services>) {
     cluster.peers.serve(handover::SERVICE, move |from, stream| {
         let node = Arc::clone(&node);
         let services = Arc::clone(&services);
@@ -53,7 +63,7 @@ pub fn serve_tunnels(node: &Arc<Node>, services: Services) {
     });
 }
 
-/// Acts on the first control message of a substream. Any other substream is reset.
+/// Handles a substream that starts with `Offer` or `Open`. Any other is dropped, which resets it.
 async fn dispatch(
     node: &Arc<Node>,
     services: &Services,
@@ -76,17 +86,18 @@ async fn dispatch(
         accept_offer(node, client, offer);
         return Some(());
     }
+
     let TunnelMessage::Open { number, handover } = first else {
         return None;
     };
     let mut client = Handover::decode(from, &handover)?;
     client.entry.resumption = number.map(|number| Resumption::new(ClientId { node: from, number }));
-    match choose(node, node.cluster.as_ref()?, services, &client).await {
+    match choose_service(node, node.cluster.as_ref()?, services, &client).await {
         Ok(service) => {
             substream.send_control(&TunnelMessage::Accepted.encode());
             start(node, service, client, Stream::Tunnel(substream));
         }
-        Err(why) => substream.send_control(&TunnelMessage::Refused(why).encode()),
+        Err(reason) => substream.send_control(&TunnelMessage::Refused(reason).encode()),
     }
     Some(())
 }
@@ -100,8 +111,11 @@ async fn accept(
 ) -> Option<()> {
     let bytes_max = handover::input_bytes_max(&node.settings) + handover::DETAILS_BYTES_MAX;
     let client = Handover::decode(from, &read_frame(&mut stream, bytes_max).await.ok()?)?;
-    let service = choose(node, node.cluster.as_ref()?, services, &client).await;
-    let answer = service.as_ref().err().map_or("", String::as_str);
+    let service = choose_service(node, node.cluster.as_ref()?, services, &client).await;
+    let answer = match &service {
+        Ok(_) => "",
+        Err(reason) => reason.as_str(),
+    };
     write_frame(&mut stream, answer.as_bytes()).await.ok()?;
     let (Ok(service), PeerStream::Server(stream)) = (service, stream) else {
         return None;
@@ -127,7 +141,7 @@ fn start(node: &Arc<Node>, service: Arc<dyn Service>, mut client: Handover, stre
 }
 
 /// The service for a client, or why this node does not take it.
-async fn choose(
+async fn choose_service(
     node: &Node,
     cluster: &Cluster,
     services: &Services,
@@ -139,9 +153,13 @@ async fn choose(
         .find(|(name, _)| name == listener)
         .ok_or_else(|| format!("it has no listener named {listener}"))?;
     let find = || {
-        let is_heard = cluster.view().alive.contains(&client.entry.node);
+        let is_entry_alive = cluster.view().alive.contains(&client.entry.node);
         let leader = cluster.leader_of(client.vhost.as_bytes())?;
-        is_heard.then_some(leader).ok_or(Unavailable::CatchingUp)
+        if is_entry_alive {
+            Ok(leader)
+        } else {
+            Err(Unavailable::CatchingUp)
+        }
     };
     let leader = cluster.wait_for(PROMOTION_TIMEOUT, find).await;
     if leader != Ok(cluster.me()) {

@@ -43,7 +43,7 @@ pub(crate) struct Connection {
     /// Actions that were decoded but not executed yet, in order.
     actions: Vec<Action>,
     auth_request: Option<AuthRequest>,
-    /// After a crash of the previous leader, until the shard has the connection.
+    /// The state to restore after a crash of the previous leader, until the shard has taken it.
     rejoining: Option<Box<Rejoining>>,
     /// The closing handshake has begun: input is always read, and discarded.
     is_closing: bool,
@@ -60,8 +60,8 @@ impl Handler for Connection {
         &mut self.state
     }
 
-    fn guard(&mut self) -> Option<&mut PermissionCache> {
-        self.permissions.guard.as_deref_mut()
+    fn permission_cache(&mut self) -> Option<&mut PermissionCache> {
+        self.permissions.cache.as_deref_mut()
     }
 
     fn wants_input(&self) -> bool {
@@ -89,7 +89,7 @@ impl Handler for Connection {
             self.inbound.unblock();
             connection::receive(self, &mut []);
         } else {
-            connection::catch_up(self);
+            connection::apply_pending_changes(self);
             self.execute_actions();
         }
         true
@@ -118,7 +118,7 @@ impl Handler for Connection {
     }
 
     fn review_permissions(&mut self) {
-        if self.state.link.take_permission_check() {
+        if self.state.connection.take_permission_check() {
             self.review();
         }
     }
@@ -166,8 +166,8 @@ impl Handler for Connection {
     }
 
     fn check_outbound(&mut self) {
-        let mut outbound = self.state.link.outbound();
-        let failure = outbound.amqp().and_then(|one| one.failure().cloned());
+        let mut outbound = self.state.connection.outbound();
+        let failure = outbound.amqp().and_then(|amqp| amqp.failure().cloned());
         drop(outbound);
         if let Some(violation) = failure {
             self.fail(violation);
@@ -175,8 +175,8 @@ impl Handler for Connection {
     }
 
     fn deadline_ms(&self) -> Option<u64> {
-        let mut outbound = self.state.link.outbound();
-        let heartbeat = outbound.amqp().and_then(|one| one.heartbeat_due());
+        let mut outbound = self.state.connection.outbound();
+        let heartbeat = outbound.amqp().and_then(|amqp| amqp.heartbeat_due());
         drop(outbound);
         self.inbound.deadline().into_iter().chain(heartbeat).min()
     }
@@ -184,7 +184,7 @@ impl Handler for Connection {
     fn on_timer(&mut self, now_ms: u64) {
         let deferred = self.actions.len();
         self.inbound.timeout(now_ms, &mut self.actions);
-        self.state.link.on_idle(now_ms);
+        self.state.connection.on_idle(now_ms);
         if self.actions.len() > deferred {
             self.execute_actions();
         }
@@ -251,11 +251,11 @@ impl Connection {
         listener: Arc<Listener>,
         since_ms: u64,
     ) -> Self {
-        let config = sasl::session_config(&state.node, &listener.config, &state.link);
+        let config = sasl::session_config(&state.node, &listener.config, &state.connection);
         let config = with_cluster_name(&state.node, config);
-        let mut inbound = Inbound::new(config, state.link.id, since_ms);
+        let mut inbound = Inbound::new(config, state.connection.id, since_ms);
         inbound.set_offers_import(state.node.has_feature_level(3));
-        if state.link.tunnel_origin.is_some() {
+        if state.connection.tunnel_origin.is_some() {
             inbound.set_replayed();
         }
         Self {
@@ -291,7 +291,10 @@ impl Connection {
             self.execute_actions();
         }
         if self.inbound.is_blocked() && self.actions.is_empty() {
-            self.state.node.alarms.on_publish(&self.state.link.flow);
+            self.state
+                .node
+                .alarms
+                .on_publish(&self.state.connection.flow);
         }
     }
 
@@ -302,7 +305,7 @@ impl Connection {
         }) = self.actions.last()
         {
             // Nothing more is sent to a peer that is presumed dead.
-            self.state.link.broken.store(true, Ordering::Release);
+            self.state.connection.broken.store(true, Ordering::Release);
         }
         let actions = std::mem::take(&mut self.actions);
         self.in_batch(|_, executor| {
@@ -315,27 +318,28 @@ impl Connection {
     /// Runs `work` with an executor for its actions, then flushes the affected connections.
     fn in_batch(&mut self, work: impl FnOnce(&mut Inbound, &mut Executor<'_>)) {
         let state = &mut self.state;
-        let batch = LazyBatch::new(&state.node, &state.link, &mut state.touched);
+        let batch = LazyBatch::new(&state.node, &state.connection, &mut state.flush_list);
         let mut executor = Executor::new(
             batch,
             &mut state.slot,
-            self.permissions.guard.as_deref_mut(),
+            self.permissions.cache.as_deref_mut(),
         );
-        let survived = isolation::survives(&state.link, || work(&mut self.inbound, &mut executor));
-        let done = executor.finish();
-        state.node.flush(&mut state.touched);
+        let survived =
+            isolation::survives(&state.connection, || work(&mut self.inbound, &mut executor));
+        let outcome = executor.finish();
+        state.node.flush(&mut state.flush_list);
         if !survived {
             return self.abandon();
         }
-        self.is_closing |= done.is_closing;
-        if done.auth_request.is_some() {
-            self.auth_request = done.auth_request;
+        self.is_closing |= outcome.is_closing;
+        if outcome.auth_request.is_some() {
+            self.auth_request = outcome.auth_request;
         }
-        if let Some(reason) = done.end {
+        if let Some(reason) = outcome.end {
             self.state.end = Some(End::Closed(reason));
         }
-        self.actions.extend(done.held);
-        if let Some(violation) = done.violation {
+        self.actions.extend(outcome.deferred);
+        if let Some(violation) = outcome.violation {
             self.fail(violation);
         }
     }
@@ -350,18 +354,25 @@ impl Connection {
     #[cold]
     fn abandon(&mut self) {
         let _ = self.inbound.disconnected();
-        let connection = self.state.link.id;
-        self.actions = vec![Action::Command(Command::ConnectionClosed { connection })];
+        let close = Command::ConnectionClosed {
+            connection: self.state.connection.id,
+        };
+        self.actions = vec![Action::Command(close)];
         self.leave();
         self.state.abort("internal error");
     }
 
     /// Closes with `CONNECTION_FORCED`. Deferred actions are dropped, like unread input.
     fn force_close(&mut self, text: &str) {
-        let ConnectionState { node, link, .. } = &self.state;
-        if link.shard().is_some_and(|shard| shard.marks.is_over()) {
+        let ConnectionState {
+            node, connection, ..
+        } = &self.state;
+        if connection
+            .shard()
+            .is_some_and(|shard| shard.marks.is_over())
+        {
             // Nothing more is committed, so the close must not wait behind other output.
-            connection::discard_uncommitted(node, link);
+            connection::discard_uncommitted(node, connection);
             let close = Outgoing::ConnectionException {
                 violation: Violation::new(Code::ConnectionForced, text),
                 is_open: false,
@@ -382,15 +393,22 @@ impl Connection {
 
     /// Sends `connection.blocked` or `connection.unblocked` when the state has changed.
     fn notify_blocked(&mut self) {
-        let blocked = self.state.node.alarms.blocked_reason(&self.state.link.flow);
+        let blocked = self
+            .state
+            .node
+            .alarms
+            .blocked_reason(&self.state.connection.flow);
         if blocked.is_some() == self.blocked_sent {
             return;
         }
         self.blocked_sent = blocked.is_some();
-        let outgoing = blocked.map_or(Outgoing::Unblocked, |why| Outgoing::Blocked {
-            reason: Name::from(why),
-        });
-        // Ahead of the deferred actions.
+        let outgoing = match blocked {
+            Some(reason) => Outgoing::Blocked {
+                reason: Name::from(reason),
+            },
+            None => Outgoing::Unblocked,
+        };
+        // The notification is sent ahead of the deferred actions.
         self.in_batch(|_, executor| executor.action(Action::Send(outgoing)));
     }
 
@@ -428,7 +446,7 @@ fn with_cluster_name(node: &Node, mut config: Arc<SessionConfig>) -> Arc<Session
 }
 
 fn describe_close(node: &Node, reason: &CloseReason) -> (Logger, String) {
-    let why = match reason {
+    let description = match reason {
         CloseReason::Closed => return (log::debug, "closed by the client".to_owned()),
         // Refused logins have their own, rate-limited line.
         CloseReason::Refused(violation)
@@ -450,14 +468,14 @@ fn describe_close(node: &Node, reason: &CloseReason) -> (Logger, String) {
         CloseReason::Forced => "closed by the server",
         CloseReason::Ahead => "the client sent too much data without waiting for a reply",
     };
-    (log::info, why.to_owned())
+    (log::info, description.to_owned())
 }
 
 /// A violation with the reply text that the client received.
-fn describe(what: &str, violation: &Violation) -> String {
+fn describe(summary: &str, violation: &Violation) -> String {
     let code = violation.code;
     let detail = text_of(&violation.detail);
-    format!("{what}: {} {} - {detail}", code.number(), code.name())
+    format!("{summary}: {} {} - {detail}", code.number(), code.name())
 }
 
 /// Describes bytes that are not the AMQP 0-9-1 protocol header.

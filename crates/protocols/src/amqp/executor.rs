@@ -10,41 +10,31 @@ use menzil_node::auth::access::PermissionCache;
 use menzil_node::connections::slot::ConnectionSlot;
 use menzil_node::driver::shard_driver::Batch;
 
-use crate::connection::{LazyBatch, log_denial};
+use crate::connection::{LazyBatch, Verdict, log_denial};
 use crate::sasl::Response;
 
 pub(crate) struct Executor<'a> {
     batch: LazyBatch<'a>,
     slot: &'a mut Option<ConnectionSlot>,
-    guard: Option<&'a mut PermissionCache>,
+    permission_cache: Option<&'a mut PermissionCache>,
     has_published: bool,
     /// Further actions are deferred until the client reads some output or a backend answers.
-    holds: bool,
-    /// Logged after the shard is unlocked.
+    is_deferring: bool,
+    /// The refusals to log after the shard is unlocked.
     denied: Vec<Refusal>,
-    done: Done,
+    outcome: Outcome,
 }
 
 /// What a batch leaves for the connection to do.
 #[derive(Default)]
-pub(crate) struct Done {
+pub(crate) struct Outcome {
     /// Deferred actions, in order.
-    pub(crate) held: Vec<Action>,
+    pub(crate) deferred: Vec<Action>,
     pub(crate) is_closing: bool,
     pub(crate) auth_request: Option<AuthRequest>,
     pub(crate) end: Option<CloseReason>,
-    /// Closes the connection.
+    /// A violation that closes the connection.
     pub(crate) violation: Option<Violation>,
-}
-
-/// The result of a permission check.
-#[derive(PartialEq)]
-enum Verdict {
-    Permitted,
-    /// The client has been sent the refusal.
-    Denied,
-    /// The request is deferred until the backend answers.
-    Unknown,
 }
 
 /// A decision that the session waits for.
@@ -57,61 +47,61 @@ impl<'a> Executor<'a> {
     pub(crate) fn new(
         batch: LazyBatch<'a>,
         slot: &'a mut Option<ConnectionSlot>,
-        guard: Option<&'a mut PermissionCache>,
+        permission_cache: Option<&'a mut PermissionCache>,
     ) -> Self {
         Self {
             batch,
             slot,
-            guard,
+            permission_cache,
             has_published: false,
-            holds: false,
+            is_deferring: false,
             denied: Vec::new(),
-            done: Done::default(),
+            outcome: Outcome::default(),
         }
     }
 
     /// Unlocks the shard.
-    pub(crate) fn finish(self) -> Done {
-        let link = self.batch.link;
+    pub(crate) fn finish(self) -> Outcome {
+        let connection = self.batch.connection;
         self.batch.finish();
         for refusal in &self.denied {
-            log_denial(link, refusal);
+            log_denial(connection, refusal);
         }
-        self.done
+        self.outcome
     }
 
     /// Checks the permissions that `permit` requires for a request (`None` for a publish).
     #[inline(never)]
-    fn judge(
+    fn check_permissions(
         &mut self,
-        asked: (ChannelKey, Option<&Request>),
+        channel: ChannelKey,
+        request: Option<&Request>,
         permit: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
     ) -> Verdict {
-        let Some(guard) = &mut self.guard else {
+        let Some(cache) = &mut self.permission_cache else {
             return Verdict::Permitted;
         };
-        match self.batch.permit(guard, asked, permit, &mut self.denied) {
-            Some(true) => Verdict::Permitted,
-            Some(false) => Verdict::Denied,
-            None => {
-                self.holds = true;
-                Verdict::Unknown
-            }
+        let verdict = self
+            .batch
+            .permit(cache, channel, request, permit, &mut self.denied);
+        if verdict == Verdict::Unknown {
+            self.is_deferring = true;
         }
+        verdict
     }
 
     /// Checks permissions, and counts channels against the user's limit.
     fn admit(&mut self, command: &Command) -> Verdict {
         match (command, &mut *self.slot) {
-            (Command::Request { channel, request }, _) if self.guard.is_some() => {
-                return self.judge((*channel, Some(request)), |shard, may| {
+            (Command::Request { channel, request }, _) if self.permission_cache.is_some() => {
+                return self.check_permissions(*channel, Some(request), |shard, may| {
                     shard.permit(*channel, request, may)
                 });
             }
             (Command::ChannelOpened(key), Some(slot)) => {
                 if let Err(text) = slot.open_channel(key.channel) {
                     self.batch.note_refusal();
-                    self.done.violation = Some(Violation::new(Code::NotAllowed, text));
+                    self.outcome.violation = Some(Violation::new(Code::NotAllowed, text));
                     return Verdict::Denied;
                 }
             }
@@ -126,47 +116,49 @@ impl<'a> Executor<'a> {
         match self.admit(&command) {
             Verdict::Permitted => {}
             Verdict::Denied => return,
-            Verdict::Unknown => return self.done.held.push(Action::Command(command)),
+            Verdict::Unknown => return self.outcome.deferred.push(Action::Command(command)),
         }
+
         let node = self.batch.node;
-        let link = self.batch.link;
-        let last = matches!(command, Command::ConnectionClosed { .. });
+        let connection = self.batch.connection;
+        let is_close = matches!(command, Command::ConnectionClosed { .. });
         let asks_for_content = is_get(&command);
-        let Some((batch, touched)) = self.batch.lock() else {
+        let Some((batch, flush_list)) = self.batch.lock() else {
             return;
         };
-        let is_first = matches!(command, Command::ConnectionOpened { .. });
-        if is_first {
-            batch.add_connection(link);
+        let is_open = matches!(command, Command::ConnectionOpened { .. });
+        if is_open {
+            batch.add_connection(connection);
         }
-        batch.execute(command, touched);
-        if is_first && let Some(entry) = &link.tunnel_origin {
-            batch.set_connection_node(link.id, entry.node);
-            batch.register_client(link);
+        batch.execute(command, flush_list);
+        if is_open && let Some(entry) = &connection.tunnel_origin {
+            batch.set_connection_node(connection.id, entry.node);
+            batch.register_client(connection);
         }
-        batch.park(link);
+        batch.park(connection);
+
         if asks_for_content
-            && let Some(outbound) = batch.outbound(link, touched)
-            && node.exceeds_outbox_limit(outbound.pending_bytes(), link)
+            && let Some(outbound) = batch.outbound(connection, flush_list)
+            && node.exceeds_outbox_limit(outbound.pending_bytes(), connection)
         {
             // A small request can fetch a large message, so defer the remaining input until the
             // client has read some output.
-            self.holds = true;
-        } else if last {
-            batch.remove_connection(link.id);
+            self.is_deferring = true;
+        } else if is_close {
+            batch.remove_connection(connection.id);
         }
     }
 
     fn send(&mut self, outgoing: Outgoing) {
-        let connection = self.batch.link.id;
+        let connection_id = self.batch.connection.id;
         if let Outgoing::ConnectionException { violation, .. } = &outgoing
             && violation.code == Code::ResourceError
             && let Some((batch, _)) = self.batch.lock()
         {
-            batch.interrupt(connection);
-            batch.hold_queues_of(connection);
+            batch.interrupt(connection_id);
+            batch.hold_queues_of(connection_id);
         }
-        self.done.is_closing |= matches!(outgoing, Outgoing::ConnectionException { .. });
+        self.outcome.is_closing |= matches!(outgoing, Outgoing::ConnectionException { .. });
         self.batch
             .send(|outbound| outbound.amqp().map(|amqp| amqp.send(outgoing)));
     }
@@ -174,8 +166,8 @@ impl<'a> Executor<'a> {
 
 impl Sink for Executor<'_> {
     fn action(&mut self, action: Action) {
-        if self.holds {
-            self.done.held.push(action);
+        if self.is_deferring {
+            self.outcome.deferred.push(action);
             return;
         }
         match action {
@@ -191,18 +183,18 @@ impl Sink for Executor<'_> {
                 password,
             } => {
                 let password = Secret::new(password.as_bytes());
-                self.done.auth_request = Some(AuthRequest::Login(Response {
+                self.outcome.auth_request = Some(AuthRequest::Login(Response {
                     mechanism,
                     user,
                     password,
                 }));
             }
             Action::Open { vhost } => {
-                self.done.auth_request = Some(AuthRequest::Open {
+                self.outcome.auth_request = Some(AuthRequest::Open {
                     virtual_host: vhost,
                 });
             }
-            Action::Close { reason } => self.done.end = Some(reason),
+            Action::Close { reason } => self.outcome.end = Some(reason),
         }
     }
 
@@ -210,44 +202,43 @@ impl Sink for Executor<'_> {
         if !self.has_published {
             self.has_published = true;
             self.batch
-                .link
+                .connection
                 .flow
                 .publisher
                 .store(true, Ordering::Relaxed);
         }
-        if let Some(guard) = &mut self.guard
-            && !self.holds
-            && !guard.is_open(publish.exchange)
+        if let Some(cache) = &mut self.permission_cache
+            && !self.is_deferring
+            && !cache.is_open(publish.exchange)
         {
-            let verdict = self.judge((channel, None), |shard, may| {
+            let verdict = self.check_permissions(channel, None, |shard, may| {
                 shard.permit_publish(channel, publish, may)
             });
             if verdict == Verdict::Denied {
                 return;
             }
         }
-        if self.holds {
+        if self.is_deferring {
             let request = Request::Publish(publish.to_owned());
             let command = Command::Request { channel, request };
-            self.done.held.push(Action::Command(command));
+            self.outcome.deferred.push(Action::Command(command));
             return;
         }
-        let link = self.batch.link;
-        if let Some((batch, touched)) = self.batch.lock() {
-            batch.publish(channel, publish, touched);
-            batch.park(link);
+        let connection = self.batch.connection;
+        if let Some((batch, flush_list)) = self.batch.lock() {
+            batch.publish(channel, publish, flush_list);
+            batch.park(connection);
         }
     }
 
     fn acknowledge(&mut self, channel: ChannelKey, delivery_tags: &[DeliveryTag]) {
-        if self.holds {
-            let held = &mut self.done.held;
-            return held.acknowledge(channel, delivery_tags);
+        if self.is_deferring {
+            return self.outcome.deferred.acknowledge(channel, delivery_tags);
         }
-        let link = self.batch.link;
-        if let Some((batch, touched)) = self.batch.lock() {
-            batch.acknowledge(channel, delivery_tags, touched);
-            batch.park(link);
+        let connection = self.batch.connection;
+        if let Some((batch, flush_list)) = self.batch.lock() {
+            batch.acknowledge(channel, delivery_tags, flush_list);
+            batch.park(connection);
         }
     }
 

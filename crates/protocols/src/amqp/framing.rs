@@ -2,14 +2,30 @@
 
 use crate::connection::{Boundary, big_endian};
 
-/// The head of a method frame includes the class and method (AMQP 0-9-1 §4.2.3).
+const METHOD_FRAME: u8 = 1;
+const CONNECTION_CLASS: u8 = 10;
+const CLOSE: u8 = 50;
+const CLOSE_OK: u8 = 51;
+
+const SIZE_BYTES: usize = 4;
+const CLASS_AND_METHOD_BYTES: usize = 4;
+const FRAME_END_BYTES: usize = 1;
+
+/// Returns how many bytes of the frame follow its head, or `None` if the head is incomplete.
+///
+/// The head has the frame's type, channel and size. In a method frame, it also includes the class
+/// and the method (AMQP 0-9-1 §4.2.3).
 pub(super) fn read_head(boundary: &mut Boundary) -> Option<usize> {
     match boundary.head.as_slice() {
-        [1, _, _, size @ .., 0, class, 0, method] if size.len() == 4 => {
-            boundary.is_closed |= matches!((class, method), (10, 50 | 51));
-            Some(big_endian(size).saturating_sub(3))
+        [METHOD_FRAME, _, _, size @ .., 0, class, 0, method] if size.len() == SIZE_BYTES => {
+            if *class == CONNECTION_CLASS && matches!(*method, CLOSE | CLOSE_OK) {
+                boundary.is_closed = true;
+            }
+            Some((big_endian(size) + FRAME_END_BYTES).saturating_sub(CLASS_AND_METHOD_BYTES))
         }
-        [2..=u8::MAX, _, _, size @ ..] if size.len() == 4 => Some(big_endian(size) + 1),
+        [frame_type, _, _, size @ ..] if *frame_type > METHOD_FRAME && size.len() == SIZE_BYTES => {
+            Some(big_endian(size) + FRAME_END_BYTES)
+        }
         _ => None,
     }
 }

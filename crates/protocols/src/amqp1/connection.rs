@@ -7,7 +7,7 @@ use menzil_base::log;
 use menzil_core::Command;
 use menzil_model::Name;
 
-use super::executor::{Executor, Held, Stop};
+use super::executor::{Deferred, Executor, Stop};
 use super::opening::{self, AuthRequest};
 use crate::amqp::NEAR_LIMIT_TEXT;
 use crate::connection::{
@@ -15,8 +15,8 @@ use crate::connection::{
     LazyBatch, Logger, Revocation, ServerClose, Wait, isolation,
 };
 
-/// The state is created for AMQP 0-9-1, before the client has chosen. This protocol ends with
-/// [`End::Described`] instead.
+/// The listener creates the connection's state for AMQP 0-9-1 before it knows the protocol version.
+/// AMQP 1.0 does not use this type: its connections end with [`End::Described`].
 type CloseReason = menzil_amqp::CloseReason;
 
 /// One connection.
@@ -26,7 +26,7 @@ pub(crate) struct Connection {
     pub(super) user: Name,
     pub(super) mechanism: &'static str,
     pub(super) framed: Framed<Box<AuthRequest>>,
-    work: Work,
+    executor_state: ExecutorState,
 }
 
 pub(super) enum Stage {
@@ -37,11 +37,11 @@ pub(super) enum Stage {
 
 /// What an executor keeps between reads.
 #[derive(Default)]
-pub(super) struct Work {
+pub(super) struct ExecutorState {
     pub(super) scratch: Scratch,
-    /// What waits for a backend to decide on a permission. No frame is read meanwhile, so these are
-    /// the requests of one frame.
-    pub(super) held: Vec<Held>,
+    /// The requests that wait for a backend to decide on a permission. No frame is read meanwhile,
+    /// so they all belong to one frame.
+    pub(super) deferred: Vec<Deferred>,
     /// While an alarm has closed the windows: the bytes that the client has published since.
     pub(super) alarm_bytes: Option<u64>,
 }
@@ -68,10 +68,9 @@ impl FrameHandler for Connection {
     }
 
     fn mark_ended(&mut self) -> bool {
-        matches!(
-            std::mem::replace(&mut self.stage, Stage::Ended),
-            Stage::Open
-        )
+        let was_open = self.is_open();
+        self.stage = Stage::Ended;
+        was_open
     }
 
     fn execute_input(&mut self) {
@@ -79,7 +78,7 @@ impl FrameHandler for Connection {
         let used = if self.is_open() {
             self.execute(&input)
         } else {
-            self.shake_hands(&input)
+            self.read_handshake(&input)
         };
         input.drain(..used);
         self.framed.input = input;
@@ -119,20 +118,20 @@ impl FrameHandler for Connection {
     }
 
     fn heartbeat_due_ms(&self) -> Option<u64> {
-        self.endpoint(|one| one.heartbeat_due()).flatten()
+        self.endpoint(|endpoint| endpoint.heartbeat_due()).flatten()
     }
 
     fn on_timeout(&mut self) {
-        let why = if self.is_open() {
+        let reason = if self.is_open() {
             "no frame came within the idle timeout"
         } else {
             "the handshake timed out"
         };
-        self.fail(condition::RESOURCE_LIMIT_EXCEEDED, why);
+        self.fail(condition::RESOURCE_LIMIT_EXCEEDED, reason);
     }
 
     fn free_buffers(&mut self) {
-        self.work.scratch = Scratch::default();
+        self.executor_state.scratch = Scratch::default();
     }
 
     fn handle_alarms(&mut self) -> bool {
@@ -147,12 +146,13 @@ impl FrameHandler for Connection {
         true
     }
 
-    /// An effect may have ended a link or a session. That is completed even while input waits.
+    /// Executes the actions that remain after the shard has ended a link or a session, even while
+    /// input is waiting.
     fn check_outbound(&mut self) {
         if !matches!(self.framed.wait, Some(Wait::Auth(_)))
             && self.is_open()
             && self.state.end.is_none()
-            && self.endpoint(|one| one.has_actions()) == Some(true)
+            && self.endpoint(|endpoint| endpoint.has_actions()) == Some(true)
         {
             self.execute(&[]);
         }
@@ -185,42 +185,48 @@ impl FrameHandler for Connection {
 }
 
 impl Connection {
-    /// For a socket that was accepted at that time.
+    /// Creates the connection for a socket that was accepted at `since_ms`.
     pub(crate) fn new(state: ConnectionState<CloseReason>, since_ms: u64) -> Self {
         state
-            .link
-            .switch_to_amqp1(Endpoint::new(opening::terms(&state.node, &state.link)));
+            .connection
+            .switch_to_amqp1(Endpoint::new(opening::endpoint_terms(
+                &state.node,
+                &state.connection,
+            )));
         Self {
-            stage: Stage::Opening(opening::handshake(&state.node, &state.link)),
+            stage: Stage::Opening(opening::handshake(&state.node, &state.connection)),
             state,
             user: Name::empty(),
             mechanism: "",
             framed: Framed::new(since_ms),
-            work: Work::default(),
+            executor_state: ExecutorState::default(),
         }
     }
 
-    /// Not to be called within a batch.
+    /// Runs `work` on the endpoint. This must not be called within a batch, which may hold its
+    /// lock.
     pub(super) fn endpoint<T>(&self, work: impl FnOnce(&mut Endpoint) -> T) -> Option<T> {
-        self.state.link.outbound().amqp1().map(work)
+        self.state.connection.outbound().amqp1().map(work)
     }
 
+    /// Tells the endpoint when an alarm has begun or ended.
     fn announce_alarm(&mut self) {
         let is_alarmed = self.state.node.alarms.is_past_watermark();
-        if is_alarmed != self.work.alarm_bytes.is_some() {
-            self.work.alarm_bytes = is_alarmed.then_some(0);
-            self.endpoint(|one| one.set_alarm(is_alarmed));
+        if is_alarmed != self.executor_state.alarm_bytes.is_some() {
+            self.executor_state.alarm_bytes = is_alarmed.then_some(0);
+            self.endpoint(|endpoint| endpoint.set_alarm(is_alarmed));
             self.state.flush();
         }
     }
 
-    pub(super) fn fail(&mut self, condition: &'static str, why: &str) {
-        self.finish(Some(&Fault::new(condition, why)), log::info);
+    pub(super) fn fail(&mut self, condition: &'static str, reason: &str) {
+        self.finish(Some(&Fault::new(condition, reason)), log::info);
     }
 
     /// Ends the connection with a `close`, if the handshake has come far enough for one.
     pub(super) fn finish(&mut self, fault: Option<&Fault>, level: Logger) {
-        match (std::mem::replace(&mut self.stage, Stage::Ended), fault) {
+        let previous_stage = std::mem::replace(&mut self.stage, Stage::Ended);
+        match (previous_stage, fault) {
             (Stage::Ended, _) => return,
             (Stage::Open, _) => self.close_open(fault),
             (Stage::Opening(handshake), Some(fault))
@@ -228,14 +234,15 @@ impl Connection {
             {
                 let mut bytes = Vec::new();
                 write_close(fault, false, &mut bytes);
-                self.endpoint(|one| one.send(&bytes));
+                self.endpoint(|endpoint| endpoint.send(&bytes));
             }
             (Stage::Opening(_), _) => {}
         }
         self.state.flush();
-        let describe = |fault: &Fault| format!("closed by the server: {fault}");
-        let why = fault.map(describe);
-        self.end(level, why.as_deref().unwrap_or("closed by the client"));
+        match fault {
+            Some(fault) => self.end(level, &format!("closed by the server: {fault}")),
+            None => self.end(level, "closed by the client"),
+        }
     }
 
     /// Whether a refused client gets an `open` and a `close` with the error. RabbitMQ only closes
@@ -245,72 +252,74 @@ impl Connection {
         !fault.is_temporary() && self.state.node.settings.product != "RabbitMQ"
     }
 
-    /// The `close` follows the commit of what the connection has done.
+    /// Leaves the shard and queues the `close` frame, which is sent once the connection's earlier
+    /// commands are committed.
     fn close_open(&mut self, fault: Option<&Fault>) {
-        self.state.link.is_closed.store(true, Ordering::Relaxed);
+        self.state
+            .connection
+            .is_closed
+            .store(true, Ordering::Relaxed);
         self.state.release_limits();
         let ConnectionState {
             node,
-            link,
-            touched,
+            connection,
+            flush_list,
             ..
         } = &mut self.state;
-        if let Some(shard) = link.shard() {
+        if let Some(shard) = connection.shard() {
             let mut batch = shard.batch(node);
             batch.execute(
                 Command::ConnectionClosed {
-                    connection: link.id,
+                    connection: connection.id,
                 },
-                touched,
+                flush_list,
             );
-            batch.remove_connection(link.id);
+            batch.remove_connection(connection.id);
             drop(batch);
             if shard.marks.is_over() {
-                connection::discard_uncommitted(node, link);
+                connection::discard_uncommitted(node, connection);
             }
         }
-        self.endpoint(|one| one.close(fault));
+        self.endpoint(|endpoint| endpoint.close(fault));
     }
 
     /// Executes the waiting actions and the complete frames in one batch. Returns the bytes used.
     fn execute(&mut self, input: &[u8]) -> usize {
         let ConnectionState {
             node,
-            link,
-            touched,
+            connection,
+            flush_list,
             slot,
             ..
         } = &mut self.state;
-        let batch = LazyBatch::new(node, link, touched);
-        let guard = self.framed.permissions.guard.as_deref_mut();
-        let mut executor = Executor::new(batch, slot, guard, &mut self.work);
+        let batch = LazyBatch::new(node, connection, flush_list);
+        let cache = self.framed.permissions.cache.as_deref_mut();
+        let mut executor = Executor::new(batch, slot, cache, &mut self.executor_state);
         let mut rest = input;
         let mut stop = None;
-        let has_survived = isolation::survives(link, || stop = executor.run(&mut rest).err());
+        let has_survived = isolation::survives(connection, || stop = executor.run(&mut rest).err());
         let assembling = executor.finish();
-        node.flush(touched);
+        node.flush(flush_list);
         self.state.count_assembling(assembling + rest.len() as u64);
-        match stop {
-            _ if !has_survived => self.state.abort("internal error"),
-            None => {}
-            Some(Stop::Wait(wait)) => self.framed.wait = Some(wait),
-            Some(Stop::Close(fault)) => self.finish(
-                fault.as_ref(),
-                if fault.is_some() {
-                    log::info
-                } else {
-                    log::debug
-                },
-            ),
+
+        if has_survived {
+            match stop {
+                None => {}
+                Some(Stop::Wait(wait)) => self.framed.wait = Some(wait),
+                Some(Stop::Close(Some(fault))) => self.finish(Some(&fault), log::info),
+                Some(Stop::Close(None)) => self.finish(None, log::debug),
+            }
+        } else {
+            self.state.abort("internal error");
         }
         input.len() - rest.len()
     }
 }
 
-/// Some clients look for these words of RabbitMQ in the description.
-fn forced(why: &str) -> Fault {
+/// Returns the error of a forced close. It has RabbitMQ's wording, which some clients look for.
+fn forced(reason: &str) -> Fault {
     Fault::new(
         condition::CONNECTION_FORCED,
-        format!("Connection forced: {why}"),
+        format!("Connection forced: {reason}"),
     )
 }

@@ -8,27 +8,31 @@ use menzil_core::{ChannelKey, Command, Publish, Refusal, Request, Shard, Subject
 use menzil_node::auth::access::PermissionCache;
 use menzil_node::connections::slot::ConnectionSlot;
 
-use super::connection::Work;
+use super::connection::ExecutorState;
 use super::opening::AuthRequest;
-use crate::connection::{LazyBatch, Wait, log_denial};
+use crate::connection::{LazyBatch, Verdict, Wait, log_denial};
 
-/// What a client may still publish after an alarm has closed its windows, because that may have
-/// been on its way. Beyond it the socket is no longer read.
+/// How many bytes a client may still publish after an alarm has closed its windows, because they
+/// may already have been in transit. Beyond this limit, the socket is no longer read.
 const ALARM_BYTES_MAX: u64 = 256 << 10;
 
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
     slot: &'a mut Option<ConnectionSlot>,
-    guard: Option<&'a mut PermissionCache>,
-    work: &'a mut Work,
-    /// Logged after the shard is unlocked.
+    permission_cache: Option<&'a mut PermissionCache>,
+    state: &'a mut ExecutorState,
+    /// The refusals to log after the shard is unlocked.
     denied: Vec<Refusal>,
 }
 
-/// What is tried again when its permission is known.
-pub(super) enum Held {
+/// A request or a transfer that is executed again once its permission is known.
+pub(super) enum Deferred {
     Request(ChannelKey, Request),
-    Transfer(ChannelKey, Option<u32>, Publish),
+    Transfer {
+        channel: ChannelKey,
+        delivery: Option<u32>,
+        publish: Publish,
+    },
 }
 
 /// Why the rest of the input is not executed now.
@@ -41,26 +45,26 @@ impl<'a> Executor<'a> {
     pub(super) fn new(
         batch: LazyBatch<'a>,
         slot: &'a mut Option<ConnectionSlot>,
-        guard: Option<&'a mut PermissionCache>,
-        work: &'a mut Work,
+        permission_cache: Option<&'a mut PermissionCache>,
+        state: &'a mut ExecutorState,
     ) -> Self {
         Self {
             batch,
             slot,
-            guard,
-            work,
+            permission_cache,
+            state,
             denied: Vec::new(),
         }
     }
 
     /// Unlocks the shard. Returns the bytes of incomplete messages.
     pub(super) fn finish(mut self) -> u64 {
-        let link = self.batch.link;
-        let assembling = self.endpoint(|one| Some(one.assembling_bytes()));
+        let connection = self.batch.connection;
+        let assembling = self.endpoint(|endpoint| Some(endpoint.assembling_bytes()));
         self.batch.finish();
-        self.denied
-            .iter()
-            .for_each(|refusal| log_denial(link, refusal));
+        for refusal in &self.denied {
+            log_denial(connection, refusal);
+        }
         assembling.unwrap_or_default()
     }
 
@@ -68,32 +72,42 @@ impl<'a> Executor<'a> {
     /// no delivery comes between a frame and its actions.
     pub(super) fn run(&mut self, input: &mut &[u8]) -> Result<(), Stop> {
         self.batch.lock();
-        if !self.work.held.is_empty() && !self.guard.as_ref().is_some_and(|one| one.has_unknown()) {
-            self.retry_held()?;
+        if !self.state.deferred.is_empty() && !self.awaits_backend() {
+            self.retry_deferred()?;
         }
-        let mut scratch = std::mem::take(&mut self.work.scratch);
-        let result = self.frames(input, &mut scratch);
+        let mut scratch = std::mem::take(&mut self.state.scratch);
+        let result = self.execute_frames(input, &mut scratch);
         scratch.trim();
-        self.work.scratch = scratch;
+        self.state.scratch = scratch;
         result
     }
 
-    /// Discards what belongs to a link that has ended, because the client would get no outcome.
+    fn awaits_backend(&self) -> bool {
+        self.permission_cache
+            .as_deref()
+            .is_some_and(PermissionCache::has_unknown)
+    }
+
+    /// Executes the deferred requests and transfers. Those of a link that has ended are discarded,
+    /// because the client would get no outcome.
     #[cold]
-    fn retry_held(&mut self) -> Result<(), Stop> {
+    fn retry_deferred(&mut self) -> Result<(), Stop> {
         let mut result = Ok(());
-        for held in std::mem::take(&mut self.work.held) {
-            let retried = match held {
-                Held::Request(channel, request) if self.has_link(channel) => {
+        for deferred in std::mem::take(&mut self.state.deferred) {
+            let retried = match deferred {
+                Deferred::Request(channel, request) if self.has_link(channel) => {
                     self.command(Command::Request { channel, request })
                 }
-                Held::Transfer(channel, delivery, publish) if self.has_link(channel) => self
-                    .transfer(&Transfer {
-                        channel,
-                        delivery,
-                        publish: publish.borrowed(),
-                    }),
-                Held::Request(..) | Held::Transfer(..) => Ok(()),
+                Deferred::Transfer {
+                    channel,
+                    delivery,
+                    publish,
+                } if self.has_link(channel) => self.transfer(&Transfer {
+                    channel,
+                    delivery,
+                    publish: publish.borrowed(),
+                }),
+                Deferred::Request(..) | Deferred::Transfer { .. } => Ok(()),
             };
             result = result.and(retried);
         }
@@ -101,31 +115,35 @@ impl<'a> Executor<'a> {
     }
 
     fn has_link(&mut self, key: ChannelKey) -> bool {
-        self.endpoint(|one| Some(one.has_link(key.channel))) == Some(true)
+        self.endpoint(|endpoint| Some(endpoint.has_link(key.channel))) == Some(true)
     }
 
-    fn frames(
+    fn execute_frames(
         &mut self,
         input: &mut &[u8],
         scratch: &mut menzil_amqp1::Scratch,
     ) -> Result<(), Stop> {
         let frame_max = self.batch.node.settings.frame_max.as_u32();
-        self.act()?;
+        self.execute_actions()?;
         loop {
             let (frame, rest) = match split_frame(input, frame_max) {
                 Ok(Some(parts)) => parts,
-                other => {
-                    return self
-                        .act()
-                        .and_then(|()| other.map(drop).map_err(|fault| Stop::Close(Some(fault))));
+                Ok(None) => return self.execute_actions(),
+                Err(fault) => {
+                    self.execute_actions()?;
+                    return Err(Stop::Close(Some(fault)));
                 }
             };
-            // Consecutive dispositions are applied together.
-            let received = self.endpoint(|one| {
-                (frame.is_disposition() || !one.has_actions()).then(|| one.receive(frame, scratch))
+            // Pending actions are executed before the next frame, unless that is a disposition:
+            // consecutive dispositions are applied together.
+            let received = self.endpoint(|endpoint| {
+                if !frame.is_disposition() && endpoint.has_actions() {
+                    return None;
+                }
+                Some(endpoint.receive(frame, scratch))
             });
             let Some(transfer) = received else {
-                self.act()?;
+                self.execute_actions()?;
                 continue;
             };
             *input = rest;
@@ -140,21 +158,25 @@ impl<'a> Executor<'a> {
         self.batch.outbound(|outbound| work(outbound.amqp1()?))
     }
 
-    /// Does all that the endpoint asks for. The end of a link does not wait for what is held.
-    fn act(&mut self) -> Result<(), Stop> {
+    /// Executes the endpoint's pending actions. The end of a link does not wait for deferred
+    /// requests.
+    fn execute_actions(&mut self) -> Result<(), Stop> {
         while let Some(action) = self.endpoint(Endpoint::next_action) {
             match (action, &mut *self.slot) {
                 (Action::Command(command), _) => self.command(command)?,
                 (Action::Acknowledge(channel, tags), _) => {
-                    if let Some((batch, touched)) = self.batch.lock() {
-                        batch.acknowledge(channel, &tags, touched);
+                    if let Some((batch, flush_list)) = self.batch.lock() {
+                        batch.acknowledge(channel, &tags, flush_list);
                     }
                 }
                 (Action::Begin(session), Some(slot)) => {
-                    slot.open_channel(session).map_err(|why| {
+                    if let Err(reason) = slot.open_channel(session) {
                         self.batch.note_refusal();
-                        Stop::Close(Some(Fault::new(condition::NOT_ALLOWED, why)))
-                    })?;
+                        return Err(Stop::Close(Some(Fault::new(
+                            condition::NOT_ALLOWED,
+                            reason,
+                        ))));
+                    }
                 }
                 (Action::End(session), Some(slot)) => slot.close_channel(session),
                 (Action::Begin(_) | Action::End(_), None) => {}
@@ -165,7 +187,7 @@ impl<'a> Executor<'a> {
                 (Action::Close(fault), _) => return Err(Stop::Close(fault)),
             }
         }
-        if self.work.held.is_empty() {
+        if self.state.deferred.is_empty() {
             Ok(())
         } else {
             Err(Stop::Wait(Wait::Permissions))
@@ -174,28 +196,31 @@ impl<'a> Executor<'a> {
 
     fn command(&mut self, command: Command) -> Result<(), Stop> {
         if let Command::Request { channel, request } = &command {
-            let is_permitted = if !self.work.held.is_empty() && self.has_link(*channel) {
-                None
+            let verdict = if !self.state.deferred.is_empty() && self.has_link(*channel) {
+                // The request must not overtake those that are already deferred.
+                Verdict::Unknown
             } else {
-                self.permit((*channel, Some(request)), |shard, may| {
+                self.permit(*channel, Some(request), |shard, may| {
                     shard.permit(*channel, request, may)
                 })
             };
-            if is_permitted.is_none() {
-                self.work
-                    .held
-                    .push(Held::Request(*channel, request.clone()));
-            }
-            if is_permitted != Some(true) {
-                return Ok(());
+            match verdict {
+                Verdict::Permitted => {}
+                Verdict::Denied => return Ok(()),
+                Verdict::Unknown => {
+                    self.state
+                        .deferred
+                        .push(Deferred::Request(*channel, request.clone()));
+                    return Ok(());
+                }
             }
         }
-        let link = self.batch.link;
-        if let Some((batch, touched)) = self.batch.lock() {
-            batch.execute(command, touched);
-            batch.park(link);
+        let connection = self.batch.connection;
+        if let Some((batch, flush_list)) = self.batch.lock() {
+            batch.execute(command, flush_list);
+            batch.park(connection);
         }
-        if link.parked.load(Ordering::Acquire) {
+        if connection.parked.load(Ordering::Acquire) {
             return Err(Stop::Wait(Wait::Room));
         }
         Ok(())
@@ -208,33 +233,36 @@ impl<'a> Executor<'a> {
             delivery,
             publish,
         } = transfer;
-        if self
-            .guard
-            .as_mut()
-            .is_some_and(|guard| !guard.is_open(publish.exchange))
+        if let Some(cache) = &mut self.permission_cache
+            && !cache.is_open(publish.exchange)
         {
-            match self.permit((*channel, None), |shard, may| {
+            let verdict = self.permit(*channel, None, |shard, may| {
                 shard.permit_publish(*channel, publish, may)
-            }) {
-                Some(true) => {}
-                Some(false) => return Ok(()),
-                None => {
-                    let held = Held::Transfer(*channel, *delivery, publish.to_owned());
-                    self.work.held.push(held);
+            });
+            match verdict {
+                Verdict::Permitted => {}
+                Verdict::Denied => return Ok(()),
+                Verdict::Unknown => {
+                    self.state.deferred.push(Deferred::Transfer {
+                        channel: *channel,
+                        delivery: *delivery,
+                        publish: publish.to_owned(),
+                    });
                     return Err(Stop::Wait(Wait::Permissions));
                 }
             }
         }
+
         let node = self.batch.node;
-        let link = self.batch.link;
-        link.flow.publisher.store(true, Ordering::Relaxed);
-        if let Some((batch, touched)) = self.batch.lock() {
-            batch.transfer(transfer, touched);
+        let connection = self.batch.connection;
+        connection.flow.publisher.store(true, Ordering::Relaxed);
+        if let Some((batch, flush_list)) = self.batch.lock() {
+            batch.transfer(transfer, flush_list);
         }
-        if let Some(bytes) = &mut self.work.alarm_bytes {
+        if let Some(bytes) = &mut self.state.alarm_bytes {
             *bytes += publish.total_bytes();
             if *bytes > ALARM_BYTES_MAX {
-                node.alarms.on_publish(&link.flow);
+                node.alarms.on_publish(&connection.flow);
                 return Err(Stop::Wait(Wait::Room));
             }
         }
@@ -245,12 +273,14 @@ impl<'a> Executor<'a> {
     #[inline(never)]
     fn permit(
         &mut self,
-        asked: (ChannelKey, Option<&Request>),
+        channel: ChannelKey,
+        request: Option<&Request>,
         check: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
-    ) -> Option<bool> {
-        let Some(guard) = &mut self.guard else {
-            return Some(true);
+    ) -> Verdict {
+        let Some(cache) = &mut self.permission_cache else {
+            return Verdict::Permitted;
         };
-        self.batch.permit(guard, asked, check, &mut self.denied)
+        self.batch
+            .permit(cache, channel, request, check, &mut self.denied)
     }
 }

@@ -2,15 +2,29 @@
 
 use crate::connection::{Boundary, big_endian};
 
-/// The head includes the descriptor, unless the frame is empty (AMQP 1.0 §2.3).
+const SIZE_BYTES: usize = 4;
+const HEADER_BYTES: usize = 8;
+const DESCRIPTOR_BYTES: usize = 3;
+
+/// The descriptor codes of the `open` and `close` performatives.
+const OPEN: u8 = 0x10;
+const CLOSE: u8 = 0x18;
+
+/// Returns how many bytes of the frame follow its head, or `None` if the head is incomplete.
+///
+/// The head is the frame header and, unless the frame is empty, the descriptor (AMQP 1.0 §2.3).
 pub(super) fn read_head(boundary: &mut Boundary) -> Option<usize> {
-    let size = big_endian(boundary.head.get(..4)?);
-    match boundary.head.get(7..)? {
-        [_] if size <= 8 => Some(0),
-        [_, _, _, code] => {
-            boundary.is_open |= *code == 0x10;
-            boundary.is_closed |= *code == 0x18;
-            Some(size.saturating_sub(11))
+    let size = big_endian(boundary.head.get(..SIZE_BYTES)?);
+    let descriptor = boundary.head.get(HEADER_BYTES..)?;
+    match descriptor {
+        [] if size <= HEADER_BYTES => Some(0),
+        [_, _, code] => {
+            match *code {
+                OPEN => boundary.is_open = true,
+                CLOSE => boundary.is_closed = true,
+                _ => {}
+            }
+            Some(size.saturating_sub(HEADER_BYTES + DESCRIPTOR_BYTES))
         }
         _ => None,
     }

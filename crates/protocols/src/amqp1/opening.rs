@@ -1,4 +1,4 @@
-//! The decisions of the handshake: the login and the virtual host. A token can be renewed later.
+//! The AMQP 1.0 handshake: the login, the opening of the virtual host, and the renewal of tokens.
 
 use menzil_amqp::{Mechanism, OpenError};
 use menzil_amqp1::{Fault, Features, Handshake, Login, Open, Progress, Terms, condition};
@@ -12,11 +12,11 @@ use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
 use menzil_node::driver::link::ConnectionHandle;
 
 use super::connection::{Connection, Stage};
-use crate::connection::{NotOpened, ServerClose, Wait, await_catalog, why_not_opened};
+use crate::connection::{NotOpened, ServerClose, Wait, await_catalog, describe_open_error};
 use crate::sasl::{self, Response};
 
 /// RabbitMQ's limit for the frames of the handshake, unless `initial_frame_max` is higher.
-const INITIAL_FRAME_BYTES_LEAST: u32 = 8192;
+const INITIAL_FRAME_BYTES_MIN: u32 = 8192;
 
 /// A request whose answer takes time.
 pub(crate) enum AuthRequest {
@@ -26,29 +26,31 @@ pub(crate) enum AuthRequest {
     Token(Secret),
 }
 
-pub(super) fn handshake(node: &Node, link: &ConnectionHandle) -> Handshake {
-    let offered = sasl::offered(&node.settings, link.certificate().is_some());
+pub(super) fn handshake(node: &Node, connection: &ConnectionHandle) -> Handshake {
+    let offered = sasl::offered(&node.settings, connection.certificate().is_some());
     let frame_max = node
         .settings
         .initial_frame_max
         .as_u32()
-        .max(INITIAL_FRAME_BYTES_LEAST);
+        .max(INITIAL_FRAME_BYTES_MIN);
     Handshake::new(
         offered.into_iter().map(Mechanism::name).collect(),
         frame_max,
     )
 }
 
-pub(super) fn terms(node: &Node, link: &ConnectionHandle) -> Terms {
+/// Returns the names and limits with which a connection's endpoint starts.
+pub(super) fn endpoint_terms(node: &Node, connection: &ConnectionHandle) -> Terms {
     let settings = &node.settings;
     Terms {
-        connection: link.id,
+        connection: connection.id,
         container: node.catalog.read().cluster_name().to_owned(),
         node: host::node_name().to_owned(),
         virtual_host: Name::empty(),
         frame_max: settings.frame_max.as_u32(),
         channel_max: settings.amqp1_sessions_max - 1,
         handle_max: u32::from(settings.amqp1_links_max) - 1,
+        // Half of the heartbeat interval, in milliseconds.
         idle_ms: u32::from(settings.heartbeat_seconds) * 500,
         message_bytes_max: settings.message_bytes_max.0,
         assembling_bytes_max: settings.assembling_bytes_per_connection.0,
@@ -57,6 +59,7 @@ pub(super) fn terms(node: &Node, link: &ConnectionHandle) -> Terms {
     }
 }
 
+/// Returns the AMQP 0-9-1 reply code and text of a refusal.
 fn describe(refusal: &Refusal, virtual_host: &Name) -> (u16, String) {
     let violation = menzil_amqp::refusal::violation(refusal, virtual_host.as_bytes());
     (violation.code.number(), text_of(&violation.detail))
@@ -64,7 +67,7 @@ fn describe(refusal: &Refusal, virtual_host: &Name) -> (u16, String) {
 
 impl Connection {
     /// Reads the handshake up to its next request. Returns the bytes used.
-    pub(super) fn shake_hands(&mut self, input: &[u8]) -> usize {
+    pub(super) fn read_handshake(&mut self, input: &[u8]) -> usize {
         let mut rest = input;
         let mut replies = Vec::new();
         let request = loop {
@@ -93,22 +96,24 @@ impl Connection {
         input.len() - rest.len()
     }
 
-    /// If the client came through another node, that has sent the replies before `open`.
+    /// Sends a reply that precedes `open`, unless the client's entry node has already sent it.
     fn reply(&mut self, bytes: &[u8]) {
-        if self.state.link.tunnel_origin.is_none() {
-            self.endpoint(|one| one.send(bytes));
+        if self.state.connection.tunnel_origin.is_none() {
+            self.endpoint(|endpoint| endpoint.send(bytes));
             self.state.flush();
         }
     }
 
     pub(super) async fn log_in(&mut self, response: Option<Response>) {
-        let is_ready = await_catalog(&self.state.node, &self.state.link)
+        let is_ready = await_catalog(&self.state.node, &self.state.connection)
             .await
             .is_ok();
-        let verdict = match response {
-            _ if !is_ready => Some(Err(LoginRefused::Unreachable)),
-            Some(response) => response.log_in(self, false).await,
-            None => Some(Err(LoginRefused::Credentials)),
+        let verdict = if !is_ready {
+            Some(Err(LoginRefused::Unreachable))
+        } else if let Some(response) = response {
+            response.log_in(self, false).await
+        } else {
+            Some(Err(LoginRefused::Credentials))
         };
         let login = match verdict {
             None => return,
@@ -136,6 +141,7 @@ impl Connection {
         }
     }
 
+    /// Replaces the token of an open connection, or closes the connection if the token is refused.
     pub(super) async fn renew(&mut self, password: Secret) {
         let response = Response {
             mechanism: Mechanism::Plain,
@@ -163,55 +169,59 @@ impl Connection {
     }
 
     pub(super) async fn open(&mut self, open: Open) {
-        let default =
-            Some(&*self.state.node.settings.default_vhost).filter(|name| !name.is_empty());
-        let virtual_host = open
-            .virtual_host
-            .clone()
-            .unwrap_or_else(|| Name::cut(default.unwrap_or("/").as_bytes()));
-        let why = match self.state.open_virtual_host(&virtual_host).await {
+        let default_name = &self.state.node.settings.default_vhost;
+        let virtual_host = match &open.virtual_host {
+            Some(name) => name.clone(),
+            None if default_name.is_empty() => Name::from("/"),
+            None => Name::cut(default_name.as_bytes()),
+        };
+        let reason = match self.state.open_virtual_host(&virtual_host).await {
             Ok(()) => return self.enter_shard(&open, &virtual_host),
             Err(NotOpened::Tunnelled) => return,
             Err(NotOpened::Refused(error)) => {
-                let why = why_not_opened(error);
-                let why = format!("cannot open virtual host '{virtual_host}': {why}");
-                return self.finish(Some(&Fault::new(condition_of(error), why)), log::debug);
+                let cause = describe_open_error(error);
+                let reason = format!("cannot open virtual host '{virtual_host}': {cause}");
+                return self.finish(Some(&Fault::new(condition_of(error), reason)), log::debug);
             }
             Err(NotOpened::Maintenance) => ServerClose::Maintenance.text().to_owned(),
-            Err(NotOpened::Unavailable(why)) => why,
+            Err(NotOpened::Unavailable(reason)) => reason,
             Err(NotOpened::LostLeader(_)) => lost_leader_text(&virtual_host),
         };
-        self.fail(condition::CONNECTION_FORCED, &why);
+        self.fail(condition::CONNECTION_FORCED, &reason);
     }
 
+    /// Answers `open`, adds the connection to its shard, and lists it.
     fn enter_shard(&mut self, open: &Open, virtual_host: &Name) {
         let node = &self.state.node;
-        let link = &self.state.link;
+        let connection = &self.state.connection;
         let cluster_name = node.catalog.read().cluster_name().to_owned();
-        let common = crate::stream::server_properties(&node.settings, &cluster_name);
-        let properties = [&common[..], &[("node", host::node_name())]].concat();
+        let mut properties =
+            crate::stream::server_properties(&node.settings, &cluster_name).to_vec();
+        properties.push(("node", host::node_name()));
         let features = Features {
             address_v1: node.settings.amqp1_address_v1,
             bare_filters: node.settings.amqp1_bare_filters,
             exact_annotations: node.has_feature_level(2),
         };
-        self.endpoint(|one| one.set_features(features));
+        self.endpoint(|endpoint| endpoint.set_features(features));
         let channel_max = self
-            .endpoint(|one| one.open(open, virtual_host, &properties))
+            .endpoint(|endpoint| endpoint.open(open, virtual_host, &properties))
             .unwrap_or_default();
-        if let Some(shard) = link.shard() {
+
+        if let Some(shard) = connection.shard() {
             let mut batch = shard.batch(node);
-            batch.add_connection(link);
+            batch.add_connection(connection);
             let opened = Command::ConnectionOpened {
-                connection: link.id,
+                connection: connection.id,
                 user: self.user.clone(),
                 cancel_notify: false,
             };
-            batch.execute(opened, &mut self.state.touched);
-            if let Some(entry) = &link.tunnel_origin {
-                batch.set_connection_node(link.id, entry.node);
+            batch.execute(opened, &mut self.state.flush_list);
+            if let Some(entry) = &connection.tunnel_origin {
+                batch.set_connection_node(connection.id, entry.node);
             }
         }
+
         self.stage = Stage::Open;
         let channels = ChannelHandshake {
             auth_mechanism: self.mechanism,
@@ -229,14 +239,20 @@ impl Connection {
     }
 }
 
-fn read_response(name: &str, response: &[u8]) -> Option<Response> {
-    let mechanism = Mechanism::ALL.into_iter().find(|one| one.name() == name)?;
-    // Some clients repeat the user as the authorization identity (RFC 4616).
-    let mut parts = response.splitn(3, |byte| *byte == 0);
-    let repeated = parts
-        .next()
-        .filter(|first| mechanism == Mechanism::Plain && Some(*first) == parts.next());
-    let (user, password) = mechanism.read(response.get(repeated.map_or(0, <[u8]>::len)..)?)?;
+/// Parses a SASL response. Returns `None` if it is malformed or the mechanism is unknown.
+fn read_response(name: &str, mut response: &[u8]) -> Option<Response> {
+    let mechanism = Mechanism::ALL
+        .into_iter()
+        .find(|mechanism| mechanism.name() == name)?;
+    if mechanism == Mechanism::Plain {
+        // Some clients repeat the user as the authorization identity (RFC 4616), which is skipped.
+        let mut parts = response.splitn(3, |byte| *byte == 0);
+        let authorization_id = parts.next()?;
+        if parts.next() == Some(authorization_id) {
+            response = response.get(authorization_id.len()..)?;
+        }
+    }
+    let (user, password) = mechanism.read(response)?;
     Some(Response {
         mechanism,
         user,

@@ -17,39 +17,50 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 /// A connection's batch, which locks the shard when it is first needed.
 pub(crate) struct LazyBatch<'a> {
     pub(crate) node: &'a Node,
-    pub(crate) link: &'a Arc<ConnectionHandle>,
+    pub(crate) connection: &'a Arc<ConnectionHandle>,
     /// `Some` while the shard is locked.
     pub(crate) locked: Option<Batch<'a>>,
-    touched: &'a mut FlushList,
+    flush_list: &'a mut FlushList,
     has_output: bool,
+}
+
+/// The result of a permission check.
+#[derive(PartialEq)]
+pub(crate) enum Verdict {
+    Permitted,
+    /// The client has been sent the refusal.
+    Denied,
+    /// The request must be deferred until the backend answers.
+    Unknown,
 }
 
 impl<'a> LazyBatch<'a> {
     pub(crate) fn new(
         node: &'a Node,
-        link: &'a Arc<ConnectionHandle>,
-        touched: &'a mut FlushList,
+        connection: &'a Arc<ConnectionHandle>,
+        flush_list: &'a mut FlushList,
     ) -> Self {
         Self {
             node,
-            link,
+            connection,
             locked: None,
-            touched,
+            flush_list,
             has_output: false,
         }
     }
 
-    /// Locks the shard, if the link has one yet, and returns the link's delivery credit to it.
+    /// Locks the shard and returns the connection's delivery credit to it. Returns `None` if the
+    /// connection has no shard yet.
     #[inline]
     pub(crate) fn lock(&mut self) -> Option<(&mut Batch<'a>, &mut FlushList)> {
         if self.is_overdrawn() {
-            self.give_way();
+            self.yield_lock();
             release_worker();
         }
         self.keep_locked()
     }
 
-    /// Whether the commands so far have used up the work of one turn.
+    /// Whether the commands so far have used up the shard's budget of work for one lock.
     #[inline]
     pub(crate) fn is_overdrawn(&self) -> bool {
         self.locked
@@ -57,13 +68,13 @@ impl<'a> LazyBatch<'a> {
             .is_some_and(|batch| batch.shard().is_overdrawn())
     }
 
-    /// Unlocks the shard, lets whoever waits for it go first, and sends the output so far.
+    /// Unlocks the shard so that waiting threads can take it, and sends the output so far.
     #[cold]
-    pub(crate) fn give_way(&mut self) {
+    pub(crate) fn yield_lock(&mut self) {
         if let Some(batch) = self.locked.take() {
             batch.yield_lock();
         }
-        self.node.flush(self.touched);
+        self.node.flush(self.flush_list);
     }
 
     /// Like [`Self::lock`], but no other client's command comes between this one and the last.
@@ -72,20 +83,20 @@ impl<'a> LazyBatch<'a> {
         if self.locked.is_none() {
             self.begin();
         }
-        Some((self.locked.as_mut()?, self.touched))
+        Some((self.locked.as_mut()?, self.flush_list))
     }
 
     /// Locks the connection's shard, if it has one.
     #[inline(never)]
     fn begin(&mut self) {
-        let Some(shard) = self.link.shard() else {
+        let Some(shard) = self.connection.shard() else {
             return;
         };
-        let mut batch = shard.batch_for_connection(self.node, self.link);
-        batch.return_credit(self.link, self.touched);
-        // Its progress is sent by a flush, even if it has no output.
-        if self.link.resumption().is_some() && self.link.mark_for_flush() {
-            self.touched.push(Arc::clone(self.link));
+        let mut batch = shard.batch_for_connection(self.node, self.connection);
+        batch.return_credit(self.connection, self.flush_list);
+        // A flush sends a resumable client's progress, so it is needed even without output.
+        if self.connection.resumption().is_some() && self.connection.mark_for_flush() {
+            self.flush_list.push(Arc::clone(self.connection));
         }
         self.locked = Some(batch);
     }
@@ -96,8 +107,8 @@ impl<'a> LazyBatch<'a> {
         work: impl FnOnce(&mut Outbound) -> Option<T>,
     ) -> Option<T> {
         match &mut self.locked {
-            Some(batch) => work(batch.outbound(self.link, self.touched)?),
-            None => work(&mut self.link.outbound()),
+            Some(batch) => work(batch.outbound(self.connection, self.flush_list)?),
+            None => work(&mut self.connection.outbound()),
         }
     }
 
@@ -107,30 +118,30 @@ impl<'a> LazyBatch<'a> {
         self.outbound(work);
     }
 
-    /// Checks a request, or without one a publish, and refuses it if it lacks a permission. `None`
-    /// if a backend has yet to answer. Refusals that are to be logged go to `denied`.
+    /// Checks the permissions for a request, or for a publish if `request` is `None`, and sends the
+    /// refusal if one is missing. Refusals that are to be logged are added to `denied`.
     pub(crate) fn permit(
         &mut self,
-        guard: &mut PermissionCache,
-        asked: (ChannelKey, Option<&Request>),
+        cache: &mut PermissionCache,
+        channel: ChannelKey,
+        request: Option<&Request>,
         check: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
         denied: &mut Vec<Refusal>,
-    ) -> Option<bool> {
+    ) -> Verdict {
         let node = self.node;
-        let Some((batch, touched)) = self.lock() else {
-            return Some(true);
+        let Some((batch, flush_list)) = self.lock() else {
+            return Verdict::Permitted;
         };
-        match check(batch.shard(), &mut |subject| {
-            guard.may(subject) == Some(true)
-        }) {
-            Ok(()) => Some(true),
-            Err(_) if guard.has_unknown() => None,
+        let mut is_permitted = |subject: Subject<'_>| cache.may(subject) == Some(true);
+        match check(batch.shard(), &mut is_permitted) {
+            Ok(()) => Verdict::Permitted,
+            Err(_) if cache.has_unknown() => Verdict::Unknown,
             Err(refusal) => {
                 if node.refusal_log_limiter.take(node.clock.uptime_ms()) {
                     denied.push(refusal.clone());
                 }
-                batch.deny(asked, refusal, touched);
-                Some(false)
+                batch.deny((channel, request), refusal, flush_list);
+                Verdict::Denied
             }
         }
     }
@@ -138,18 +149,18 @@ impl<'a> LazyBatch<'a> {
     /// Renews the user's queues after a refusal that the shard does not see.
     #[cold]
     pub(crate) fn note_refusal(&mut self) {
-        if let Some(identity) = self.link.identity()
+        if let Some(identity) = self.connection.identity()
             && let Some((batch, _)) = self.lock()
         {
             batch.renew_queues_of(identity.name);
         }
     }
 
-    /// Unlocks the shard. The caller then flushes `touched`.
+    /// Unlocks the shard. The caller then flushes `flush_list`.
     pub(crate) fn finish(self) {
         drop(self.locked);
-        if self.has_output && self.link.mark_for_flush() {
-            self.touched.push(Arc::clone(self.link));
+        if self.has_output && self.connection.mark_for_flush() {
+            self.flush_list.push(Arc::clone(self.connection));
         }
     }
 }

@@ -16,101 +16,113 @@ use menzil_node::driver::link::ConnectionHandle;
 use rustix::net::sockopt;
 use tokio::io::{Interest, Ready};
 
-/// Times are in the node's milliseconds.
+/// Whether an alarm blocks a connection. Times are milliseconds on the node's clock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum BlockedState {
-    /// Not blocked.
-    Free,
+    /// No alarm blocks the connection.
+    Unblocked,
     /// Not blocked, and connected during the current alarm.
-    Newcomer,
+    ConnectedDuringAlarm,
     /// The socket is next checked for a close at that time.
     Blocked { check_at_ms: u64 },
     /// The peer is gone. Its unread input waits until then for the alarm to end.
-    Left { until_ms: u64 },
+    PeerGone { until_ms: u64 },
 }
 
 /// Why a blocked connection must end.
 pub(crate) enum CloseCause {
     PeerGone,
-    /// It connected during the alarm, and the remaining connections are reserved for consumers.
+    /// The client connected during the alarm, and the remaining connections are reserved for
+    /// consumers.
     NearLimit,
 }
 
 impl BlockedState {
     pub(super) fn new(node: &Node) -> Self {
         if node.alarms.needs_consumers() {
-            Self::Newcomer
+            Self::ConnectedDuringAlarm
         } else {
-            Self::Free
+            Self::Unblocked
         }
     }
 
     /// When [`BlockedState::check`] is next due.
     pub(super) fn deadline(self) -> Option<u64> {
         match self {
-            Self::Free | Self::Newcomer => None,
-            Self::Blocked { check_at_ms: at_ms } | Self::Left { until_ms: at_ms } => Some(at_ms),
+            Self::Unblocked | Self::ConnectedDuringAlarm => None,
+            Self::Blocked { check_at_ms: at_ms } | Self::PeerGone { until_ms: at_ms } => {
+                Some(at_ms)
+            }
         }
     }
 
-    /// Called before each wait. `is_near_limit` checks connection limits other than the node's.
+    /// Updates the state before each wait of the connection, and returns the cause if it must end.
+    /// `is_near_limit` checks connection limits other than the node's.
     pub(super) fn check(
         &mut self,
         node: &Node,
-        link: &ConnectionHandle,
+        connection: &ConnectionHandle,
         is_near_limit: impl FnOnce() -> bool,
     ) -> Option<CloseCause> {
         if !node.alarms.needs_consumers() {
-            self.end(link);
+            self.end(connection);
             return None;
         }
-        if node.alarms.blocked_reason(&link.flow).is_none() {
-            if *self != Self::Newcomer {
-                self.end(link);
+        if node.alarms.blocked_reason(&connection.flow).is_none() {
+            if *self != Self::ConnectedDuringAlarm {
+                self.end(connection);
             }
             return None;
         }
+
         let now_ms = node.clock.now_ms();
+        if self.deadline().is_some_and(|at_ms| now_ms < at_ms) {
+            return None;
+        }
+
         let check_at_ms = now_ms + CHECK_INTERVAL_MS;
-        let is_node_near_limit = || {
-            let open = node.connection_count();
-            takes_last_places(open as u64, node.settings.connections_max as u64)
-        };
         *self = match *self {
-            _ if self.deadline().is_some_and(|at_ms| now_ms < at_ms) => return None,
-            Self::Newcomer if is_node_near_limit() || is_near_limit() => {
-                if let Some(shard) = link.shard() {
-                    shard.batch(node).interrupt(link.id);
+            Self::ConnectedDuringAlarm if is_node_near_limit(node) || is_near_limit() => {
+                if let Some(shard) = connection.shard() {
+                    shard.batch(node).interrupt(connection.id);
                 }
                 return Some(CloseCause::NearLimit);
             }
-            Self::Free | Self::Newcomer => {
+            Self::Unblocked | Self::ConnectedDuringAlarm => {
                 // This fails if the peer is gone, which the next check detects.
-                let _ = probe(link);
+                let _ = enable_keepalive(connection);
                 Self::Blocked { check_at_ms }
             }
-            Self::Blocked { .. } if has_peer_closed(link) => Self::Left {
+            Self::Blocked { .. } if has_peer_closed(connection) => Self::PeerGone {
                 until_ms: now_ms + node.settings.blocked_linger_seconds * 1000,
             },
             Self::Blocked { .. } => Self::Blocked { check_at_ms },
-            Self::Left { .. } => return Some(CloseCause::PeerGone),
+            Self::PeerGone { .. } => return Some(CloseCause::PeerGone),
         };
         None
     }
 
-    /// The socket is read again.
-    pub(super) fn end(&mut self, link: &ConnectionHandle) {
-        if std::mem::replace(self, Self::Free).deadline().is_some()
-            && let Some(socket) = link.socket()
-        {
+    /// Marks the connection as unblocked, and turns TCP keep-alive off if it was blocked.
+    pub(super) fn end(&mut self, connection: &ConnectionHandle) {
+        let was_blocked = self.deadline().is_some();
+        *self = Self::Unblocked;
+        if was_blocked && let Some(socket) = connection.socket() {
             let _ = sockopt::set_socket_keepalive(socket, false);
         }
     }
 }
 
+/// Whether the node's remaining connections are reserved for consumers.
+fn is_node_near_limit(node: &Node) -> bool {
+    takes_last_places(
+        node.connection_count() as u64,
+        node.settings.connections_max as u64,
+    )
+}
+
 /// Counts and logs a connection that ended while blocked, because messages may have been lost.
-pub(super) fn report(node: &Node, link: &ConnectionHandle) {
-    if !link.flow.is_blocked.load(Ordering::Relaxed) {
+pub(super) fn report(node: &Node, connection: &ConnectionHandle) {
+    if !connection.flow.is_blocked.load(Ordering::Relaxed) {
         return;
     }
     node.metrics.ended_blocked.fetch_add(1, Ordering::Relaxed);
@@ -118,15 +130,17 @@ pub(super) fn report(node: &Node, link: &ConnectionHandle) {
         log::warn(
             "a publisher's connection ended while an alarm blocked it; its unconfirmed messages \
              may be lost",
-            &link.fields(&[]),
+            &connection.fields(&[]),
         );
     }
 }
 
 /// Whether a close or a reset has arrived, even behind unread bytes.
-pub(super) fn has_peer_closed(link: &ConnectionHandle) -> bool {
-    let Some(socket) = link.socket() else {
-        return link.substream().is_some_and(|one| one.ending().is_some());
+pub(super) fn has_peer_closed(connection: &ConnectionHandle) -> bool {
+    let Some(socket) = connection.socket() else {
+        return connection
+            .substream()
+            .is_some_and(|substream| substream.ending().is_some());
     };
     let ready = pin!(socket.ready(Interest::READABLE));
     match ready.poll(&mut Context::from_waker(Waker::noop())) {
@@ -135,22 +149,22 @@ pub(super) fn has_peer_closed(link: &ConnectionHandle) -> bool {
     }
 }
 
-/// Turns on TCP keep-alive: a dead host sends no close, and a close cannot pass a full window.
-/// A tunnelled client is probed by its entry node.
-pub(crate) fn probe(link: &ConnectionHandle) -> rustix::io::Result<()> {
-    let Some(socket) = link.socket() else {
+/// Turns on TCP keep-alive, because a dead host sends no close, and a close cannot arrive while
+/// the receive window is full. For a tunnelled client, the entry node does this.
+pub(crate) fn enable_keepalive(connection: &ConnectionHandle) -> rustix::io::Result<()> {
+    let Some(socket) = connection.socket() else {
         return Ok(());
     };
-    sockopt::set_tcp_keepidle(socket, PROBE_EVERY)?;
-    sockopt::set_tcp_keepintvl(socket, PROBE_EVERY)?;
-    sockopt::set_tcp_keepcnt(socket, PROBES)?;
+    sockopt::set_tcp_keepidle(socket, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(socket, KEEPALIVE_PROBES)?;
     sockopt::set_socket_keepalive(socket, true)
 }
 
 const CHECK_INTERVAL_MS: u64 = 1000;
 /// Two minutes in total, like two heartbeats at the default interval.
-const PROBE_EVERY: Duration = Duration::from_secs(20);
-const PROBES: u32 = 5;
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+const KEEPALIVE_PROBES: u32 = 5;
 
 #[cfg(test)]
 mod tests {
@@ -158,9 +172,9 @@ mod tests {
 
     #[test]
     fn a_fifth_of_a_limit_is_kept() {
-        for (most, for_publishers) in [(0, 1), (1, 1), (2, 1), (20, 16), (10_000, 8000)] {
-            assert!(!takes_last_places(for_publishers, most));
-            assert!(takes_last_places(for_publishers + 1, most));
+        for (limit, for_publishers) in [(0, 1), (1, 1), (2, 1), (20, 16), (10_000, 8000)] {
+            assert!(!takes_last_places(for_publishers, limit));
+            assert!(takes_last_places(for_publishers + 1, limit));
         }
     }
 }

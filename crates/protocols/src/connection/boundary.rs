@@ -3,13 +3,21 @@
 
 const HEAD_BYTES_MAX: usize = 32;
 
+/// The first byte of a WebSocket close frame.
+const WEBSOCKET_CLOSE: u8 = 0x88;
+/// These values of a WebSocket frame's second byte announce a 16-bit or a 64-bit length.
+const WEBSOCKET_LENGTH_16: u8 = 126;
+const WEBSOCKET_LENGTH_64: u8 = 127;
+
+/// The position in the leader's output, relative to the current frame.
 #[derive(Default)]
 pub(crate) struct Boundary {
-    /// The start of the current frame. Of a longer head, only the first bytes and the last are kept.
+    /// The start of the current frame. Of a longer head, only the first bytes and the last are
+    /// kept.
     pub(crate) head: Vec<u8>,
-    /// Bytes of the current frame that follow its head and have not passed.
+    /// The bytes of the current frame's body that have yet to be skipped.
     body_bytes: usize,
-    /// Where frames are nested or have several lines: what must still follow.
+    /// The rest of a frame that has several heads: nested elements in RESP, and bytes in STOMP.
     pub(crate) elements: usize,
     /// The leader has answered the last frame of the handshake. Only `closing_bytes` uses this.
     pub(crate) is_open: bool,
@@ -23,23 +31,27 @@ impl Boundary {
         self.head.is_empty() && self.body_bytes == 0 && self.elements == 0
     }
 
-    /// Takes all bytes, or with `stops` only those up to the next boundary. Returns their number.
+    /// Advances over `bytes`, or with `stop_at_boundary` only up to the next frame boundary.
+    /// Returns the number of bytes consumed.
     /// `read_head` is the protocol's [`super::Handler::read_frame_head`].
-    pub(super) fn pass(
+    pub(super) fn advance(
         &mut self,
         read_head: impl Fn(&mut Self) -> Option<usize>,
         bytes: &[u8],
-        stops: bool,
+        stop_at_boundary: bool,
     ) -> usize {
-        let mut passed = 0;
+        let mut consumed = 0;
         loop {
-            let skipped = self.body_bytes.min(bytes.len() - passed);
+            let skipped = self.body_bytes.min(bytes.len() - consumed);
             self.body_bytes -= skipped;
-            passed += skipped;
-            let Some(&byte) = bytes.get(passed).filter(|_| !(stops && self.is_reached())) else {
-                return passed;
+            consumed += skipped;
+            if stop_at_boundary && self.is_reached() {
+                return consumed;
+            }
+            let Some(&byte) = bytes.get(consumed) else {
+                return consumed;
             };
-            passed += 1;
+            consumed += 1;
             self.head.truncate(HEAD_BYTES_MAX - 1);
             self.head.push(byte);
             if let Some(body_bytes) = read_head(self) {
@@ -51,11 +63,13 @@ impl Boundary {
 
     /// Reads the head of a WebSocket frame (RFC 6455 §5.2). A server's frames have no mask.
     pub(crate) fn read_websocket_head(&mut self) -> Option<usize> {
-        self.is_closed |= self.head.first() == Some(&0x88);
+        if self.head.first() == Some(&WEBSOCKET_CLOSE) {
+            self.is_closed = true;
+        }
         match self.head.as_slice() {
-            [_, length @ 0..=125] => Some(usize::from(*length)),
-            [_, 126, length @ ..] if length.len() == 2 => Some(big_endian(length)),
-            [_, 127, length @ ..] if length.len() == 8 => Some(big_endian(length)),
+            [_, length @ ..WEBSOCKET_LENGTH_16] => Some(usize::from(*length)),
+            [_, WEBSOCKET_LENGTH_16, length @ ..] if length.len() == 2 => Some(big_endian(length)),
+            [_, WEBSOCKET_LENGTH_64, length @ ..] if length.len() == 8 => Some(big_endian(length)),
             _ => None,
         }
     }
@@ -64,15 +78,15 @@ impl Boundary {
     /// frame closes the connection.
     #[cfg(test)]
     pub(crate) fn check(read_head: fn(&mut Self) -> Option<usize>, frames: &[&[u8]]) {
-        let all = frames.concat();
-        for cut in 1..all.len() {
+        let bytes = frames.concat();
+        for cut in 1..bytes.len() {
             let mut boundary = Self::default();
-            assert_eq!(boundary.pass(read_head, &all[..cut], false), cut);
-            let end = cut + boundary.pass(read_head, &all[cut..], true);
+            assert_eq!(boundary.advance(read_head, &bytes[..cut], false), cut);
+            let end = cut + boundary.advance(read_head, &bytes[cut..], true);
             let mut ends = (1..=frames.len()).map(|count| frames[..count].concat().len());
             assert_eq!(Some(end), ends.find(|end| *end >= cut), "{cut}");
             assert!(boundary.is_reached());
-            assert_eq!(boundary.is_closed, end == all.len());
+            assert_eq!(boundary.is_closed, end == bytes.len());
         }
     }
 }

@@ -45,15 +45,15 @@ impl Closing {
     pub(super) fn begin<R>(state: &ConnectionState<R>) -> Option<Box<Self>> {
         let cause = if let Some(cause) = stop_or_drain(state) {
             Cause::Node(cause)
-        } else if let Some(reason) = state.link.take_closing() {
+        } else if let Some(reason) = state.connection.take_closing() {
             Cause::Operator(reason)
-        } else if state.link.closes_for_transfer() {
-            Cause::Transfer(lost_leader_text(&state.link.shard()?.name))
+        } else if state.connection.closes_for_transfer() {
+            Cause::Transfer(lost_leader_text(&state.connection.shard()?.name))
         } else {
             return None;
         };
         state.interrupt();
-        // The rest of a stop's time is for the commit and the closing handshake.
+        // The other half of `stop_seconds` is left for the commit and the closing handshake.
         let input = ArrivedInput::new(state, stop_ms(state) / 2);
         Some(Box::new(Self {
             cause,
@@ -64,12 +64,14 @@ impl Closing {
 
     /// Extends the arrived input once the entry node has sent its part, or can send no more.
     fn check_entry<R>(&mut self, state: &ConnectionState<R>) {
-        let link = &state.link;
-        let mut is_flushed = link.substream().is_none_or(|one| one.ending().is_some());
+        let connection = &state.connection;
+        let mut is_flushed = connection
+            .substream()
+            .is_none_or(|substream| substream.ending().is_some());
         while !is_flushed && let Some(message) = take_entry_message(state) {
             if message == TunnelMessage::Interrupt {
-                // `is_closed_by_entry` no longer finds the message.
-                link.close_for_transfer();
+                // Record the close, because `is_closed_by_entry` can no longer read this message.
+                connection.close_for_transfer();
             }
             is_flushed = message == TunnelMessage::Flushed;
         }
@@ -79,16 +81,16 @@ impl Closing {
         }
     }
 
-    /// Whether the arrived input is executed, or cannot be.
+    /// Whether the close can be completed: the arrived input is executed, or cannot be executed.
     pub(super) fn is_due(&mut self, handler: &mut impl Handler) -> bool {
         let state = handler.state();
         if self.awaits_entry {
             self.check_entry(state);
         }
-        let link = &state.link;
-        let cannot_execute = link.shard().is_none_or(|shard| shard.is_deleted())
-            || link.has_move_request()
-            || state.node.alarms.blocked_reason(&link.flow).is_some();
+        let connection = &state.connection;
+        let cannot_execute = connection.shard().is_none_or(|shard| shard.is_deleted())
+            || connection.has_move_request()
+            || state.node.alarms.blocked_reason(&connection.flow).is_some();
         cannot_execute || self.input.is_overdue(state) || self.is_executed(handler)
     }
 
@@ -115,27 +117,32 @@ impl Closing {
 
 /// The input that had reached this node when a close began, and the time that it may take.
 pub(super) struct ArrivedInput {
-    /// Its end in the client's byte stream. The overhead of TLS puts this a little further.
+    /// The offset at which the input ends in the client's byte stream. With TLS, it is slightly too
+    /// high, because unread bytes include the overhead of their records.
     end_bytes: u64,
     deadline_ms: u64,
 }
 
 impl ArrivedInput {
-    fn new<R>(state: &ConnectionState<R>, patience_ms: u64) -> Self {
+    fn new<R>(state: &ConnectionState<R>, timeout_ms: u64) -> Self {
         Self {
             end_bytes: arrived_bytes(state),
-            deadline_ms: state.now_ms() + patience_ms,
+            deadline_ms: state.now_ms() + timeout_ms,
         }
     }
 
-    /// For an entry node, whose time includes the leader's commit. `None` if the leader may not know
-    /// [`TunnelMessage::Interrupt`], and would take the end of the input for the client's own close.
+    /// Measures the input on an entry node, whose timeout includes the leader's commit. Returns
+    /// `None` if the leader may not know [`TunnelMessage::Interrupt`]. Such a leader would take the
+    /// end of the input for the client's own close.
     pub(super) fn of_tunnel<R>(state: &ConnectionState<R>) -> Option<Self> {
-        let is_supported = state.node.has_feature_level(3);
-        is_supported.then(|| Self::new(state, stop_ms(state) * 3 / 4))
+        if !state.node.has_feature_level(3) {
+            return None;
+        }
+        Some(Self::new(state, stop_ms(state) * 3 / 4))
     }
 
-    /// For an entry node that answers [`TunnelMessage::Flush`]. The leader limits the time.
+    /// Measures the input on an entry node that answers [`TunnelMessage::Flush`]. There is no
+    /// deadline, because the leader has one.
     pub(super) fn for_flush<R>(state: &ConnectionState<R>) -> Self {
         Self {
             end_bytes: arrived_bytes(state),
@@ -144,8 +151,9 @@ impl ArrivedInput {
     }
 
     pub(super) fn is_read<R>(&self, state: &ConnectionState<R>) -> bool {
-        let link = &state.link;
-        link.bytes_in.load(Ordering::Relaxed) >= self.end_bytes || link.unread_bytes() == 0
+        let connection = &state.connection;
+        connection.bytes_in.load(Ordering::Relaxed) >= self.end_bytes
+            || connection.unread_bytes() == 0
     }
 
     pub(super) fn is_overdue<R>(&self, state: &ConnectionState<R>) -> bool {
@@ -154,13 +162,13 @@ impl ArrivedInput {
 }
 
 fn arrived_bytes<R>(state: &ConnectionState<R>) -> u64 {
-    state.link.bytes_in.load(Ordering::Relaxed) + state.link.unread_bytes()
+    state.connection.bytes_in.load(Ordering::Relaxed) + state.connection.unread_bytes()
 }
 
 /// On the leader: asks the entry node of a tunnel for its input. Returns whether it did.
 fn request_flush<R>(state: &ConnectionState<R>) -> bool {
-    if let Some(substream) = state.link.substream()
-        && state.link.shard().is_some()
+    if let Some(substream) = state.connection.substream()
+        && state.connection.shard().is_some()
         && state.node.has_feature_level(3)
     {
         substream.send_control(&TunnelMessage::Flush.encode());
@@ -175,22 +183,23 @@ pub(super) fn stop_or_drain<R>(state: &ConnectionState<R>) -> Option<ServerClose
     if *node.stopping.borrow() {
         return Some(ServerClose::Shutdown);
     }
-    let is_drained = node.is_drained(&state.link) && !node.survives_drain(&state.link);
+    let is_drained = node.is_drained(&state.connection) && !node.survives_drain(&state.connection);
     is_drained.then_some(ServerClose::Maintenance)
 }
 
 /// On the leader: takes the next control message of a tunnel's entry node.
 pub(crate) fn take_entry_message<R>(state: &ConnectionState<R>) -> Option<TunnelMessage> {
     let mut cx = Context::from_waker(Waker::noop());
-    match state.link.substream()?.poll_control(&mut cx) {
+    match state.connection.substream()?.poll_control(&mut cx) {
         Poll::Ready(message) => TunnelMessage::decode(&message?),
         Poll::Pending => None,
     }
 }
 
-/// On the leader: whether the entry node of a tunnel is closing the client. It takes the message.
+/// On the leader: whether the entry node of a tunnel is closing the client. This consumes the
+/// tunnel's control messages.
 pub(super) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
-    if state.link.substream().is_none() {
+    if state.connection.substream().is_none() {
         return false;
     }
     while let Some(message) = take_entry_message(state) {
@@ -199,16 +208,18 @@ pub(super) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
         }
     }
     // A move, a close or a rate-limited connection may have taken the message.
-    state.link.closes_for_transfer() && state.link.writer().is_closed_by_peer()
+    state.connection.closes_for_transfer() && state.connection.writer().is_closed_by_peer()
 }
 
 /// Sends the output that commits in time, and drops the rest. The connection has left its shard.
 pub(super) async fn send_confirms(handler: &mut impl Handler) {
-    let ConnectionState { node, link, .. } = handler.state();
-    if timeout(COMMIT_TIMEOUT, link.output_committed(node)).await == Ok(true) {
-        link.flush(node);
+    let ConnectionState {
+        node, connection, ..
+    } = handler.state();
+    if timeout(COMMIT_TIMEOUT, connection.output_committed(node)).await == Ok(true) {
+        connection.flush(node);
     } else {
-        discard_uncommitted(node, link);
+        discard_uncommitted(node, connection);
     }
 }
 
@@ -219,7 +230,7 @@ pub(super) fn log_unfinished<R>(state: &ConnectionState<R>) {
         log::warn(
             "a closing connection did not finish its input in time, so its unconfirmed messages \
              may be lost; raise stop_seconds to wait longer",
-            &state.link.fields(&[]),
+            &state.connection.fields(&[]),
         );
     }
 }

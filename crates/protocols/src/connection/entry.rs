@@ -29,7 +29,7 @@ use menzil_node::driver::Node;
 use tokio::time::{Sleep, sleep, timeout};
 
 use self::downstream::Downstream;
-use self::memory::Memory;
+use self::memory::MemoryUsage;
 use self::upstream::{Stage, Upstream};
 use self::wait::Wait;
 use super::closing::{self, ArrivedInput};
@@ -42,7 +42,7 @@ pub(super) use opening::{Opened, Start, register};
 
 /// How long the client may take to read what is pending when this node closes it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same after the leader has closed, which gives a direct client as long.
+/// How long the client may take to read after the leader has closed. A direct client gets as long.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a tunnel ends.
@@ -54,7 +54,7 @@ enum End {
     Stalled,
     /// The leader is lost, and no other can continue the connection.
     Lost,
-    /// The same, with a more specific reason for the client.
+    /// Like `Lost`, but with a more specific reason for the client.
     NotResumed(String),
     /// This node closes the client for a reason of its own.
     Forced(String),
@@ -66,16 +66,21 @@ struct ResumableTunnel {
     group: u64,
     downstream: Downstream,
     upstream: Upstream,
-    memory: Memory,
+    memory: MemoryUsage,
     wait: Option<Wait>,
     /// The upstream's stage when `wait` was last brought up to date.
-    reviewed: Stage,
+    reviewed_stage: Stage,
     /// When the client last sent something, or reading resumed.
-    heard_ms: u64,
+    last_input_ms: u64,
     /// While input is held up: when to check next whether the client is gone.
     stall_check_ms: Option<u64>,
-    /// This node closes the client, once the leader has executed and confirmed that input.
-    closing: Option<Box<(String, ArrivedInput)>>,
+    closing: Option<Box<PendingClose>>,
+}
+
+/// A close by this node that waits until the leader has executed and confirmed the arrived input.
+struct PendingClose {
+    reason: String,
+    input: ArrivedInput,
 }
 
 impl ResumableTunnel {
@@ -83,9 +88,9 @@ impl ResumableTunnel {
     async fn run(mut self: Box<Self>, handler: &mut impl Handler) -> String {
         let state = handler.state();
         let node = Arc::clone(&state.node);
-        let link = Arc::clone(&state.link);
+        let connection = Arc::clone(&state.connection);
         // Not every client has heartbeats, and the leader cannot probe this socket.
-        let _ = blocked::probe(&link);
+        let _ = blocked::enable_keepalive(&connection);
         let offered = self.registration.offered();
         let mut timer = pin!(sleep(Duration::ZERO));
         let end = loop {
@@ -94,28 +99,30 @@ impl ResumableTunnel {
             }
             tokio::select! {
                 biased;
-                () = link.wake.notified() => {}
+                () = connection.wake.notified() => {}
                 () = offered.notified() => {}
                 end = poll_fn(|cx| self.poll(cx, state, timer.as_mut())) => break end,
             }
         };
+
         let end = match self.closing.as_deref() {
-            Some((reason, _)) if self.downstream.why_left().is_none() => {
-                End::Forced(reason.clone())
+            Some(close) if self.downstream.disconnect_reason().is_none() => {
+                End::Forced(close.reason.clone())
             }
             Some(_) | None => end,
         };
-        let (patience, status) = match end {
+        let (flush_timeout, status) = match end {
             End::Closed => (LINGER_TIMEOUT, NORMAL),
             End::Stalled | End::Lost | End::NotResumed(_) | End::Forced(_) => {
                 (CLOSE_TIMEOUT, GOING_AWAY)
             }
         };
-        let (mut downstream, why) = self.close(handler, end);
+        let (mut downstream, reason) = self.close(handler, end);
         downstream.close(status);
+
         let state = handler.state();
         let flushed = timeout(
-            patience,
+            flush_timeout,
             poll_fn(move |cx| downstream.poll_flush(cx, state)),
         );
         let stopped = async {
@@ -126,37 +133,38 @@ impl ResumableTunnel {
             _ = flushed => {}
             () = stopped => {}
         }
-        why
+        reason
     }
 
     /// Leaves the leader and the registry, and queues the client's last message.
     fn close(mut self, handler: &impl Handler, end: End) -> (Downstream, String) {
         self.downstream.push(self.upstream.take_output());
-        let not_resumed = |why: String| {
-            self.registration.count_not_resumed(&why);
-            why
-        };
-        let why = match end {
+        let reason = match end {
             End::Closed | End::Stalled => {
-                let left = self.downstream.why_left();
-                let why = left.unwrap_or(if end == End::Closed {
-                    "closed by the leader"
-                } else {
-                    CLOSED_BY_PEER
-                });
-                let why = why.to_owned();
-                return (self.downstream, why);
+                let reason = match self.downstream.disconnect_reason() {
+                    Some(reason) => reason.to_owned(),
+                    None if end == End::Closed => "closed by the leader".to_owned(),
+                    None => CLOSED_BY_PEER.to_owned(),
+                };
+                return (self.downstream, reason);
             }
-            End::Lost => not_resumed(lost_leader_text(self.registration.vhost())),
-            End::NotResumed(why) => not_resumed(why),
-            End::Forced(why) => why,
+            End::Lost => {
+                let reason = lost_leader_text(self.registration.vhost());
+                self.registration.count_not_resumed(&reason);
+                reason
+            }
+            End::NotResumed(reason) => {
+                self.registration.count_not_resumed(&reason);
+                reason
+            }
+            End::Forced(reason) => reason,
         };
         let relay = self.upstream.relay();
         if !relay.is_closed() {
             self.downstream
-                .push(handler.closing_bytes(relay.is_open(), &why));
+                .push(handler.closing_bytes(relay.is_open(), &reason));
         }
-        (self.downstream, why)
+        (self.downstream, reason)
     }
 
     /// Acts on what other tasks have changed: an offer, the cluster, a drain or a stop.
@@ -164,23 +172,26 @@ impl ResumableTunnel {
         if self.closing.is_none()
             && let Some(cause) = closing::stop_or_drain(state)
         {
-            let forced = || End::Forced(cause.text().to_owned());
-            let input = ArrivedInput::of_tunnel(state).ok_or_else(forced)?;
+            let reason = cause.text().to_owned();
+            let Some(input) = ArrivedInput::of_tunnel(state) else {
+                return Err(End::Forced(reason));
+            };
             if self.wait.is_some() && self.upstream.buffered_bytes() == 0 && input.is_read(state) {
                 // There is nothing for a leader to execute or confirm.
-                return Err(forced());
+                return Err(End::Forced(reason));
             }
             self.upstream.announce_close();
-            self.closing = Some(Box::new((cause.text().to_owned(), input)));
+            self.closing = Some(Box::new(PendingClose { reason, input }));
         }
-        if let Some(reason) = state.link.take_closing() {
+        if let Some(reason) = state.connection.take_closing() {
             self.close_for_operator(state, reason.into())?;
         }
+
         let now_ms = state.now_ms();
-        // The leader's last messages come before any conclusion from its absence.
+        // Handle the leader's last messages before deciding that it is gone.
         self.upstream.drain_control(now_ms)?;
         if let Some(offer) = self.registration.take_offer() {
-            if self.downstream.why_left().is_some() {
+            if self.downstream.disconnect_reason().is_some() {
                 self.upstream.on_client_gone();
             }
             self.upstream.on_offer(now_ms, *offer)?;
@@ -188,7 +199,8 @@ impl ResumableTunnel {
         self.review_wait(state, now_ms)
     }
 
-    /// During a move, the next leader first executes the arrived input. Otherwise the tunnel ends.
+    /// Closes the client at an operator's request. During a move, the next leader first executes
+    /// the arrived input. Otherwise the tunnel ends at once.
     fn close_for_operator<R>(
         &mut self,
         state: &ConnectionState<R>,
@@ -199,7 +211,7 @@ impl ResumableTunnel {
         }
         match (self.upstream.stage(), ArrivedInput::of_tunnel(state)) {
             (Stage::Paused | Stage::Moved | Stage::Lost { was_paused: true }, Some(input)) => {
-                self.closing = Some(Box::new((reason, input)));
+                self.closing = Some(Box::new(PendingClose { reason, input }));
                 Ok(())
             }
             _ => Err(End::Forced(reason)),
@@ -210,18 +222,19 @@ impl ResumableTunnel {
     fn review_wait<R>(&mut self, state: &ConnectionState<R>, now_ms: u64) -> Result<(), End> {
         let node = &state.node;
         let cluster = node.cluster.as_ref().ok_or(End::Lost)?;
-        self.reviewed = self.upstream.stage();
+        self.reviewed_stage = self.upstream.stage();
         let vhost = self.registration.vhost();
         let view = cluster.view();
         let group = cluster
             .group_of(vhost.as_bytes())
             .filter(|group| group.0 == self.group);
         let claim = group.and_then(|group| view.claims.get(&group));
-        let (is_replaced, prospect) = self.upstream.compare(
+        let (is_replaced, expectation) = self.upstream.compare(
             view.alive.contains(&self.upstream.leader()),
             claim.map(|claim| (claim.leader, claim.term)),
         );
-        let is_waiting = is_replaced || self.reviewed != Stage::Serving;
+
+        let is_waiting = is_replaced || self.reviewed_stage != Stage::Serving;
         if is_waiting && group.is_none() {
             return Err(End::Forced(format!("vhost '{vhost}' is deleted")));
         }
@@ -237,6 +250,7 @@ impl ResumableTunnel {
                 *at_ms = now_ms + stall_interval_ms(node);
             }
         }
+
         self.registration.set_waiting(is_waiting);
         if !is_waiting {
             self.wait = None;
@@ -244,7 +258,7 @@ impl ResumableTunnel {
         }
         let limit_ms = node.settings.cluster_leader_wait_seconds * 1000;
         let wait = self.wait.get_or_insert_with(|| Wait::new(now_ms));
-        if wait.is_over(now_ms, prospect, limit_ms) {
+        if wait.is_over(now_ms, expectation, limit_ms) {
             return Err(End::Lost);
         }
         Ok(())
@@ -265,7 +279,8 @@ impl ResumableTunnel {
         }
     }
 
-    /// Gives each direction one turn, so that neither starves the other. False if nothing happened.
+    /// Gives each direction one turn, so that neither starves the other. Returns whether the next
+    /// step must follow at once.
     fn step<R>(
         &mut self,
         cx: &mut Context<'_>,
@@ -274,7 +289,7 @@ impl ResumableTunnel {
     ) -> Result<bool, End> {
         let now_ms = state.now_ms();
         self.upstream.poll_control(cx, now_ms)?;
-        if let Some((reason, input)) = self.closing.as_deref()
+        if let Some(PendingClose { reason, input }) = self.closing.as_deref()
             && input.is_overdue(state)
         {
             closing::log_unfinished(state);
@@ -284,20 +299,23 @@ impl ResumableTunnel {
             let user = Ticket::decode(ticket).and_then(|ticket| voucher::user(&ticket.voucher));
             self.registration.set_user(user);
         }
-        if self.upstream.stage() != self.reviewed {
+        if self.upstream.stage() != self.reviewed_stage {
             self.review_wait(state, now_ms)?;
         }
-        let has_read = self.pass_output(cx, state, now_ms) | self.pass_input(cx, state, now_ms);
-        let held = self.upstream.buffered_bytes() + self.downstream.buffered_bytes();
+
+        let has_read_output = self.pass_output(cx, state, now_ms);
+        let has_read_input = self.pass_input(cx, state, now_ms);
+        let buffered_bytes = self.upstream.buffered_bytes() + self.downstream.buffered_bytes();
         self.memory
-            .count(&state.node, &mut self.registration, held)?;
+            .count(&state.node, &mut self.registration, buffered_bytes)?;
+
         if self.due_ms(now_ms).is_some_and(|due_ms| due_ms <= now_ms) {
             self.on_timer(state, now_ms)?;
             // The timer's output is sent at the next step. Other tasks run first.
             cx.waker().wake_by_ref();
             return Ok(false);
         }
-        if has_read {
+        if has_read_output || has_read_input {
             return Ok(true);
         }
         let Some(due_ms) = self.due_ms(now_ms) else {
@@ -332,66 +350,70 @@ impl ResumableTunnel {
         state: &mut ConnectionState<R>,
         now_ms: u64,
     ) -> bool {
-        let has_left = self.downstream.why_left().is_some();
+        let has_left = self.downstream.disconnect_reason().is_some();
         let unsent_before = self.upstream.unsent_bytes();
         self.upstream.poll_send(cx, has_left);
         self.upstream.answer_flush(state);
         if has_left {
             // The leader learns of the close only after the rest of the input.
             let unsent = self.upstream.unsent_bytes();
-            let at_ms = self
-                .stall_check_ms
-                .filter(|_| unsent == unsent_before)
-                .unwrap_or_else(|| now_ms + stall_interval_ms(&state.node));
-            self.stall_check_ms = (unsent > 0).then_some(at_ms);
+            if unsent == 0 {
+                self.stall_check_ms = None;
+            } else if unsent != unsent_before || self.stall_check_ms.is_none() {
+                self.stall_check_ms = Some(now_ms + stall_interval_ms(&state.node));
+            }
             return false;
         }
-        if let Some((_, input)) = self.closing.as_deref()
+        if let Some(PendingClose { input, .. }) = self.closing.as_deref()
             && (self.upstream.is_interrupted() || input.is_read(state))
         {
             self.upstream.poll_interrupt(cx);
             return false;
         }
+
         let has_room = self.upstream.wants_input() && self.downstream.may_reply();
         if !has_room || !self.memory.allows_read(now_ms, self.wait.is_some()) {
             self.stall_check_ms
                 .get_or_insert_with(|| now_ms + stall_interval_ms(&state.node));
             return false;
         }
-        if self.stall_check_ms.take().is_some() {
-            self.heard_ms = now_ms;
+        if self.stall_check_ms.is_some() {
+            self.stall_check_ms = None;
+            self.last_input_ms = now_ms;
         }
+
         let upstream = &mut self.upstream;
-        let take = |bytes: &[u8]| upstream.on_client_input(now_ms, bytes);
-        let Poll::Ready(count) = self.downstream.poll_read(cx, state, take) else {
+        let on_input = |bytes: &[u8]| upstream.on_client_input(now_ms, bytes);
+        let Poll::Ready(count) = self.downstream.poll_read(cx, state, on_input) else {
             return false;
         };
-        self.heard_ms = now_ms;
+        self.last_input_ms = now_ms;
         self.memory.count_read(count);
         self.downstream.push_reply(self.upstream.take_output());
         self.upstream.poll_send(cx, false);
         true
     }
 
+    /// Returns the earliest of the tunnel's deadlines.
     fn due_ms(&self, now_ms: u64) -> Option<u64> {
-        let all = [
+        let is_closing = self.closing.is_some() || self.upstream.is_flushing();
+        let deadlines = [
             self.upstream.relay().deadline_ms(),
             self.wait.as_ref().map(Wait::due_ms),
             self.stall_check_ms,
             self.memory.due_ms(now_ms),
-            (self.closing.is_some() || self.upstream.is_flushing())
-                .then_some(now_ms + closing::CHECK_INTERVAL_MS),
+            is_closing.then_some(now_ms + closing::CHECK_INTERVAL_MS),
             self.downstream.due_ms(now_ms),
         ];
-        all.into_iter().flatten().min()
+        deadlines.into_iter().flatten().min()
     }
 
     fn on_timer<R>(&mut self, state: &ConnectionState<R>, now_ms: u64) -> Result<(), End> {
         self.upstream.on_timer(now_ms);
         if self.stall_check_ms.is_some_and(|at_ms| at_ms <= now_ms) {
             // During a wait, the unread input is for the next leader.
-            let has_left = self.downstream.why_left().is_some();
-            if self.wait.is_none() && (has_left || blocked::has_peer_closed(&state.link)) {
+            let has_left = self.downstream.disconnect_reason().is_some();
+            if self.wait.is_none() && (has_left || blocked::has_peer_closed(&state.connection)) {
                 return Err(End::Stalled);
             }
             self.stall_check_ms = Some(now_ms + stall_interval_ms(&state.node));
@@ -400,11 +422,13 @@ impl ResumableTunnel {
             return Ok(());
         };
         // No leader watches the client's heartbeats now.
-        let silent_ms = now_ms.saturating_sub(self.heard_ms.max(wait.since_ms()));
+        let silent_ms = now_ms.saturating_sub(self.last_input_ms.max(wait.since_ms()));
         let limit_ms = self.upstream.relay().silence_ms_max();
         if self.stall_check_ms.is_none() && limit_ms.is_some_and(|limit_ms| silent_ms > limit_ms) {
-            self.downstream
-                .abandon(&state.link, "the client fell silent during a leader change");
+            self.downstream.abandon(
+                &state.connection,
+                "the client fell silent during a leader change",
+            );
         }
         self.review_wait(state, now_ms)
     }

@@ -1,7 +1,8 @@
 //! What a connection's task waits for between two steps.
 //!
-//! This replaces a `select!`, whose state would take a tenth of an idle task. Invariant: no source
-//! starves another, because each wait polls a different one first.
+//! This replaces a `select!`, whose state would take a tenth of an idle task's memory.
+//!
+//! Invariant: no source starves another, because each wait polls a different one first.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
@@ -21,7 +22,7 @@ pub(super) enum Event {
     Turn,
     /// A full socket has room again.
     Writable,
-    /// Another task has notified the link.
+    /// Another task has notified the connection.
     Woken,
     Timer,
     /// A review of the permissions has new answers, or is due.
@@ -32,12 +33,12 @@ pub(super) enum Event {
 
 /// The sources of events.
 pub(super) struct Events<'a, 'l> {
-    link: &'l ConnectionHandle,
-    /// It stays registered between reads.
+    connection: &'l ConnectionHandle,
+    /// The notification from other tasks. It stays registered between reads.
     woken: Pin<&'a mut Notified<'l>>,
     pub(super) timer: Pin<&'a mut Sleep>,
     pub(super) turn: TurnWait,
-    /// While either is set, the socket is not read.
+    /// While this or `is_paused` is set, the socket is not read.
     pub(super) awaits_turn: bool,
     pub(super) is_paused: bool,
     /// The source to poll first.
@@ -46,12 +47,12 @@ pub(super) struct Events<'a, 'l> {
 
 impl<'a, 'l> Events<'a, 'l> {
     pub(super) fn new(
-        link: &'l ConnectionHandle,
+        connection: &'l ConnectionHandle,
         woken: Pin<&'a mut Notified<'l>>,
         timer: Pin<&'a mut Sleep>,
     ) -> Self {
         Self {
-            link,
+            connection,
             woken,
             timer,
             turn: TurnWait::default(),
@@ -61,9 +62,9 @@ impl<'a, 'l> Events<'a, 'l> {
         }
     }
 
-    /// Stops waiting for notifications. One that has arrived passes to the link's next waiter.
+    /// Stops waiting for notifications. One that has already arrived passes to the next waiter.
     pub(super) fn unregister(&mut self) {
-        self.woken.set(self.link.wake.notified());
+        self.woken.set(self.connection.wake.notified());
     }
 
     /// Returns the next event. `read` reads and processes input.
@@ -74,17 +75,17 @@ impl<'a, 'l> Events<'a, 'l> {
     ) -> Poll<Event> {
         for offset in 0..SOURCES {
             let event = match (self.first + offset) % SOURCES {
-                0 if self.awaits_turn => self.turn.poll(cx).map(|()| Event::Turn),
-                0 if !self.is_paused => read(cx).map(Event::Read),
-                1 if self.link.blocked.load(Ordering::Acquire) => {
-                    let writer = self.link.writer();
+                INPUT if self.awaits_turn => self.turn.poll(cx).map(|()| Event::Turn),
+                INPUT if !self.is_paused => read(cx).map(Event::Read),
+                OUTPUT if self.connection.blocked.load(Ordering::Acquire) => {
+                    let writer = self.connection.writer();
                     writer.poll_write_ready(cx).map(|_| Event::Writable)
                 }
-                2 => self.woken.as_mut().poll(cx).map(|()| {
-                    self.woken.set(self.link.wake.notified());
+                NOTIFICATION => self.woken.as_mut().poll(cx).map(|()| {
+                    self.woken.set(self.connection.wake.notified());
                     Event::Woken
                 }),
-                3 => self.timer.as_mut().poll(cx).map(|()| Event::Timer),
+                TIMER => self.timer.as_mut().poll(cx).map(|()| Event::Timer),
                 _ => Poll::Pending,
             };
             if event.is_ready() {
@@ -96,4 +97,9 @@ impl<'a, 'l> Events<'a, 'l> {
     }
 }
 
+// The sources, numbered in the order in which they are polled.
+const INPUT: u8 = 0;
+const OUTPUT: u8 = 1;
+const NOTIFICATION: u8 = 2;
+const TIMER: u8 = 3;
 const SOURCES: u8 = 4;

@@ -8,11 +8,12 @@ use menzil_core::Command;
 use menzil_node::auth::access::PermissionCache;
 
 use super::{
-    Boundary, ConnectionState, End, Handler, Permissions, Revocation, ServerClose, catch_up,
+    Boundary, ConnectionState, End, Handler, Permissions, Revocation, ServerClose,
+    apply_pending_changes,
 };
 
 /// How often an idle connection without heartbeats frees its buffers.
-const REST_INTERVAL_MS: u64 = 60_000;
+const FREE_BUFFERS_INTERVAL_MS: u64 = 60_000;
 
 /// The protocol's part of such a connection.
 pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
@@ -35,18 +36,29 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
         &mut Framed<Self::AuthRequest>,
     );
 
+    fn framed(&self) -> &Framed<Self::AuthRequest> {
+        let (_, framed) = self.parts();
+        framed
+    }
+
+    fn framed_mut(&mut self) -> &mut Framed<Self::AuthRequest> {
+        let (_, framed) = self.parts_mut();
+        framed
+    }
+
     /// Whether the handshake is complete and the connection has not ended.
     fn is_open(&self) -> bool;
 
-    /// Makes [`Self::is_open`] false for good, and returns its previous value.
+    /// Marks the connection as ended. Returns whether it was open.
     fn mark_ended(&mut self) -> bool;
 
-    /// Executes the complete frames of [`Framed::input`], and sets [`Framed::wait`] if one must wait.
+    /// Executes the complete frames of [`Framed::input`], and sets [`Framed::wait`] if one must
+    /// wait.
     fn execute_input(&mut self);
 
     /// Executes new input, after any that is buffered.
     fn on_input(&mut self, bytes: &[u8]) {
-        self.parts_mut().1.input.extend_from_slice(bytes);
+        self.framed_mut().input.extend_from_slice(bytes);
         self.execute_input();
     }
 
@@ -68,7 +80,8 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
 
     /// The time that a client has for its handshake.
     fn handshake_timeout_seconds(&self) -> u64 {
-        self.parts().0.node.settings.handshake_timeout_seconds
+        let (state, _) = self.parts();
+        state.node.settings.handshake_timeout_seconds
     }
 
     /// An open connection times out after twice this time without input; 0 turns that off.
@@ -110,7 +123,7 @@ pub(crate) struct Framed<A> {
     pub(crate) input: Vec<u8>,
     pub(crate) wait: Option<Wait<A>>,
     pub(crate) permissions: Permissions,
-    /// When the handshake began, and after it when input last came.
+    /// The start of the handshake or, on an open connection, the time of the last input.
     active_at_ms: u64,
     is_paused: bool,
 }
@@ -127,7 +140,8 @@ pub(crate) enum Wait<A> {
 }
 
 impl<A> Wait<A> {
-    /// For [`Handler::resume`], before which the loop has looked up all open permissions.
+    /// Whether the input can continue. The loop has looked up all pending permissions before it
+    /// calls this through [`Handler::resume`].
     pub(crate) fn is_over<R>(&self, state: &ConnectionState<R>) -> bool {
         match self {
             Self::Permissions | Self::Yield => true,
@@ -138,7 +152,7 @@ impl<A> Wait<A> {
 }
 
 impl<A> Framed<A> {
-    /// For a handshake that began at that time.
+    /// Creates the state for a handshake that began at `since_ms`.
     pub(crate) fn new(since_ms: u64) -> Self {
         Self {
             input: Vec::new(),
@@ -156,11 +170,12 @@ impl<P: FrameHandler> Handler for P {
     const READS_AFTER_WRITE_ERROR: bool = false;
 
     fn state(&mut self) -> &mut ConnectionState<P::CloseReason> {
-        self.parts_mut().0
+        let (state, _) = self.parts_mut();
+        state
     }
 
-    fn guard(&mut self) -> Option<&mut PermissionCache> {
-        self.parts_mut().1.permissions.guard.as_deref_mut()
+    fn permission_cache(&mut self) -> Option<&mut PermissionCache> {
+        self.framed_mut().permissions.cache.as_deref_mut()
     }
 
     fn wants_input(&self) -> bool {
@@ -169,11 +184,11 @@ impl<P: FrameHandler> Handler for P {
     }
 
     fn has_waiting_input(&self) -> bool {
-        self.parts().1.wait.is_some()
+        self.framed().wait.is_some()
     }
 
     fn set_paused(&mut self, now_ms: u64, is_paused: bool) {
-        self.parts_mut().1.is_paused = is_paused && self.is_open();
+        self.framed_mut().is_paused = is_paused && self.is_open();
         restart_idle_timer(self, now_ms);
     }
 
@@ -193,11 +208,11 @@ impl<P: FrameHandler> Handler for P {
     }
 
     fn wants_authentication(&self) -> bool {
-        matches!(self.parts().1.wait, Some(Wait::Auth(_)))
+        matches!(self.framed().wait, Some(Wait::Auth(_)))
     }
 
     async fn authenticate(&mut self) {
-        if let Some(Wait::Auth(request)) = self.parts_mut().1.wait.take() {
+        if let Some(Wait::Auth(request)) = self.framed_mut().wait.take() {
             self.answer(request).await;
             let now_ms = self.state().now_ms();
             self.restart_handshake_timer(now_ms);
@@ -206,12 +221,12 @@ impl<P: FrameHandler> Handler for P {
     }
 
     fn restart_handshake_timer(&mut self, now_ms: u64) {
-        self.parts_mut().1.active_at_ms = now_ms;
+        self.framed_mut().active_at_ms = now_ms;
     }
 
     fn review_permissions(&mut self) {
         let (state, framed) = self.parts_mut();
-        if state.link.shard().is_some() && state.link.take_permission_check() {
+        if state.connection.shard().is_some() && state.connection.take_permission_check() {
             match framed.permissions.reload(state) {
                 Ok(()) => self.apply_permissions(),
                 Err(revocation) => self.on_revocation(revocation),
@@ -220,7 +235,7 @@ impl<P: FrameHandler> Handler for P {
     }
 
     fn expires_at_ms(&self) -> Option<u64> {
-        self.parts().1.permissions.expires_at_ms
+        self.framed().permissions.expires_at_ms
     }
 
     fn on_permissions_known(&mut self) {
@@ -236,18 +251,23 @@ impl<P: FrameHandler> Handler for P {
     }
 
     fn deadline_ms(&self) -> Option<u64> {
-        let rest_ms = self.parts().0.now_ms() + REST_INTERVAL_MS;
-        let all = [timeout_at_ms(self), self.heartbeat_due_ms(), Some(rest_ms)];
-        all.into_iter().flatten().min()
+        let (state, _) = self.parts();
+        let free_buffers_ms = state.now_ms() + FREE_BUFFERS_INTERVAL_MS;
+        let deadlines = [
+            timeout_at_ms(self),
+            self.heartbeat_due_ms(),
+            Some(free_buffers_ms),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     fn on_timer(&mut self, now_ms: u64) {
         if timeout_at_ms(self).is_some_and(|at_ms| at_ms <= now_ms) {
             return self.on_timeout();
         }
-        self.parts_mut().1.input.shrink_to_fit();
+        self.framed_mut().input.shrink_to_fit();
         self.free_buffers();
-        self.state().link.on_idle(now_ms);
+        self.state().connection.on_idle(now_ms);
     }
 
     fn close(&mut self, cause: ServerClose<'_>) {
@@ -257,9 +277,10 @@ impl<P: FrameHandler> Handler for P {
     fn leave(&mut self) {
         self.state().release_limits();
         if self.mark_ended() {
-            let connection = self.state().link.id;
-            self.state()
-                .leave_shard(Some(Command::ConnectionClosed { connection }));
+            let close = Command::ConnectionClosed {
+                connection: self.state().connection.id,
+            };
+            self.state().leave_shard(Some(close));
         }
     }
 
@@ -280,32 +301,36 @@ impl<P: FrameHandler> Handler for P {
     }
 }
 
-/// Continues under the current permissions.
+/// Executes the waiting input under the current permissions.
 fn continue_after_wait(handler: &mut impl FrameHandler) {
-    handler.parts_mut().1.wait = None;
-    catch_up(handler);
+    handler.framed_mut().wait = None;
+    apply_pending_changes(handler);
     if handler.state().end.is_none() {
         handler.execute_input();
     }
 }
 
-/// Input does not extend the time for the handshake.
+/// Restarts the idle timeout of an open connection. The handshake's timeout is not extended.
 fn restart_idle_timer(handler: &mut impl FrameHandler, now_ms: u64) {
     if handler.is_open() {
-        handler.parts_mut().1.active_at_ms = now_ms;
+        handler.framed_mut().active_at_ms = now_ms;
     }
 }
 
 /// When the handshake or the client's heartbeats time out.
 fn timeout_at_ms(handler: &impl FrameHandler) -> Option<u64> {
-    let (_, framed) = handler.parts();
+    let framed = handler.framed();
     let seconds = if handler.is_open() {
         2 * handler.heartbeat_seconds()
     } else {
         handler.handshake_timeout_seconds()
     };
-    let at_ms = framed
-        .active_at_ms
-        .saturating_add(seconds.saturating_mul(1000));
-    (seconds > 0 && !framed.is_paused).then_some(at_ms)
+    if seconds == 0 || framed.is_paused {
+        return None;
+    }
+    Some(
+        framed
+            .active_at_ms
+            .saturating_add(seconds.saturating_mul(1000)),
+    )
 }

@@ -1,12 +1,12 @@
 //! Reads a rapid stream of small writes about once a millisecond instead of once per write.
 //!
 //! Each write to a sleeping reader costs both ends a wake-up, and each read causes its own replies.
-//! Invariant: input waits only directly after a read, and for at most [`wait`]'s time. A client that
-//! waits for replies would slow down, so gathering ends as soon as the input rate falls.
+//! Invariant: input waits only directly after a read, and for at most [`wait`]'s time. A client
+//! that waits for replies would slow down, so gathering ends as soon as the input rate falls.
 //!
-//! The rate is compared with that of a run of reads that did not wait. Each failed attempt makes the
-//! next run longer. If a client writes in bursts, as pika does, the run covers whole bursts with
-//! their pauses, so that the next pause is not taken for a fall of the rate.
+//! The rate is compared with that of a run of reads that did not wait. Each failed attempt makes
+//! the next run longer. If a client writes in bursts, as pika does, the run covers whole bursts
+//! with their pauses, so that the next pause is not taken for a fall of the rate.
 
 use std::future::poll_fn;
 use std::os::fd::AsFd as _;
@@ -19,8 +19,9 @@ use tokio::net::TcpStream;
 pub(super) struct Gathering {
     last_read: Instant,
     run: Run,
-    /// While gathering, the run before it. Otherwise it has no reads.
-    before: Run,
+    /// The run without waits that gathering is compared with. It is empty unless reads are
+    /// gathered.
+    baseline: Run,
     /// The length of a run without gathering.
     run_reads: u16,
     /// Whether this run began after a pause, and should therefore end after one.
@@ -45,7 +46,7 @@ impl Gathering {
         Self {
             last_read: now,
             run: Run::default(),
-            before: Run::default(),
+            baseline: Run::default(),
             run_reads: RUN_READS_MIN,
             follows_pause: false,
             short_reads: 0,
@@ -53,67 +54,81 @@ impl Gathering {
     }
 
     /// Records a read. Returns whether to [`wait`] before the next.
-    pub(super) fn after_read(&mut self, bytes: usize, now: impl FnOnce() -> Instant) -> bool {
-        let now = now();
-        let interval = now - std::mem::replace(&mut self.last_read, now);
+    pub(super) fn after_read(&mut self, bytes: usize, clock: impl FnOnce() -> Instant) -> bool {
+        let now = clock();
+        let interval = now - self.last_read;
+        self.last_read = now;
         let micros = u32::try_from(interval.as_micros()).unwrap_or(u32::MAX);
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let is_pause = micros > INTERVAL_MICROS_MAX;
         self.run.add(bytes, micros);
-        if self.before.reads > 0 {
-            if self.run.reads < GATHERED_READS_MAX && self.still_gains(bytes) {
+
+        if self.is_gathering() {
+            if self.run.reads < GATHERED_READS_MAX && self.is_effective(bytes) {
                 return true;
             }
+            // Gathering ends, and the next run measures a new baseline.
             self.run_reads = self.next_run_reads();
-            self.before = Run::default();
+            self.baseline = Run::default();
             self.follows_pause = false;
         } else if micros > PAUSE_MICROS_MAX {
+            // The client was idle, so the run starts again.
             self.follows_pause = false;
         } else if is_pause && !self.follows_pause {
+            // A burst begins, and the run starts again with it.
             self.follows_pause = true;
         } else {
-            let most = self.run_reads.saturating_add(BURST_READS_MAX);
-            let is_in_burst = self.follows_pause && !is_pause && self.run.reads < most;
+            let reads_max = self.run_reads.saturating_add(BURST_READS_MAX);
+            let is_in_burst = self.follows_pause && !is_pause && self.run.reads < reads_max;
             if is_in_burst || self.run.reads < self.run_reads {
                 return false;
             }
             if self.run.is_rapid_and_small() {
-                self.before = self.run;
+                self.baseline = self.run;
             }
             self.follows_pause = is_pause;
         }
+
         self.run = Run::default();
         self.short_reads = 0;
-        self.before.reads > 0
+        self.is_gathering()
+    }
+
+    fn is_gathering(&self) -> bool {
+        self.baseline.reads > 0
     }
 
     /// Whether reads are twice as long as before, at nine tenths of the rate or more. With bursts,
     /// the reads on both sides of a pause may be short, and input may lag by two pauses. The
     /// required rate is higher to make up for that.
-    fn still_gains(&mut self, last_bytes: u32) -> bool {
-        let before = self.before;
-        let pause = self.before.usual_pause_micros();
-        let is_short = last_bytes <= 2 * before.bytes / u32::from(before.reads);
+    fn is_effective(&mut self, last_bytes: u32) -> bool {
+        let baseline = self.baseline;
+        let pause = self.baseline.usual_pause_micros();
+        let is_short = last_bytes <= 2 * baseline.bytes / u32::from(baseline.reads);
         self.short_reads = if is_short { self.short_reads + 1 } else { 0 };
+        let (short_reads_max, rate_percent_min) = if pause > 0 { (2, 95) } else { (0, 90) };
+        if self.short_reads > short_reads_max {
+            return false;
+        }
+
+        // Both rates are multiplied by both durations, which avoids a division.
         let micros = self.run.micros.saturating_sub(2 * pause);
-        let product = |bytes: u32, micros: u32| u128::from(bytes) * u128::from(micros);
-        let (short_reads_max, percent) = if pause > 0 { (2, 95) } else { (0, 90) };
-        self.short_reads <= short_reads_max
-            && 100 * product(self.run.bytes, before.micros)
-                >= percent * product(before.bytes, micros)
+        let rate = u128::from(self.run.bytes) * u128::from(baseline.micros);
+        let baseline_rate = u128::from(baseline.bytes) * u128::from(micros);
+        100 * rate >= rate_percent_min * baseline_rate
     }
 
     /// The length of the run that follows gathering. The allowance for pauses delays the end of an
     /// attempt, so with bursts it must last longer to count as a success.
     fn next_run_reads(&self) -> u16 {
-        let (gathered_least, run_least) = match self.before.usual_pause_micros() {
-            0 => (GATHERED_READS_LEAST, RUN_READS_MIN),
-            _ => (GATHERED_READS_LEAST_IN_BURSTS, BURST_READS_MAX),
+        let (gathered_min, run_min) = match self.baseline.usual_pause_micros() {
+            0 => (GATHERED_READS_MIN, RUN_READS_MIN),
+            _ => (GATHERED_READS_MIN_IN_BURSTS, BURST_READS_MAX),
         };
-        if self.run.reads < gathered_least {
+        if self.run.reads < gathered_min {
             self.run_reads.saturating_mul(4)
         } else {
-            (self.run_reads / 4).max(run_least)
+            (self.run_reads / 4).max(run_min)
         }
     }
 }
@@ -139,8 +154,12 @@ impl Run {
     fn usual_pause_micros(self) -> u32 {
         let has_bursts =
             self.pause_micros >= self.micros / 4 && self.pauses <= self.reads / BURST_READS_MIN;
-        let mean = self.pause_micros.checked_div(self.pauses.into());
-        mean.filter(|_| has_bursts).unwrap_or(0)
+        if !has_bursts {
+            return 0;
+        }
+        self.pause_micros
+            .checked_div(self.pauses.into())
+            .unwrap_or(0)
     }
 }
 
@@ -163,10 +182,10 @@ async fn wait_for_socket(socket: &TcpStream) {
     }
 }
 
-/// The timer rounds it up to its next tick.
+/// The wait before a gathered read. The timer rounds it up to its next tick.
 const WAIT: Duration = Duration::from_micros(50);
 const RUN_READS_MIN: u16 = 32;
-/// Of the reads of a run, on average.
+/// Gathering starts only if a run's mean interval and mean read size are within these limits.
 const INTERVAL_MICROS_MAX: u32 = 250;
 const READ_BYTES_MAX: u32 = 2048;
 /// After a longer pause the client was idle, and the run starts again.
@@ -176,10 +195,10 @@ const BURST_READS_MIN: u16 = 16;
 /// A run is extended by at most this many reads to reach the end of a burst.
 const BURST_READS_MAX: u16 = 512;
 const GATHERED_BYTES: u16 = 16 << 10;
-/// An attempt that ends sooner has failed.
-const GATHERED_READS_LEAST: u16 = 4;
-const GATHERED_READS_LEAST_IN_BURSTS: u16 = 128;
-/// Then the rate without gathering is measured again.
+/// An attempt to gather has failed if it ends after fewer reads.
+const GATHERED_READS_MIN: u16 = 4;
+const GATHERED_READS_MIN_IN_BURSTS: u16 = 128;
+/// After this many gathered reads, the rate without gathering is measured again.
 const GATHERED_READS_MAX: u16 = 256;
 
 #[cfg(test)]

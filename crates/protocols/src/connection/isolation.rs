@@ -14,14 +14,14 @@ use menzil_node::driver::link::ConnectionHandle;
 
 /// Runs a protocol session while the caller may hold the shard. Returns false if it panicked; the
 /// connection must then end.
-pub(crate) fn survives(link: &ConnectionHandle, work: impl FnOnce()) -> bool {
+pub(crate) fn survives(connection: &ConnectionHandle, work: impl FnOnce()) -> bool {
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         work();
         #[cfg(test)]
-        planted::panic_if_planted(&planted::IN_SESSION, link);
+        planted::panic_if_planted(&planted::IN_SESSION, connection);
     }));
     if outcome.is_err() {
-        log::error(CLOSED, &link.fields(&[]));
+        log::error(CLOSED, &connection.fields(&[]));
     }
     outcome.is_ok()
 }

@@ -12,8 +12,8 @@ use super::ConnectionState;
 /// What a connection may do in its virtual host.
 #[derive(Default)]
 pub(crate) struct Permissions {
-    /// `None` if the user may do everything.
-    pub(crate) guard: Option<Box<PermissionCache>>,
+    /// The cached permission checks, or `None` if the user may do everything.
+    pub(crate) cache: Option<Box<PermissionCache>>,
     /// When the credentials expire.
     pub(crate) expires_at_ms: Option<u64>,
     pub(crate) is_impersonator: bool,
@@ -31,23 +31,26 @@ impl Permissions {
     /// then calls [`Self::apply`], or closes the connection after an error.
     pub(crate) fn reload<R>(&mut self, state: &ConnectionState<R>) -> Result<(), Revocation> {
         let node = &state.node;
-        let link = &state.link;
-        let Some((identity, shard)) = link.identity().zip(link.shard()) else {
+        let connection = &state.connection;
+        let (Some(identity), Some(shard)) = (connection.identity(), connection.shard()) else {
             return Ok(());
         };
-        let replaced = self.guard.take();
-        self.guard = PermissionCache::of(
+        let replaced = self.cache.take();
+        self.cache = PermissionCache::of(
             &node.users,
             &identity,
             &shard.name,
             None,
             node.clock.now_ms(),
         );
-        if let Some((guard, replaced)) = self.guard.as_mut().zip(replaced) {
-            guard.continue_review_of(&replaced);
+        if let Some(cache) = &mut self.cache
+            && let Some(replaced) = replaced
+        {
+            cache.continue_review_of(&replaced);
         }
+
         let has_expired = identity.has_expired(&node.clock);
-        if let Some(text) = close_reason(node, link, &identity) {
+        if let Some(text) = close_reason(node, connection, &identity) {
             self.expires_at_ms = None;
             state.revoke(has_expired);
             return Err(Revocation { text, has_expired });
@@ -61,53 +64,57 @@ impl Permissions {
     /// that await the backend's answer stay.
     pub(crate) fn apply<R>(&mut self, state: &mut ConnectionState<R>) {
         self.begin_review(state);
-        end_review(self.guard.as_deref_mut(), state);
+        end_review(self.cache.as_deref_mut(), state);
     }
 
     /// The first part of [`Self::apply`]. The caller must call [`end_review`].
     pub(crate) fn begin_review<R>(&mut self, state: &mut ConnectionState<R>) {
-        begin_review(self.guard.as_deref_mut());
-        let Some(shard) = state.link.shard() else {
+        begin_review(self.cache.as_deref_mut());
+        let Some(shard) = state.connection.shard() else {
             return;
         };
-        let guard = &mut self.guard;
+        // A permission that the backend has not decided yet counts as granted.
         shard.batch(&state.node).review_connection(
-            (state.link.id, self.is_impersonator),
-            &mut |subject| guard.as_mut().and_then(|guard| guard.may(subject)) != Some(false),
-            &mut state.touched,
+            (state.connection.id, self.is_impersonator),
+            &mut |subject| match &mut self.cache {
+                Some(cache) => cache.may(subject) != Some(false),
+                None => true,
+            },
+            &mut state.flush_list,
         );
-        state.node.flush(&mut state.touched);
+        state.node.flush(&mut state.flush_list);
     }
 }
 
-/// The checks up to [`end_review`] do not make the connection's input wait for the backend.
-pub(crate) fn begin_review(guard: Option<&mut PermissionCache>) {
-    if let Some(guard) = guard {
-        guard.begin_review();
+/// Starts a review. The checks up to [`end_review`] do not make input wait for the backend.
+pub(crate) fn begin_review(cache: Option<&mut PermissionCache>) {
+    if let Some(cache) = cache {
+        cache.begin_review();
     }
 }
 
-/// Pauses deliveries while the review is overdue. Returns whether they are paused.
+/// Ends a review, and pauses deliveries if its answers are overdue. Returns whether they are
+/// paused.
 pub(crate) fn end_review<R>(
-    guard: Option<&mut PermissionCache>,
+    cache: Option<&mut PermissionCache>,
     state: &mut ConnectionState<R>,
 ) -> bool {
-    let is_paused = guard.is_some_and(PermissionCache::end_review);
+    let is_paused = cache.is_some_and(PermissionCache::end_review);
     let ConnectionState {
         node,
-        link,
-        touched,
+        connection,
+        flush_list,
         ..
     } = state;
-    if let Some(shard) = link.shard() {
+    if let Some(shard) = connection.shard() {
         shard
             .batch(node)
-            .pause_deliveries(link.id, is_paused, touched);
+            .pause_deliveries(connection.id, is_paused, flush_list);
     }
-    node.flush(touched);
+    node.flush(flush_list);
     if is_paused && node.refusal_log_limiter.take(node.clock.uptime_ms()) {
         let text = "deliveries are paused until the authentication backend answers";
-        log::warn(text, &link.fields(&[]));
+        log::warn(text, &connection.fields(&[]));
     }
     is_paused
 }

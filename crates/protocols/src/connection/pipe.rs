@@ -1,6 +1,6 @@
 //! The writing side of one direction of a tunnel.
 //!
-//! Invariant: it holds only what the socket did not take of one read, and nothing when idle.
+//! Invariant: a pipe holds at most the unwritten part of one read, and nothing when it is idle.
 
 use std::io::{ErrorKind, IoSlice};
 use std::task::{Context, Poll, ready};
@@ -20,31 +20,35 @@ impl Pipe {
     }
 
     /// Writes the bytes and keeps the rest. The pipe must be empty.
-    pub(super) fn push(&mut self, to: &Writer, bytes: &[u8]) {
-        let written = self.write(to, bytes);
+    pub(super) fn push(&mut self, writer: &Writer, bytes: &[u8]) {
+        let written = self.write(writer, bytes);
         self.pending = bytes.get(written..).unwrap_or_default().to_vec();
     }
 
     /// Ready once the pipe is empty.
-    pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>, to: &Writer) -> Poll<()> {
+    pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>, writer: &Writer) -> Poll<()> {
         while !self.is_empty() {
-            self.is_broken |= ready!(to.poll_write_ready(cx)).is_err();
+            if ready!(writer.poll_write_ready(cx)).is_err() {
+                self.is_broken = true;
+            }
             let pending = std::mem::take(&mut self.pending);
-            self.push(to, &pending);
+            self.push(writer, &pending);
         }
         Poll::Ready(())
     }
 
-    /// Returns how many bytes are written or dropped.
-    fn write(&mut self, to: &Writer, bytes: &[u8]) -> usize {
+    /// Writes as much as possible. Returns how many bytes were written, or dropped after a failure.
+    fn write(&mut self, writer: &Writer, bytes: &[u8]) -> usize {
         let mut written = 0;
         while !self.is_broken
-            && let Some(rest @ [_, ..]) = bytes.get(written..)
+            && let Some(rest) = bytes.get(written..)
+            && !rest.is_empty()
         {
-            match to.try_write(&[IoSlice::new(rest)]) {
+            match writer.try_write(&[IoSlice::new(rest)]) {
                 Ok(count) => written += count,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return written,
-                Err(error) => self.is_broken = error.kind() != ErrorKind::Interrupted,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(_) => self.is_broken = true,
             }
         }
         bytes.len()

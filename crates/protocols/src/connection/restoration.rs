@@ -36,7 +36,7 @@ use crate::handover::Handover;
 
 /// The longest time for which connections wait for each other.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(500);
-/// A promotion ends soon after it has passed on its clients.
+/// How long a connection waits for its shard's promotion, which ends soon after the takeover.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long and how often a failed check of the access to the virtual host is repeated.
 const ACCESS_RETRY_PERIOD: Duration = Duration::from_secs(3);
@@ -47,9 +47,9 @@ pub struct Arrival {
     pub(crate) node: Arc<Node>,
     pub(crate) id: ConnectionId,
     pub(crate) identity: Identity,
-    /// As in [`super::Negotiation`].
+    /// The client's address for access checks.
     pub(crate) address: IpAddr,
-    /// As in [`super::Negotiation`].
+    /// The handshake's parameters, in the protocol's own format.
     pub(crate) parameters: Vec<u8>,
     pub(crate) origin: Origin,
     pub(crate) handover: Handover,
@@ -69,7 +69,7 @@ pub(crate) struct Offered {
 pub(crate) struct Start {
     pub(crate) offered: Offered,
     pub(crate) barrier: StartBarrier,
-    /// After a crash: the entry node gets it back as the answer to `Resume`.
+    /// After a crash: the ticket, which the entry node gets back as the answer to `Resume`.
     pub(crate) ticket: Option<Vec<u8>>,
     /// After a move: what the old leader did not execute.
     pub(crate) input: Vec<u8>,
@@ -81,8 +81,9 @@ pub(crate) struct Start {
 /// answered before the consumer of its reply exists.
 #[derive(Clone)]
 pub(crate) struct StartBarrier {
-    all: watch::Sender<()>,
-    own: Option<watch::Receiver<()>>,
+    /// The channel closes, and so opens the barrier, when every clone has dropped its receiver.
+    sender: watch::Sender<()>,
+    receiver: Option<watch::Receiver<()>>,
     deadline: Instant,
 }
 
@@ -110,38 +111,41 @@ impl Arrival {
         };
         entry.resumption = Some(Resumption::continued(offered.client, info.at_ms, input));
         let (reader, writer) = Stream::Tunnel(offered.substream.clone()).into_split();
-        let names = (self.id, self.handover.peer, protocol);
-        let link =
-            ConnectionHandle::new(names, writer, outbound).with_tunnel(Some(Box::new(entry)));
-        let slot = ConnectionSlot::resume(node, &link, &self.identity, &offered.shard);
-        link.set_identity(self.identity);
-        *link.opened.lock() = Some(Arc::new(info));
-        let mut state = ConnectionState::new(node, link, reader, &self.handover.listener);
+        let connection =
+            ConnectionHandle::new((self.id, self.handover.peer, protocol), writer, outbound)
+                .with_tunnel(Some(Box::new(entry)));
+        let slot = ConnectionSlot::resume(node, &connection, &self.identity, &offered.shard);
+        connection.set_identity(self.identity);
+        *connection.opened.lock() = Some(Arc::new(info));
+
+        let mut state = ConnectionState::new(node, connection, reader, &self.handover.listener);
         state.slot = Some(slot);
         state.recording = None;
-        // It did not connect during an alarm, so it takes no place that is reserved for consumers.
+        // The client did not connect during an alarm, so it is not closed to make room for
+        // consumers.
         state.unblock();
         if node.settings.reverse_dns_lookups {
-            crate::reverse_dns::look_up(&state.link);
+            crate::reverse_dns::look_up(&state.connection);
         }
         (state, self.start)
     }
 }
 
 impl Offered {
-    /// Has the entry node close the client with the reason. A deposed leader decides nothing.
-    pub(crate) fn refuse(&self, node: &Node, why: &str) {
+    /// Tells the entry node to close the client. If this node has lost its leadership, it only
+    /// resets the substream and leaves the decision to the next leader.
+    pub(crate) fn refuse(&self, node: &Node, reason: &str) {
         if self.shard.marks.is_over() {
             return self.substream.reset();
         }
         self.shard.abandon_clients(node, &[self.client]);
-        let refusal = TunnelMessage::Refused(why.to_owned());
+        let refusal = TunnelMessage::Refused(reason.to_owned());
         self.substream.send_control(&refusal.encode());
         self.substream.close();
         if node.refusal_log_limiter.take(node.clock.uptime_ms()) {
             log::warn(
                 "a connection cannot continue after a change of leader, and is closed",
-                &[("virtual_host", &self.shard.name), ("why", &why)],
+                &[("virtual_host", &self.shard.name), ("why", &reason)],
             );
         }
     }
@@ -150,56 +154,62 @@ impl Offered {
 impl Start {
     /// Starts the connection's task. A moved connection is in its shard when this returns.
     pub(crate) fn spawn(mut self, handler: impl Restored) {
-        let mut task = Task(handler);
-        let state = task.0.state();
+        let mut task = Task { handler };
+        let state = task.handler.state();
         let node = Arc::clone(&state.node);
-        let link = Arc::clone(&state.link);
+        let connection = Arc::clone(&state.connection);
         if self.ticket.is_none() {
-            self.offered.shard.batch(&node).add_connection(&link);
+            self.offered.shard.batch(&node).add_connection(&connection);
         }
         tokio::spawn(async move {
-            if let Err(why) = self.prepare(&mut task.0, &node, &link).await {
-                self.offered.shard.batch(&node).interrupt(link.id);
-                if link.protocol.is_mqtt() {
+            if let Err(reason) = self.prepare(&mut task.handler, &node, &connection).await {
+                self.offered.shard.batch(&node).interrupt(connection.id);
+                if connection.protocol.is_mqtt() {
                     // Removes a will that the client may no longer publish.
-                    super::catch_up(&mut task.0);
+                    super::apply_pending_changes(&mut task.handler);
                 }
-                task.0.leave();
+                task.handler.leave();
                 if self.offered.shard.marks.is_over() {
-                    link.hand_on();
+                    connection.hand_on();
                 }
-                return self.offered.refuse(&node, &why);
+                return self.offered.refuse(&node, &reason);
             }
             self.barrier.wait().await;
             if let Some(reason) = &self.closing {
-                link.close(reason);
+                connection.close(reason);
             }
             // The wait does not count against the client's heartbeats.
-            task.0.set_paused(node.clock.now_ms(), false);
+            task.handler.set_paused(node.clock.now_ms(), false);
             task.spawn(&mut []);
         });
     }
 
+    /// Checks the client's access, rejoins the shard after a crash, applies the permissions and
+    /// grants delivery credit. An error is the reason for the client.
     async fn prepare(
         &mut self,
         handler: &mut impl Restored,
         node: &Node,
-        link: &Arc<ConnectionHandle>,
+        connection: &Arc<ConnectionHandle>,
     ) -> Result<(), String> {
         let shard = &self.offered.shard;
         await_promotion(node, shard).await;
-        check_access(node, link, &shard.name).await?;
-        if let Some((ticket, resumption)) = self.ticket.take().zip(link.resumption()) {
+        check_access(node, connection, &shard.name).await?;
+        let ticket = self.ticket.take();
+        if let Some(ticket) = ticket
+            && let Some(resumption) = connection.resumption()
+        {
             handler.rejoin().await?;
             resumption.set_ticket(ticket);
         }
         review(handler).await.map_err(LoginRefused::retry_text)?;
-        let connection = link.id;
-        let bytes = u64::MAX;
+
+        let credit = Command::Drained {
+            connection: connection.id,
+            bytes: u64::MAX,
+        };
         let state = handler.state();
-        shard
-            .batch(node)
-            .execute(Command::Drained { connection, bytes }, &mut state.touched);
+        shard.batch(node).execute(credit, &mut state.flush_list);
         state.flush();
         Ok(())
     }
@@ -207,57 +217,64 @@ impl Start {
 
 impl StartBarrier {
     pub(crate) fn new() -> Self {
-        let (all, own) = watch::channel(());
+        let (sender, receiver) = watch::channel(());
         Self {
-            all,
-            own: Some(own),
+            sender,
+            receiver: Some(receiver),
             deadline: Instant::now() + BARRIER_TIMEOUT,
         }
     }
 
-    /// The others no longer wait for this one.
+    /// Lets the other connections start without waiting for this one.
     pub(crate) fn arrive(&mut self) {
-        self.own = None;
+        self.receiver = None;
     }
 
     async fn wait(&mut self) {
         self.arrive();
-        let _ = timeout_at(self.deadline, self.all.closed()).await;
+        let _ = timeout_at(self.deadline, self.sender.closed()).await;
     }
 }
 
-/// Commits and disk reads reach a shard only once the node lists it.
+/// Waits until the node lists the shard, because commits and disk reads do not reach it before.
 async fn await_promotion(node: &Node, shard: &ShardDriver) {
-    let Some((cluster, leadership)) = node.cluster.as_ref().zip(shard.marks.leadership()) else {
+    let (Some(cluster), Some(leadership)) = (&node.cluster, shard.marks.leadership()) else {
         return;
     };
     let is_listed = || {
         let is_done = node.shards.of_group(leadership.group).is_some() || leadership.is_over();
-        is_done.then_some(()).ok_or(Unavailable::CatchingUp)
+        if is_done {
+            Ok(())
+        } else {
+            Err(Unavailable::CatchingUp)
+        }
     };
     let _ = cluster.wait_for(PROMOTION_TIMEOUT, is_listed).await;
 }
 
 /// Checks the access to the virtual host, as for a new login.
-async fn check_access(node: &Node, link: &ConnectionHandle, vhost: &Name) -> Result<(), String> {
-    let opened = link.opened.lock().clone();
-    let (identity, opened) = link
-        .identity()
-        .zip(opened)
-        .ok_or("the connection has ended")?;
+async fn check_access(
+    node: &Node,
+    connection: &ConnectionHandle,
+    vhost: &Name,
+) -> Result<(), String> {
+    let opened = connection.opened.lock().clone();
+    let (Some(identity), Some(opened)) = (connection.identity(), opened) else {
+        return Err("the connection has ended".to_owned());
+    };
     let client_id = match &opened.handshake.client {
         ClientInfo::Id(client_id) => Some(client_id.as_ref()),
         ClientInfo::Properties(_) | ClientInfo::Container(..) => None,
     };
-    let ask = PermissionCheck {
+    let check = PermissionCheck {
         client_id,
         ..PermissionCheck::virtual_host(vhost.as_bytes())
     };
-    let mut answer = identity.may(&node.users, ask).await;
+    let mut answer = identity.may(&node.users, check).await;
     let retry_until = Instant::now() + ACCESS_RETRY_PERIOD;
     while answer.is_none() && Instant::now() < retry_until {
         sleep(ACCESS_RETRY_INTERVAL).await;
-        answer = identity.may(&node.users, ask).await;
+        answer = identity.may(&node.users, check).await;
     }
     match answer {
         Some(true) => Ok(()),
@@ -271,14 +288,14 @@ async fn check_access(node: &Node, link: &ConnectionHandle, vhost: &Name) -> Res
 
 /// Applies the current permissions, including those for which a backend must be asked.
 async fn review(handler: &mut impl Handler) -> Result<(), LoginRefused> {
-    handler.state().link.request_permission_check();
-    super::catch_up(handler);
-    while let Some(guard) = handler.guard() {
-        guard.require_review();
-        if !guard.has_unknown() {
+    handler.state().connection.request_permission_check();
+    super::apply_pending_changes(handler);
+    while let Some(cache) = handler.permission_cache() {
+        cache.require_review();
+        if !cache.has_unknown() {
             break;
         }
-        guard.look_up().await?;
+        cache.look_up().await?;
         handler.on_permissions_known();
     }
     Ok(())
@@ -312,6 +329,6 @@ mod tests {
         let mut other = silent.clone();
         other.deadline = Instant::now();
         let waited = tokio::time::timeout(Duration::from_mins(1), other.wait()).await;
-        assert!(waited.is_ok() && !silent.all.is_closed());
+        assert!(waited.is_ok() && !silent.sender.is_closed());
     }
 }

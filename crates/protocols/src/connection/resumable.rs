@@ -1,8 +1,9 @@
 //! What a protocol provides so that its connections can continue on another leader (ADR 0037).
 //!
-//! On the first leader it calls [`ConnectionState::send_ticket`] before the reply that opens the
-//! connection and after each new login, and `Batch::register_client` in the batch that opens it. A
-//! move then uses [`Handler::negotiation`], [`Handler::can_suspend`] and [`Handler::suspend`].
+//! On the first leader, the protocol calls [`ConnectionState::send_ticket`] before the reply that
+//! opens the connection and after each new login. It calls `Batch::register_client` in the batch
+//! that opens the connection. A move then uses [`Handler::negotiation`], [`Handler::can_suspend`]
+//! and [`Handler::suspend`].
 //!
 //! On the next leader, `Service::restore` builds the handler from an [`super::Arrival`], which then
 //! calls the methods of [`Restored`].
@@ -22,18 +23,18 @@ pub(crate) struct Negotiation {
     pub(crate) listener: String,
     /// The client's address for access checks.
     pub(crate) address: IpAddr,
-    /// In the protocol's own format, without a password or token.
+    /// The negotiated parameters in the protocol's own format, without a password or token.
     pub(crate) parameters: Vec<u8>,
 }
 
 /// A protocol session that has stopped for a move.
 pub(crate) struct Suspended {
-    /// In the protocol's own format.
+    /// The session's state, in the protocol's own format.
     pub(crate) state: Vec<u8>,
     /// Input that was received and not executed, without the transport's framing. It starts at a
     /// message boundary.
     pub(crate) input: Vec<u8>,
-    /// For a client that is connected to this node.
+    /// The relay with which a client that is connected directly to this node continues.
     pub(crate) relay: Option<Box<dyn Relay>>,
 }
 
@@ -47,50 +48,63 @@ pub(crate) enum Origin {
 
 /// A connection that was built from an [`super::Arrival`].
 pub(crate) trait Restored: Handler {
-    /// Only after a crash, once the login is verified: creates the connection in the shard, without
-    /// delivery credit. It gets that after its permissions have been reviewed. An error is the
-    /// reason for the client.
+    /// Creates the connection in the shard after a crash, once the login is verified. The
+    /// connection gets delivery credit only after its permissions have been reviewed. An error is
+    /// the reason for the client.
     fn rejoin(&mut self) -> impl Future<Output = Result<(), String>> + Send;
 }
 
 impl<R> ConnectionState<R> {
     /// Whether the client's entry node has a relay. Its tunnel then carries no WebSocket frames.
     pub(crate) fn is_resumable(&self) -> bool {
-        self.link.resumption().is_some()
+        self.connection.resumption().is_some()
     }
 
     /// Sends a resumable client's ticket to its entry node, ahead of the output that follows.
     pub(crate) fn send_ticket(&self, negotiation: &Negotiation) {
-        let Some(resumption) = self.link.resumption() else {
+        let Some(resumption) = self.connection.resumption() else {
             return;
         };
         match self.ticket(resumption.client, negotiation) {
             Some(ticket) => resumption.set_ticket(ticket),
-            // No leader accepts this one, so the previous login cannot be resumed.
+            // No leader accepts an empty ticket, so the previous login cannot be resumed.
             None if resumption.is_registered() => resumption.set_ticket(Vec::new()),
             None => {}
         }
     }
 
-    /// `None` if another node could not verify the login.
+    /// Encodes the connection's ticket. Returns `None` if another node could not verify the login,
+    /// or if the ticket would be too large.
     pub(super) fn ticket(&self, client: ClientId, negotiation: &Negotiation) -> Option<Vec<u8>> {
-        let link = &self.link;
-        let opened_at_ms = link.opened.lock().as_ref().map(|opened| opened.at_ms);
+        let connection = &self.connection;
+        let opened_at_ms = connection.opened.lock().as_ref().map(|opened| opened.at_ms);
+        let connected_at_ms = match opened_at_ms {
+            Some(at_ms) => at_ms,
+            None => connection.resumption()?.connected_at_ms,
+        };
         let ticket = Ticket {
             client,
-            connected_at_ms: opened_at_ms.or_else(|| Some(link.resumption()?.connected_at_ms))?,
-            is_mqtt: link.protocol.is_mqtt(),
+            connected_at_ms,
+            is_mqtt: connection.protocol.is_mqtt(),
             handover: Handover {
-                vhost: link.shard()?.name.clone(),
+                vhost: connection.shard()?.name.clone(),
                 listener: negotiation.listener.clone(),
-                peer: link.peer,
-                entry: TunnelOrigin::new(client.node, link.local().ok()?, link.tls().cloned()),
+                peer: connection.peer,
+                entry: TunnelOrigin::new(
+                    client.node,
+                    connection.local().ok()?,
+                    connection.tls().cloned(),
+                ),
                 input: Vec::new(),
             },
             address: negotiation.address,
-            voucher: voucher::issue(&self.node, &link.identity()?)?,
+            voucher: voucher::issue(&self.node, &connection.identity()?)?,
             parameters: negotiation.parameters.clone(),
         };
-        Some(ticket.encode()).filter(|ticket| ticket.len() <= TICKET_BYTES_MAX)
+        let encoded = ticket.encode();
+        if encoded.len() > TICKET_BYTES_MAX {
+            return None;
+        }
+        Some(encoded)
     }
 }

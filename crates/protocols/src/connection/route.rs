@@ -23,9 +23,9 @@ use crate::handover::{self, Handover};
 
 /// How long a client waits for a leader or for the catalog.
 const TIMEOUT_MS: u64 = 5000;
-/// The same on a node without a quorum, whose clients should soon try another node.
+/// How long a client waits on a node without a quorum. It should soon try another node.
 const MINORITY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Includes the wait behind other clients.
+/// How long opening a tunnel may take, including the wait behind other clients.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -33,15 +33,15 @@ const MOVING: &str = "it is handing over to the next leader";
 
 pub(crate) enum Route {
     Here,
-    /// The connection's end is set, and its session must do nothing more.
+    /// The client is tunnelled. [`ConnectionState::end`] is set, and the session must do no more.
     Tunnel,
-    /// With the reason for the client, which should try again.
+    /// The client is refused for this reason, and should try again.
     Refused(String),
 }
 
 /// The entry node's end of a tunnel.
 pub(crate) enum Forwarding {
-    /// It ends with its leader.
+    /// A tunnel that ends with its leader.
     Plain(Box<Tunnel>),
     Resumable(Box<Start>),
 }
@@ -55,7 +55,7 @@ pub(crate) struct Recording {
     admission: Option<Admission>,
 }
 
-enum Reached {
+enum Destination {
     Here(Option<Admission>),
     Tunnel(Forwarding),
 }
@@ -95,12 +95,13 @@ impl<R> ConnectionState<R> {
             .is_some_and(|recording| recording.admission.is_none())
     }
 
-    /// The client has opened its virtual host, or has failed to.
+    /// Releases the admission once the client has opened its virtual host, or has failed to.
     pub(super) fn end_admission(&mut self) {
         self.recording
             .take_if(|recording| recording.admission.is_some());
     }
 
+    /// Keeps the input of the handshake, in case a leader has to replay it.
     #[inline]
     pub(super) fn record(&mut self, bytes: &[u8]) {
         if let Some(recording) = &mut self.recording
@@ -115,128 +116,144 @@ impl<R> ConnectionState<R> {
 
     /// Whether the client came through a node that is now unreachable.
     pub(super) fn is_entry_lost(&self) -> bool {
-        self.link
-            .tunnel_origin
-            .as_ref()
-            .zip(self.node.cluster.as_ref())
-            .is_some_and(|(entry, cluster)| !cluster.view().alive.contains(&entry.node))
+        let (Some(entry), Some(cluster)) = (&self.connection.tunnel_origin, &self.node.cluster)
+        else {
+            return false;
+        };
+        !cluster.view().alive.contains(&entry.node)
     }
 
-    /// Decides once; later calls return [`Route::Here`]. So does a virtual host that does not exist.
+    /// Decides which node serves the client. Returns [`Route::Here`] for a virtual host that does
+    /// not exist, and for every call after the first.
     pub(crate) async fn route(&mut self, vhost: &Name) -> Route {
-        let Some(recording) = self.recording.take_if(|one| one.admission.is_none()) else {
+        let Some(recording) = self
+            .recording
+            .take_if(|recording| recording.admission.is_none())
+        else {
             return Route::Here;
         };
         let node = &*self.node;
-        let link = &*self.link;
-        let reached = Box::pin(node.until_stopped(reach(node, link, vhost, *recording))).await;
-        match reached.unwrap_or_else(|| Err(ServerClose::Shutdown.text().to_owned())) {
-            Ok(Reached::Here(admission)) => {
-                self.recording = admission.is_some().then(|| {
-                    Box::new(Recording {
+        let connection = &*self.connection;
+        let destination =
+            Box::pin(node.until_stopped(find_destination(node, connection, vhost, *recording)))
+                .await;
+        match destination.unwrap_or_else(|| Err(ServerClose::Shutdown.text().to_owned())) {
+            Ok(Destination::Here(admission)) => {
+                if admission.is_some() {
+                    self.recording = Some(Box::new(Recording {
                         admission,
                         ..Recording::new("")
-                    })
-                });
+                    }));
+                }
                 Route::Here
             }
-            Ok(Reached::Tunnel(tunnel)) => {
+            Ok(Destination::Tunnel(tunnel)) => {
                 self.tunnel = Some(Box::new(tunnel));
                 self.end = Some(End::Transport(String::new()));
                 Route::Tunnel
             }
-            Err(why) => Route::Refused(logged(node, link, why)),
+            Err(reason) => Route::Refused(log_refusal(node, connection, reason)),
         }
     }
 }
 
 /// Waits until users and permissions are current. An error is the reason for the client.
-pub(crate) async fn await_catalog(node: &Node, link: &ConnectionHandle) -> Result<(), String> {
+pub(crate) async fn await_catalog(
+    node: &Node,
+    connection: &ConnectionHandle,
+) -> Result<(), String> {
     let Some(cluster) = &node.cluster else {
         return Ok(());
     };
     let check = || cluster.check_catalog(node.clock.uptime_ms());
-    Box::pin(wait(node, cluster, deadline(), check))
+    Box::pin(wait_for_cluster(node, cluster, deadline(), check))
         .await
-        .map_err(|why| logged(node, link, why.to_string()))
+        .map_err(|reason| log_refusal(node, connection, reason.to_string()))
 }
 
 /// Finds the leader, and opens a tunnel to it if it is another node. A leader that fails or moves
 /// meanwhile is replaced by the next one.
-async fn reach(
+async fn find_destination(
     node: &Node,
-    link: &ConnectionHandle,
+    connection: &ConnectionHandle,
     vhost: &Name,
     recording: Recording,
-) -> Result<Reached, String> {
+) -> Result<Destination, String> {
     let Some(cluster) = &node.cluster else {
-        return Ok(Reached::Here(None));
+        return Ok(Destination::Here(None));
     };
     // A client that came through a tunnel is never tunnelled further.
-    if link.tunnel_origin.is_some() {
-        return admit(node, cluster, vhost).await.unwrap_or_else(|| {
-            // Nothing was executed, so the entry node may try the next leader.
-            if let Some(substream) = link.substream() {
-                substream.send_control(&TunnelMessage::Refused(MOVING.to_owned()).encode());
-            }
-            Err(lost_leader_text(vhost))
-        });
+    if connection.tunnel_origin.is_some() {
+        if let Some(destination) = admit(node, cluster, vhost).await {
+            return destination;
+        }
+        // Nothing was executed, so the entry node may try the next leader.
+        if let Some(substream) = connection.substream() {
+            substream.send_control(&TunnelMessage::Refused(MOVING.to_owned()).encode());
+        }
+        return Err(lost_leader_text(vhost));
     }
     if node.maintenance.is_draining() {
         return Err(ServerClose::Maintenance.text().to_owned());
     }
-    let local = link.local().map_err(|error| error.to_string())?;
-    let entry = TunnelOrigin::new(cluster.me(), local, link.tls().cloned());
+
+    let local = connection.local().map_err(|error| error.to_string())?;
+    let entry = TunnelOrigin::new(cluster.me(), local, connection.tls().cloned());
     let client = Handover {
         vhost: vhost.clone(),
         listener: recording.listener,
-        peer: link.peer,
+        peer: connection.peer,
         entry,
         input: recording.input,
     };
     let is_resumable = recording.is_resumable && node.keeps_connections();
+
     let deadline = deadline();
     let find = || cluster.leader_of(vhost.as_bytes());
     loop {
-        let leader = match wait(node, cluster, deadline, find).await {
+        let leader = match wait_for_cluster(node, cluster, deadline, find).await {
             Ok(leader) => leader,
             Err(Unavailable::NoVirtualHost) => cluster.me(),
-            Err(why) => return Err(why.to_string()),
+            Err(reason) => return Err(reason.to_string()),
         };
         let mut changes = cluster.view.subscribe();
-        let why = if leader == cluster.me() {
+        let reason = if leader == cluster.me() {
             match admit(node, cluster, vhost).await {
-                Some(reached) => return reached,
+                Some(destination) => return destination,
                 None => MOVING.to_owned(),
             }
         } else {
             match tunnel_to(node, cluster, leader, &client, is_resumable).await {
-                Ok(tunnel) => return Ok(Reached::Tunnel(tunnel)),
-                Err(why) => why,
+                Ok(tunnel) => return Ok(Destination::Tunnel(tunnel)),
+                Err(reason) => reason,
             }
         };
         if Instant::now() >= deadline {
             return Err(format!(
-                "the leader of vhost '{vhost}' takes no clients: {why}"
+                "the leader of vhost '{vhost}' takes no clients: {reason}"
             ));
         }
         if !cluster.has_replaced(vhost.as_bytes(), leader) {
-            drop(timeout(RETRY_AFTER, changes.changed()).await);
+            let _ = timeout(RETRY_AFTER, changes.changed()).await;
         }
     }
 }
 
 /// Has this node serve the client. `None` if a move of the virtual host has begun.
-async fn admit(node: &Node, cluster: &Cluster, vhost: &Name) -> Option<Result<Reached, String>> {
+async fn admit(
+    node: &Node,
+    cluster: &Cluster,
+    vhost: &Name,
+) -> Option<Result<Destination, String>> {
     let admission = match node.shards.get(vhost.as_bytes()) {
         Some(shard) => Some(shard.admit()?),
         None => None,
     };
     let checked = check_commits(node, cluster, vhost).await;
-    Some(checked.map(|()| Reached::Here(admission)))
+    Some(checked.map(|()| Destination::Here(admission)))
 }
 
-/// After an error, another leader may be tried.
+/// Opens a tunnel to the leader. After an error, another leader may be tried.
 async fn tunnel_to(
     node: &Node,
     cluster: &Cluster,
@@ -246,9 +263,11 @@ async fn tunnel_to(
 ) -> Result<Forwarding, String> {
     let accepted = tokio::select! {
         accepted = timeout(OPEN_TIMEOUT, open(node, cluster, leader, client, is_resumable)) => {
-            accepted.unwrap_or_else(|late| Err(late.into()))
+            accepted.unwrap_or_else(|elapsed| Err(elapsed.into()))
         }
-        () = replacement(cluster, &client.vhost, leader) => Err(io::Error::other("it is unreachable")),
+        () = await_replacement(cluster, &client.vhost, leader) => {
+            Err(io::Error::other("it is unreachable"))
+        }
     };
     Ok(match accepted.map_err(|error| error.to_string())? {
         Accepted::Plain(tunnel) => Forwarding::Plain(tunnel),
@@ -278,27 +297,22 @@ async fn open(
     let handover = client.encode();
     substream.send_control(&TunnelMessage::Open { number, handover }.encode());
     let answer = substream.control().await;
-    match (
-        answer.as_deref().and_then(TunnelMessage::decode),
-        registration,
-    ) {
+    let message = answer.as_deref().and_then(TunnelMessage::decode);
+    match (message, registration) {
         (Some(TunnelMessage::Accepted), Some(registration)) => {
             Ok(Accepted::Resumable(registration, substream))
         }
         (Some(TunnelMessage::Accepted), None) => {
-            let halves = Stream::Tunnel(substream).into_split();
-            Ok(Accepted::Plain(Tunnel::new(
-                leader,
-                client.vhost.clone(),
-                halves,
-            )))
+            let (reader, writer) = Stream::Tunnel(substream).into_split();
+            let tunnel = Tunnel::new(leader, client.vhost.clone(), reader, writer);
+            Ok(Accepted::Plain(tunnel))
         }
-        (Some(TunnelMessage::Refused(why)), _) => Err(io::Error::other(why)),
+        (Some(TunnelMessage::Refused(reason)), _) => Err(io::Error::other(reason)),
         _ => Err(io::Error::other("it did not answer")),
     }
 }
 
-/// Below feature level 2, each tunnel has a connection of its own.
+/// Opens a tunnel on a connection of its own, as nodes do below feature level 2.
 async fn open_connection(
     cluster: &Cluster,
     leader: u64,
@@ -309,42 +323,53 @@ async fn open_connection(
     let refusal = read_frame(&mut stream, handover::DETAILS_BYTES_MAX).await?;
     match stream {
         PeerStream::Client(stream) if refusal.is_empty() => {
-            let halves = menzil_base::transport::split_outgoing(stream);
-            Ok(Tunnel::new(leader, client.vhost.clone(), halves))
+            let (reader, writer) = menzil_base::transport::split_outgoing(stream);
+            Ok(Tunnel::new(leader, client.vhost.clone(), reader, writer))
         }
         PeerStream::Client(_) | PeerStream::Server(_) => Err(io::Error::other(text_of(&refusal))),
     }
 }
 
 /// Completes when the leader is unreachable, or another node leads.
-async fn replacement(cluster: &Cluster, vhost: &Name, leader: u64) {
+async fn await_replacement(cluster: &Cluster, vhost: &Name, leader: u64) {
     let mut changes = cluster.view.subscribe();
-    while !cluster.has_replaced(vhost.as_bytes(), leader) && changes.changed().await.is_ok() {}
+    while !cluster.has_replaced(vhost.as_bytes(), leader) {
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
-async fn wait<T>(
+/// Waits until `find` succeeds or the deadline passes. A node without a quorum gives up sooner.
+async fn wait_for_cluster<T>(
     node: &Node,
     cluster: &Cluster,
     deadline: Instant,
     find: impl Fn() -> Result<T, Unavailable> + Copy,
 ) -> Result<T, Unavailable> {
     let found = cluster.wait_for(MINORITY_TIMEOUT, find).await;
+    let is_in_minority = matches!(
+        found,
+        Err(Unavailable::NoLeader { reachable, nodes, .. }) if 2 * reachable <= nodes
+    );
     // A node that has just started may not have heard the others yet.
-    let is_cut_off = node.clock.uptime_ms() > TIMEOUT_MS
-        && matches!(found, Err(Unavailable::NoLeader { reachable, nodes, .. }) if 2 * reachable <= nodes);
+    let is_cut_off = node.clock.uptime_ms() > TIMEOUT_MS && is_in_minority;
     if found.is_ok() || is_cut_off {
         return found;
     }
-    let left = deadline.saturating_duration_since(Instant::now());
-    cluster.wait_for(left, find).await
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    cluster.wait_for(remaining, find).await
 }
 
 fn deadline() -> Instant {
     Instant::now() + Duration::from_millis(TIMEOUT_MS)
 }
 
-fn logged(node: &Node, link: &ConnectionHandle, why: String) -> String {
-    node.logins
-        .log_refusal(node.clock.uptime_ms(), &link.fields(&[("why", &why)]));
-    why
+/// Logs why a client is refused, and returns the reason.
+fn log_refusal(node: &Node, connection: &ConnectionHandle, reason: String) -> String {
+    node.logins.log_refusal(
+        node.clock.uptime_ms(),
+        &connection.fields(&[("why", &reason)]),
+    );
+    reason
 }

@@ -22,54 +22,68 @@ use menzil_node::driver::link::ConnectionHandle;
 use tokio::time::{timeout, timeout_at};
 
 use super::entry::MovedClient;
-use super::{Handler, apply_refusals, awaits_backend, catch_up};
+use super::{Handler, apply_pending_changes, apply_refusals, awaits_backend};
 use crate::handover::MovedConnection;
 
 /// How long the end of a resumable connection waits for its commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether the connection can answer a move's request, if only by declining it. Until then it
+/// Whether the connection is ready to accept or decline a request to move. Until then, it
 /// finishes its deferred and parked requests, and reads no input.
 pub(super) fn can_answer(handler: &mut impl Handler) -> bool {
-    let is_parked = handler.state().link.parked.load(Ordering::Acquire);
-    !is_parked && handler.can_suspend()
-        || !awaits_backend(handler) && handler.negotiation().is_none()
+    let is_parked = handler.state().connection.parked.load(Ordering::Acquire);
+    if !is_parked && handler.can_suspend() {
+        return true;
+    }
+    // A connection that cannot continue on another leader declines.
+    !awaits_backend(handler) && handler.negotiation().is_none()
 }
 
-/// Takes both steps of a move, after which the connection's end is set, or gives up.
-pub(super) async fn take_part(handler: &mut impl Handler) {
-    let link = Arc::clone(&handler.state().link);
-    let Some(request) = link.take_move_request() else {
+/// Answers a request to move. On success the connection's loop ends; otherwise it continues.
+pub(super) async fn answer_move_request(handler: &mut impl Handler) {
+    let connection = Arc::clone(&handler.state().connection);
+    let Some(request) = connection.take_move_request() else {
         return;
     };
-    let set_moving = |is_moving| {
-        if let Some(resumption) = link.resumption() {
-            resumption.set_moving(is_moving);
-        }
-    };
-    set_moving(true);
-    if try_move(handler, &link, request).await.is_none() {
+    set_moving(&connection, true);
+    if try_move(handler, &connection, request).await.is_none() {
         // The shard may have closed the connection just before the export.
         handler.state().flush();
-        set_moving(false);
-        link.wake.notify_one();
+        set_moving(&connection, false);
+        connection.wake.notify_one();
     }
 }
 
+fn set_moving(connection: &ConnectionHandle, is_moving: bool) {
+    if let Some(resumption) = connection.resumption() {
+        resumption.set_moving(is_moving);
+    }
+}
+
+/// Stops the input, waits for the shard's export and suspends the session. Returns `None` if the
+/// connection cannot move.
 async fn try_move(
     handler: &mut impl Handler,
-    link: &Arc<ConnectionHandle>,
+    connection: &Arc<ConnectionHandle>,
     mut request: MoveRequest,
 ) -> Option<()> {
-    catch_up(handler);
+    apply_pending_changes(handler);
     let negotiation = handler.negotiation()?;
     let state = handler.state();
-    let client = client_id(&state.node, link).filter(|_| state.end.is_none())?;
+    let client = client_id(&state.node, connection)?;
+    if state.end.is_some() {
+        return None;
+    }
     let ticket = state.ticket(client, &negotiation)?;
+
     let quiesce = async {
-        if let Some(substream) = link.substream() {
+        if let Some(substream) = connection.substream() {
             tokio::select! {
-                is_paused = pause(link, substream) => is_paused.then_some(())?,
+                is_paused = pause(connection, substream) => {
+                    if !is_paused {
+                        return None;
+                    }
+                }
                 () = request.expired() => return None,
             }
         }
@@ -77,40 +91,40 @@ async fn try_move(
     };
     let exported = tokio::select! {
         exported = quiesce => exported?,
-        never = pause_deliveries_at_change(handler, link) => match never {},
+        never = pause_deliveries_at_change(handler, connection) => match never {},
     };
-    suspend(handler, link, exported, client, ticket).await
+    suspend(handler, connection, exported, client, ticket).await
 }
 
-/// A quiesced connection reviews nothing. If its permissions change or its credentials expire, its
-/// messages therefore wait for the next leader's review.
+/// Pauses deliveries if the permissions change or the credentials expire, and never returns. A
+/// quiesced connection cannot review its permissions, so its messages wait for the next leader.
 async fn pause_deliveries_at_change(
     handler: &mut impl Handler,
-    link: &ConnectionHandle,
+    connection: &ConnectionHandle,
 ) -> Infallible {
     let expires_at_ms = handler.expires_at_ms().unwrap_or(u64::MAX);
     let node = &handler.state().node;
     let changed = async {
-        while !link.needs_permission_check() {
-            link.wake.notified().await;
+        while !connection.needs_permission_check() {
+            connection.wake.notified().await;
         }
     };
     let _ = timeout_at(node.clock.instant(expires_at_ms).into(), changed).await;
-    if let Some(shard) = link.shard() {
-        let mut touched = Vec::new();
+    if let Some(shard) = connection.shard() {
+        let mut flush_list = Vec::new();
         shard
             .batch(node)
-            .pause_deliveries(link.id, true, &mut touched);
-        node.flush(&mut touched);
+            .pause_deliveries(connection.id, true, &mut flush_list);
+        node.flush(&mut flush_list);
     }
     std::future::pending().await
 }
 
-/// `None` for a tunnel that its entry node cannot continue.
-fn client_id(node: &Node, link: &ConnectionHandle) -> Option<ClientId> {
-    if link.tunnel_origin.is_some() {
-        let resumption = link.resumption().filter(|one| one.is_registered());
-        return resumption.map(|one| one.client);
+/// Returns the ID under which the client moves, or `None` if its entry node cannot continue it.
+fn client_id(node: &Node, connection: &ConnectionHandle) -> Option<ClientId> {
+    if connection.tunnel_origin.is_some() {
+        let resumption = connection.resumption()?;
+        return resumption.is_registered().then_some(resumption.client);
     }
     Some(ClientId {
         node: node.cluster.as_ref()?.me(),
@@ -118,53 +132,58 @@ fn client_id(node: &Node, link: &ConnectionHandle) -> Option<ClientId> {
     })
 }
 
-/// Returns whether all input has arrived. The input of a client that has left moves too.
-async fn pause(link: &ConnectionHandle, substream: &Substream) -> bool {
+/// Asks the entry node to stop sending, and returns whether all input has arrived. The input of a
+/// client that has disconnected moves too.
+async fn pause(connection: &ConnectionHandle, substream: &Substream) -> bool {
     substream.send_control(&TunnelMessage::Pause.encode());
-    while let Some(answer) = substream.control().await {
-        let answer = TunnelMessage::decode(&answer);
+    while let Some(bytes) = substream.control().await {
+        let answer = TunnelMessage::decode(&bytes);
         if answer == Some(TunnelMessage::Closing) {
             continue;
         }
         if answer == Some(TunnelMessage::Interrupt) {
             // The entry node was already closing the client.
-            link.close_for_transfer();
+            connection.close_for_transfer();
         }
         return answer == Some(TunnelMessage::Paused);
     }
     !substream.is_reset()
 }
 
-/// The second step. `None` if the connection is closing, or must close.
+/// Adds the session's state to the exported shard. Returns `None` if the connection is closing,
+/// or must close.
 async fn suspend(
     handler: &mut impl Handler,
-    link: &Arc<ConnectionHandle>,
+    connection: &Arc<ConnectionHandle>,
     exported: Exported,
     client: ClientId,
     ticket: Vec<u8>,
 ) -> Option<()> {
-    if link.substream().is_none() && exported.channels.is_none() && exported.session.is_none() {
+    if connection.substream().is_none() && exported.channels.is_none() && exported.session.is_none()
+    {
         // The client has no record, so no relay can start.
         return None;
     }
+
     let node = Arc::clone(&handler.state().node);
     apply_refusals(handler);
-    link.release_committed(&node);
+    connection.release_committed(&node);
     let suspended = handler.suspend(&exported)?;
     let mut moved = MovedConnection {
         ticket,
         state: suspended.state,
         input: suspended.input,
-        closing: link.take_closing().map(String::from),
+        closing: connection.take_closing().map(String::from),
     };
-    match (link.substream(), suspended.relay) {
+
+    match (connection.substream(), suspended.relay) {
         (Some(substream), _) => {
-            link.hand_on();
+            connection.hand_on();
             handler.state().abort("moved to the next leader");
-            if !finish_tunnel(&node, link, substream).await {
+            if !finish_tunnel(&node, connection, substream).await {
                 return Some(());
             }
-            if let Some(resumption) = link.resumption() {
+            if let Some(resumption) = connection.resumption() {
                 moved.input.append(&mut resumption.take_moved_input());
             }
             moved.input.append(&mut substream.take_buffered());
@@ -185,16 +204,20 @@ async fn suspend(
     Some(())
 }
 
-/// Sends all output, which the outbox limit bounds, and then `Moved`. False after a reset.
-async fn finish_tunnel(node: &Node, link: &Arc<ConnectionHandle>, substream: &Substream) -> bool {
+/// Sends all output, which the outbox limit bounds, and then `Moved`. Returns false after a reset.
+async fn finish_tunnel(
+    node: &Node,
+    connection: &Arc<ConnectionHandle>,
+    substream: &Substream,
+) -> bool {
     substream.lift_window();
-    link.flush(node);
-    while link.has_unsent() && !link.broken.load(Ordering::Acquire) {
+    connection.flush(node);
+    while connection.has_unsent() && !connection.broken.load(Ordering::Acquire) {
         // Another thread is writing.
         tokio::task::yield_now().await;
-        link.flush(node);
+        connection.flush(node);
     }
-    let is_complete = !link.broken.load(Ordering::Acquire) && !substream.is_reset();
+    let is_complete = !connection.broken.load(Ordering::Acquire) && !substream.is_reset();
     if is_complete {
         substream.send_control(&TunnelMessage::Moved.encode());
     }
@@ -205,12 +228,15 @@ async fn finish_tunnel(node: &Node, link: &Arc<ConnectionHandle>, substream: &Su
 /// Waits until the end of a resumable connection is committed, because its entry node discards the
 /// client's input when the substream is closed. If the commit fails, the substream is reset, so
 /// that the next leader gets that input.
-pub(super) async fn await_last_commit(node: &Node, link: &Arc<ConnectionHandle>) {
-    let Some(substream) = link.substream().filter(|one| !one.is_reset()) else {
+pub(super) async fn await_last_commit(node: &Node, connection: &Arc<ConnectionHandle>) {
+    let Some(substream) = connection.substream() else {
         return;
     };
-    if timeout(COMMIT_TIMEOUT, link.commit_removal(node)).await != Ok(true) {
-        link.flush(node);
+    if substream.is_reset() {
+        return;
+    }
+    if timeout(COMMIT_TIMEOUT, connection.commit_removal(node)).await != Ok(true) {
+        connection.flush(node);
         substream.reset();
     }
 }

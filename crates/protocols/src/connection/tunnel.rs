@@ -44,7 +44,8 @@ pub(crate) struct Tunnel {
     has_client_left: bool,
     /// The leader has closed in order, and all of its output was read.
     has_leader_closed: bool,
-    /// Runs while the leader does not read, because the client's close would then go unnoticed.
+    /// A timer that runs while the leader does not read. The client's close would go unnoticed
+    /// then.
     stall: Option<Pin<Box<Sleep>>>,
     /// While this node closes the client: the input that the leader still gets.
     last_input: Option<ArrivedInput>,
@@ -53,12 +54,12 @@ pub(crate) struct Tunnel {
 }
 
 impl Tunnel {
-    pub(super) fn new(leader: u64, vhost: Name, halves: (Reader, Writer)) -> Box<Self> {
+    pub(super) fn new(leader: u64, vhost: Name, reader: Reader, writer: Writer) -> Box<Self> {
         Box::new(Self {
             leader,
             vhost,
-            reader: halves.0,
-            writer: halves.1,
+            reader,
+            writer,
             to_leader: Pipe::default(),
             to_client: Pipe::default(),
             boundary: Boundary::default(),
@@ -72,55 +73,60 @@ impl Tunnel {
 
     /// Copies until the tunnel ends, and returns why it did.
     pub(super) async fn run(mut self: Box<Self>, handler: &mut impl Handler) -> String {
-        let link = Arc::clone(&handler.state().link);
-        if link.has_unsent() {
+        let connection = Arc::clone(&handler.state().connection);
+        if connection.has_unsent() {
             return "the client does not read the replies to its handshake".to_owned();
         }
-        link.is_forwarded.store(true, Ordering::Release);
+        connection.is_forwarded.store(true, Ordering::Release);
         // Not every protocol has heartbeats, and the leader cannot probe this socket.
-        let _ = blocked::probe(&link);
+        let _ = blocked::enable_keepalive(&connection);
         handler.on_forwarded(&[]);
-        let Some(why) = self.copy(handler).await else {
-            let why = if self.has_client_left {
+
+        let Some(reason) = self.copy(handler).await else {
+            let reason = if self.has_client_left {
                 CLOSED_BY_PEER
             } else {
                 "closed by the leader"
             };
-            return why.to_owned();
+            return reason.to_owned();
         };
-        let _ = timeout(CLOSE_TIMEOUT, self.finish_frame(handler, &link)).await;
+
+        // This node can insert its close only between two of the leader's frames.
+        let _ = timeout(CLOSE_TIMEOUT, self.finish_frame(handler, &connection)).await;
         if self.boundary.is_reached() && !self.boundary.is_closed && self.to_client.is_empty() {
-            let close = handler.closing_bytes(self.boundary.is_open, &why);
-            self.to_client.push(link.writer(), &close);
-            let _ = timeout(CLOSE_TIMEOUT, self.flush(&link)).await;
+            let close = handler.closing_bytes(self.boundary.is_open, &reason);
+            self.to_client.push(connection.writer(), &close);
+            let _ = timeout(CLOSE_TIMEOUT, self.flush(&connection)).await;
         }
-        why
+        reason
     }
 
-    /// Returns the reason if it is up to this node to close the client.
+    /// Copies in both directions. Returns the reason if this node must close the client itself.
     async fn copy(&mut self, handler: &mut impl Handler) -> Option<String> {
         let state = handler.state();
         let node = Arc::clone(&state.node);
-        let link = Arc::clone(&state.link);
+        let connection = Arc::clone(&state.connection);
         let cluster = node.cluster.as_ref()?;
         loop {
             if cluster.has_replaced(self.vhost.as_bytes(), self.leader) {
-                let finished = self.finish_output(cluster, handler, &link);
+                let finished = self.finish_output(cluster, handler, &connection);
                 let _ = Box::pin(timeout(OUTPUT_TIMEOUT, finished)).await;
                 break;
             }
             if let Some(cause) = closing::stop_or_drain(handler.state()) {
-                Box::pin(self.finish_input(handler, &link)).await;
+                Box::pin(self.finish_input(handler, &connection)).await;
                 return Some(cause.text().to_owned());
             }
             tokio::select! {
-                () = poll_fn(|cx| self.poll_copy(cx, handler, &link)) => break,
-                () = link.wake.notified() => {}
+                () = poll_fn(|cx| self.poll_copy(cx, handler, &connection)) => break,
+                () = connection.wake.notified() => {}
                 () = node.stopped() => {}
             }
         }
-        let is_orderly = self.has_client_left || self.has_leader_closed;
-        (!is_orderly).then(|| lost_leader_text(&self.vhost))
+        if self.has_client_left || self.has_leader_closed {
+            return None;
+        }
+        Some(lost_leader_text(&self.vhost))
     }
 
     /// Copies until a replaced leader has closed or is unreachable. This node can learn of the next
@@ -129,12 +135,12 @@ impl Tunnel {
         &mut self,
         cluster: &Cluster,
         handler: &mut impl Handler,
-        link: &ConnectionHandle,
+        connection: &ConnectionHandle,
     ) {
         let interval = Duration::from_millis(closing::CHECK_INTERVAL_MS);
         loop {
             let is_alive = cluster.view().alive.contains(&self.leader);
-            let copied = poll_fn(|cx| self.poll_copy(cx, handler, link));
+            let copied = poll_fn(|cx| self.poll_copy(cx, handler, connection));
             if timeout(interval, copied).await.is_ok() || !is_alive {
                 return;
             }
@@ -142,7 +148,7 @@ impl Tunnel {
     }
 
     /// Copies until the leader has executed and confirmed the input that has arrived.
-    async fn finish_input(&mut self, handler: &mut impl Handler, link: &ConnectionHandle) {
+    async fn finish_input(&mut self, handler: &mut impl Handler, connection: &ConnectionHandle) {
         if let Some(substream) = self.writer.substream() {
             self.last_input = ArrivedInput::of_tunnel(handler.state());
             if self.last_input.is_some() {
@@ -154,7 +160,7 @@ impl Tunnel {
             if input.is_overdue(handler.state()) {
                 return closing::log_unfinished(handler.state());
             }
-            let copied = poll_fn(|cx| self.poll_copy(cx, handler, link));
+            let copied = poll_fn(|cx| self.poll_copy(cx, handler, connection));
             if timeout(interval, copied).await.is_ok() {
                 return;
             }
@@ -167,14 +173,14 @@ impl Tunnel {
         &mut self,
         cx: &mut Context<'_>,
         handler: &mut impl Handler,
-        link: &ConnectionHandle,
+        connection: &ConnectionHandle,
     ) -> Poll<()> {
         self.poll_control(cx, handler.state());
         loop {
             let sent = self.poll_client(cx, handler);
-            // Part of a TLS record is read without a result.
+            // A pending read may still have consumed part of a TLS record, so check again.
             self.answer_flush(handler.state());
-            match self.poll_leader(cx, handler, link, false) {
+            match self.poll_leader(cx, handler, connection, false) {
                 Poll::Ready(false) => return Poll::Ready(()),
                 Poll::Pending if sent.is_pending() => return self.poll_stall(cx, handler.state()),
                 Poll::Ready(true) | Poll::Pending => {}
@@ -212,7 +218,8 @@ impl Tunnel {
         if self.has_client_left {
             return Poll::Pending;
         }
-        if let Some((input, substream)) = self.last_input.as_ref().zip(self.writer.substream())
+        if let Some(input) = &self.last_input
+            && let Some(substream) = self.writer.substream()
             && input.is_read(handler.state())
         {
             substream.send_control(&TunnelMessage::Interrupt.encode());
@@ -236,35 +243,41 @@ impl Tunnel {
         close_write(&self.writer);
     }
 
-    /// Passes on one read from the leader, with `stops` only up to a frame's end. False at its close.
+    /// Passes on one read from the leader, with `stop_at_boundary` only up to the end of a frame.
+    /// Returns false if the leader's output has ended.
     fn poll_leader(
         &mut self,
         cx: &mut Context<'_>,
         handler: &impl Handler,
-        link: &ConnectionHandle,
-        stops: bool,
+        connection: &ConnectionHandle,
+        stop_at_boundary: bool,
     ) -> Poll<bool> {
-        ready!(self.to_client.poll_flush(cx, link.writer()));
+        ready!(self.to_client.poll_flush(cx, connection.writer()));
         with_buffer(|buffer| {
             let count = ready!(self.reader.poll_read(cx, &self.writer, READ_BYTES, buffer));
             let bytes = buffer.get(..count.unwrap_or(0)).unwrap_or_default();
             self.has_leader_closed = bytes.is_empty() && self.writer.is_closed_by_peer();
             let read_head = |boundary: &mut Boundary| handler.read_frame_head(boundary);
-            let passed = self.boundary.pass(read_head, bytes, stops);
-            self.to_client
-                .push(link.writer(), bytes.get(..passed).unwrap_or_default());
-            link.bytes_out.fetch_add(passed as u64, Ordering::Relaxed);
+            let consumed = self.boundary.advance(read_head, bytes, stop_at_boundary);
+            self.to_client.push(
+                connection.writer(),
+                bytes.get(..consumed).unwrap_or_default(),
+            );
+            connection
+                .bytes_out
+                .fetch_add(consumed as u64, Ordering::Relaxed);
             Poll::Ready(!bytes.is_empty())
         })
     }
 
+    /// Ready when the client has disconnected while the leader does not read.
     fn poll_stall<R>(&mut self, cx: &mut Context<'_>, state: &ConnectionState<R>) -> Poll<()> {
         let interval = Duration::from_secs(state.node.settings.blocked_linger_seconds.max(1));
         while !self.to_leader.is_empty() {
             let timer = self.stall.get_or_insert_with(|| Box::pin(sleep(interval)));
             ready!(timer.as_mut().poll(cx));
             self.stall = None;
-            if blocked::has_peer_closed(&state.link) {
+            if blocked::has_peer_closed(&state.connection) {
                 self.has_client_left = true;
                 return Poll::Ready(());
             }
@@ -273,20 +286,20 @@ impl Tunnel {
     }
 
     /// Sends the client the rest of the current frame, if the leader supplies it.
-    async fn finish_frame(&mut self, handler: &impl Handler, link: &ConnectionHandle) {
+    async fn finish_frame(&mut self, handler: &impl Handler, connection: &ConnectionHandle) {
         loop {
-            self.flush(link).await;
+            self.flush(connection).await;
             if self.boundary.is_reached() {
                 return;
             }
-            let read = poll_fn(|cx| self.poll_leader(cx, handler, link, true));
+            let read = poll_fn(|cx| self.poll_leader(cx, handler, connection, true));
             if timeout(FRAME_TIMEOUT, read).await != Ok(true) {
                 return;
             }
         }
     }
 
-    async fn flush(&mut self, link: &ConnectionHandle) {
-        poll_fn(|cx| self.to_client.poll_flush(cx, link.writer())).await;
+    async fn flush(&mut self, connection: &ConnectionHandle) {
+        poll_fn(|cx| self.to_client.poll_flush(cx, connection.writer())).await;
     }
 }

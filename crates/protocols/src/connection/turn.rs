@@ -10,9 +10,11 @@ use std::task::{Context, Poll, ready};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::ConnectionHandle;
 
-/// The wait is boxed, so that an idle task has no room for its state.
+/// The pending wait, if there is one. It is boxed, so that it does not enlarge an idle task.
 #[derive(Default)]
-pub(super) struct TurnWait(Option<Pin<Box<dyn Future<Output = ()> + Send>>>);
+pub(super) struct TurnWait {
+    pending: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+}
 
 impl TurnWait {
     /// Returns whether the connection must not be read until [`TurnWait::poll`] is ready.
@@ -20,27 +22,29 @@ impl TurnWait {
     pub(super) fn start_if_needed(
         &mut self,
         node: &Arc<Node>,
-        link: &Arc<ConnectionHandle>,
+        connection: &Arc<ConnectionHandle>,
     ) -> bool {
-        if self.0.is_none() && link.flow.turn.must_wait() {
-            self.start(Arc::clone(node), Arc::clone(link));
+        if self.pending.is_none() && connection.flow.turn.must_wait() {
+            self.start(Arc::clone(node), Arc::clone(connection));
         }
-        self.0.is_some()
+        self.pending.is_some()
     }
 
-    fn start(&mut self, node: Arc<Node>, link: Arc<ConnectionHandle>) {
-        self.0 = Some(Box::pin(async move {
-            if let Some(shard) = link.shard() {
-                node.log.wait_for_turn(&shard.marks, &link.flow.turn).await;
+    fn start(&mut self, node: Arc<Node>, connection: Arc<ConnectionHandle>) {
+        self.pending = Some(Box::pin(async move {
+            if let Some(shard) = connection.shard() {
+                node.log
+                    .wait_for_turn(&shard.marks, &connection.flow.turn)
+                    .await;
             }
         }));
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if let Some(wait) = &mut self.0 {
+        if let Some(wait) = &mut self.pending {
             ready!(wait.as_mut().poll(cx));
         }
-        self.0 = None;
+        self.pending = None;
         Poll::Ready(())
     }
 }

@@ -13,7 +13,7 @@ use super::{ConnectionState, Route};
 /// Why a virtual host was not opened on this node.
 pub(crate) enum NotOpened {
     Maintenance,
-    /// The leader serves the client. The connection's end is set, and nothing more may be sent.
+    /// The leader serves the client. [`ConnectionState::end`] is set, and nothing more may be sent.
     Tunnelled,
     /// No node can serve the client now, for that reason. It is already logged.
     Unavailable(String),
@@ -25,19 +25,21 @@ pub(crate) enum NotOpened {
 
 impl<R> ConnectionState<R> {
     /// Finds the node that serves the client. If it is this one, checks the user's access and the
-    /// connection limits, and attaches the link to the shard.
+    /// connection limits, and attaches the connection to the shard.
     pub(crate) async fn open_virtual_host(&mut self, vhost: &Name) -> Result<(), NotOpened> {
-        if self.node.refuses(&self.link) {
+        if self.node.refuses(&self.connection) {
             return Err(NotOpened::Maintenance);
         }
         match self.route(vhost).await {
             Route::Here => {}
             Route::Tunnel => return Err(NotOpened::Tunnelled),
-            Route::Refused(why) => return Err(NotOpened::Unavailable(why)),
+            Route::Refused(reason) => return Err(NotOpened::Unavailable(reason)),
         }
-        let ask = PermissionCheck::virtual_host(vhost.as_bytes());
-        let slot = match self.link.identity() {
-            Some(identity) => ConnectionSlot::take(&self.node, &self.link, &identity, ask).await,
+        let check = PermissionCheck::virtual_host(vhost.as_bytes());
+        let slot = match self.connection.identity() {
+            Some(identity) => {
+                ConnectionSlot::take(&self.node, &self.connection, &identity, check).await
+            }
             None => Err(OpenError::Refused),
         };
         match slot {
@@ -61,12 +63,12 @@ impl<R> ConnectionState<R> {
             .refusal_log_limiter
             .take(self.node.clock.uptime_ms())
         {
-            log_refusal(&self.link, vhost, why_not_opened(error));
+            log_refusal(&self.connection, vhost, describe_open_error(error));
         }
     }
 }
 
-pub(crate) fn why_not_opened(error: OpenError) -> &'static str {
+pub(crate) fn describe_open_error(error: OpenError) -> &'static str {
     match error {
         OpenError::NotFound => "virtual host not found",
         OpenError::Refused => "the user has no permissions in this virtual host",
@@ -80,19 +82,19 @@ pub(crate) fn why_not_opened(error: OpenError) -> &'static str {
 /// Logs a request that lacked a permission. The caller applies the log rate limit, and must not
 /// hold the shard.
 #[cold]
-pub(crate) fn log_denial(link: &ConnectionHandle, refusal: &Refusal) {
-    if let Some(shard) = link.shard() {
+pub(crate) fn log_denial(connection: &ConnectionHandle, refusal: &Refusal) {
+    if let Some(shard) = connection.shard() {
         let violation = menzil_amqp::refusal::violation(refusal, shard.name.as_bytes());
-        log_refusal(link, &shard.name, &text_of(&violation.detail));
+        log_refusal(connection, &shard.name, &text_of(&violation.detail));
     }
 }
 
-fn log_refusal(link: &ConnectionHandle, vhost: &Name, why: &str) {
-    let user = link
+fn log_refusal(connection: &ConnectionHandle, vhost: &Name, reason: &str) {
+    let user = connection
         .identity()
         .map_or_else(Name::empty, |identity| identity.name.clone());
     log::warn(
         "access refused",
-        &link.fields(&[("user", &user), ("virtual_host", vhost), ("why", &why)]),
+        &connection.fields(&[("user", &user), ("virtual_host", vhost), ("why", &reason)]),
     );
 }

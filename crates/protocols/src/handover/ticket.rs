@@ -1,4 +1,5 @@
-//! What the next leader needs to continue a connection, apart from its state in the shard (ADR 0037).
+//! What the next leader needs to continue a connection, apart from its state in the shard (ADR
+//! 0037).
 //!
 //! ```text
 //! ticket   version | client | connection time | is MQTT | handover | address | voucher | parameters
@@ -12,11 +13,11 @@ use std::net::IpAddr;
 use menzil_core::resume::{ClientId, put_numbers, read_numbers};
 use menzil_model::wire::{Reader, Writer as _};
 
-use super::{Handover, text};
+use super::{Handover, read_text};
 
 const VERSION: u8 = 1;
 
-/// A larger ticket is not issued. Only a token with thousands of scopes needs one.
+/// The size of the largest ticket that is issued. Only a token with thousands of scopes exceeds it.
 pub(crate) const TICKET_BYTES_MAX: usize = 512 << 10;
 
 /// A connection's origin, login and handshake.
@@ -25,13 +26,13 @@ pub(crate) struct Ticket {
     /// In milliseconds since 1970.
     pub(crate) connected_at_ms: u64,
     pub(crate) is_mqtt: bool,
-    /// Without input.
+    /// The client's origin. Its `input` is empty.
     pub(crate) handover: Handover,
     /// The client's address for access checks.
     pub(crate) address: IpAddr,
     /// See [`menzil_node::auth::voucher`].
     pub(crate) voucher: Vec<u8>,
-    /// In the protocol's own format.
+    /// The handshake's parameters, in the protocol's own format.
     pub(crate) parameters: Vec<u8>,
 }
 
@@ -39,7 +40,7 @@ pub(crate) struct Ticket {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct MovedConnection {
     pub(crate) ticket: Vec<u8>,
-    /// In the protocol's own format.
+    /// The session's state, in the protocol's own format.
     pub(crate) state: Vec<u8>,
     /// What the old leader has received through a tunnel, and not executed.
     pub(crate) input: Vec<u8>,
@@ -67,9 +68,9 @@ impl Ticket {
             connected_at_ms,
             is_mqtt: is_mqtt != 0,
             handover: Handover::decode(node, reader.long_string().ok()?)?,
-            address: text(reader)?.parse().ok()?,
-            voucher: string(reader)?,
-            parameters: string(reader)?,
+            address: read_text(reader)?.parse().ok()?,
+            voucher: read_bytes(reader)?,
+            parameters: read_bytes(reader)?,
         })
     }
 }
@@ -87,16 +88,21 @@ impl MovedConnection {
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let reader = &mut Reader::new(bytes.strip_prefix(&[VERSION])?);
+        let ticket = read_bytes(reader)?;
+        let state = read_bytes(reader)?;
+        let input = read_bytes(reader)?;
+        let is_closing = reader.u8().ok()? != 0;
+        let reason = read_text(reader)?;
         Some(Self {
-            ticket: string(reader)?,
-            state: string(reader)?,
-            input: string(reader)?,
-            closing: (reader.u8().ok()? != 0).then_some(text(reader)?),
+            ticket,
+            state,
+            input,
+            closing: is_closing.then_some(reason),
         })
     }
 }
 
-fn string(reader: &mut Reader<'_>) -> Option<Vec<u8>> {
+fn read_bytes(reader: &mut Reader<'_>) -> Option<Vec<u8>> {
     Some(reader.long_string().ok()?.to_vec())
 }
 

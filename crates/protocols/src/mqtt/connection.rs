@@ -48,7 +48,7 @@ pub(super) struct Connection {
     denials_logged: admission::DenialsLogged,
 }
 
-/// The steps that a connection waits to take, and what else few connections have.
+/// State that an idle connection does not need. It is boxed to keep such a connection small.
 #[derive(Default)]
 struct Pending {
     /// Why the WebSocket ended, and the reply. Both wait for earlier packets to be processed.
@@ -85,7 +85,7 @@ impl Handler for Connection {
         &mut self.state
     }
 
-    fn guard(&mut self) -> Option<&mut PermissionCache> {
+    fn permission_cache(&mut self) -> Option<&mut PermissionCache> {
         self.access.guard()
     }
 
@@ -110,9 +110,9 @@ impl Handler for Connection {
                 self.decode_frames(&mut websocket, bytes);
                 if !self.state.is_resumable() {
                     self.websocket = Some(websocket);
-                } else if let Some(why) = websocket.why_foreign() {
+                } else if let Some(reason) = websocket.why_foreign() {
                     // Only the replayed handshake has frames; the entry node decodes the rest.
-                    self.pending().why_foreign = Some(why.to_owned());
+                    self.pending().why_foreign = Some(reason.to_owned());
                 }
             }
         }
@@ -120,18 +120,15 @@ impl Handler for Connection {
     }
 
     fn resume(&mut self) -> bool {
-        let Some((why, reply)) = self
-            .pending
-            .as_mut()
-            .filter(|_| self.inbound.wants_bytes())
-            .and_then(|pending| pending.websocket_end.take())
-        else {
-            self.compact();
-            return false;
-        };
-        self.send_control([reply]);
-        self.state.end = Some(End::Transport(why));
-        true
+        if self.inbound.wants_bytes()
+            && let Some((reason, reply)) = self.take_websocket_end()
+        {
+            self.send_control([reply]);
+            self.state.end = Some(End::Transport(reason));
+            return true;
+        }
+        self.compact();
+        false
     }
 
     fn wants_authentication(&self) -> bool {
@@ -166,7 +163,9 @@ impl Handler for Connection {
 
     fn handle_alarms(&mut self) -> bool {
         // Buffered input cannot continue before the backend has answered.
-        let awaits_backend = self.guard().is_some_and(|guard| guard.has_unknown());
+        let awaits_backend = self
+            .permission_cache()
+            .is_some_and(|cache| cache.has_unknown());
         !awaits_backend && !self.inbound.is_scanning_for_disconnect() && self.update_blocked()
     }
 
@@ -177,8 +176,10 @@ impl Handler for Connection {
     }
 
     fn check_outbound(&mut self) {
-        let mut outbound = self.state.link.outbound();
-        let failure = outbound.busy_mqtt().and_then(|one| one.failure().cloned());
+        let mut outbound = self.state.connection.outbound();
+        let failure = outbound
+            .busy_mqtt()
+            .and_then(|mqtt| mqtt.failure().cloned());
         drop(outbound);
         if let Some(fault) = failure {
             let now_ms = self.state.now_ms();
@@ -191,12 +192,12 @@ impl Handler for Connection {
         const CHECK_INTERVAL_MS: u64 = 250;
         let mut resume_ms = self.inbound.throttled_until_ms();
         if let Some(at_ms) = &mut resume_ms
-            && self.state.link.tunnel_origin.is_some()
+            && self.state.connection.tunnel_origin.is_some()
         {
             *at_ms = (*at_ms).min(self.state.now_ms() + CHECK_INTERVAL_MS);
         }
-        let all = [resume_ms, self.inbound.deadline()];
-        all.into_iter().flatten().min()
+        let deadlines = [resume_ms, self.inbound.deadline()];
+        deadlines.into_iter().flatten().min()
     }
 
     fn on_timer(&mut self, now_ms: u64) {
@@ -207,11 +208,11 @@ impl Handler for Connection {
                 self.inbound.expand().lift_rate_limits();
             } else if message == Some(TunnelMessage::Interrupt) {
                 self.state.interrupt();
-                self.state.link.close_for_transfer();
+                self.state.connection.close_for_transfer();
             }
             self.decode_buffered();
         }
-        self.state.link.on_idle(now_ms);
+        self.state.connection.on_idle(now_ms);
     }
 
     fn lift_rate_limits(&mut self) {
@@ -241,20 +242,24 @@ impl Handler for Connection {
     }
 
     fn leave(&mut self) {
-        if std::mem::replace(&mut self.has_left, true) {
+        if self.has_left {
             return;
         }
+        self.has_left = true;
         self.state.release_limits();
-        let connection = self.state.link.id;
-        let command = |request| Command::Session {
-            connection,
+        let last_request = self.inbound.expand().disconnected();
+        let last_command = last_request.map(|request| Command::Session {
+            connection: self.state.connection.id,
             request,
-        };
-        self.state
-            .leave_shard(self.inbound.expand().disconnected().map(command));
+        });
+        self.state.leave_shard(last_command);
         self.review_after_leaving();
         let client_id: &[u8] = self.inbound.client_id();
-        cleared_passwords::after_disconnect(&self.state.node, &self.state.link, Some(client_id));
+        cleared_passwords::after_disconnect(
+            &self.state.node,
+            &self.state.connection,
+            Some(client_id),
+        );
     }
 
     fn before_linger(&mut self) {
@@ -276,12 +281,13 @@ impl Handler for Connection {
             return GOING_AWAY_FRAME.to_vec();
         }
         // A tunnelled or moved client has no session on this node, so it is never idle.
-        let inbound = self.inbound.busy();
-        let server = self.other_server().filter(|_| is_open);
-        let packet = inbound.and_then(|inbound| match server {
-            Some(server) => inbound.redirection(&server, text),
-            None => inbound.unavailable(is_open, text),
-        });
+        let Some(inbound) = self.inbound.busy() else {
+            return Vec::new();
+        };
+        let packet = match self.other_server() {
+            Some(server) if is_open => inbound.redirection(&server, text),
+            Some(_) | None => inbound.unavailable(is_open, text),
+        };
         packet.unwrap_or_default()
     }
 
@@ -294,7 +300,10 @@ impl Handler for Connection {
     }
 
     fn negotiation(&mut self) -> Option<Negotiation> {
-        self.may_move_now().then(|| self.describe_handshake())?
+        if !self.may_move_now() {
+            return None;
+        }
+        self.describe_handshake()
     }
 
     fn can_suspend(&self) -> bool {
@@ -306,7 +315,7 @@ impl Handler for Connection {
     }
 
     fn log_end(&self, end: &End<CloseReason>) {
-        let client_id = admission::shown(self.inbound.client_id());
+        let client_id = admission::for_log(self.inbound.client_id());
         let client: [log::Field<'_>; 2] = [("client_id", &client_id), ("user", self.access.user())];
         self.state.log_end(end, describe_close, &client);
     }
@@ -314,10 +323,14 @@ impl Handler for Connection {
 
 impl Connection {
     pub(super) fn new(state: ConnectionState<CloseReason>, service: Arc<Service>) -> Self {
-        if !state.node.is_own_tunnel(&state.link) {
+        if !state.node.is_own_tunnel(&state.connection) {
             service.open.fetch_add(1, Ordering::Relaxed);
         }
-        let inbound = Inbound::new(Arc::clone(&service.config), state.link.id, state.now_ms());
+        let inbound = Inbound::new(
+            Arc::clone(&service.config),
+            state.connection.id,
+            state.now_ms(),
+        );
         Self {
             websocket: service
                 .websocket
@@ -339,11 +352,15 @@ impl Connection {
         self.pending.get_or_insert_default()
     }
 
+    fn take_websocket_end(&mut self) -> Option<(String, Saying)> {
+        self.pending.as_mut()?.websocket_end.take()
+    }
+
     /// Frees what the connection does not need while it waits, perhaps for a long time.
     fn compact(&mut self) {
         self.inbound.compact();
         self.pending.take_if(|pending| pending.is_empty());
-        self.state.touched = Vec::new();
+        self.state.flush_list = Vec::new();
     }
 
     fn count_assembling(&mut self) {
@@ -358,19 +375,20 @@ impl Connection {
     /// Like [`Connection::decode`] for WebSocket frames, with one batch for all of them.
     fn decode_frames(&mut self, websocket: &mut WebSocket, mut bytes: &mut [u8]) {
         let now_ms = self.state.now_ms();
-        // A tunnel's first input begins with the upgrade, and the entry node has answered all of it.
-        let is_replayed = self.state.link.tunnel_origin.is_some() && !websocket.is_open();
-        let mut sayings = Vec::new();
+        // A tunnel's first input begins with the upgrade, and the entry node has answered all of
+        // it.
+        let is_replayed = self.state.connection.tunnel_origin.is_some() && !websocket.is_open();
+        let mut replies = Vec::new();
         let mut end = None;
         self.in_batch(|inbound, executor| {
-            while let Some(came) = websocket.next(&mut bytes) {
-                match came {
+            while let Some(event) = websocket.next(&mut bytes) {
+                match event {
                     Came::Bytes(bytes) => {
                         inbound.receive(now_ms, bytes, &mut entropy, executor);
                     }
                     Came::Answer(_) if is_replayed => {}
-                    Came::Answer(saying) => sayings.push(saying),
-                    Came::End(why, saying) => end = Some((why, saying)),
+                    Came::Answer(reply) => replies.push(reply),
+                    Came::End(reason, reply) => end = Some((reason, reply)),
                 }
                 if end.is_some() || executor.is_over() {
                     return;
@@ -380,14 +398,14 @@ impl Connection {
         if end.is_some() {
             self.pending().websocket_end = end;
         }
-        self.send_control(sayings);
+        self.send_control(replies);
     }
 
     /// Sends WebSocket handshake replies and control frames.
-    fn send_control(&mut self, sayings: impl IntoIterator<Item = Saying>) {
+    fn send_control(&mut self, replies: impl IntoIterator<Item = Saying>) {
         let mut has_output = false;
-        for saying in sayings {
-            self.state.link.queue_websocket_control(saying);
+        for reply in replies {
+            self.state.connection.queue_websocket_control(reply);
             has_output = true;
         }
         if has_output {
@@ -403,15 +421,15 @@ impl Connection {
             let open = service.open.load(Ordering::Relaxed);
             takes_last_places(open as u64, service.connections_max as u64)
         });
-        let is_broken = state.link.broken.load(Ordering::Acquire);
-        if is_broken && let Some(socket) = state.link.socket() {
+        let is_broken = state.connection.broken.load(Ordering::Acquire);
+        if is_broken && let Some(socket) = state.connection.socket() {
             // Input that has already arrived is still read, and then the stream ends.
             let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Read);
         }
         match cause {
             Some(CloseCause::NearLimit) => self.disconnect(ReasonCode::ServerBusy),
-            Some(CloseCause::PeerGone) => self.skim(),
-            None if is_broken && state.is_outbox_full() => self.skim(),
+            Some(CloseCause::PeerGone) => self.scan_for_disconnect(),
+            None if is_broken && state.is_outbox_full() => self.scan_for_disconnect(),
             None if self.inbound.is_blocked() && state.has_room() => {
                 self.inbound.expand().unblock();
                 self.decode_buffered();
@@ -422,7 +440,7 @@ impl Connection {
     }
 
     /// Reads the rest of the input of a peer that is gone, so that its DISCONNECT is seen.
-    fn skim(&mut self) {
+    fn scan_for_disconnect(&mut self) {
         self.state.unblock();
         self.inbound.expand().scan_for_disconnect();
         self.decode_buffered();
@@ -430,7 +448,7 @@ impl Connection {
 
     /// Continues with buffered input, under the current permissions.
     fn decode_buffered(&mut self) {
-        connection::catch_up(self);
+        connection::apply_pending_changes(self);
         self.decode(&[]);
         self.count_assembling();
     }
@@ -443,50 +461,52 @@ impl Connection {
     /// Runs `work` with an executor for its actions, then flushes the affected connections.
     fn in_batch(&mut self, work: impl FnOnce(&mut Inbound, &mut Executor<'_>)) {
         let node = &self.state.node;
-        let link = &self.state.link;
-        let batch = LazyBatch::new(node, link, &mut self.state.touched);
+        let connection = &self.state.connection;
+        let batch = LazyBatch::new(node, connection, &mut self.state.flush_list);
         let mut executor = Executor::new(batch, &mut self.access);
         let inbound = self.inbound.expand();
         inbound.set_alarm(node.alarms.is_past_watermark());
-        if !isolation::survives(link, || work(inbound, &mut executor)) {
+        if !isolation::survives(connection, || work(inbound, &mut executor)) {
             // The session's state cannot be trusted after a panic, so tell the shard from here.
             let _ = inbound.disconnected();
             executor.abandon();
             self.state.end = Some(End::Aborted("internal error".to_owned()));
         }
-        let done = executor.finish();
+
+        let outcome = executor.finish();
         if inbound.is_blocked() {
-            node.alarms.on_publish(&link.flow);
+            node.alarms.on_publish(&connection.flow);
         }
-        if done.login.is_some() {
-            self.pending.get_or_insert_default().login = done.login;
+        if outcome.login.is_some() {
+            self.pending.get_or_insert_default().login = outcome.login;
         }
-        if let Some(reason) = done.end {
+        if let Some(reason) = outcome.end {
             self.state.end = Some(End::Closed(reason));
         }
-        node.flush(&mut self.state.touched);
-        if let Some(shard) = link.shard() {
+
+        node.flush(&mut self.state.flush_list);
+        if let Some(shard) = connection.shard() {
             *shard.mqtt_received.lock() += inbound.take_traffic();
         }
-        if let Some(filter) = &done.denied_filter {
+        if let Some(filter) = &outcome.denied_filter {
             self.log_denied_subscription(filter);
         }
-        if done.denied > 0 {
-            self.log_denied_publish(done.denied, &done.denied_topic);
+        if outcome.denied > 0 {
+            self.log_denied_publish(outcome.denied, &outcome.denied_topic);
         }
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        if !self.state.node.is_own_tunnel(&self.state.link) {
+        if !self.state.node.is_own_tunnel(&self.state.connection) {
             self.service.open.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
 
 fn describe_close(reason: &CloseReason) -> (Logger, String) {
-    let why = match reason {
+    let description = match reason {
         CloseReason::Goodbye(_) => return (log::debug, "closed by the client".to_owned()),
         // Refused logins and limits have their own, rate-limited lines.
         CloseReason::Refused(
@@ -510,7 +530,7 @@ fn describe_close(reason: &CloseReason) -> (Logger, String) {
         CloseReason::Denied => "a publish was denied or refused",
         CloseReason::Ahead => "the client sent too much data without waiting for a reply",
     };
-    (log::info, why.to_owned())
+    (log::info, description.to_owned())
 }
 
 #[cfg(test)]
@@ -527,7 +547,7 @@ mod tests {
         let sizes = [
             // Tokio adds 96 bytes, and rounds up to a multiple of 128.
             ("task", connection::task_bytes::<Connection>(), 672),
-            ("link", size_of::<ConnectionHandle>(), 352),
+            ("handle", size_of::<ConnectionHandle>(), 352),
             ("outbound", size_of::<Outbound>(), 48),
             ("listing", size_of::<ConnectionInfo>(), 144),
         ];

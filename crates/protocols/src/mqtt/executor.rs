@@ -14,23 +14,23 @@ pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
     access: &'a mut Authorization,
     /// The alarms were already checked for a publish of this batch.
-    is_past_alarms: bool,
-    /// The same, and the client has no record whose progress must be counted.
-    is_plain: bool,
+    has_checked_alarms: bool,
+    /// The alarms are checked, and the client has no record whose progress must be counted.
+    uses_fast_path: bool,
     /// The limits of an accepted client, until its session is opened.
     limits: Option<ReceiveLimits>,
-    done: Done,
+    outcome: Outcome,
 }
 
 /// What a batch leaves for the connection to do.
 #[derive(Default)]
-pub(super) struct Done {
+pub(super) struct Outcome {
     pub(super) login: Option<Box<Login>>,
     pub(super) end: Option<CloseReason>,
     /// Publishes that were denied, and the topic of the last.
     pub(super) denied: u64,
     pub(super) denied_topic: bytes::Bytes,
-    /// Of the first subscription that was denied.
+    /// The topic filter of the first subscription that was denied.
     pub(super) denied_filter: Option<Vec<u8>>,
 }
 
@@ -39,27 +39,30 @@ impl<'a> Executor<'a> {
         Self {
             batch,
             access,
-            is_past_alarms: false,
-            is_plain: false,
+            has_checked_alarms: false,
+            uses_fast_path: false,
             limits: None,
-            done: Done::default(),
+            outcome: Outcome::default(),
         }
     }
 
     /// Whether the session has closed the connection.
     pub(super) fn is_over(&self) -> bool {
-        self.done.end.is_some()
+        self.outcome.end.is_some()
     }
 
     /// Whether the client has a session or the limit allows another. The shard stays locked, so
     /// that no other client takes the last one.
-    pub(super) fn has_place_for(&mut self, client_id: &[u8]) -> bool {
-        let most = self.batch.node.settings.mqtt_sessions_max;
-        most == 0
-            || self.batch.lock().is_none_or(|(batch, _)| {
-                let shard = batch.shard();
-                shard.session_count() < most || shard.view_session(client_id).is_some()
-            })
+    pub(super) fn can_open_session(&mut self, client_id: &[u8]) -> bool {
+        let sessions_max = self.batch.node.settings.mqtt_sessions_max;
+        if sessions_max == 0 {
+            return true;
+        }
+        let Some((batch, _)) = self.batch.lock() else {
+            return true;
+        };
+        let shard = batch.shard();
+        shard.session_count() < sessions_max || shard.view_session(client_id).is_some()
     }
 
     /// Detaches the session as if the socket had closed.
@@ -72,29 +75,29 @@ impl<'a> Executor<'a> {
     }
 
     /// Unlocks the shard.
-    pub(super) fn finish(self) -> Done {
+    pub(super) fn finish(self) -> Outcome {
         self.batch.finish();
-        self.done
+        self.outcome
     }
 
     /// Whether the client can continue on another leader.
     fn has_record(&self) -> bool {
         self.batch
-            .link
+            .connection
             .resumption()
             .is_some_and(Resumption::is_registered)
     }
 
     #[inline(never)]
     fn publish_with_progress(&mut self, publish: &TopicPublish<'_>) {
-        let link = self.batch.link;
-        if let Some((batch, touched)) = self.batch.lock() {
-            batch.publish_topic_with_progress(link.id, publish, touched);
+        let connection = self.batch.connection;
+        if let Some((batch, flush_list)) = self.batch.lock() {
+            batch.publish_topic_with_progress(connection.id, publish, flush_list);
         }
     }
 
-    /// Alarms do not block a client that only clears retained messages.
-    fn makes_room(&mut self, publish: &TopicPublish<'_>) -> bool {
+    /// Whether the publish only clears a retained message. Alarms do not block such a publish.
+    fn clears_retained(&mut self, publish: &TopicPublish<'_>) -> bool {
         self.batch
             .lock()
             .is_some_and(|(batch, _)| batch.shard().clears_retained(publish))
@@ -104,7 +107,7 @@ impl<'a> Executor<'a> {
 impl Sink for Executor<'_> {
     fn action(&mut self, action: Action) {
         match action {
-            Action::Authenticate(login) => self.done.login = Some(login),
+            Action::Authenticate(login) => self.outcome.login = Some(login),
             Action::Request(request) => self.request(request),
             Action::Publish(publish) => self.publish(&publish.borrowed()),
             Action::Send(outgoing) => {
@@ -115,67 +118,74 @@ impl Sink for Executor<'_> {
                     });
                 }
                 self.batch
-                    .send(|out| out.mqtt().map(|mqtt| mqtt.send(outgoing)));
+                    .send(|outbound| outbound.mqtt().map(|mqtt| mqtt.send(outgoing)));
             }
             Action::Denied { topic, .. } => {
-                self.done.denied += 1;
-                self.done.denied_topic = topic;
+                self.outcome.denied += 1;
+                self.outcome.denied_topic = topic;
             }
-            Action::Close { reason } => self.done.end = Some(reason),
+            Action::Close { reason } => self.outcome.end = Some(reason),
         }
     }
 
     fn request(&mut self, request: SessionRequest) {
-        let link = self.batch.link;
-        let connection = link.id;
-        let Some((batch, touched)) = self.batch.lock() else {
+        let connection = self.batch.connection;
+        let Some((batch, flush_list)) = self.batch.lock() else {
             return;
         };
-        let command = |request| Command::Session {
-            connection,
+        let opens_session = matches!(request, SessionRequest::Open(_));
+        let command = Command::Session {
+            connection: connection.id,
             request,
         };
-        if let SessionRequest::Open(_) = &request {
-            batch.add_connection(link);
-            batch.execute(command(request), touched);
-            batch.register_client(link);
-            if let Some(limits) = self.limits.take() {
-                batch.set_receive_limits(connection, limits);
-            }
-        } else {
-            batch.execute(command(request), touched);
+        if !opens_session {
+            batch.execute(command, flush_list);
+            return;
+        }
+
+        batch.add_connection(connection);
+        batch.execute(command, flush_list);
+        batch.register_client(connection);
+        if let Some(limits) = self.limits.take() {
+            batch.set_receive_limits(connection.id, limits);
         }
     }
 
     fn publish(&mut self, publish: &TopicPublish<'_>) {
-        if !self.is_plain {
-            if !self.is_past_alarms && !self.makes_room(publish) {
-                self.is_past_alarms = true;
+        if !self.uses_fast_path {
+            if !self.has_checked_alarms && !self.clears_retained(publish) {
+                self.has_checked_alarms = true;
                 // A publish that began before an alarm is accepted; the next read waits.
-                self.batch.node.alarms.on_publish(&self.batch.link.flow);
+                self.batch
+                    .node
+                    .alarms
+                    .on_publish(&self.batch.connection.flow);
             }
             if self.has_record() {
                 return self.publish_with_progress(publish);
             }
-            self.is_plain = self.is_past_alarms;
+            self.uses_fast_path = self.has_checked_alarms;
         }
-        let link = self.batch.link;
-        if let Some((batch, touched)) = self.batch.lock() {
-            batch.publish_topic(link.id, publish, touched);
+        let connection = self.batch.connection;
+        if let Some((batch, flush_list)) = self.batch.lock() {
+            batch.publish_topic(connection.id, publish, flush_list);
         }
     }
 
     fn discard(&mut self, reason: ReasonCode, answer: Option<Outgoing>) {
-        let connection = self.batch.link.id;
-        let mut after = 0;
+        let connection_id = self.batch.connection.id;
+        let mut commit_index = 0;
         if self.has_record()
             && let Some((batch, _)) = self.batch.lock()
         {
-            after = batch.count_discarded_publish(connection, reason.number());
+            commit_index = batch.count_discarded_publish(connection_id, reason.number());
         }
         if let Some(answer) = answer {
-            self.batch
-                .send(|out| out.mqtt().map(|mqtt| mqtt.send_after(after, answer)));
+            self.batch.send(|outbound| {
+                outbound
+                    .mqtt()
+                    .map(|mqtt| mqtt.send_after(commit_index, answer))
+            });
         }
     }
 
@@ -186,7 +196,7 @@ impl Sink for Executor<'_> {
     fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
         let permission = self.access.may_subscribe(filter);
         if matches!(permission, Permission::Denied(_)) {
-            self.done
+            self.outcome
                 .denied_filter
                 .get_or_insert_with(|| filter.to_vec());
         }

@@ -2,16 +2,30 @@
 
 use crate::connection::Boundary;
 
-/// The head is the fixed header (MQTT 5.0 §2.1.1).
+const CONNACK: u8 = 0x20;
+const DISCONNECT: u8 = 0xE0;
+/// This bit is set in every byte of a variable byte integer but the last.
+const CONTINUATION_BIT: u8 = 0x80;
+
+/// Returns the packet's remaining length, or `None` if its fixed header (MQTT 5.0 §2.1.1) is
+/// incomplete.
 pub(super) fn read_head(boundary: &mut Boundary) -> Option<usize> {
-    let [kind, length @ ..] = boundary.head.as_slice() else {
+    let (packet_type, length_bytes) = boundary.head.split_first()?;
+    if length_bytes.last()? & CONTINUATION_BIT != 0 {
         return None;
-    };
-    length.last().filter(|last| **last < 0x80)?;
-    boundary.is_open |= *kind == 0x20;
-    boundary.is_closed |= *kind == 0xE0;
-    let digits = length.iter().rev();
-    Some(digits.fold(0, |sum, digit| sum << 7 | usize::from(digit & 0x7F)))
+    }
+    match *packet_type {
+        CONNACK => boundary.is_open = true,
+        DISCONNECT => boundary.is_closed = true,
+        _ => {}
+    }
+
+    // Each byte has seven bits of the length, and the least significant come first.
+    let mut length = 0;
+    for byte in length_bytes.iter().rev() {
+        length = (length << 7) | usize::from(byte & !CONTINUATION_BIT);
+    }
+    Some(length)
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use crate::connection::{Handler, await_login};
 
 /// The state of a login, with the authentication data for the client.
 pub(crate) enum Progress {
-    Proved(Identity, Option<Vec<u8>>),
+    Authenticated(Identity, Option<Vec<u8>>),
     Challenged(Box<Challenge>, Vec<u8>),
 }
 
@@ -46,30 +46,39 @@ pub(crate) struct Refused {
 pub(crate) async fn check(
     handler: &mut impl Handler,
     service: &Service,
-    (login, challenge): (&Login, Option<Box<Challenge>>),
+    login: &Login,
+    challenge: Option<Box<Challenge>>,
     from: IpAddr,
     session: Option<Session<'_>>,
 ) -> Option<Result<Progress, Refused>> {
     let state = handler.state();
     let node = Arc::clone(&state.node);
-    let link = Arc::clone(&state.link);
-    let from = (from, link.certificate());
-    let admitted = pin!(admit(&node, service, login, challenge, from, session));
-    let progress = await_login(handler, login.is_renewal, admitted).await?;
-    Some(progress.and_then(|mut progress| {
-        if let Progress::Proved(identity, _) = &mut progress {
-            identity.scope = service.scope.clone();
-            check_scope(&node, service, &login.client_id, identity)?;
+    let connection = Arc::clone(&state.connection);
+    let admitted = pin!(admit(
+        &node,
+        service,
+        login,
+        challenge,
+        from,
+        connection.certificate(),
+        session
+    ));
+    let mut progress = await_login(handler, login.is_renewal, admitted).await?;
+    if let Ok(Progress::Authenticated(identity, _)) = &mut progress {
+        identity.scope = service.scope.clone();
+        if let Err(refused) = check_scope(&node, service, &login.client_id, identity) {
+            return Some(Err(refused));
         }
-        Ok(progress)
-    }))
+    }
+    Some(progress)
 }
 
 /// Applies the listener's rules to a client of an earlier leader, whose login is verified.
 pub(super) fn check_resumed(
     node: &Node,
     service: &Service,
-    (client_id, identity): (&[u8], &Identity),
+    client_id: &[u8],
+    identity: &Identity,
     from: IpAddr,
     vhost: &Name,
 ) -> Result<(), Refused> {
@@ -79,10 +88,10 @@ pub(super) fn check_resumed(
     let takes_any_name = service.certificate_login && service.certificate_any_user;
     let is_confined = service.is_confined || identity.is_anonymous || identity.is_certificate_only;
     if identity.scope != service.scope
-        || is_confined && *vhost != service.vhost
-        || identity.is_anonymous && identity.name != service.anonymous_user
-        || identity.is_certificate_only && !takes_any_name
-        || identity.unverified_name.is_some() && service.unknown_user != UnknownUser::Unverified
+        || (is_confined && *vhost != service.vhost)
+        || (identity.is_anonymous && identity.name != service.anonymous_user)
+        || (identity.is_certificate_only && !takes_any_name)
+        || (identity.unverified_name.is_some() && service.unknown_user != UnknownUser::Unverified)
     {
         return Err(Refused {
             reason: ReasonCode::NotAuthorized,
@@ -111,24 +120,26 @@ fn check_scope(
     } else {
         None
     };
-    objection.map_or(Ok(()), |why| Err(LoginRefused::Unproved(why).into()))
+    match objection {
+        Some(reason) => Err(LoginRefused::Unproved(reason).into()),
+        None => Ok(()),
+    }
 }
 
-/// Password checks queue when many clients connect at once.
+/// Authenticates the client by its certificate, by SCRAM or by its password, in that order.
 async fn admit(
     node: &Node,
     service: &Service,
     login: &Login,
     challenge: Option<Box<Challenge>>,
-    (from, certificate): (IpAddr, Option<&Certificate>),
+    from: IpAddr,
+    certificate: Option<&Certificate>,
     session: Option<Session<'_>>,
 ) -> Result<Progress, Refused> {
-    let client_ids = certificate.map_or(&[][..], |one| one.client_ids.as_slice());
-    let is_own = |id: &String| *id.as_bytes() == *login.client_id;
     // Redis clients do not choose an identifier.
-    if !client_ids.is_empty()
+    if let Some(certificate) = certificate
         && service.protocol != Protocol::Resp
-        && !client_ids.iter().any(is_own)
+        && !allows_client_id(certificate, &login.client_id)
     {
         return Err(Refused {
             reason: ReasonCode::ClientIdNotValid,
@@ -136,7 +147,10 @@ async fn admit(
                      tls_client_id_from selects",
         });
     }
-    if let Some(certificate) = certificate.filter(|_| service.certificate_login) {
+
+    if service.certificate_login
+        && let Some(certificate) = certificate
+    {
         if login.step.is_some() {
             return Err(Refused {
                 reason: ReasonCode::BadAuthenticationMethod,
@@ -147,31 +161,59 @@ async fn admit(
         let origin = (from, service.login_protocol());
         let any_user = service.certificate_any_user;
         let identity = login_certified(node, certificate, origin, session, any_user).await?;
-        return Ok(Progress::Proved(identity, None));
+        return Ok(Progress::Authenticated(identity, None));
     }
+
     if let Some(step) = &login.step {
         return match challenge {
             None => begin_scram(&node.users, step),
             Some(challenge) => finish_scram(node, *challenge, step, from),
         };
     }
-    let password = login
-        .password
-        .as_ref()
-        .map_or(&[][..], |one| one.as_bytes());
-    // An empty user name counts as none, unless the password may be an OAuth 2 token.
-    let is_token = || {
-        let mut backends = node.settings.auth_backends.iter();
-        !password.is_empty() && backends.any(|backend| backend != "internal")
+    admit_by_password(node, service, login, from, session).await
+}
+
+/// Whether the certificate names this client identifier, or names none.
+fn allows_client_id(certificate: &Certificate, client_id: &[u8]) -> bool {
+    let allowed = &certificate.client_ids;
+    allowed.is_empty() || allowed.iter().any(|id| id.as_bytes() == client_id)
+}
+
+/// Whether an external backend might accept the password as an OAuth 2 token.
+fn may_be_token(node: &Node, password: &[u8]) -> bool {
+    !password.is_empty()
+        && node
+            .settings
+            .auth_backends
+            .iter()
+            .any(|backend| backend != "internal")
+}
+
+/// Checks the client's password, or admits the client as anonymous. Password checks queue when
+/// many clients connect at once.
+async fn admit_by_password(
+    node: &Node,
+    service: &Service,
+    login: &Login,
+    from: IpAddr,
+    session: Option<Session<'_>>,
+) -> Result<Progress, Refused> {
+    let password = match &login.password {
+        Some(password) => password.as_bytes(),
+        None => &[],
     };
-    let Some(user) = login
-        .user
-        .as_ref()
-        .filter(|user| !user.is_empty() || is_token())
-    else {
+    let user = match &login.user {
+        // An empty user name counts as none, unless the password may be a token.
+        Some(user) if !user.is_empty() || may_be_token(node, password) => user,
         // A password without a user name (MQTT 5.0) identifies nobody.
-        return Ok(Progress::Proved(anonymous(node, service, from)?, None));
+        Some(_) | None => {
+            return Ok(Progress::Authenticated(
+                anonymous(node, service, from)?,
+                None,
+            ));
+        }
     };
+
     let table = node.users.table();
     let scope = service.scope.as_bytes();
     if service.unknown_user != UnknownUser::Checked
@@ -185,8 +227,9 @@ async fn admit(
                          together: shorten the user name",
             })?;
         }
-        return Ok(Progress::Proved(identity, None));
+        return Ok(Progress::Authenticated(identity, None));
     }
+
     let attempt = Attempt {
         user,
         password: Secret::new(password),
@@ -194,20 +237,20 @@ async fn admit(
         protocol: service.login_protocol(),
     };
     let identity = if !scope.is_empty() && table.is_of_files(user) {
-        Box::pin(login_by_own_files(node, attempt, scope)).await?
+        Box::pin(login_by_listener_files(node, attempt, scope)).await?
     } else {
         login_to(node, attempt, session).await?
     };
-    Ok(Progress::Proved(identity, None))
+    Ok(Progress::Authenticated(identity, None))
 }
 
 /// Checks a password against the listener's own files, which the backends do not know.
-async fn login_by_own_files(
+async fn login_by_listener_files(
     node: &Node,
     attempt: Attempt<'_>,
     scope: &[u8],
 ) -> Result<Identity, LoginRefused> {
-    let trial = PendingLogin::begin(node, &attempt)?;
+    let pending_login = PendingLogin::begin(node, &attempt)?;
     let Attempt {
         user,
         from,
@@ -221,12 +264,12 @@ async fn login_by_own_files(
         verified = node.users.verify_in(attempt, scope) => verified,
         () = node.stopped() => Err(LoginRefused::Busy),
     };
-    trial.end(verified.and_then(|()| {
+    pending_login.end(verified.and_then(|()| {
         let identity = access::known(&node.users, user, from, protocol)?;
-        let is_unchanged = identity.stamp == stamp;
-        is_unchanged
-            .then_some(identity)
-            .ok_or(LoginRefused::Credentials)
+        if identity.stamp != stamp {
+            return Err(LoginRefused::Credentials);
+        }
+        Ok(identity)
     }))
 }
 
@@ -236,12 +279,12 @@ pub(crate) fn claimed_user<'a>(
     login: &'a Login,
     certificate: Option<&'a Certificate>,
 ) -> &'a [u8] {
-    match certificate.filter(|_| service.certificate_login) {
-        Some(certificate) => certificate
+    match certificate {
+        Some(certificate) if service.certificate_login => certificate
             .user_names
             .first()
             .map_or(&[][..], Name::as_bytes),
-        None => login.user.as_deref().unwrap_or_default(),
+        Some(_) | None => login.user.as_deref().unwrap_or_default(),
     }
 }
 
@@ -279,7 +322,7 @@ fn finish_scram(
         from,
         protocol: Protocol::Mqtt,
     };
-    let trial = PendingLogin::begin(node, &attempt)?;
+    let pending_login = PendingLogin::begin(node, &attempt)?;
     let data = exchange.finish(&step.data).ok();
     let verdict = data.ok_or(LoginRefused::Credentials).and_then(|data| {
         let identity = access::known(&node.users, &user, from, Protocol::Mqtt)?;
@@ -287,9 +330,9 @@ fn finish_scram(
         if identity.stamp != stamp {
             return Err(LoginRefused::Credentials);
         }
-        Ok(Progress::Proved(identity, Some(data)))
+        Ok(Progress::Authenticated(identity, Some(data)))
     });
-    Ok(trial.end(verdict)?)
+    Ok(pending_login.end(verdict)?)
 }
 
 fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Identity, Refused> {

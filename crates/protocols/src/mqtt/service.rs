@@ -56,7 +56,8 @@ pub(crate) struct Service {
     connects: Mutex<Rate>,
     reloads: AtomicU32,
     denials_logged: RateLimiter,
-    /// Of the last login. Fleets of clients often have one user, and then share one copy of each.
+    /// The identity and the session owner of the last login. A fleet of clients often has one user,
+    /// and its connections then share one copy of each.
     last_identity: Mutex<Option<Arc<Identity>>>,
     last_owner: Mutex<Name>,
 }
@@ -86,8 +87,8 @@ impl service::Service for Service {
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
         let max = self.connections_max;
         let limit_reached = (self.open.load(Ordering::Relaxed) >= max).then_some(max);
-        let outbound = menzil_mqtt::Outbound::new(incoming.node.clock.now_ms());
-        let outbound = Outbound::Mqtt(CompactOutbound::new(outbound));
+        let mqtt_outbound = menzil_mqtt::Outbound::new(incoming.node.clock.now_ms());
+        let outbound = Outbound::Mqtt(CompactOutbound::new(mqtt_outbound));
         if let Some(state) = incoming.admit(self.protocol, outbound, limit_reached) {
             connection::spawn(Connection::new(state, self), first);
         }
@@ -105,15 +106,20 @@ impl service::Service for Service {
 }
 
 impl Service {
-    /// `None` if a single node lacks the virtual host, which validation of the settings rules out.
+    /// Creates the service of a listener. Returns `None` if a single node lacks the virtual host,
+    /// which the validation of the settings rules out.
     pub(crate) fn new(
         node: &Node,
         listener: &Listener,
         rules: Option<Arc<TopicRules>>,
     ) -> Option<Self> {
         let settings = &listener.settings;
-        let named = Some(&settings.mqtt_virtual_host).filter(|name| !name.is_empty());
-        let virtual_host = named.or_else(|| settings.virtual_hosts.first())?;
+        let is_confined = !settings.mqtt_virtual_host.is_empty();
+        let virtual_host = if is_confined {
+            &settings.mqtt_virtual_host
+        } else {
+            settings.virtual_hosts.first()?
+        };
         let vhost = Name::cut(virtual_host.as_bytes());
         if node.cluster.is_none() {
             node.shards.get(vhost.as_bytes())?;
@@ -129,7 +135,7 @@ impl Service {
             websocket: websocket_options(listener).map(Arc::new),
             scope: Name::cut(listener.scope.as_bytes()),
             vhost,
-            is_confined: named.is_some(),
+            is_confined,
             exchange: Name::cut(settings.mqtt_exchange.as_bytes()),
             anonymous: settings.mqtt_anonymous,
             anonymous_user: match settings.mqtt_anonymous_user.as_bytes() {
@@ -175,10 +181,10 @@ impl Service {
         identity: Arc<Identity>,
         client_id: &Bytes,
         node: &Node,
-        link: &ConnectionHandle,
+        connection: &ConnectionHandle,
     ) -> Authorization {
         let reloadable = self.reloadable();
-        let shard = link.shard();
+        let shard = connection.shard();
         let context = AccessContext {
             rules: reloadable.rules.as_deref(),
             scope: self.scope.as_bytes(),
@@ -194,11 +200,13 @@ impl Service {
     }
 
     /// Counts a CONNECT. Returns false if it exceeds the rate limit.
-    pub(crate) fn takes_connect(&self, now_ms: u64) -> bool {
+    pub(crate) fn try_count_connect(&self, now_ms: u64) -> bool {
         let mut connects = self.connects.lock();
-        let is_taken = connects.ready_at_ms() <= now_ms;
-        connects.take(now_ms, is_taken.into());
-        is_taken
+        if connects.ready_at_ms() > now_ms {
+            return false;
+        }
+        connects.take(now_ms, 1);
+        true
     }
 
     /// Returns the last login's identity if it is interchangeable with this one. A user with topic
@@ -211,8 +219,14 @@ impl Service {
             return Arc::new(identity);
         }
         let mut last = self.last_identity.lock();
-        last.take_if(|last| !last.is_interchangeable_with(&identity));
-        Arc::clone(last.get_or_insert_with(|| Arc::new(identity)))
+        if let Some(shared) = &*last
+            && shared.is_interchangeable_with(&identity)
+        {
+            return Arc::clone(shared);
+        }
+        let shared = Arc::new(identity);
+        *last = Some(Arc::clone(&shared));
+        shared
     }
 
     /// Returns the owner of the last login's session if it equals this one.
@@ -224,7 +238,8 @@ impl Service {
         last.clone()
     }
 
-    /// Rate-limited: a client that is closed for a denied publish reconnects and repeats it.
+    /// Whether the rate limit allows another log line about a denial. A client that is closed for a
+    /// denied publish reconnects and repeats it.
     pub(crate) fn may_log_denial(&self, uptime_ms: u64) -> bool {
         self.denials_logged.take(uptime_ms)
     }
@@ -239,21 +254,24 @@ impl Reloadable {
                 Redirect::Temporary => Some(ReasonCode::UseAnotherServer),
                 Redirect::Permanent => Some(ReasonCode::ServerMoved),
             },
-            server_reference: if_set(&settings.mqtt_server_reference),
+            server_reference: non_empty(&settings.mqtt_server_reference),
         }
     }
 }
 
-/// The HTTP listener selects the path itself.
+/// Returns the WebSocket options of a listener, or `None` if it does not accept WebSocket.
 fn websocket_options(listener: &Listener) -> Option<websocket::Options> {
     let settings = &listener.settings;
-    let is_http = listener.protocol == Protocol::Http;
-    (is_http || listener.protocol == Protocol::MqttWs).then(|| websocket::Options {
-        path: if is_http {
-            String::new()
-        } else {
-            settings.mqtt_ws_path.clone()
-        },
+    let path = if listener.protocol == Protocol::Http {
+        // The HTTP listener selects the path itself.
+        String::new()
+    } else if listener.protocol == Protocol::MqttWs {
+        settings.mqtt_ws_path.clone()
+    } else {
+        return None;
+    };
+    Some(websocket::Options {
+        path,
         origins: settings.mqtt_ws_origins.clone(),
         ..websocket::Options::default()
     })
@@ -261,17 +279,17 @@ fn websocket_options(listener: &Listener) -> Option<websocket::Options> {
 
 fn config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
     let settings = &listener.settings;
-    let spoken = MQTT_VERSIONS
+    let enabled_versions = MQTT_VERSIONS
         .into_iter()
         .zip(Version::ALL)
-        .filter(|(name, _)| settings.mqtt_versions.iter().any(|one| one == name));
+        .filter(|(name, _)| settings.mqtt_versions.iter().any(|enabled| enabled == name));
     let packet_bytes_max = u32::try_from(settings.mqtt_packet_bytes_max.0).unwrap_or(u32::MAX);
     let login_seconds = match settings.mqtt_login_timeout_seconds {
         0 => settings.handshake_timeout_seconds,
         seconds => seconds,
     };
     MqttConfig {
-        versions: spoken.map(|(_, version)| version).collect(),
+        versions: enabled_versions.map(|(_, version)| version).collect(),
         exchange,
         connect_ms: login_seconds.saturating_mul(1000),
         connect_bytes_max: settings
@@ -297,8 +315,8 @@ fn config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
         subscription_ids_available: settings.mqtt_subscription_ids,
         shared_available: settings.mqtt_shared_subscriptions,
         assigns_client_ids: settings.mqtt_assigns_client_ids,
-        response_information: if_set(&settings.mqtt_response_information),
-        server_reference: if_set(&settings.mqtt_server_reference),
+        response_information: non_empty(&settings.mqtt_response_information),
+        server_reference: non_empty(&settings.mqtt_server_reference),
         optional_codes: settings.mqtt_optional_codes,
         denied_before_5: settings.mqtt_denied_before_5.into(),
         refused_before_5: settings.mqtt_refused_before_5.into(),
@@ -316,6 +334,9 @@ fn config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
     }
 }
 
-fn if_set(text: &str) -> Option<String> {
-    (!text.is_empty()).then(|| text.to_owned())
+fn non_empty(text: &str) -> Option<String> {
+    if text.is_empty() {
+        return None;
+    }
+    Some(text.to_owned())
 }

@@ -23,7 +23,8 @@ use crate::connection::{Handler as _, await_catalog, begin_review, end_review};
 use crate::mqtt::login::{self, Progress, Refused};
 
 impl Connection {
-    /// An error is the reply for the client; `None` if the connection ended meanwhile.
+    /// Logs in with a user name and password, or anonymously. An error is the reply for the client.
+    /// Returns `None` if the connection ended meanwhile.
     pub(super) async fn log_in(
         &mut self,
         credentials: Option<(Bytes, Secret)>,
@@ -33,12 +34,13 @@ impl Connection {
         let unavailable = if is_led_elsewhere(node, vhost) {
             Some(lost_leader_text(vhost))
         } else {
-            await_catalog(node, &self.state.link).await.err()
+            await_catalog(node, &self.state.connection).await.err()
         };
-        if let Some(why) = unavailable {
-            self.close_for_now(&why);
+        if let Some(reason) = unavailable {
+            self.close_for_now(&reason);
             return None;
         }
+
         let (user, password) = credentials.unzip();
         let login = Login {
             version: Version::V5,
@@ -57,15 +59,15 @@ impl Connection {
 
     async fn identify(&mut self, login: &Login) -> Option<Result<Identity, Refused>> {
         let service = Arc::clone(&self.client.service);
-        if self.state.node.refuses(&self.state.link) && !self.client.has_session {
+        if self.state.node.refuses(&self.state.connection) && !self.client.has_session {
             return Some(Err(unavailable("the node is in maintenance mode")));
         }
-        if !service.takes_connect(self.state.now_ms()) {
+        if !service.try_count_connect(self.state.now_ms()) {
             return Some(Err(unavailable("mqtt_connects_per_second is exceeded")));
         }
-        let from = self.state.link.peer.ip();
-        match login::check(self, &service, (login, None), from, None).await? {
-            Ok(Progress::Proved(identity, _)) => Some(Ok(identity)),
+        let from = self.state.connection.peer.ip();
+        match login::check(self, &service, login, None, from, None).await? {
+            Ok(Progress::Authenticated(identity, _)) => Some(Ok(identity)),
             Ok(Progress::Challenged(..)) => Some(Err(unavailable("SCRAM is not supported"))),
             Err(refused) => Some(Err(refused)),
         }
@@ -74,30 +76,32 @@ impl Connection {
     /// Opens the virtual host and the session for that user.
     async fn open(&mut self, identity: Identity) -> Result<(), Refused> {
         let vhost = self.client.service.vhost.clone();
-        let ask = PermissionCheck {
+        let check = PermissionCheck {
             client_id: Some(self.client.id.as_ref()),
             ..PermissionCheck::virtual_host(vhost.as_bytes())
         };
-        // The connection must not count twice, and cannot stay once it has lost its slot.
+        // Release the previous slot, so that the connection does not count twice. If it gets no new
+        // slot, `refuse` closes it.
         self.state.slot = None;
-        let slot = ConnectionSlot::take(&self.state.node, &self.state.link, &identity, ask).await?;
+        let slot = ConnectionSlot::take(&self.state.node, &self.state.connection, &identity, check)
+            .await?;
         if !self.client.has_session {
             self.open_session(&identity)?;
         }
         self.state.slot = Some(slot);
         let identity = Arc::new(identity);
-        self.state.link.set_identity(Arc::clone(&identity));
+        self.state.connection.set_identity(Arc::clone(&identity));
         self.client.access.identity = identity;
         self.client.is_logged_in = true;
         self.review();
-        self.list();
+        self.update_listing();
         Ok(())
     }
 
     fn open_session(&mut self, identity: &Identity) -> Result<(), Refused> {
         let node = &self.state.node;
-        let link = &self.state.link;
-        let shard = link
+        let connection = &self.state.connection;
+        let shard = connection
             .shard()
             .ok_or_else(|| unavailable("the virtual host is not open"))?;
         let mut batch = shard.batch(node);
@@ -117,13 +121,13 @@ impl Connection {
             rights: None,
         };
         let command = Command::Session {
-            connection: link.id,
+            connection: connection.id,
             request: SessionRequest::Open(Box::new(open)),
         };
-        batch.add_connection(link);
-        batch.execute(command, &mut self.state.touched);
+        batch.add_connection(connection);
+        batch.execute(command, &mut self.state.flush_list);
         drop(batch);
-        node.flush(&mut self.state.touched);
+        node.flush(&mut self.state.flush_list);
         self.client.has_session = true;
         Ok(())
     }
@@ -131,12 +135,21 @@ impl Connection {
     /// Logs a refused login, and returns the reply.
     fn refuse(&mut self, login: &Login, Refused { reason, advice }: Refused) -> String {
         let node = &self.state.node;
-        let link = &self.state.link;
+        let connection = &self.state.connection;
         let service = &self.client.service;
-        let user = shown(login::claimed_user(service, login, link.certificate()));
-        let fields = link.fields(&[("protocol", &"resp"), ("user", &user), ("why", &advice)]);
+        let user = shown(login::claimed_user(
+            service,
+            login,
+            connection.certificate(),
+        ));
+        let fields = connection.fields(&[("protocol", &"resp"), ("user", &user), ("why", &advice)]);
         node.logins.log_refusal(node.clock.uptime_ms(), &fields);
-        let reply = if ![ReasonCode::BadCredentials, ReasonCode::NotAuthorized].contains(&reason) {
+
+        let is_permanent = matches!(
+            reason,
+            ReasonCode::BadCredentials | ReasonCode::NotAuthorized
+        );
+        let reply = if !is_permanent {
             format!("ERR login refused, try again later: {advice}")
         } else if login.user.is_some() {
             "WRONGPASS invalid username-password pair or user is disabled.".to_owned()
@@ -145,7 +158,7 @@ impl Connection {
             NOAUTH.to_owned()
         };
         if self.client.has_session && self.state.slot.is_none() {
-            if let Some(outbound) = link.outbound().resp() {
+            if let Some(outbound) = connection.outbound().resp() {
                 outbound.reply(menzil_resp::Reply::Error(&reply));
             }
             self.end(log::info, "the new user may not open the virtual host");
@@ -154,7 +167,7 @@ impl Connection {
     }
 
     /// Shows the connection in listings, with its current user and name.
-    pub(super) fn list(&self) {
+    pub(super) fn update_listing(&self) {
         let client_id = Value::LongString(&self.client.id);
         let mut properties = TableBuilder::new().field("client_id", client_id);
         if !self.client.name.is_empty() {
@@ -173,44 +186,49 @@ impl Connection {
     /// After a login, a reload or a change to its user, applies the current rules and permissions.
     pub(super) fn review(&mut self) {
         let node = &self.state.node;
-        let link = &self.state.link;
+        let connection = &self.state.connection;
         let client = &mut self.client;
-        if !client.has_session || !link.take_permission_check() {
+        if !client.has_session || !connection.take_permission_check() {
             return;
         }
-        if let Some(why) = failover_reason(node, link) {
-            return self.close_for_now(&why);
+        if let Some(reason) = failover_reason(node, connection) {
+            return self.close_for_now(&reason);
         }
+
         let identity = Arc::clone(&client.access.identity);
-        let revocation = client.access.revocation(node, link, link.peer.ip());
-        client
+        let revocation = client
             .access
-            .replace(client.service.authorize(identity, &client.id, node, link));
-        if let Some(outbound) = link.outbound().resp() {
+            .revocation(node, connection, connection.peer.ip());
+        client.access.replace(
+            client
+                .service
+                .authorize(identity, &client.id, node, connection),
+        );
+        if let Some(outbound) = connection.outbound().resp() {
             outbound.rights.clone_from(&client.access.topics);
         }
         self.review_session();
-        if let Some(why) = revocation {
-            self.end(log::warn, &format!("login is no longer valid: {why}"));
+        if let Some(reason) = revocation {
+            self.end(log::warn, &format!("login is no longer valid: {reason}"));
         }
     }
 
     /// Suspends and resumes subscriptions. Whatever awaits the backend's answer is unchanged.
     pub(super) fn review_session(&mut self) {
         let node = &self.state.node;
-        let link = &self.state.link;
+        let connection = &self.state.connection;
         let access = &mut self.client.access;
-        let touched = &mut self.state.touched;
-        let Some(shard) = link.shard() else {
+        let flush_list = &mut self.state.flush_list;
+        let Some(shard) = connection.shard() else {
             return;
         };
         begin_review(access.guard());
         let owner = anonymous::owner_of(node, &access.identity);
         let mut batch = shard.batch(node);
-        if let Some(id) = batch.shard().session_of_connection(link.id) {
-            batch.set_session_owner(id, &owner, touched);
-            batch.review_rules(id, access.topics.clone(), touched);
-            access.review_session(id, false, &mut batch, touched);
+        if let Some(id) = batch.shard().session_of_connection(connection.id) {
+            batch.set_session_owner(id, &owner, flush_list);
+            batch.review_rules(id, access.topics.clone(), flush_list);
+            access.review_session(id, false, &mut batch, flush_list);
         }
         drop(batch);
         end_review(access.guard(), &mut self.state);
@@ -218,6 +236,8 @@ impl Connection {
 }
 
 fn unavailable(advice: &'static str) -> Refused {
-    let reason = ReasonCode::ServerUnavailable;
-    Refused { reason, advice }
+    Refused {
+        reason: ReasonCode::ServerUnavailable,
+        advice,
+    }
 }

@@ -36,12 +36,12 @@ pub(super) struct Connection {
     framer: Framer,
 }
 
-/// What commands read and change.
+/// The state that a client's commands read and change.
 pub(super) struct Client {
     pub(super) service: Arc<Service>,
     /// The client identifier of its session. It is random, so no MQTT client can take that over.
     pub(super) id: Bytes,
-    /// From `CLIENT SETNAME`.
+    /// The name that was set with `CLIENT SETNAME`.
     pub(super) name: Bytes,
     pub(super) access: Authorization,
     pub(super) has_session: bool,
@@ -52,7 +52,7 @@ pub(super) struct Client {
     /// The outcome of the login that the first request waited for; an error is its reply.
     pub(super) verdict: Option<Result<(), String>>,
     pub(super) has_logged_denial: bool,
-    /// `Some` after `MULTI`.
+    /// The transaction that `MULTI` has opened.
     pub(super) transaction: Option<Transaction>,
 }
 
@@ -75,7 +75,7 @@ impl Handler for Connection {
         &mut self.state
     }
 
-    fn guard(&mut self) -> Option<&mut PermissionCache> {
+    fn permission_cache(&mut self) -> Option<&mut PermissionCache> {
         self.client.access.guard()
     }
 
@@ -121,7 +121,10 @@ impl Handler for Connection {
             let has_credentials = credentials.is_some();
             let verdict = self.log_in(credentials).await;
             // An anonymous login must not answer an AUTH that was too large to be read without it.
-            self.client.verdict = verdict.filter(|verdict| has_credentials || verdict.is_err());
+            self.client.verdict = match verdict {
+                Some(Ok(())) if !has_credentials => None,
+                other => other,
+            };
             self.execute_buffered();
             // One read may hold thousands of logins.
             tokio::task::yield_now().await;
@@ -171,36 +174,38 @@ impl Handler for Connection {
         if now_ms < self.timer_at_ms {
             return;
         }
-        self.timer_at_ms = now_ms + REST_INTERVAL_MS;
+        self.timer_at_ms = now_ms + FREE_BUFFERS_INTERVAL_MS;
         if !self.client.is_logged_in && self.wait.is_none() {
             self.wait = Some(Wait::Auth(AuthRequest::LateLogin));
         }
-        self.state.link.on_idle(now_ms);
-        // The protocol has no heartbeat. This is repeated because the end of an alarm undoes it.
-        let _ = connection::probe(&self.state.link);
+        self.state.connection.on_idle(now_ms);
+        // The protocol has no heartbeat, so it needs TCP keep-alive. That is enabled each time,
+        // because the end of an alarm turns it off.
+        let _ = connection::enable_keepalive(&self.state.connection);
     }
 
-    /// The protocol has no closing handshake, and clients would take an error for a reply.
+    /// Ends the connection. The protocol has no closing handshake. Except for a transfer, no error
+    /// is sent either, because clients would take it for a reply.
     fn close(&mut self, cause: ServerClose<'_>) {
-        let why = match cause {
+        let reason = match cause {
             ServerClose::Shutdown => "shutdown",
             ServerClose::Maintenance => "maintenance",
             ServerClose::Operator(reason) => reason,
             ServerClose::Transfer(text) => return self.end_with_temporary_error(text),
         };
-        self.end(log::info, &format!("closed by the server: {why}"));
+        self.end(log::info, &format!("closed by the server: {reason}"));
     }
 
     fn leave(&mut self) {
         self.state.release_limits();
-        if std::mem::take(&mut self.client.has_session) {
-            let connection = self.state.link.id;
+        if self.client.has_session {
+            self.client.has_session = false;
             let request = SessionRequest::Leave {
                 with_will: false,
                 expiry: None,
             };
             self.state.leave_shard(Some(Command::Session {
-                connection,
+                connection: self.state.connection.id,
                 request,
             }));
         }
@@ -245,34 +250,34 @@ impl Connection {
 
     /// Ends the connection with an error that makes the client connect again.
     pub(super) fn close_for_now(&mut self, text: &str) {
-        connection::discard_uncommitted(&self.state.node, &self.state.link);
+        connection::discard_uncommitted(&self.state.node, &self.state.connection);
         self.end_with_temporary_error(text);
     }
 
     fn end_with_temporary_error(&mut self, text: &str) {
         self.leave();
-        if let Some(outbound) = self.state.link.outbound().resp() {
+        if let Some(outbound) = self.state.connection.outbound().resp() {
             outbound.reply(Reply::Error(&temporary_error(text)));
         }
         self.end(log::debug, text);
     }
 
     async fn is_served_here(&mut self) -> bool {
-        let route = match await_catalog(&self.state.node, &self.state.link).await {
+        let route = match await_catalog(&self.state.node, &self.state.connection).await {
             Ok(()) => self.state.route(&self.client.service.vhost).await,
-            Err(why) => Route::Refused(why),
+            Err(reason) => Route::Refused(reason),
         };
         match route {
             Route::Here => return true,
             Route::Tunnel => self.input = Vec::new(),
-            Route::Refused(why) => self.close_for_now(&why),
+            Route::Refused(reason) => self.close_for_now(&reason),
         }
         false
     }
 
     /// Continues after a wait, under the current permissions.
     fn execute_buffered(&mut self) {
-        connection::catch_up(self);
+        connection::apply_pending_changes(self);
         if self.state.end.is_none() {
             self.execute();
         }
@@ -281,15 +286,16 @@ impl Connection {
     /// Answers the complete requests of the input in one batch.
     fn execute(&mut self) {
         let node = &self.state.node;
-        let link = &self.state.link;
-        let name = self.client.name.clone();
-        let batch = LazyBatch::new(node, link, &mut self.state.touched);
+        let connection = &self.state.connection;
+        let previous_name = self.client.name.clone();
+        let batch = LazyBatch::new(node, connection, &mut self.state.flush_list);
         let mut executor = Executor::new(batch, &mut self.client);
         let mut used = 0;
         let work = || used = executor.run(&mut self.framer, &self.input);
-        let has_survived = isolation::survives(link, work);
+        let has_survived = isolation::survives(connection, work);
         let (wait, end) = executor.finish();
-        node.flush(&mut self.state.touched);
+        node.flush(&mut self.state.flush_list);
+
         self.wait = wait;
         self.state.end = end.map(End::Closed);
         if !has_survived {
@@ -301,16 +307,16 @@ impl Connection {
         let transaction = self.client.transaction.as_ref();
         let held_bytes = self.input.len() + transaction.map_or(0, Transaction::bytes);
         self.state.count_assembling(held_bytes as u64);
-        if self.client.name != name {
-            self.list();
+        if self.client.name != previous_name {
+            self.update_listing();
         }
     }
 }
 
-/// Redis clients take `LOADING` for a server that is restarting.
+/// Formats a `LOADING` error, which Redis clients take for a server that is restarting.
 fn temporary_error(text: &str) -> String {
     format!("LOADING {}", text.replace(['\r', '\n'], " "))
 }
 
 pub(super) const NOAUTH: &str = "NOAUTH Authentication required.";
-const REST_INTERVAL_MS: u64 = 60_000;
+const FREE_BUFFERS_INTERVAL_MS: u64 = 60_000;

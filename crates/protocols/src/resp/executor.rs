@@ -28,7 +28,8 @@ pub(super) struct Executor<'a> {
 
 /// Why a command did not complete.
 enum Stop {
-    /// The reply. It aborts an open transaction; the next command follows.
+    /// The command fails with this reply, which aborts an open transaction. Later commands still
+    /// run.
     Error(String),
     Wait(Wait<AuthRequest>),
     Close(CloseReason),
@@ -50,7 +51,7 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Returns the length of the requests that it has answered.
+    /// Executes the complete requests of `input`. Returns the bytes of those that were answered.
     pub(super) fn run(&mut self, framer: &mut Framer, input: &[u8]) -> usize {
         let mut used = 0;
         while self.wait.is_none() && self.end.is_none() {
@@ -74,7 +75,7 @@ impl<'a> Executor<'a> {
             if self.wait.is_none() {
                 used += bytes;
                 if self.batch.is_overdrawn() {
-                    self.batch.give_way();
+                    self.batch.yield_lock();
                     self.wait = Some(Wait::Yield);
                 }
             }
@@ -100,8 +101,8 @@ impl<'a> Executor<'a> {
 
     /// Ends the connection, unless an anonymous login raises the size limit.
     fn reject(&mut self, error: FrameError) -> Result<(), Stop> {
-        let why = match error {
-            FrameError::Malformed(why) => why,
+        let reason = match error {
+            FrameError::Malformed(reason) => reason,
             FrameError::TooLarge if self.client.is_logged_in => {
                 "the request exceeds mqtt_packet_bytes_max"
             }
@@ -110,8 +111,11 @@ impl<'a> Executor<'a> {
             }
             FrameError::TooLarge => "a request before AUTH exceeds mqtt_connect_bytes_max",
         };
-        self.reply(Reply::Error(&format!("ERR Protocol error: {why}")));
-        Err(Stop::Close((log::info, format!("protocol error: {why}"))))
+        self.reply(Reply::Error(&format!("ERR Protocol error: {reason}")));
+        Err(Stop::Close((
+            log::info,
+            format!("protocol error: {reason}"),
+        )))
     }
 
     fn execute(&mut self, arguments: &[Argument<'_>]) -> Result<(), Stop> {
@@ -127,17 +131,8 @@ impl<'a> Executor<'a> {
         if self.client.transaction.is_some() && !command.is_immediate() {
             return self.queue(name, command);
         }
-        let credentials = command.credentials();
-        if credentials.is_some() || command.needs_login() && !self.client.is_logged_in {
-            if credentials.is_none() && self.client.must_authenticate {
-                return Err(NOAUTH.to_owned().into());
-            }
-            let owned = |Credentials { user, password }| {
-                (Bytes::copy_from_slice(user), Secret::new(password))
-            };
-            let login = || AuthRequest::Login(credentials.map(owned));
-            verdict.ok_or_else(|| Stop::Wait(Wait::Auth(login())))??;
-        }
+        self.check_login(&command, verdict)?;
+
         match command {
             Command::Publish(channel, payload) => {
                 let topic = names::topic(&self.client.service.config, channel)?;
@@ -169,7 +164,7 @@ impl<'a> Executor<'a> {
             }
             Command::GetName if self.client.name.is_empty() => self.reply(Reply::Null),
             Command::GetName => self.reply(Reply::Bulk(&self.client.name.clone())),
-            Command::Id => self.reply(Reply::Integer(self.batch.link.id.0)),
+            Command::Id => self.reply(Reply::Integer(self.batch.connection.id.0)),
             Command::Constant(reply) => self.reply(reply),
             Command::Reset => {
                 self.unsubscribe(Outbound::reset);
@@ -183,11 +178,37 @@ impl<'a> Executor<'a> {
                 return Err(Stop::Close((log::debug, "closed by the client".to_owned())));
             }
             Command::Http => {
-                let why = "an HTTP request arrived on the Redis port, possibly from a web page";
-                return Err(Stop::Close((log::info, why.to_owned())));
+                let reason = "an HTTP request arrived on the Redis port, possibly from a web page";
+                return Err(Stop::Close((log::info, reason.to_owned())));
             }
         }
         Ok(())
+    }
+
+    /// Stops a command that needs a login first. `verdict` is the outcome of that login, once the
+    /// command is executed again.
+    #[inline]
+    fn check_login(
+        &self,
+        command: &Command<'_>,
+        verdict: Option<Result<(), String>>,
+    ) -> Result<(), Stop> {
+        let credentials = command.credentials();
+        if credentials.is_none() {
+            if !command.needs_login() || self.client.is_logged_in {
+                return Ok(());
+            }
+            if self.client.must_authenticate {
+                return Err(Stop::Error(NOAUTH.to_owned()));
+            }
+        }
+        if let Some(verdict) = verdict {
+            return verdict.map_err(Stop::Error);
+        }
+        let owned = credentials.map(|Credentials { user, password }| {
+            (Bytes::copy_from_slice(user), Secret::new(password))
+        });
+        Err(Stop::Wait(Wait::Auth(AuthRequest::Login(owned))))
     }
 
     fn hello(&mut self, version: Option<Version>, name: Option<&[u8]>) {
@@ -195,16 +216,20 @@ impl<'a> Executor<'a> {
         if let Some(name) = name {
             self.client.name = Bytes::copy_from_slice(name);
         }
-        let number = self.outbound(|outbound| {
+        let protocol_version = self.outbound(|outbound| {
             outbound.version = version.unwrap_or(outbound.version);
-            2 + u64::from(outbound.version == Version::Resp3)
+            if outbound.version == Version::Resp3 {
+                3
+            } else {
+                2
+            }
         });
         let fields = [
             [Bulk(b"server"), Bulk(b"menzil")],
-            // Clients choose commands by this, so it is the version of Redis that is followed.
+            // Clients choose their commands by this field, so it names a version of Redis.
             [Bulk(b"version"), Bulk(b"7.0.0")],
-            [Bulk(b"proto"), Integer(number)],
-            [Bulk(b"id"), Integer(self.batch.link.id.0)],
+            [Bulk(b"proto"), Integer(protocol_version)],
+            [Bulk(b"id"), Integer(self.batch.connection.id.0)],
             [Bulk(b"mode"), Bulk(b"standalone")],
             [Bulk(b"role"), Bulk(b"master")],
             [Bulk(b"modules"), Array(&[])],
@@ -217,9 +242,9 @@ impl<'a> Executor<'a> {
         let config = &self.client.service.config;
         let access = &mut self.client.access;
         if payload.len() as u64 > config.message_bytes_max {
-            return Err("ERR the message exceeds message_bytes_max"
-                .to_owned()
-                .into());
+            return Err(Stop::Error(
+                "ERR the message exceeds message_bytes_max".to_owned(),
+            ));
         }
         if access.is_permitted(Right::Write, topic).is_none() {
             return Err(Stop::Wait(Wait::Permissions));
@@ -227,22 +252,22 @@ impl<'a> Executor<'a> {
         let is_reserved = !config.dollar_topics && topic.starts_with(b"$");
         if is_reserved || !access.may_publish(topic) {
             node.mqtt_denied.fetch_add(1, Ordering::Relaxed);
-            let why = if is_reserved {
+            let reason = if is_reserved {
                 "topics that begin with $ are reserved".to_owned()
             } else {
                 access.why_not_publish(topic)
             };
-            return Err(self.deny("publish", topic, &why));
+            return Err(self.deny("publish", topic, &reason));
         }
         Ok(())
     }
 
     fn check_alarms(&self) -> Result<(), Stop> {
         let node = self.batch.node;
-        let link = self.batch.link;
-        node.alarms.on_publish(&link.flow);
-        if link.flow.is_blocked.load(Ordering::Relaxed)
-            && node.alarms.blocked_reason(&link.flow).is_some()
+        let connection = self.batch.connection;
+        node.alarms.on_publish(&connection.flow);
+        if connection.flow.is_blocked.load(Ordering::Relaxed)
+            && node.alarms.blocked_reason(&connection.flow).is_some()
         {
             return Err(Stop::Wait(Wait::Room));
         }
@@ -251,7 +276,7 @@ impl<'a> Executor<'a> {
 
     /// Publishes with QoS 1. The outbound replies when the core's acknowledgement is committed.
     fn publish(&mut self, topic: &[u8], payload: &[u8]) {
-        let link = self.batch.link;
+        let connection = self.batch.connection;
         let publish = TopicPublish {
             packet_id: 1,
             qos: 1,
@@ -261,8 +286,8 @@ impl<'a> Executor<'a> {
             expiry: None,
             payload: Body::Whole(payload),
         };
-        if let Some((batch, touched)) = self.batch.keep_locked() {
-            batch.publish_counted(link, &publish, touched);
+        if let Some((batch, flush_list)) = self.batch.keep_locked() {
+            batch.publish_counted(connection, &publish, flush_list);
         }
     }
 
@@ -275,28 +300,38 @@ impl<'a> Executor<'a> {
         let config = &self.client.service.config;
         let access = &mut self.client.access;
         let parse = |name: &Argument<'_>| names::subscription(config, kind, name);
-        let wanted = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-        // Counting asks every question, so that one wait answers them all.
-        let is_unknown =
-            |one: &&Subscription| access.is_permitted(Right::Read, one.filter()).is_none();
-        if wanted.iter().filter(is_unknown).count() > 0 {
+        let subscriptions = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+
+        // Every filter is checked before the wait, so that one lookup answers them all.
+        let mut awaits_backend = false;
+        for subscription in &subscriptions {
+            if access
+                .is_permitted(Right::Read, subscription.filter())
+                .is_none()
+            {
+                awaits_backend = true;
+            }
+        }
+        if awaits_backend {
             return Err(Stop::Wait(Wait::Permissions));
         }
-        let mut filters = wanted.iter().map(Subscription::filter);
-        if let Some(filter) = filters.find(|one| access.may_subscribe(one) != Permission::Granted) {
-            let why = format!("the client needs {}", access.lacking(Right::Read, filter));
-            return Err(self.deny("subscribe", filter, &why));
+
+        for filter in subscriptions.iter().map(Subscription::filter) {
+            if access.may_subscribe(filter) != Permission::Granted {
+                let reason = format!("the client needs {}", access.lacking(Right::Read, filter));
+                return Err(self.deny("subscribe", filter, &reason));
+            }
         }
-        Ok(wanted)
+        Ok(subscriptions)
     }
 
     /// Replies with each channel and its number of subscribers.
     fn count_subscribers(&mut self, channels: &[Argument<'_>]) -> Result<(), Stop> {
-        let wanted = self.permitted_subscriptions(Kind::Channel, channels)?;
+        let subscriptions = self.permitted_subscriptions(Kind::Channel, channels)?;
         let mut fields = Vec::with_capacity(2 * channels.len());
         if let Some((batch, _)) = self.batch.lock() {
-            for (channel, one) in channels.iter().zip(&wanted) {
-                let count = batch.shard().count_exact_subscribers(one.filter());
+            for (channel, subscription) in channels.iter().zip(&subscriptions) {
+                let count = batch.shard().count_exact_subscribers(subscription.filter());
                 fields.extend([Reply::Bulk(channel), Reply::Integer(count as u64)]);
             }
         }
@@ -306,43 +341,48 @@ impl<'a> Executor<'a> {
 
     /// Subscribes to all of the names or to none.
     fn subscribe(&mut self, kind: Kind, names: &[Argument<'_>]) -> Result<(), Stop> {
-        self.check_room(kind, names)?;
-        let wanted = self.permitted_subscriptions(kind, names)?;
-        let filter = |one: &Subscription| Filter {
-            filter: one.filter().clone(),
+        self.check_subscription_limits(kind, names)?;
+        let subscriptions = self.permitted_subscriptions(kind, names)?;
+        let filter = |subscription: &Subscription| Filter {
+            filter: subscription.filter().clone(),
             options: QOS_0_WITHOUT_RETAINED,
             refused: None,
         };
         self.change_subscriptions(|outbound| {
-            for subscription in &wanted {
+            for subscription in &subscriptions {
                 outbound.subscribe(subscription);
             }
             SessionRequest::Subscribe {
                 packet_id: 1,
                 id: 0,
-                filters: wanted.iter().map(filter).collect(),
+                filters: subscriptions.iter().map(filter).collect(),
             }
         });
         Ok(())
     }
 
-    /// The session has at most one filter per subscription, so the core never refuses one.
-    fn check_room(&mut self, kind: Kind, names: &[Argument<'_>]) -> Result<(), String> {
-        let (all, patterns) = self.outbound(|outbound| {
+    /// Checks the limits on subscriptions and patterns. The session has at most one filter per
+    /// subscription, so the shard never refuses one that passes this check.
+    fn check_subscription_limits(
+        &mut self,
+        kind: Kind,
+        names: &[Argument<'_>],
+    ) -> Result<(), String> {
+        let (total, patterns) = self.outbound(|outbound| {
             let current = outbound.subscriptions();
             let is_new = |name: &&Argument<'_>| !current.contains(kind, name);
             let new = names.iter().filter(is_new).count();
             (current.count() + new, current.patterns().len() + new)
         });
-        let all_max = self.batch.node.settings.mqtt_subscriptions_max;
+        let total_max = self.batch.node.settings.mqtt_subscriptions_max;
         let patterns_max = Subscriptions::PATTERNS_MAX;
         if kind == Kind::Pattern && patterns.max(names.len()) > patterns_max {
             Err(format!(
                 "ERR too many patterns: the limit is {patterns_max}"
             ))
-        } else if all > all_max {
+        } else if total > total_max {
             Err(format!(
-                "ERR too many subscriptions: mqtt_subscriptions_max is {all_max}"
+                "ERR too many subscriptions: mqtt_subscriptions_max is {total_max}"
             ))
         } else {
             Ok(())
@@ -358,45 +398,49 @@ impl<'a> Executor<'a> {
 
     /// Changes the outbound and the session under one lock, so that no message comes in between.
     fn change_subscriptions(&mut self, change: impl FnOnce(&mut Outbound) -> SessionRequest) {
-        let connection = self.batch.link.id;
+        let connection_id = self.batch.connection.id;
         self.batch.lock();
         let changed = self.outbound(|outbound| {
             let before = Arc::clone(outbound.subscriptions().patterns());
             let request = change(outbound);
             let after = outbound.subscriptions().patterns();
-            Some((
-                request,
-                (before.len() != after.len()).then(|| Arc::clone(after)),
-            ))
+            let new_patterns = if before.len() == after.len() {
+                None
+            } else {
+                Some(Arc::clone(after))
+            };
+            Some((request, new_patterns))
         });
-        if let Some(((request, patterns), (batch, touched))) = changed.zip(self.batch.lock()) {
-            if let Some(patterns) = patterns {
-                batch.set_session_patterns(connection, patterns);
+        if let Some((batch, flush_list)) = self.batch.lock()
+            && let Some((request, new_patterns)) = changed
+        {
+            if let Some(patterns) = new_patterns {
+                batch.set_session_patterns(connection_id, patterns);
             }
             let command = menzil_core::Command::Session {
-                connection,
+                connection: connection_id,
                 request,
             };
-            batch.execute(command, touched);
+            batch.execute(command, flush_list);
         }
     }
 
-    /// Logs a connection's first denial, subject to a rate limit.
-    fn deny(&mut self, action: &str, name: &[u8], why: &str) -> Stop {
+    /// Returns the `NOPERM` error, and logs a connection's first denial, subject to a rate limit.
+    fn deny(&mut self, action: &str, name: &[u8], reason: &str) -> Stop {
         let channel = channel_of_topic(name);
         let client = &mut *self.client;
         let name = shown(&channel);
         let uptime_ms = self.batch.node.clock.uptime_ms();
         if !client.has_logged_denial && client.service.may_log_denial(uptime_ms) {
             client.has_logged_denial = true;
-            let more: [log::Field<'_>; 3] = [
+            let fields: [log::Field<'_>; 3] = [
                 ("user", client.access.user()),
                 ("topic", &name),
-                ("why", &why),
+                ("why", &reason),
             ];
-            let what =
+            let message =
                 format!("{action} denied; further denials on this connection are not logged");
-            log::warn(&what, &self.batch.link.fields(&more));
+            log::warn(&message, &self.batch.connection.fields(&fields));
         }
         Stop::Error(format!(
             "NOPERM this user has no permissions to {action} to '{name}'"
@@ -409,8 +453,9 @@ impl<'a> Executor<'a> {
     }
 
     fn outbound<T: Default>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> T {
-        let done = self.batch.outbound(|outbound| outbound.resp().map(work));
-        done.unwrap_or_default()
+        self.batch
+            .outbound(|outbound| outbound.resp().map(work))
+            .unwrap_or_default()
     }
 }
 

@@ -2,22 +2,35 @@
 
 use crate::connection::Boundary;
 
-/// The head is one line. The text of a long line does not matter.
+const BULK_STRING: u8 = b'$';
+const ARRAY: u8 = b'*';
+const PUSH: u8 = b'>';
+const MAP: u8 = b'%';
+const CRLF_BYTES: usize = 2;
+
+/// Returns how many bytes follow the current line, or `None` if the line is incomplete.
+///
+/// Each line is one element of a reply. Only the start of a long line is kept, which is enough.
 pub(super) fn read_head(boundary: &mut Boundary) -> Option<usize> {
     let line = boundary.head.strip_suffix(b"\n")?;
-    boundary.is_closed |= line.starts_with(b"-LOADING");
+    if line.starts_with(b"-LOADING") {
+        boundary.is_closed = true;
+    }
     boundary.elements = boundary.elements.saturating_sub(1);
-    let digits = line.get(1..).unwrap_or_default().trim_ascii_end();
-    let count = str::from_utf8(digits)
-        .ok()
-        .and_then(|one| one.parse::<u32>().ok());
-    match (line.first(), count.map(|count| count as usize)) {
-        (Some(b'$'), Some(count)) => return Some(count + 2),
-        (Some(b'*' | b'>'), Some(count)) => boundary.elements += count,
-        (Some(b'%'), Some(count)) => boundary.elements += 2 * count,
+    match (line.first().copied(), parse_count(line)) {
+        (Some(BULK_STRING), Some(count)) => return Some(count + CRLF_BYTES),
+        (Some(ARRAY | PUSH), Some(count)) => boundary.elements += count,
+        (Some(MAP), Some(count)) => boundary.elements += 2 * count,
         _ => {}
     }
     Some(0)
+}
+
+/// Parses the number that follows the type byte of a line.
+fn parse_count(line: &[u8]) -> Option<usize> {
+    let digits = line.get(1..)?.trim_ascii_end();
+    let count: u32 = str::from_utf8(digits).ok()?.parse().ok()?;
+    Some(count as usize)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Converts channels and patterns to topics, within the limits of those. Errors are replies for the
-//! client.
+//! Converts Redis channels and patterns to MQTT topics, and checks the limits on topics. Errors are
+//! replies for the client.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -13,17 +13,18 @@ use menzil_resp::{Kind, Subscription, shown};
 
 /// Returns the topic of a channel, on which permissions are checked and messages are routed.
 pub(super) fn topic<'a>(config: &MqttConfig, channel: &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
-    let topic = u16::try_from(channel.len())
-        .is_ok()
-        .then(|| topic_of_channel(channel));
-    topic.filter(|topic| is_topic(config, topic)).ok_or_else(|| {
-        format!(
-            "ERR invalid channel '{}': as an MQTT topic it exceeds 65535 bytes, or the {} levels of \
-             mqtt_topic_levels_max",
-            shown(channel),
-            config.topic_levels_max
-        )
-    })
+    if channel.len() <= TOPIC_BYTES_MAX {
+        let topic = topic_of_channel(channel);
+        if is_topic(config, &topic) {
+            return Ok(topic);
+        }
+    }
+    Err(format!(
+        "ERR invalid channel '{}': as an MQTT topic it exceeds 65535 bytes, or the {} levels of \
+         mqtt_topic_levels_max",
+        shown(channel),
+        config.topic_levels_max
+    ))
 }
 
 pub(super) fn subscription(
@@ -38,9 +39,13 @@ pub(super) fn subscription(
 }
 
 fn pattern(config: &MqttConfig, text: &[u8]) -> Result<Glob, String> {
-    let invalid = |why: &str| format!("ERR invalid pattern '{}': {why}", shown(text));
-    let glob = (text.len() <= PATTERN_BYTES_MAX).then(|| Glob::new(text));
-    let Some(glob) = glob.flatten() else {
+    let invalid = |reason: &str| format!("ERR invalid pattern '{}': {reason}", shown(text));
+    let glob = if text.len() <= PATTERN_BYTES_MAX {
+        Glob::new(text)
+    } else {
+        None
+    };
+    let Some(glob) = glob else {
         return Err(invalid(&format!(
             "a pattern has at most {PATTERN_BYTES_MAX} bytes, and at most {} after its first \
              wildcard",
@@ -60,4 +65,5 @@ fn is_topic(config: &MqttConfig, name: &[u8]) -> bool {
     TopicName::parse(name, config.text, config.topic_levels_max).is_ok()
 }
 
+const TOPIC_BYTES_MAX: usize = 65_535;
 const PATTERN_BYTES_MAX: usize = 1024;

@@ -7,26 +7,28 @@ use menzil_node::cluster::state::{Cluster, View};
 use menzil_node::driver::shard_driver::ShardDriver;
 use parking_lot::Mutex;
 
-/// Beyond this many groups without a leader, most of them deleted, all of these are forgotten.
+/// The map is cleared when it has this many groups without a leader. Most of those are deleted.
 const UNCLAIMED_MAX: usize = 100_000;
 
-/// Nodes by group.
+/// The ID of the other node that last led each group.
 #[derive(Clone, Default)]
-pub(super) struct FormerLeaders(Arc<Mutex<BTreeMap<u64, u64>>>);
+pub(super) struct FormerLeaders {
+    by_group: Arc<Mutex<BTreeMap<u64, u64>>>,
+}
 
 impl FormerLeaders {
     /// Follows the view until the runtime ends.
     pub(super) fn watch(cluster: &Cluster) -> Self {
         let leaders = Self::default();
         let me = cluster.me();
-        let own = leaders.clone();
+        let shared = leaders.clone();
         let mut changes = cluster.view.subscribe();
         cluster.runtime.spawn(async move {
             let mut seen = Arc::default();
             loop {
                 let view = Arc::clone(&changes.borrow_and_update());
                 if !Arc::ptr_eq(&seen, &view) {
-                    own.note(&view, me);
+                    shared.record(&view, me);
                     seen = view;
                 }
                 if changes.changed().await.is_err() {
@@ -39,16 +41,23 @@ impl FormerLeaders {
 
     /// The previous leader of a shard that this node now leads, if that is known and unreachable.
     pub(super) fn take_lost(&self, cluster: &Cluster, shard: &ShardDriver) -> Option<u64> {
-        let leader = self.0.lock().remove(&shard.marks.leadership()?.group.0)?;
-        (!cluster.view().alive.contains(&leader)).then_some(leader)
+        let group = shard.marks.leadership()?.group;
+        let leader = self.by_group.lock().remove(&group.0)?;
+        if cluster.view().alive.contains(&leader) {
+            return None;
+        }
+        Some(leader)
     }
 
-    fn note(&self, view: &View, me: u64) {
-        let mut leaders = self.0.lock();
+    fn record(&self, view: &View, me: u64) {
+        let mut leaders = self.by_group.lock();
         if leaders.len() > view.claims.len() + UNCLAIMED_MAX {
             leaders.clear();
         }
-        let claims = view.claims.iter().filter(|(_, claim)| claim.leader != me);
-        leaders.extend(claims.map(|(group, claim)| (group.0, claim.leader)));
+        for (group, claim) in &view.claims {
+            if claim.leader != me {
+                leaders.insert(group.0, claim.leader);
+            }
+        }
     }
 }

@@ -26,11 +26,16 @@ pub(super) struct Connection {
     /// The interval of the client's heart-beats.
     pub(super) heartbeat_seconds: u64,
     pub(super) websocket: Option<Box<WebSocket>>,
-    /// Why the WebSocket ended, and the reply. Both wait until the earlier frames are executed.
-    websocket_end: Option<Box<(String, Saying)>>,
+    /// The end of the WebSocket, which waits until the earlier frames are executed.
+    websocket_end: Option<Box<WebSocketEnd>>,
     framing: Framing,
     framed: Framed<Box<Connect>>,
     session: Session,
+}
+
+struct WebSocketEnd {
+    reason: String,
+    reply: Saying,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,7 +62,9 @@ impl FrameHandler for Connection {
     }
 
     fn mark_ended(&mut self) -> bool {
-        std::mem::replace(&mut self.stage, Stage::Ended) == Stage::Open
+        let was_open = self.is_open();
+        self.stage = Stage::Ended;
+        was_open
     }
 
     fn execute_input(&mut self) {
@@ -68,8 +75,8 @@ impl FrameHandler for Connection {
         if self.framed.wait.is_none()
             && let Some(end) = &self.websocket_end
         {
-            let why = end.0.clone();
-            self.finish(|_| {}, log::debug, &why);
+            let reason = end.reason.clone();
+            self.finish(|_| {}, log::debug, &reason);
         }
     }
 
@@ -94,11 +101,11 @@ impl FrameHandler for Connection {
 
     fn apply_permissions(&mut self) {
         self.framed.permissions.begin_review(&mut self.state);
-        if self.framed.permissions.guard.is_some() {
+        if self.framed.permissions.cache.is_some() {
             self.in_batch(|_, executor| Session::review_subscriptions(executor));
         }
         end_review(
-            self.framed.permissions.guard.as_deref_mut(),
+            self.framed.permissions.cache.as_deref_mut(),
             &mut self.state,
         );
     }
@@ -117,7 +124,8 @@ impl FrameHandler for Connection {
     }
 
     fn heartbeat_due_ms(&self) -> Option<u64> {
-        self.outbound(|one| one.heart_beat_due()).flatten()
+        self.outbound(|outbound| outbound.heart_beat_due())
+            .flatten()
     }
 
     fn on_timeout(&mut self) {
@@ -143,7 +151,7 @@ impl FrameHandler for Connection {
     }
 
     fn check_outbound(&mut self) {
-        if self.outbound(|one| one.has_refusal()) == Some(true) {
+        if self.outbound(|outbound| outbound.has_refusal()) == Some(true) {
             self.in_batch(|_, executor| executor.check_refusal());
         }
     }
@@ -170,8 +178,11 @@ impl FrameHandler for Connection {
     }
 
     fn log_end(&self, end: &End<()>) {
-        let describe = |(): &()| -> (Logger, String) { (log::debug, String::new()) };
-        self.state.log_end(end, describe, &[("user", &self.user)]);
+        self.state.log_end(
+            end,
+            |()| (log::debug, String::new()),
+            &[("user", &self.user)],
+        );
     }
 }
 
@@ -194,9 +205,10 @@ impl Connection {
         }
     }
 
-    /// Not to be called within a batch.
+    /// Runs `work` on the outbound. This must not be called within a batch, which may hold its
+    /// lock.
     pub(super) fn outbound<T>(&self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T> {
-        self.state.link.outbound().stomp().map(work)
+        self.state.connection.outbound().stomp().map(work)
     }
 
     /// Adds the content of WebSocket messages to the input, and answers everything else.
@@ -204,21 +216,24 @@ impl Connection {
         let Some(websocket) = &mut self.websocket else {
             return;
         };
-        // A tunnel's first input begins with the upgrade, and the entry node has answered all of it.
-        let is_replayed = self.state.link.tunnel_origin.is_some() && !websocket.is_open();
+        // A tunnel's first input begins with the upgrade, and the entry node has answered all of
+        // it.
+        let is_replayed = self.state.connection.tunnel_origin.is_some() && !websocket.is_open();
         let mut answers = Vec::new();
         while self.websocket_end.is_none()
-            && let Some(came) = websocket.next(&mut bytes)
+            && let Some(event) = websocket.next(&mut bytes)
         {
-            match came {
+            match event {
                 Came::Bytes(bytes) => self.framed.input.extend_from_slice(bytes),
                 Came::Answer(_) if is_replayed => {}
-                Came::Answer(saying) => answers.extend(saying.encode()),
-                Came::End(why, saying) => self.websocket_end = Some(Box::new((why, saying))),
+                Came::Answer(reply) => answers.extend(reply.encode()),
+                Came::End(reason, reply) => {
+                    self.websocket_end = Some(Box::new(WebSocketEnd { reason, reply }));
+                }
             }
         }
         if !answers.is_empty() {
-            self.outbound(|one| one.send_raw(&answers));
+            self.outbound(|outbound| outbound.send_raw(&answers));
             self.state.flush();
         }
     }
@@ -247,22 +262,29 @@ impl Connection {
             return;
         }
         let state = &mut self.state;
-        let batch = LazyBatch::new(&state.node, &state.link, &mut state.touched);
-        let mut executor = Executor::new(batch, self.framed.permissions.guard.as_deref_mut());
+        let batch = LazyBatch::new(&state.node, &state.connection, &mut state.flush_list);
+        let mut executor = Executor::new(batch, self.framed.permissions.cache.as_deref_mut());
         let mut result = Ok(());
-        let has_survived = isolation::survives(&state.link, || {
+        let has_survived = isolation::survives(&state.connection, || {
             result = work(&mut self.session, &mut executor);
         });
         executor.finish();
-        state.node.flush(&mut state.touched);
+        state.node.flush(&mut state.flush_list);
+        if !has_survived {
+            return self.state.abort("internal error");
+        }
+
         match result {
-            _ if !has_survived => self.state.abort("internal error"),
             Ok(()) => {}
             Err(Stop::Permissions) => self.framed.wait = Some(Wait::Permissions),
             Err(Stop::Room) => self.framed.wait = Some(Wait::Room),
             Err(Stop::Fault(fault)) => self.fail(&fault, log::info),
             Err(Stop::Disconnect(receipt)) => {
-                let write = |one: &mut Outbound| receipt.iter().for_each(|id| one.receipt(id));
+                let write = |outbound: &mut Outbound| {
+                    if let Some(id) = &receipt {
+                        outbound.receipt(id);
+                    }
+                };
                 self.finish(write, log::debug, "closed by the client");
             }
         }
@@ -277,50 +299,64 @@ impl Connection {
             self.state.interrupt();
             self.state.hold_queues();
         }
-        let why = format!("closed by the server: {fault}");
-        self.finish(|one| one.error(fault), level, &why);
+        let reason = format!("closed by the server: {fault}");
+        self.finish(|outbound| outbound.error(fault), level, &reason);
     }
 
     /// Ends the connection. `write` sends its last frame, which follows the commit of the close.
-    fn finish(&mut self, write: impl FnOnce(&mut Outbound), level: Logger, why: &str) {
-        match std::mem::replace(&mut self.stage, Stage::Ended) {
+    fn finish(&mut self, write: impl FnOnce(&mut Outbound), level: Logger, reason: &str) {
+        let previous_stage = std::mem::replace(&mut self.stage, Stage::Ended);
+        match previous_stage {
             Stage::Ended => return,
             Stage::Open => self.close_in_shard(),
             Stage::Opening => {}
         }
-        let is_upgraded = self.websocket.as_deref().map(WebSocket::is_open);
-        let reply = self.websocket_end.take().map(|end| end.1);
-        let last = reply.or_else(|| (is_upgraded == Some(true)).then_some(Saying::Close(NORMAL)));
+
+        let is_upgraded = self.websocket.as_deref().is_some_and(WebSocket::is_open);
+        let can_send_frames = self.websocket.is_none() || is_upgraded;
+        let websocket_close = match self.websocket_end.take() {
+            Some(end) => Some(end.reply),
+            None if is_upgraded => Some(Saying::Close(NORMAL)),
+            None => None,
+        };
         self.outbound(|outbound| {
-            if is_upgraded != Some(false) {
+            if can_send_frames {
                 write(outbound);
             }
-            if let Some(last) = last {
-                outbound.send_raw(&last.encode());
+            if let Some(close) = websocket_close {
+                outbound.send_raw(&close.encode());
             }
         });
         self.state.flush();
-        self.end(level, why);
+        self.end(level, reason);
     }
 
     fn close_in_shard(&mut self) {
-        self.state.link.is_closed.store(true, Ordering::Relaxed);
+        self.state
+            .connection
+            .is_closed
+            .store(true, Ordering::Relaxed);
         self.state.release_limits();
         let ConnectionState {
             node,
-            link,
-            touched,
+            connection,
+            flush_list,
             ..
         } = &mut self.state;
-        let Some(shard) = link.shard() else {
+        let Some(shard) = connection.shard() else {
             return;
         };
-        let (mut batch, connection) = (shard.batch(node), link.id);
-        batch.execute(Command::ConnectionClosed { connection }, touched);
-        batch.remove_connection(connection);
+        let mut batch = shard.batch(node);
+        batch.execute(
+            Command::ConnectionClosed {
+                connection: connection.id,
+            },
+            flush_list,
+        );
+        batch.remove_connection(connection.id);
         drop(batch);
         if shard.marks.is_over() {
-            connection::discard_uncommitted(node, link);
+            connection::discard_uncommitted(node, connection);
         }
     }
 }

@@ -9,7 +9,7 @@ use menzil_model::{ChannelId, DeliveryTag, Table, text_of};
 use menzil_node::auth::access::PermissionCache;
 use menzil_stomp::{Broker, Fault, Outbound, Stop};
 
-use crate::connection::{LazyBatch, log_denial};
+use crate::connection::{LazyBatch, Verdict, log_denial};
 
 /// The only channel of a connection.
 pub(super) const CHANNEL: ChannelId = ChannelId(NonZeroU16::MIN);
@@ -17,30 +17,33 @@ pub(super) const CHANNEL: ChannelId = ChannelId(NonZeroU16::MIN);
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
     channel: ChannelKey,
-    guard: Option<&'a mut PermissionCache>,
-    /// Logged after the shard is unlocked.
+    permission_cache: Option<&'a mut PermissionCache>,
+    /// The refusals to log after the shard is unlocked.
     denied: Vec<Refusal>,
 }
 
 impl<'a> Executor<'a> {
-    pub(super) fn new(batch: LazyBatch<'a>, guard: Option<&'a mut PermissionCache>) -> Self {
+    pub(super) fn new(
+        batch: LazyBatch<'a>,
+        permission_cache: Option<&'a mut PermissionCache>,
+    ) -> Self {
         Self {
             channel: ChannelKey {
-                connection: batch.link.id,
+                connection: batch.connection.id,
                 channel: CHANNEL,
             },
             batch,
-            guard,
+            permission_cache,
             denied: Vec::new(),
         }
     }
 
     /// Unlocks the shard.
     pub(super) fn finish(self) {
-        let link = self.batch.link;
+        let connection = self.batch.connection;
         self.batch.finish();
         for refusal in &self.denied {
-            log_denial(link, refusal);
+            log_denial(connection, refusal);
         }
     }
 
@@ -50,28 +53,29 @@ impl<'a> Executor<'a> {
         let Some(refusal) = self.outbound(Outbound::take_refusal).flatten() else {
             return Ok(());
         };
-        let shard = self.batch.link.shard();
+        let shard = self.batch.connection.shard();
         let vhost = shard.map_or(&[][..], |shard| shard.name.as_bytes());
         let Violation { code, detail, .. } = menzil_amqp::refusal::violation(&refusal, vhost);
         Err(amqp_fault(code, &text_of(&detail)).into())
     }
 
+    /// Checks the permissions for a request, or for a publish if `request` is `None`.
     #[inline(never)]
-    fn judge(
+    fn check_permissions(
         &mut self,
         request: Option<&Request>,
         check: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
     ) -> Result<(), Stop> {
-        let Some(guard) = &mut self.guard else {
+        let Some(cache) = &mut self.permission_cache else {
             return Ok(());
         };
-        match self
+        let verdict = self
             .batch
-            .permit(guard, (self.channel, request), check, &mut self.denied)
-        {
-            Some(true) => Ok(()),
-            None => Err(Stop::Permissions),
-            Some(false) => {
+            .permit(cache, self.channel, request, check, &mut self.denied);
+        match verdict {
+            Verdict::Permitted => Ok(()),
+            Verdict::Unknown => Err(Stop::Permissions),
+            Verdict::Denied => {
                 self.check_refusal()?;
                 Err(amqp_fault(Code::AccessRefused, "access refused").into())
             }
@@ -89,7 +93,7 @@ pub(super) fn amqp_fault(code: Code, text: &str) -> Fault {
 impl Broker for Executor<'_> {
     #[inline]
     fn check_room(&mut self) -> Result<(), Stop> {
-        if self.batch.link.parked.load(Ordering::Acquire) {
+        if self.batch.connection.parked.load(Ordering::Acquire) {
             return Err(Stop::Room);
         }
         Ok(())
@@ -97,7 +101,7 @@ impl Broker for Executor<'_> {
 
     fn permit(&mut self, request: &Request) -> Result<(), Stop> {
         let channel = self.channel;
-        self.judge(Some(request), |shard, may| {
+        self.check_permissions(Some(request), |shard, may| {
             shard.permit(channel, request, may)
         })
     }
@@ -105,29 +109,32 @@ impl Broker for Executor<'_> {
     #[inline]
     fn permit_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop> {
         let alarms = &self.batch.node.alarms;
-        let flow = &self.batch.link.flow;
+        let flow = &self.batch.connection.flow;
         alarms.on_publish(flow);
         if alarms.needs_consumers() && alarms.blocked_reason(flow).is_some() {
             return Err(Stop::Room);
         }
         if self
-            .guard
+            .permission_cache
             .as_mut()
-            .is_none_or(|guard| guard.is_open(publish.exchange))
+            .is_none_or(|cache| cache.is_open(publish.exchange))
         {
             return Ok(());
         }
         let channel = self.channel;
-        self.judge(None, |shard, may| {
+        self.check_permissions(None, |shard, may| {
             shard.permit_publish(channel, publish, may)
         })
     }
 
     fn is_forbidden(&mut self, request: &Request) -> bool {
-        let (Some(guard), Some((batch, _))) = (&mut self.guard, self.batch.lock()) else {
+        let Some((batch, _)) = self.batch.lock() else {
             return false;
         };
-        let mut may = |subject: Subject<'_>| guard.may(subject) != Some(false);
+        let Some(cache) = &mut self.permission_cache else {
+            return false;
+        };
+        let mut may = |subject: Subject<'_>| cache.may(subject) != Some(false);
         batch
             .shard()
             .permit(self.channel, request, &mut may)
@@ -135,17 +142,17 @@ impl Broker for Executor<'_> {
     }
 
     fn hold_queue(&mut self, name: &[u8]) {
-        if let Some((batch, touched)) = self.batch.lock() {
-            batch.hold_queue(self.channel, name, touched);
+        if let Some((batch, flush_list)) = self.batch.lock() {
+            batch.hold_queue(self.channel, name, flush_list);
         }
     }
 
     fn request(&mut self, request: Request) -> Result<(), Stop> {
-        let link = self.batch.link;
+        let connection = self.batch.connection;
         let channel = self.channel;
-        if let Some((batch, touched)) = self.batch.lock() {
-            batch.execute(Command::Request { channel, request }, touched);
-            batch.park(link);
+        if let Some((batch, flush_list)) = self.batch.lock() {
+            batch.execute(Command::Request { channel, request }, flush_list);
+            batch.park(connection);
         }
         self.check_refusal()
     }
@@ -153,17 +160,18 @@ impl Broker for Executor<'_> {
     #[inline]
     fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, Stop> {
         let mut is_accepted = false;
-        if let Some((batch, touched)) = self.batch.lock() {
-            let refused = batch.shard().counters().refused;
-            batch.publish_stomp(self.channel, publish, touched);
-            is_accepted = batch.shard().counters().refused == refused;
+        if let Some((batch, flush_list)) = self.batch.lock() {
+            let refused_before = batch.shard().counters().refused;
+            batch.publish_stomp(self.channel, publish, flush_list);
+            is_accepted = batch.shard().counters().refused == refused_before;
         }
-        self.check_refusal().map(|()| is_accepted)
+        self.check_refusal()?;
+        Ok(is_accepted)
     }
 
     fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop> {
-        if let Some((batch, touched)) = self.batch.lock() {
-            batch.acknowledge(self.channel, tags, touched);
+        if let Some((batch, flush_list)) = self.batch.lock() {
+            batch.acknowledge(self.channel, tags, flush_list);
         }
         self.check_refusal()
     }
@@ -182,8 +190,9 @@ impl Broker for Executor<'_> {
 
     #[inline]
     fn has_queue(&mut self, name: &[u8]) -> bool {
-        let batch = self.batch.lock();
-        batch.is_some_and(|(batch, _)| batch.shard().topology().queue(name).is_some())
+        self.batch
+            .lock()
+            .is_some_and(|(batch, _)| batch.shard().topology().queue(name).is_some())
     }
 
     fn has_explicit_delivery_limit(&mut self, name: &[u8]) -> bool {
@@ -197,7 +206,7 @@ impl Broker for Executor<'_> {
         Some(batch.shard().view_queue(name)?.definition.arguments)
     }
 
-    /// With the shard locked, which also has the connection flushed after the batch.
+    /// Runs `work` with the shard locked, so that the connection is flushed after the batch.
     #[inline]
     fn outbound<T>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T> {
         self.batch.keep_locked()?;

@@ -2,18 +2,27 @@
 
 use crate::connection::Boundary;
 
-/// Each line is a head. Within a frame, `elements` is the size of all that follows the empty line:
-/// the body, NUL and a line feed. The server writes `content-length` for every body.
+/// Each frame ends with NUL and a line feed.
+const FRAME_END_BYTES: usize = 2;
+
+/// Returns how many bytes to skip after the current line, or `None` if the line is incomplete.
+///
+/// Only the empty line after the headers is followed by such bytes: the body and the frame's end.
+/// `elements` holds their number until then. If there is a body, the server writes `content-length`
+/// as the last header.
 pub(super) fn read_head(boundary: &mut Boundary) -> Option<usize> {
     let line = boundary.head.strip_suffix(b"\n")?;
     if line.is_empty() {
         return Some(std::mem::take(&mut boundary.elements));
     }
-    let length = line
-        .strip_prefix(b"content-length:")
-        .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-    boundary.elements = length.unwrap_or(0_usize).saturating_add(2);
+    let body_bytes = content_length(line).unwrap_or(0);
+    boundary.elements = body_bytes.saturating_add(FRAME_END_BYTES);
     Some(0)
+}
+
+fn content_length(line: &[u8]) -> Option<usize> {
+    let digits = line.strip_prefix(b"content-length:")?;
+    str::from_utf8(digits).ok()?.parse().ok()
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use menzil_stomp::{Connect, Fault, Version};
 
 use super::connection::{Connection, Stage};
 use super::executor::CHANNEL;
-use crate::connection::{NotOpened, ServerClose, await_catalog, await_login, why_not_opened};
+use crate::connection::{NotOpened, ServerClose, await_catalog, await_login, describe_open_error};
 
 /// The user and the password that RabbitMQ assumes where CONNECT has none.
 const GUEST: &str = "guest";
@@ -35,91 +35,122 @@ enum Claim<'a> {
     DefaultUser,
 }
 
+impl Claim<'_> {
+    /// The kind of login, as RabbitMQ names it.
+    fn mechanism(&self) -> &'static str {
+        match self {
+            Self::Password(_) => "stomp_headers",
+            Self::Certificate(_) => "ssl",
+            Self::DefaultUser => "config",
+        }
+    }
+
+    fn user(&self, node: &Node) -> Name {
+        match self {
+            Self::Password(credentials) => Name::cut(&credentials.user),
+            Self::Certificate(certificate) => certificate
+                .user_names
+                .first()
+                .cloned()
+                .unwrap_or_else(Name::empty),
+            Self::DefaultUser => Name::cut(node.settings.stomp_default_user.as_bytes()),
+        }
+    }
+}
+
 impl Connection {
     pub(super) async fn connect(&mut self, mut connect: Connect) {
-        if let Err(why) = await_catalog(&self.state.node, &self.state.link).await {
-            return self.force_close(&why);
+        if let Err(reason) = await_catalog(&self.state.node, &self.state.connection).await {
+            return self.force_close(&reason);
         }
         let Some(mechanism) = self.log_in(&mut connect).await else {
             return;
         };
+
         let settings = &self.state.node.settings;
-        let default = Some(&settings.stomp_virtual_host)
-            .filter(|name| !name.is_empty())
-            .or_else(|| settings.virtual_hosts.first());
-        let asked = connect
-            .host
-            .as_deref()
-            .or_else(|| default.map(String::as_bytes));
+        let requested = if let Some(host) = connect.host.as_deref() {
+            Some(host)
+        } else if settings.stomp_virtual_host.is_empty() {
+            settings.virtual_hosts.first().map(String::as_bytes)
+        } else {
+            Some(settings.stomp_virtual_host.as_bytes())
+        };
         // No virtual host has an empty name.
-        let vhost = asked.and_then(Name::new).unwrap_or_else(Name::empty);
+        let vhost = requested.and_then(Name::new).unwrap_or_else(Name::empty);
         match self.state.open_virtual_host(&vhost).await {
             Ok(()) => self.enter_shard(&connect, mechanism),
             Err(NotOpened::Tunnelled) => {}
             Err(NotOpened::Refused(OpenError::NotFound | OpenError::Refused)) => {
                 self.refuse(format!("Virtual host '{vhost}' access denied"));
             }
-            Err(NotOpened::Refused(error)) => self.refuse(why_not_opened(error).to_owned()),
+            Err(NotOpened::Refused(error)) => self.refuse(describe_open_error(error).to_owned()),
             Err(NotOpened::Maintenance) => self.force_close(ServerClose::Maintenance.text()),
-            Err(NotOpened::Unavailable(why)) => self.force_close(&why),
+            Err(NotOpened::Unavailable(reason)) => self.force_close(&reason),
             Err(NotOpened::LostLeader(_)) => self.force_close(&lost_leader_text(&vhost)),
         }
     }
 
-    /// Returns the kind of login as RabbitMQ names it, or `None` if the connection has ended.
-    async fn log_in(&mut self, connect: &mut Connect) -> Option<&'static str> {
-        let node = Arc::clone(&self.state.node);
-        let link = Arc::clone(&self.state.link);
+    /// Takes the credentials of the WebSocket upgrade, or else those of the CONNECT frame.
+    fn take_credentials(&mut self, connect: &mut Connect) -> Option<Credentials> {
         let password = Secret::new(connect.passcode.take().unwrap_or_else(|| GUEST.into()));
-        let of_upgrade = self
+        let user = connect.login.take();
+        let from_upgrade = self
             .websocket
             .as_deref_mut()
             .and_then(WebSocket::take_credentials);
-        let of_frame = connect
-            .login
-            .take()
-            .map(|user| Credentials { user, password });
-        let certificate = link
-            .certificate()
-            .filter(|_| node.settings.stomp_certificate_login);
-        let (mechanism, user, claim) = match (of_upgrade.map(|one| *one).or(of_frame), certificate)
+        match from_upgrade {
+            Some(credentials) => Some(*credentials),
+            None => user.map(|user| Credentials { user, password }),
+        }
+    }
+
+    /// Why a WebSocket client with a loopback address does not count as a loopback client.
+    fn why_foreign(&self) -> Option<&str> {
+        if !is_loopback(self.state.connection.peer.ip()) {
+            return None;
+        }
+        self.websocket.as_deref()?.why_foreign()
+    }
+
+    /// Authenticates the client. Returns the kind of login, or `None` if the connection has ended.
+    async fn log_in(&mut self, connect: &mut Connect) -> Option<&'static str> {
+        let node = Arc::clone(&self.state.node);
+        let connection = Arc::clone(&self.state.connection);
+        let claim = if let Some(credentials) = self.take_credentials(connect) {
+            Claim::Password(credentials)
+        } else if node.settings.stomp_certificate_login
+            && let Some(certificate) = connection.certificate()
         {
-            (Some(one), _) => ("stomp_headers", Name::cut(&one.user), Claim::Password(one)),
-            (None, Some(one)) => {
-                let user = one.user_names.first().cloned().unwrap_or_else(Name::empty);
-                ("ssl", user, Claim::Certificate(one))
-            }
-            (None, None) => {
-                let user = Name::cut(node.settings.stomp_default_user.as_bytes());
-                ("config", user, Claim::DefaultUser)
-            }
+            Claim::Certificate(certificate)
+        } else {
+            Claim::DefaultUser
         };
-        let why_foreign = self
-            .websocket
-            .as_deref()
-            .and_then(WebSocket::why_foreign)
-            .filter(|_| is_loopback(link.peer.ip()))
-            .map(str::to_owned);
+        let mechanism = claim.mechanism();
+        let user = claim.user(&node);
+
+        let why_foreign = self.why_foreign().map(str::to_owned);
         let from = match why_foreign {
             Some(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-            None => link.peer.ip(),
+            None => connection.peer.ip(),
         };
         let is_default = matches!(claim, Claim::DefaultUser);
         let refused = match await_login(self, false, pin!(check(&node, claim, from))).await? {
             Ok(identity) => {
                 self.user = identity.name.clone();
-                link.set_identity(identity);
+                connection.set_identity(identity);
                 return Some(mechanism);
             }
             Err(refused) => refused,
         };
+
         let advice = refused.advice();
-        let mut fields = link.fields(&[("user", &user), ("why", &advice)]);
-        if let Some(why) = &why_foreign {
-            fields.push(("not_loopback", why));
+        let mut fields = connection.fields(&[("user", &user), ("why", &advice)]);
+        if let Some(reason) = &why_foreign {
+            fields.push(("not_loopback", reason));
         }
         node.logins.log_refusal(node.clock.uptime_ms(), &fields);
-        self.refuse(if refused.is_temporary() {
+
+        let detail = if refused.is_temporary() {
             refused.retry_text().to_owned()
         } else if is_default && matches!(refused, LoginRefused::Unproved(_)) {
             "Missing login or passcode header(s)".to_owned()
@@ -127,38 +158,42 @@ impl Connection {
             "non-loopback access denied".to_owned()
         } else {
             format!("Access refused for user '{user}'")
-        });
+        };
+        self.refuse(detail);
         None
     }
 
-    /// The refusal has its own, rate-limited line in the log.
+    /// Refuses the CONNECT. The close is logged at debug level, because the refusal has its own,
+    /// rate-limited line.
     fn refuse(&mut self, detail: String) {
         self.fail(&Fault::fatal("Bad CONNECT", detail), log::debug);
     }
 
+    /// Sends CONNECTED, adds the connection and its channel to the shard, and lists the connection.
     fn enter_shard(&mut self, connect: &Connect, auth_mechanism: &'static str) {
-        if let Some(Err(why)) = self
-            .state
-            .slot
-            .as_mut()
-            .map(|slot| slot.open_channel(CHANNEL))
+        if let Some(slot) = &mut self.state.slot
+            && let Err(reason) = slot.open_channel(CHANNEL)
         {
-            if let Some(shard) = self.state.link.shard()
-                && let Some(identity) = self.state.link.identity()
+            if let Some(shard) = self.state.connection.shard()
+                && let Some(identity) = self.state.connection.identity()
             {
                 shard.batch(&self.state.node).renew_queues_of(identity.name);
             }
-            return self.fail(&Fault::fatal("Bad CONNECT", why), log::info);
+            return self.fail(&Fault::fatal("Bad CONNECT", reason), log::info);
         }
+
         let node = Arc::clone(&self.state.node);
-        let link = Arc::clone(&self.state.link);
+        let connection = Arc::clone(&self.state.connection);
         let settings = &node.settings;
         let version = match settings.product.as_str() {
             "RabbitMQ" => host::RABBITMQ_VERSION,
             _ => env!("CARGO_PKG_VERSION"),
         };
-        let server =
-            (!settings.stomp_hide_server).then(|| format!("{}/{version}", settings.product));
+        let server = if settings.stomp_hide_server {
+            None
+        } else {
+            Some(format!("{}/{version}", settings.product))
+        };
         let properties = self.outbound(|outbound| {
             let session = outbound.open(connect, server.as_deref(), entropy(), node.clock.now_ms());
             TableBuilder::new()
@@ -166,24 +201,26 @@ impl Connection {
                 .field("session_id", Value::LongString(session.as_bytes()))
                 .build()
         });
-        if let Some(shard) = link.shard() {
-            let (mut batch, connection) = (shard.batch(&node), link.id);
+
+        if let Some(shard) = connection.shard() {
+            let mut batch = shard.batch(&node);
             let opened = Command::ConnectionOpened {
-                connection,
+                connection: connection.id,
                 user: self.user.clone(),
                 cancel_notify: true,
             };
-            batch.add_connection(&link);
-            batch.execute(opened, &mut self.state.touched);
-            if let Some(entry) = &link.tunnel_origin {
-                batch.set_connection_node(connection, entry.node);
+            batch.add_connection(&connection);
+            batch.execute(opened, &mut self.state.flush_list);
+            if let Some(entry) = &connection.tunnel_origin {
+                batch.set_connection_node(connection.id, entry.node);
             }
             let channel = ChannelKey {
-                connection,
+                connection: connection.id,
                 channel: CHANNEL,
             };
-            batch.execute(Command::ChannelOpened(channel), &mut self.state.touched);
+            batch.execute(Command::ChannelOpened(channel), &mut self.state.flush_list);
         }
+
         self.stage = Stage::Open;
         // The client keeps its own interval if the announced one is shorter.
         self.heartbeat_seconds = connect.receive_ms.div_ceil(1000);
@@ -222,7 +259,7 @@ async fn check(node: &Node, claim: Claim<'_>, from: IpAddr) -> Result<Identity, 
                      login in the client, or set stomp_anonymous = \"always\"",
                 ));
             }
-            // Changing the password of `guest` therefore also ends this way in.
+            // The default password is checked, so changing it also disables this login.
             (_, GUEST) => Credentials {
                 user: GUEST.into(),
                 password: Secret::new(GUEST),

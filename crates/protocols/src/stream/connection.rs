@@ -13,7 +13,8 @@ use crate::connection::{
     LazyBatch, Revocation, ServerClose, end_review, isolation,
 };
 
-/// This protocol ends with [`End::Described`] instead.
+/// The stream protocol has no close reasons of its own. Its connections end with
+/// [`End::Described`].
 pub(super) type CloseReason = std::convert::Infallible;
 
 /// One connection.
@@ -48,46 +49,31 @@ impl FrameHandler for Connection {
     fn execute_input(&mut self) {
         let ConnectionState {
             node,
-            link,
-            touched,
+            connection,
+            flush_list,
             ..
         } = &mut self.state;
-        let batch = LazyBatch::new(node, link, touched);
-        let guard = self.framed.permissions.guard.as_deref_mut();
+        let batch = LazyBatch::new(node, connection, flush_list);
+        let cache = self.framed.permissions.cache.as_deref_mut();
         let mut executor =
-            Executor::new(batch, &mut self.handshake, guard, &mut self.published_bytes);
+            Executor::new(batch, &mut self.handshake, cache, &mut self.published_bytes);
         let mut used = 0;
         let mut stop = None;
-        let has_survived =
-            isolation::survives(link, || (used, stop) = executor.run(&self.framed.input));
+        let has_survived = isolation::survives(connection, || {
+            (used, stop) = executor.run(&self.framed.input);
+        });
         executor.finish();
-        node.flush(touched);
+        node.flush(flush_list);
+
         self.framed.input.drain(..used);
         if used > 2 * PART_BYTES as usize {
             self.framed.input.shrink_to_fit();
         }
         self.state.count_assembling(self.framed.input.len() as u64);
-        match stop {
-            _ if !has_survived => self.state.abort("internal error"),
-            None => {}
-            Some(Stop::Wait(wait)) => self.framed.wait = Some(wait),
-            Some(Stop::Closed(tag)) => {
-                self.state.link.is_closed.store(true, Ordering::Relaxed);
-                self.leave();
-                self.send(Outgoing::Code(tag, Code::Ok));
-                self.end(log::debug, "closed by the client");
-            }
-            Some(Stop::Refused(tag, code, why)) => self.refuse(tag, code, why),
-            Some(Stop::OutOfOrder) => {
-                self.force_close(Some(Code::UnknownFrame), "a command came out of order");
-            }
-            Some(Stop::LargeRequest) => {
-                self.force_close(
-                    Some(Code::FrameTooLarge),
-                    "only a Publish frame may exceed 1 MiB",
-                );
-            }
-            Some(Stop::Frame(error)) => self.force_close(Some(error.code()), &self.describe(error)),
+        if has_survived {
+            self.handle_stop(stop);
+        } else {
+            self.state.abort("internal error");
         }
     }
 
@@ -98,17 +84,17 @@ impl FrameHandler for Connection {
         }
     }
 
-    /// Streams have no impersonation, so a user with full access needs no review in the shard.
+    /// Reviews the permissions in the shard. A user with full access needs no review, because
+    /// streams have no impersonation.
     fn apply_permissions(&mut self) {
         let permissions = &mut self.framed.permissions;
-        if permissions.guard.is_some() {
+        if permissions.cache.is_some() {
             permissions.is_impersonator = false;
             permissions.begin_review(&mut self.state);
             // A publisher is checked only when it is declared, so a pause would not stop it.
-            if end_review(permissions.guard.as_deref_mut(), &mut self.state)
-                && let Some(guard) = &mut permissions.guard
-            {
-                guard.require_review();
+            let is_paused = end_review(permissions.cache.as_deref_mut(), &mut self.state);
+            if is_paused && let Some(cache) = &mut permissions.cache {
+                cache.require_review();
             }
         }
     }
@@ -122,16 +108,16 @@ impl FrameHandler for Connection {
     }
 
     fn heartbeat_due_ms(&self) -> Option<u64> {
-        self.state.link.outbound().stream()?.heartbeat_due()
+        self.state.connection.outbound().stream()?.heartbeat_due()
     }
 
     fn on_timeout(&mut self) {
-        let why = if self.is_open() {
+        let reason = if self.is_open() {
             "missed two heartbeats"
         } else {
             "handshake timed out"
         };
-        self.end(log::info, why);
+        self.end(log::info, reason);
     }
 
     fn handle_alarms(&mut self) -> bool {
@@ -178,7 +164,10 @@ impl FrameHandler for Connection {
 impl Connection {
     pub(super) fn new(state: ConnectionState<CloseReason>) -> Self {
         Self {
-            handshake: Handshake::new(&state.node.settings, state.link.tunnel_origin.is_some()),
+            handshake: Handshake::new(
+                &state.node.settings,
+                state.connection.tunnel_origin.is_some(),
+            ),
             framed: Framed::new(state.now_ms()),
             published_bytes: 0,
             state,
@@ -186,48 +175,84 @@ impl Connection {
     }
 
     pub(super) fn send(&mut self, outgoing: Outgoing<'_>) {
-        if let Some(outbound) = self.state.link.outbound().stream() {
+        if let Some(outbound) = self.state.connection.outbound().stream() {
             outbound.send(outgoing);
         }
         self.state.flush();
     }
 
-    /// Leaves the shard first, so that `Close` is the last frame. As in RabbitMQ, only a protocol
-    /// error gets that frame: the Node client throws an uncaught exception when it reads one.
-    fn force_close(&mut self, error: Option<Code>, why: &str) {
+    /// Acts on the reason for which the executor has stopped, if there is one.
+    fn handle_stop(&mut self, stop: Option<Stop>) {
+        match stop {
+            None => {}
+            Some(Stop::Wait(wait)) => self.framed.wait = Some(wait),
+            Some(Stop::Closed(tag)) => {
+                self.state
+                    .connection
+                    .is_closed
+                    .store(true, Ordering::Relaxed);
+                self.leave();
+                self.send(Outgoing::Code(tag, Code::Ok));
+                self.end(log::debug, "closed by the client");
+            }
+            Some(Stop::Refused { tag, code, reason }) => self.refuse(tag, code, reason),
+            Some(Stop::OutOfOrder) => {
+                self.force_close(Some(Code::UnknownFrame), "a command came out of order");
+            }
+            Some(Stop::LargeRequest) => {
+                self.force_close(
+                    Some(Code::FrameTooLarge),
+                    "only a Publish frame may exceed 1 MiB",
+                );
+            }
+            Some(Stop::Frame(error)) => self.force_close(Some(error.code()), &self.describe(error)),
+        }
+    }
+
+    /// Closes the connection. It leaves the shard first, so that `Close` is the last frame. As in
+    /// RabbitMQ, only a protocol error gets that frame: the Node client throws an uncaught
+    /// exception when it reads one.
+    fn force_close(&mut self, error: Option<Code>, reason: &str) {
         self.leave();
-        let ConnectionState { node, link, .. } = &self.state;
-        if link.shard().is_some_and(|shard| shard.marks.is_over()) {
-            connection::discard_uncommitted(node, link);
+        let ConnectionState {
+            node, connection, ..
+        } = &self.state;
+        if connection
+            .shard()
+            .is_some_and(|shard| shard.marks.is_over())
+        {
+            connection::discard_uncommitted(node, connection);
         }
         if let Some(code) = error {
-            self.send(Outgoing::Close(code, why));
+            self.send(Outgoing::Close(code, reason));
         } else if self.state.end.is_none()
-            && let Some(streams) = self.streams_to_look_up(why)
-            && let Some(outbound) = link.outbound().stream()
+            && let Some(streams) = self.streams_to_look_up(reason)
+            && let Some(outbound) = connection.outbound().stream()
         {
             outbound.send_updates(streams);
         }
-        self.end(log::info, &format!("closed by the server: {why}"));
+        self.end(log::info, &format!("closed by the server: {reason}"));
     }
 
     /// The client's streams, if the connection is closed because their leader changes. As in
     /// RabbitMQ, the client then gets a `MetadataUpdate` for each.
-    fn streams_to_look_up(&self, why: &str) -> Option<&StreamsInUse> {
-        let is_leader_leaving = self.state.link.tunnel_origin.is_some()
-            && [ServerClose::Shutdown, ServerClose::Maintenance]
-                .map(ServerClose::text)
-                .contains(&why);
+    fn streams_to_look_up(&self, reason: &str) -> Option<&StreamsInUse> {
         let streams = self.handshake.streams.as_ref()?;
-        (is_leader_leaving || why == lost_leader_text(&self.handshake.virtual_host))
-            .then_some(streams)
+        let is_stopping =
+            reason == ServerClose::Shutdown.text() || reason == ServerClose::Maintenance.text();
+        let is_leader_leaving = is_stopping && self.state.connection.tunnel_origin.is_some();
+        if is_leader_leaving || reason == lost_leader_text(&self.handshake.virtual_host) {
+            Some(streams)
+        } else {
+            None
+        }
     }
 
     /// Answers a request of the handshake with an error, which ends the connection.
-    pub(super) fn refuse(&mut self, tag: menzil_stream::Tag, code: Code, why: &str) {
+    pub(super) fn refuse(&mut self, tag: menzil_stream::Tag, code: Code, reason: &str) {
         self.leave();
         self.send(Outgoing::Code(tag, code));
-        self.end(log::debug, why);
+        self.end(log::debug, reason);
     }
 
     /// Refuses a request of the handshake for a reason that is expected to pass.
@@ -235,12 +260,12 @@ impl Connection {
     /// RabbitMQ's Java client closes a recovering producer or consumer for good after any error
     /// code, but retries after a lost connection. The JavaScript client waits for ever if the
     /// connection is lost here, and the Python client until its timeout, so others get a code.
-    pub(super) fn refuse_for_now(&mut self, tag: menzil_stream::Tag, why: &str) {
+    pub(super) fn refuse_for_now(&mut self, tag: menzil_stream::Tag, reason: &str) {
         if self.handshake.is_java_client {
             self.leave();
-            self.end(log::debug, why);
+            self.end(log::debug, reason);
         } else {
-            self.refuse(tag, Code::InternalError, why);
+            self.refuse(tag, Code::InternalError, reason);
         }
     }
 

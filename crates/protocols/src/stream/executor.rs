@@ -1,4 +1,4 @@
-//! Executes the frames of one read.
+//! Executes the stream protocol's frames from one read.
 
 use std::sync::atomic::Ordering;
 
@@ -21,10 +21,10 @@ const PUBLISH_KEY: [u8; 2] = [0, 2];
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
     handshake: &'a mut Handshake,
-    guard: Option<&'a mut PermissionCache>,
+    permission_cache: Option<&'a mut PermissionCache>,
     /// The bytes of the next frame's entries that are already published.
     published_bytes: &'a mut usize,
-    /// The last failure. It is logged after the shard is unlocked.
+    /// The last failed request and its error, which are logged after the shard is unlocked.
     failure: Option<(String, StreamError)>,
 }
 
@@ -34,7 +34,11 @@ pub(super) enum Stop {
     /// The client has asked to close.
     Closed(Tag),
     /// A request of the handshake is refused, for this reason.
-    Refused(Tag, Code, &'static str),
+    Refused {
+        tag: Tag,
+        code: Code,
+        reason: &'static str,
+    },
     OutOfOrder,
     /// A command other than `Publish` exceeds [`PART_BYTES`].
     LargeRequest,
@@ -58,58 +62,62 @@ impl<'a> Executor<'a> {
     pub(super) fn new(
         batch: LazyBatch<'a>,
         handshake: &'a mut Handshake,
-        guard: Option<&'a mut PermissionCache>,
+        permission_cache: Option<&'a mut PermissionCache>,
         published_bytes: &'a mut usize,
     ) -> Self {
         Self {
             batch,
             handshake,
-            guard,
+            permission_cache,
             published_bytes,
             failure: None,
         }
     }
 
-    /// Returns how many bytes were used, and why not all complete frames, if so.
+    /// Executes the complete frames of `input`. Returns the number of bytes used, and the reason if
+    /// execution stopped early.
     pub(super) fn run(&mut self, input: &[u8]) -> (usize, Option<Stop>) {
         let mut rest = input;
         let mut run = Run::default();
         let stop = loop {
-            let (frame, behind) = match split_frame(rest, self.handshake.frame_bytes_max()) {
+            let (frame, after_frame) = match split_frame(rest, self.handshake.frame_bytes_max()) {
                 Ok(Some(parts)) => parts,
-                other => break other.err().map(Stop::Frame),
+                Ok(None) => break None,
+                Err(error) => break Some(Stop::Frame(error)),
             };
-            let done = self.execute(frame, &mut run);
-            if !matches!(
-                done,
-                Err(Stop::Wait(Wait::Permissions | Wait::Room | Wait::Yield))
-            ) {
-                rest = behind;
-            }
-            if let Err(stop) = done {
-                break Some(stop);
+            match self.execute(frame, &mut run) {
+                Ok(()) => rest = after_frame,
+                // The frame stays in the input, and is executed again after the wait.
+                Err(stop @ Stop::Wait(Wait::Permissions | Wait::Room | Wait::Yield)) => {
+                    break Some(stop);
+                }
+                Err(stop) => {
+                    rest = after_frame;
+                    break Some(stop);
+                }
             }
         };
         self.publish(&mut run);
         (input.len() - rest.len(), stop)
     }
 
-    /// Unlocks the shard.
+    /// Unlocks the shard, and logs the last failure.
     pub(super) fn finish(self) {
         let node = self.batch.node;
-        let link = self.batch.link;
+        let connection = self.batch.connection;
         self.batch.finish();
-        let Some(((request, error), shard)) = self.failure.zip(link.shard()) else {
+        let (Some((request, error)), Some(shard)) = (self.failure, connection.shard()) else {
             return;
         };
-        let why = match error {
+        let reason = match error {
             StreamError::AccessRefused => "the user lacks a permission".to_owned(),
             StreamError::NoRoom => "the disk is full".to_owned(),
-            StreamError::Invalid(why) => why.to_owned(),
+            StreamError::Invalid(reason) => reason.to_owned(),
             StreamError::Refused(refusal) => {
                 text_of(&menzil_amqp::refusal::violation(&refusal, shard.name.as_bytes()).detail)
             }
-            // The response code says it all, and clients provoke these on purpose.
+            // These are not logged: the response code explains them, and clients cause them on
+            // purpose.
             StreamError::NoStream
             | StreamError::StreamExists
             | StreamError::NoPublisher
@@ -123,9 +131,9 @@ impl<'a> Executor<'a> {
                 ("user", user),
                 ("virtual_host", &shard.name),
                 ("request", &request),
-                ("why", &why),
+                ("why", &reason),
             ];
-            log::warn("stream request refused", &link.fields(&fields));
+            log::warn("stream request refused", &connection.fields(&fields));
         }
     }
 
@@ -134,24 +142,26 @@ impl<'a> Executor<'a> {
             return Err(Stop::LargeRequest);
         }
         let command = Command::parse(frame)?;
-        if let (Command::Publish(publishes), true) = (&command, self.handshake.is_open()) {
+        if let Command::Publish(publishes) = &command
+            && self.handshake.is_open()
+        {
             return self.add_publishes(publishes, run);
         }
+
         self.publish(run);
-        if self
+        let pending_bytes = self
             .batch
-            .outbound(|outbound| Some(outbound.pending_bytes()))
-            .is_some_and(|bytes| bytes as u64 > self.batch.node.outbox_bytes_max())
-        {
+            .outbound(|outbound| Some(outbound.pending_bytes()));
+        if pending_bytes.is_some_and(|bytes| bytes as u64 > self.batch.node.outbox_bytes_max()) {
             return Err(Stop::Wait(Wait::Room));
         }
         match (command, self.handshake.is_open()) {
             (Command::Heartbeat, _) => {}
             (Command::Close(tag), _) => return Err(Stop::Closed(tag)),
             (Command::Request(tag, action), true) => self.request(tag, &action)?,
-            (Command::Versions(tag, deliver), true) => self.batch.send(|outbound| {
+            (Command::Versions(tag, deliver_version), true) => self.batch.send(|outbound| {
                 let outbound = outbound.stream()?;
-                outbound.delivers_committed = deliver >= 2;
+                outbound.delivers_committed = deliver_version >= 2;
                 outbound.send(Outgoing::Versions(tag));
                 Some(())
             }),
@@ -166,7 +176,7 @@ impl<'a> Executor<'a> {
         run: &mut Run<'i>,
     ) -> Result<(), Stop> {
         let alarms = &self.batch.node.alarms;
-        let flow = &self.batch.link.flow;
+        let flow = &self.batch.connection.flow;
         alarms.on_publish(flow);
         if flow.is_blocked.load(Ordering::Relaxed) && alarms.blocked_reason(flow).is_some() {
             return Err(Stop::Wait(Wait::Room));
@@ -175,23 +185,23 @@ impl<'a> Executor<'a> {
             self.publish(run);
             run.publisher = publishes.publisher;
         }
-        let from = std::mem::take(self.published_bytes);
-        if let Some(next) =
-            publishes.read_part_into(from, PART_BYTES as usize, &mut run.publishes)?
+        let offset = std::mem::take(self.published_bytes);
+        if let Some(next_offset) =
+            publishes.read_part_into(offset, PART_BYTES as usize, &mut run.publishes)?
         {
-            *self.published_bytes = next;
+            *self.published_bytes = next_offset;
             self.publish(run);
-            self.batch.give_way();
+            self.batch.yield_lock();
             return Err(Stop::Wait(Wait::Yield));
         }
         Ok(())
     }
 
     fn publish(&mut self, run: &mut Run<'_>) {
-        let from = (self.batch.link.id, run.publisher);
+        let publisher = (self.batch.connection.id, run.publisher);
         if !run.publishes.is_empty()
-            && let Some((batch, touched)) = lock_if_leading(&mut self.batch)
-            && let Some(error) = batch.publish_to_stream(from, &run.publishes, touched)
+            && let Some((batch, flush_list)) = lock_if_leading(&mut self.batch)
+            && let Some(error) = batch.publish_to_stream(publisher, &run.publishes, flush_list)
         {
             self.failure = Some(("publish".to_owned(), error));
         }
@@ -199,23 +209,23 @@ impl<'a> Executor<'a> {
     }
 
     fn request(&mut self, tag: Tag, action: &StreamAction<'_>) -> Result<(), Stop> {
-        let request = (self.batch.link.id, tag.0, action);
-        let guard = &mut self.guard;
-        let Some((batch, touched)) = lock_if_leading(&mut self.batch) else {
+        let request = (self.batch.connection.id, tag.0, action);
+        let cache = &mut self.permission_cache;
+        let Some((batch, flush_list)) = lock_if_leading(&mut self.batch) else {
             return Ok(());
         };
-        let may = &mut |subject: menzil_core::Subject<'_>| {
-            guard
-                .as_mut()
-                .map_or(Some(true), |guard| guard.may(subject))
+        let mut may = |subject: menzil_core::Subject<'_>| match cache.as_mut() {
+            Some(cache) => cache.may(subject),
+            None => Some(true),
         };
-        match batch.stream_request(request, may, touched) {
+        match batch.stream_request(request, &mut may, flush_list) {
             StreamOutcome::Done => {
                 if let Some(streams) = &mut self.handshake.streams {
                     streams.note(action);
                 }
             }
-            // Credit routinely crosses a subscription's deactivation.
+            // Credit often arrives just after its subscription was deactivated, so it is not
+            // logged.
             StreamOutcome::Failed(_) if matches!(action, StreamAction::Credit { .. }) => {}
             StreamOutcome::Failed(error) => self.failure = Some((describe(action), error)),
             StreamOutcome::Deferred => return Err(Stop::Wait(Wait::Permissions)),
@@ -230,8 +240,12 @@ impl<'a> Executor<'a> {
 fn lock_if_leading<'b, 'a>(
     batch: &'b mut LazyBatch<'a>,
 ) -> Option<(&'b mut Batch<'a>, &'b mut FlushList)> {
-    let shard = batch.link.shard()?;
-    batch.lock().filter(|_| !shard.marks.is_over())
+    let shard = batch.connection.shard()?;
+    let locked = batch.lock()?;
+    if shard.marks.is_over() {
+        return None;
+    }
+    Some(locked)
 }
 
 /// What a request does, and to which stream.

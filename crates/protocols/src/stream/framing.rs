@@ -2,11 +2,19 @@
 
 use crate::connection::{Boundary, big_endian};
 
-/// The head is the size and the key. 0x16 is `Close` or its response.
+const SIZE_BYTES: usize = 4;
+const KEY_BYTES: usize = 2;
+/// The last byte of the key of `Close`, and of its response.
+const CLOSE: u8 = 0x16;
+
+/// Returns how many bytes of the frame follow its size and key, or `None` if those are incomplete.
 pub(super) fn read_head(boundary: &mut Boundary) -> Option<usize> {
-    let (size, key) = boundary.head.first_chunk::<6>()?.split_at(4);
-    boundary.is_closed |= key.ends_with(&[0x16]);
-    Some(big_endian(size).saturating_sub(2))
+    let head = boundary.head.get(..SIZE_BYTES + KEY_BYTES)?;
+    let (size, key) = head.split_at(SIZE_BYTES);
+    if key.ends_with(&[CLOSE]) {
+        boundary.is_closed = true;
+    }
+    Some(big_endian(size).saturating_sub(KEY_BYTES))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The handshake: properties, SASL, `Tune` and `Open`. SASL may be repeated later, with a new secret.
+//! The handshake: properties, SASL, `Tune` and `Open`. SASL may be repeated later, with a new
+//! secret.
 
 use menzil_amqp::{Mechanism, OpenError};
 use menzil_base::config::{Protocol, Settings};
@@ -12,11 +13,14 @@ use menzil_stream::{Code, Command, Outgoing, StreamsInUse, Tag};
 
 use super::connection::Connection;
 use super::executor::Stop;
-use crate::connection::{LazyBatch, NotOpened, Wait, await_catalog, why_not_opened};
+use crate::connection::{LazyBatch, NotOpened, Wait, await_catalog, describe_open_error};
 use crate::sasl::{self, OTHER_USER, Response};
 
 /// A smaller frame could not hold the replies of the handshake.
-const FRAME_BYTES_LEAST: u32 = 1024;
+const FRAME_BYTES_MIN: u32 = 1024;
+
+/// The part of a frame that is not available to its chunk.
+const CHUNK_OVERHEAD_BYTES: u32 = 128;
 
 /// A chunk ends at this size, unless the client's frames are smaller.
 const CHUNK_BYTES: u32 = 256 << 10;
@@ -31,7 +35,7 @@ pub(super) struct Handshake {
     mechanism: Mechanism,
     properties: Table,
     pub(super) is_java_client: bool,
-    /// `None` if the client is not told when the leader changes.
+    /// The streams that the client uses, or `None` if it is not told when the leader changes.
     pub(super) streams: Option<StreamsInUse>,
     /// The virtual host that the client has asked for.
     pub(super) virtual_host: Name,
@@ -59,6 +63,7 @@ pub(super) enum AuthRequest {
     Open(Tag, Name),
 }
 
+/// Returns the heartbeat interval that the server proposes, in seconds; 0 turns heartbeats off.
 fn proposed_heartbeat(settings: &Settings) -> u16 {
     match settings.stream_heartbeat_seconds {
         0 => settings.heartbeat_seconds,
@@ -92,9 +97,11 @@ impl Handshake {
         self.stage == Stage::Open
     }
 
-    /// Returns whether the connection was open.
+    /// Marks the connection as ended. Returns whether it was open.
     pub(super) fn end(&mut self) -> bool {
-        std::mem::replace(&mut self.stage, Stage::Ended) == Stage::Open
+        let was_open = self.is_open();
+        self.stage = Stage::Ended;
+        was_open
     }
 
     pub(super) fn frame_bytes_max(&self) -> u32 {
@@ -105,20 +112,21 @@ impl Handshake {
         }
     }
 
+    /// Sends a reply, unless the client's entry node has already sent it.
+    fn reply(&self, batch: &mut LazyBatch<'_>, outgoing: Outgoing<'_>) {
+        if !self.is_replayed {
+            batch.send(|outbound| outbound.stream().map(|stream| stream.send(outgoing)));
+        }
+    }
+
+    /// Handles a command of the handshake.
     pub(super) fn receive(
         &mut self,
         command: Command<'_>,
         batch: &mut LazyBatch<'_>,
     ) -> Result<(), Stop> {
         let node = batch.node;
-        let link = batch.link;
-        let is_replayed = self.is_replayed;
-        let mut send = |outgoing: Outgoing<'_>| {
-            if !is_replayed {
-                batch.send(|outbound| outbound.stream().map(|one| one.send(outgoing)));
-            }
-        };
-        let offered = || sasl::offered(&node.settings, link.certificate().is_some());
+        let has_certificate = batch.connection.certificate().is_some();
         match (command, self.stage) {
             (Command::PeerProperties(tag, properties), Stage::Login) => {
                 self.properties = menzil_core::table_of(&properties);
@@ -126,17 +134,23 @@ impl Handshake {
                 // The JavaScript client would discard its publishers and consumers, and then throw
                 // an uncaught exception, because it expects its connections to stay open.
                 let is_javascript = properties.contains(&(b"platform", b"javascript"));
-                self.streams =
-                    (node.cluster.is_some() && !is_javascript).then(StreamsInUse::default);
+                self.streams = if node.cluster.is_some() && !is_javascript {
+                    Some(StreamsInUse::default())
+                } else {
+                    None
+                };
                 let cluster_name = node.catalog.read().cluster_name().to_owned();
-                send(Outgoing::Properties(
-                    tag,
-                    &server_properties(&node.settings, &cluster_name),
-                ));
+                self.reply(
+                    batch,
+                    Outgoing::Properties(tag, &server_properties(&node.settings, &cluster_name)),
+                );
             }
             (Command::SaslHandshake(tag), Stage::Login | Stage::Open) => {
-                let names: Vec<_> = offered().into_iter().map(Mechanism::name).collect();
-                send(Outgoing::Mechanisms(tag, &names));
+                let names: Vec<_> = sasl::offered(&node.settings, has_certificate)
+                    .into_iter()
+                    .map(Mechanism::name)
+                    .collect();
+                self.reply(batch, Outgoing::Mechanisms(tag, &names));
             }
             (
                 Command::Authenticate {
@@ -146,9 +160,9 @@ impl Handshake {
                 },
                 Stage::Login | Stage::Open,
             ) => {
-                let chosen = offered()
+                let chosen = sasl::offered(&node.settings, has_certificate)
                     .into_iter()
-                    .find(|one| one.name().as_bytes() == mechanism);
+                    .find(|offered| offered.name().as_bytes() == mechanism);
                 return Err(self.ask_for_login(tag, chosen, response));
             }
             (
@@ -159,7 +173,7 @@ impl Handshake {
                 Stage::Tune,
             ) => {
                 if frame_max != 0 {
-                    self.frame_max = self.frame_max.min(frame_max.max(FRAME_BYTES_LEAST));
+                    self.frame_max = self.frame_max.min(frame_max.max(FRAME_BYTES_MIN));
                 }
                 self.stage = Stage::Tuned;
                 self.heartbeat_seconds = heartbeat_seconds.into();
@@ -175,42 +189,46 @@ impl Handshake {
         Ok(())
     }
 
+    /// Parses a SASL response. Returns the wait for its login, or the refusal.
     fn ask_for_login(&mut self, tag: Tag, mechanism: Option<Mechanism>, response: &[u8]) -> Stop {
         if self.is_open() && mechanism != Some(self.mechanism) {
-            return Stop::Refused(
+            return Stop::Refused {
                 tag,
-                Code::CannotChangeMechanism,
-                "the SASL mechanism was changed",
-            );
+                code: Code::CannotChangeMechanism,
+                reason: "the SASL mechanism was changed",
+            };
         }
         let Some(mechanism) = mechanism else {
-            return Stop::Refused(
+            return Stop::Refused {
                 tag,
-                Code::MechanismNotSupported,
-                "the SASL mechanism is not offered",
-            );
+                code: Code::MechanismNotSupported,
+                reason: "the SASL mechanism is not offered",
+            };
         };
         let Some((user, password)) = mechanism.read(response) else {
-            return Stop::Refused(tag, Code::SaslError, "the SASL response is malformed");
+            return Stop::Refused {
+                tag,
+                code: Code::SaslError,
+                reason: "the SASL response is malformed",
+            };
         };
         self.mechanism = mechanism;
-        let password = Secret::new(password.as_bytes());
-        Stop::Wait(Wait::Auth(AuthRequest::Login(
-            tag,
-            Response {
-                mechanism,
-                user,
-                password,
-            },
-        )))
+        let credentials = Response {
+            mechanism,
+            user,
+            password: Secret::new(password.as_bytes()),
+        };
+        Stop::Wait(Wait::Auth(AuthRequest::Login(tag, credentials)))
     }
 }
 
 impl Connection {
     pub(super) async fn log_in(&mut self, tag: Tag, response: Response) {
         let is_renewal = self.handshake.is_open();
-        if !is_renewal && let Err(why) = await_catalog(&self.state.node, &self.state.link).await {
-            return self.refuse_for_now(tag, &why);
+        if !is_renewal
+            && let Err(reason) = await_catalog(&self.state.node, &self.state.connection).await
+        {
+            return self.refuse_for_now(tag, &reason);
         }
         match response.log_in(self, is_renewal).await {
             None => {}
@@ -234,10 +252,9 @@ impl Connection {
         }
         self.handshake.stage = Stage::Tune;
         if !self.handshake.is_replayed {
-            let heartbeat_seconds = proposed_heartbeat(&self.state.node.settings).into();
             self.send(Outgoing::Tune {
                 frame_max: self.handshake.frame_max,
-                heartbeat_seconds,
+                heartbeat_seconds: proposed_heartbeat(&self.state.node.settings).into(),
             });
         }
     }
@@ -250,7 +267,7 @@ impl Connection {
             Err(NotOpened::Maintenance) => {
                 return self.refuse_for_now(tag, "the node is in maintenance mode");
             }
-            Err(NotOpened::Unavailable(why)) => return self.refuse_for_now(tag, &why),
+            Err(NotOpened::Unavailable(reason)) => return self.refuse_for_now(tag, &reason),
             Err(NotOpened::LostLeader(error)) => {
                 self.state.log_open_error(virtual_host, error);
                 return self.refuse_for_now(tag, "this node no longer leads the virtual host");
@@ -258,20 +275,24 @@ impl Connection {
             Err(NotOpened::Refused(error)) => error,
         };
         if error == OpenError::Down {
-            self.refuse_for_now(tag, why_not_opened(error));
+            self.refuse_for_now(tag, describe_open_error(error));
         } else {
-            self.refuse(tag, Code::VirtualHostAccessFailure, why_not_opened(error));
+            self.refuse(
+                tag,
+                Code::VirtualHostAccessFailure,
+                describe_open_error(error),
+            );
         }
     }
 
     fn accept_open(&mut self, tag: Tag) {
         self.enter_shard();
-        let (host, port) = endpoint(&self.state.node, &self.state.link);
+        let (host, port) = endpoint(&self.state.node, &self.state.connection);
         let properties = [
             ("advertised_host", host.as_str()),
             ("advertised_port", &port.to_string()),
         ];
-        if let Some(outbound) = self.state.link.outbound().stream() {
+        if let Some(outbound) = self.state.connection.outbound().stream() {
             outbound.endpoint = (host.clone(), port);
             outbound.frame_max = self.handshake.frame_max;
             outbound.heartbeat_ms = self.handshake.heartbeat_seconds * 1000;
@@ -284,10 +305,10 @@ impl Connection {
         let handshake = &mut self.handshake;
         handshake.stage = Stage::Open;
         handshake.is_replayed = false;
-        if let Some(shard) = state.link.shard() {
-            let chunk_bytes = CHUNK_BYTES.min(handshake.frame_max - FRAME_BYTES_LEAST / 8);
+        if let Some(shard) = state.connection.shard() {
+            let chunk_bytes = CHUNK_BYTES.min(handshake.frame_max - CHUNK_OVERHEAD_BYTES);
             shard.batch(&state.node).open_stream_client(
-                &state.link,
+                &state.connection,
                 handshake.user.clone(),
                 chunk_bytes.into(),
             );
@@ -297,19 +318,21 @@ impl Connection {
             channel_max: 0,
             frame_max: handshake.frame_max,
         };
-        let shown = connection_view::Handshake {
+        let listing = connection_view::Handshake {
             protocol: "stream",
             timeout_seconds: handshake.heartbeat_seconds,
             client: ClientInfo::Properties(std::mem::take(&mut handshake.properties)),
             channels: Some(Box::new(negotiated)),
         };
-        state.set_open(handshake.user.clone(), shown);
-        // Its virtual host may have been deleted, or have lost its leader, before it was listed.
-        state.link.request_permission_check();
+        state.set_open(handshake.user.clone(), listing);
+        // The virtual host may have been deleted, or lost its leader, before the connection was
+        // listed.
+        state.connection.request_permission_check();
     }
 }
 
-/// Clients decide by `version` which commands they use, so it is that of RabbitMQ.
+/// Returns the properties that the server announces. `version` is that of RabbitMQ, because
+/// clients choose their commands by it.
 pub(crate) fn server_properties<'a>(
     settings: &'a Settings,
     cluster_name: &'a str,
@@ -323,31 +346,34 @@ pub(crate) fn server_properties<'a>(
     ]
 }
 
-/// Where the client is to open further connections: unless this node advertises a host, the
-/// address that it has reached. Every node serves every stream.
-fn endpoint(node: &Node, link: &ConnectionHandle) -> (String, u16) {
+/// Returns the host and port for the client's further connections. Unless this node advertises a
+/// host, that is the address that the client has reached, because every node serves every stream.
+fn endpoint(node: &Node, connection: &ConnectionHandle) -> (String, u16) {
     let settings = &node.settings;
-    let is_tls = link.tls().is_some();
-    let reached = link.local().ok();
-    let mut port = reached.map_or(0, |address| address.port());
+    let is_tls = connection.tls().is_some();
+    let local_address = connection.local().ok();
+    let mut port = local_address.map_or(0, |address| address.port());
     let mut host = settings.stream_advertised_host.clone();
     if host.is_empty() {
-        host = reached
+        host = local_address
             .map(|address| address.ip().to_canonical().to_string())
             .unwrap_or_default();
-    } else if link.tunnel_origin.is_some() {
+    } else if connection.tunnel_origin.is_some() {
         let listening = node.listening.lock();
-        let own = listening
+        let listener = listening
             .iter()
-            .find(|one| one.protocol == Protocol::Stream && one.is_tls == is_tls);
-        port = own.map_or(port, |own| own.address.port());
+            .find(|listener| listener.protocol == Protocol::Stream && listener.is_tls == is_tls);
+        port = listener.map_or(port, |listener| listener.address.port());
     }
     let advertised = if is_tls {
         settings.stream_advertised_tls_port
     } else {
         settings.stream_advertised_port
     };
-    (host, if advertised == 0 { port } else { advertised })
+    if advertised != 0 {
+        port = advertised;
+    }
+    (host, port)
 }
 
 fn code_of(refused: LoginRefused) -> Code {

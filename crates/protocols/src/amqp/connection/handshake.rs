@@ -1,4 +1,4 @@
-//! The decisions of the handshake: the login and the virtual host.
+//! The login and the opening of the virtual host in an AMQP 0-9-1 handshake.
 
 use menzil_amqp::{Action, AuthError, Negotiated, OpenError};
 use menzil_base::log;
@@ -14,19 +14,21 @@ use crate::sasl::Response;
 impl Connection {
     /// Answers `connection.start-ok` or `connection.update-secret`.
     pub(super) async fn log_in(&mut self, response: Response) {
-        let ConnectionState { node, link, .. } = &self.state;
-        let is_renewal = link.identity().is_some();
-        if !is_renewal && let Err(why) = await_catalog(node, link).await {
-            return self.refuse_for_now(&why);
+        let ConnectionState {
+            node, connection, ..
+        } = &self.state;
+        let is_renewal = connection.identity().is_some();
+        if !is_renewal && let Err(reason) = await_catalog(node, connection).await {
+            return self.refuse_for_now(&reason);
         }
-        let claimed = Name::cut(&response.user(node, link));
+        let claimed_user = Name::cut(&response.user(node, connection));
         let Some(verdict) = response.log_in(self, is_renewal).await else {
             return;
         };
         if is_renewal && verdict.is_err() {
             self.state.interrupt();
         }
-        self.user = verdict.clone().unwrap_or(claimed);
+        self.user = verdict.clone().unwrap_or(claimed_user);
         let now_ms = self.state.now_ms();
         self.inbound.restart_handshake_timer(now_ms);
         match verdict {
@@ -40,7 +42,7 @@ impl Connection {
         }
     }
 
-    /// Answers `connection.open`. No later input is processed before the guard is in place.
+    /// Answers `connection.open`. No later input is processed before the permissions are loaded.
     pub(super) async fn open(&mut self, virtual_host: &Name) {
         let verdict = match self.state.open_virtual_host(virtual_host).await {
             Ok(()) => {
@@ -50,16 +52,16 @@ impl Connection {
             }
             Err(NotOpened::Refused(error)) => Err(error),
             Err(NotOpened::Tunnelled) => return,
-            Err(NotOpened::Unavailable(why)) => return self.refuse_for_now(&why),
+            Err(NotOpened::Unavailable(reason)) => return self.refuse_for_now(&reason),
             Err(NotOpened::LostLeader(_)) => {
                 return self.refuse_for_now(&lost_leader_text(virtual_host));
             }
             Err(NotOpened::Maintenance) => {
                 // The client may disconnect without a `close-ok`, which would hide the cause.
-                let why = "the node is in maintenance mode";
+                let reason = "the node is in maintenance mode";
                 log::info(
                     "connection refused",
-                    &self.state.link.fields(&[("why", &why)]),
+                    &self.state.connection.fields(&[("why", &reason)]),
                 );
                 return self.refuse_for_now(ServerClose::Maintenance.text());
             }
@@ -83,8 +85,10 @@ impl Connection {
         self.send_ticket();
         let reply = self.actions.pop_if(|last| matches!(last, Action::Send(_)));
         self.execute_actions();
-        let ConnectionState { node, link, .. } = &self.state;
-        if let Some(shard) = link.shard() {
+        let ConnectionState {
+            node, connection, ..
+        } = &self.state;
+        if let Some(shard) = connection.shard() {
             // If the leadership ends instead, the review that follows closes the connection.
             let _ = node.until_stopped(node.log.sync(&shard.marks)).await;
         }
@@ -105,6 +109,7 @@ fn auth_error(refused: LoginRefused) -> AuthError {
     }
 }
 
+/// Converts the negotiated parameters into the form that connection listings show.
 pub(super) fn handshake(negotiated: Negotiated) -> Handshake {
     Handshake {
         protocol: "AMQP 0-9-1",

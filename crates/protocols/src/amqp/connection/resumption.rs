@@ -31,9 +31,9 @@ impl Connection {
         let listing = handshake(inbound.negotiated());
         let (mut state, start) = arrival.into_state(Protocol::Amqp, outbound, listing);
         if let Some(slot) = &mut state.slot {
-            session
-                .open_channels()
-                .for_each(|channel| slot.resume_channel(channel));
+            for channel in session.open_channels() {
+                slot.resume_channel(channel);
+            }
         }
         start.spawn(Self {
             state,
@@ -54,11 +54,12 @@ impl Connection {
         Some(Negotiation {
             parameters: SuspendedSession::without_channels(&self.inbound)?.encode(),
             listener: self.listener.name.clone(),
-            address: self.state.link.peer.ip(),
+            address: self.state.connection.peer.ip(),
         })
     }
 
-    /// Call it after each login, before its reply is sent.
+    /// Sends a resumable client's ticket to its entry node. This must follow each login, and
+    /// precede the login's reply.
     pub(super) fn send_ticket(&self) {
         if self.state.is_resumable()
             && let Some(negotiation) = self.describe_handshake()
@@ -67,12 +68,14 @@ impl Connection {
         }
     }
 
+    /// Stops the session for a move, and encodes its state and its unexecuted input.
     pub(super) fn suspend_session(&mut self, exported: &Exported) -> Option<Suspended> {
         let mut input = self.inbound.encode(&self.actions)?;
-        let mut outbound = self.state.link.outbound();
+        let mut outbound = self.state.connection.outbound();
         let (session, mut undecoded) = SuspendedSession::capture(&self.inbound, outbound.amqp()?)?;
         drop(outbound);
         input.append(&mut undecoded);
+
         self.actions = Vec::new();
         let config = &self.listener.config;
         let now_ms = self.state.now_ms();
@@ -88,18 +91,21 @@ impl Connection {
         })
     }
 
+    /// Creates the connection in the shard after a crash of the previous leader.
     fn rejoin_shard(&mut self) -> Result<(), &'static str> {
         let state = &mut self.state;
-        let (rejoining, shard) = self
-            .rejoining
-            .take()
-            .zip(state.link.shard())
-            .ok_or(UNREADABLE)?;
+        let rejoining = self.rejoining.take().ok_or(UNREADABLE)?;
+        let shard = state.connection.shard().ok_or(UNREADABLE)?;
         let login = (self.user.clone(), rejoining.cancel_notify);
         let mut batch = shard.batch(&state.node);
-        let resumed = batch.resume_client(&state.link, login, &rejoining.state, &mut state.touched);
+        let resumed = batch.resume_client(
+            &state.connection,
+            login,
+            &rejoining.state,
+            &mut state.flush_list,
+        );
         drop(batch);
-        state.node.flush(&mut state.touched);
+        state.node.flush(&mut state.flush_list);
         resumed
     }
 }
@@ -110,7 +116,8 @@ impl Restored for Connection {
     }
 }
 
-/// `None` also unless the session is that of the verified user and virtual host.
+/// Decodes the session of an arriving client. Returns `None` if the session is malformed, or does
+/// not belong to the verified user and virtual host.
 fn decode(arrival: &Arrival) -> Option<(SuspendedSession, Option<Box<Rejoining>>)> {
     let (session, rejoining) = match &arrival.origin {
         Origin::Move(state) => (SuspendedSession::decode(state)?, None),
@@ -125,6 +132,7 @@ fn decode(arrival: &Arrival) -> Option<(SuspendedSession, Option<Box<Rejoining>>
             (session, Some(Box::new(rejoining)))
         }
     };
-    let is_own = *session.user() == arrival.identity.name && session.vhost() == arrival.vhost();
-    is_own.then_some((session, rejoining))
+    let matches_ticket =
+        *session.user() == arrival.identity.name && session.vhost() == arrival.vhost();
+    matches_ticket.then_some((session, rejoining))
 }

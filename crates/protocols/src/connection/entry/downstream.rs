@@ -1,6 +1,6 @@
 //! The client's side of a resumable tunnel: its socket, and WebSocket if it uses that.
 //!
-//! Invariant: output that the link still holds is written before any of the tunnel's.
+//! Invariant: output that the connection's handle still holds is written before the tunnel's.
 
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
@@ -15,19 +15,26 @@ use crate::connection::state::with_buffer;
 
 /// A client that leaves this many bytes of the entry node's own replies unread is not read.
 const REPLY_BYTES_MAX: usize = 64 << 10;
-/// How often the link is checked while another thread writes its output.
-const LINK_CHECK_INTERVAL_MS: u64 = 50;
+/// How often the handle's output is checked while another thread writes it.
+const EARLIER_OUTPUT_CHECK_INTERVAL_MS: u64 = 50;
+
+/// The bit of a WebSocket frame's first byte that marks the last frame of a message.
+const FINAL_FRAME: u8 = 0x80;
+/// This value of a frame's second byte announces a 16-bit length.
+const LENGTH_16: u8 = 126;
+const FRAME_HEADER_BYTES_MAX: usize = 4;
 
 pub(super) struct Downstream {
     websocket: Option<Box<WebSocket>>,
     output: Queue,
-    has_link_output: bool,
+    /// Whether the connection's handle may still hold output from before the tunnel.
+    has_earlier_output: bool,
     /// The bytes of replies that were queued since `output` was last empty.
     reply_bytes: usize,
     /// Output is dropped, so that the client's input can still reach the leader.
     is_broken: bool,
-    /// Why no more input comes.
-    why_left: Option<String>,
+    /// Why the client's input has ended, if it has.
+    disconnect_reason: Option<String>,
     /// The answer to the client's last WebSocket frame.
     last_frame: Option<Saying>,
 }
@@ -37,16 +44,16 @@ impl Downstream {
         Self {
             websocket,
             output: Queue::default(),
-            has_link_output: true,
+            has_earlier_output: true,
             reply_bytes: 0,
             is_broken: false,
-            why_left: None,
+            disconnect_reason: None,
             last_frame: None,
         }
     }
 
-    pub(super) fn why_left(&self) -> Option<&str> {
-        self.why_left.as_deref()
+    pub(super) fn disconnect_reason(&self) -> Option<&str> {
+        self.disconnect_reason.as_deref()
     }
 
     pub(super) fn buffered_bytes(&self) -> usize {
@@ -59,49 +66,49 @@ impl Downstream {
     }
 
     pub(super) fn due_ms(&self, now_ms: u64) -> Option<u64> {
-        self.has_link_output
-            .then_some(now_ms + LINK_CHECK_INTERVAL_MS)
+        self.has_earlier_output
+            .then_some(now_ms + EARLIER_OUTPUT_CHECK_INTERVAL_MS)
     }
 
-    /// Reads once, and gives `take` the protocol's bytes. Returns the number of bytes read.
+    /// Reads once, and gives `on_input` the protocol's bytes. Returns the number of bytes read.
     pub(super) fn poll_read<R>(
         &mut self,
         cx: &mut Context<'_>,
         state: &mut ConnectionState<R>,
-        take: impl FnMut(&[u8]),
+        on_input: impl FnMut(&[u8]),
     ) -> Poll<usize> {
         with_buffer(|buffer| match ready!(state.poll_read(cx, buffer)) {
             Ok(bytes) => {
                 let count = bytes.len();
-                self.decode(bytes, take);
+                self.decode(bytes, on_input);
                 Poll::Ready(count)
             }
-            Err(why) => {
-                self.why_left = Some(why);
+            Err(reason) => {
+                self.disconnect_reason = Some(reason);
                 Poll::Ready(0)
             }
         })
     }
 
     /// Decodes input that the connection has already answered, from its first byte.
-    pub(super) fn replay(&mut self, recorded: &mut [u8], take: impl FnMut(&[u8])) {
-        self.decode(recorded, take);
+    pub(super) fn replay(&mut self, recorded: &mut [u8], on_input: impl FnMut(&[u8])) {
+        self.decode(recorded, on_input);
         self.output = Queue::default();
         self.reply_bytes = 0;
     }
 
-    fn decode(&mut self, mut bytes: &mut [u8], mut take: impl FnMut(&[u8])) {
+    fn decode(&mut self, mut bytes: &mut [u8], mut on_input: impl FnMut(&[u8])) {
         let Some(websocket) = &mut self.websocket else {
-            return take(bytes);
+            return on_input(bytes);
         };
         let mut answers = Vec::new();
-        while let Some(came) = websocket.next(&mut bytes) {
-            match came {
-                Came::Bytes(bytes) => take(bytes),
-                Came::Answer(saying) => answers.extend(saying.encode()),
-                Came::End(why, saying) => {
-                    self.why_left = Some(why);
-                    self.last_frame = Some(saying);
+        while let Some(event) = websocket.next(&mut bytes) {
+            match event {
+                Came::Bytes(bytes) => on_input(bytes),
+                Came::Answer(reply) => answers.extend(reply.encode()),
+                Came::End(reason, reply) => {
+                    self.disconnect_reason = Some(reason);
+                    self.last_frame = Some(reply);
                     break;
                 }
             }
@@ -112,9 +119,11 @@ impl Downstream {
 
     /// Queues bytes of the protocol.
     pub(super) fn push(&mut self, bytes: Vec<u8>) {
-        let is_framed = self.websocket.is_some() && !bytes.is_empty();
-        self.output
-            .push(if is_framed { frame(&bytes) } else { bytes });
+        if self.websocket.is_some() && !bytes.is_empty() {
+            self.output.push(frame(&bytes));
+        } else {
+            self.output.push(bytes);
+        }
     }
 
     /// As [`Downstream::push`], for what the relay answers by itself.
@@ -131,12 +140,14 @@ impl Downstream {
         }
     }
 
-    /// Neither reads nor writes any more.
-    pub(super) fn abandon(&mut self, link: &ConnectionHandle, why: &str) {
-        self.why_left.get_or_insert_with(|| why.to_owned());
-        if !std::mem::replace(&mut self.is_broken, true) {
-            link.broken.store(true, Ordering::Release);
-            close_write(link.writer());
+    /// Stops reading from and writing to the client.
+    pub(super) fn abandon(&mut self, connection: &ConnectionHandle, reason: &str) {
+        self.disconnect_reason
+            .get_or_insert_with(|| reason.to_owned());
+        if !self.is_broken {
+            self.is_broken = true;
+            connection.broken.store(true, Ordering::Release);
+            close_write(connection.writer());
         }
     }
 
@@ -146,19 +157,21 @@ impl Downstream {
         cx: &mut Context<'_>,
         state: &ConnectionState<R>,
     ) -> Poll<()> {
-        if self.has_link_output {
-            ready!(poll_flush_link(cx, state));
-            self.has_link_output = false;
-            self.is_broken |= state.link.broken.load(Ordering::Acquire);
+        if self.has_earlier_output {
+            ready!(poll_flush_earlier_output(cx, state));
+            self.has_earlier_output = false;
+            self.is_broken |= state.connection.broken.load(Ordering::Acquire);
         }
-        let link = &state.link;
-        let writer = state.link.writer();
+        let connection = &state.connection;
+        let writer = state.connection.writer();
         if !self.is_broken && !self.output.is_empty() {
             let flushed = self.output.poll_flush(
                 cx,
                 |slices| {
                     let count = writer.try_write(slices)?;
-                    link.bytes_out.fetch_add(count as u64, Ordering::Relaxed);
+                    connection
+                        .bytes_out
+                        .fetch_add(count as u64, Ordering::Relaxed);
                     Ok(count)
                 },
                 |cx| writer.poll_write_ready(cx),
@@ -171,36 +184,38 @@ impl Downstream {
     }
 }
 
-/// Ready once the link has written what it holds: replies of the handshake, or the last output of
-/// this node as the leader. Its buffers are then freed.
-fn poll_flush_link<R>(cx: &mut Context<'_>, state: &ConnectionState<R>) -> Poll<()> {
-    let link = &state.link;
-    while !link.broken.load(Ordering::Acquire) {
-        if link.blocked.load(Ordering::Acquire) {
-            let _ = ready!(link.writer().poll_write_ready(cx));
-            link.blocked.store(false, Ordering::Release);
+/// Writes the output that the connection's handle holds, and then frees its buffers. That output is
+/// the replies of the handshake, or the last output of this node as the leader.
+fn poll_flush_earlier_output<R>(cx: &mut Context<'_>, state: &ConnectionState<R>) -> Poll<()> {
+    let connection = &state.connection;
+    while !connection.broken.load(Ordering::Acquire) {
+        if connection.blocked.load(Ordering::Acquire) {
+            let _ = ready!(connection.writer().poll_write_ready(cx));
+            connection.blocked.store(false, Ordering::Release);
         }
-        link.flush(&state.node);
-        if !link.has_unsent() {
+        connection.flush(&state.node);
+        if !connection.has_unsent() {
             break;
         }
-        if !link.blocked.load(Ordering::Acquire) {
+        if !connection.blocked.load(Ordering::Acquire) {
             return Poll::Pending;
         }
     }
     // At time 0 no heartbeat is due.
-    link.on_idle(0);
+    connection.on_idle(0);
     Poll::Ready(())
 }
 
 /// Wraps bytes in binary frames (RFC 6455 §5.2) of under 64 KiB, because clients limit their size.
 fn frame(bytes: &[u8]) -> Vec<u8> {
-    let mut frames = Vec::with_capacity(bytes.len() + 4 * (1 + (bytes.len() >> 15)));
-    for chunk in bytes.chunks(u16::MAX.into()) {
-        frames.push(0x80 | BINARY);
-        match u16::try_from(chunk.len()).unwrap_or(u16::MAX).to_be_bytes() {
-            [0, short @ ..126] => frames.push(short),
-            [high, low] => frames.extend([126, high, low]),
+    let chunks = bytes.chunks(u16::MAX.into());
+    let mut frames = Vec::with_capacity(bytes.len() + FRAME_HEADER_BYTES_MAX * chunks.len());
+    for chunk in chunks {
+        frames.push(FINAL_FRAME | BINARY);
+        let length = u16::try_from(chunk.len()).unwrap_or(u16::MAX);
+        match length.to_be_bytes() {
+            [0, short @ ..LENGTH_16] => frames.push(short),
+            [high, low] => frames.extend([LENGTH_16, high, low]),
         }
         frames.extend_from_slice(chunk);
     }

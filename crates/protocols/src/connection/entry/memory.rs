@@ -1,9 +1,9 @@
 //! Limits the memory of all of a node's relays together, by `assembling_bytes_per_node`.
 //!
-//! Above half of that, or during a memory alarm, a client whose tunnel holds more than 64 KiB is
-//! read slowly, and not at all during a wait. It cannot be stopped while there is a leader, because
-//! only the rest of an incomplete message frees its start. Above the whole limit, a tunnel that
-//! grows beyond 1 MiB is closed.
+//! Above half of that limit, or during a memory alarm, a client whose tunnel holds more than 64 KiB
+//! is read slowly. It is not read at all while it waits for a leader. With a leader, reading must
+//! continue, because an incomplete message is freed only after its rest has arrived. Above the
+//! whole limit, a tunnel that grows beyond 1 MiB is closed.
 
 use menzil_base::log;
 use menzil_node::cluster::state::Registration;
@@ -14,14 +14,16 @@ use super::End;
 
 /// Memory is counted in these steps, so that most reads leave the node's counter alone.
 const STEP_BYTES: u64 = 16 << 10;
-const SMALL_BYTES: u64 = 64 << 10;
-const LARGE_BYTES: u64 = 1 << 20;
-/// A throttled client may send [`SMALL_BYTES`] in this time.
+/// Only a tunnel that holds more than this is throttled.
+const THROTTLE_BYTES: u64 = 64 << 10;
+/// Only a tunnel that holds more than this is closed.
+const CLOSE_BYTES: u64 = 1 << 20;
+/// A throttled client may send [`THROTTLE_BYTES`] in this time.
 const THROTTLE_INTERVAL_MS: u64 = 100;
 
-/// One tunnel's part.
+/// The memory that one tunnel holds, and the state of its throttle.
 #[derive(Default)]
-pub(super) struct Memory {
+pub(super) struct MemoryUsage {
     bytes: u64,
     is_throttled: bool,
     /// Bytes that were read in the current interval.
@@ -29,8 +31,8 @@ pub(super) struct Memory {
     interval_end_ms: u64,
 }
 
-impl Memory {
-    /// Records what the tunnel holds.
+impl MemoryUsage {
+    /// Records the bytes that the tunnel holds. Fails if the tunnel must be closed.
     pub(super) fn count(
         &mut self,
         node: &Node,
@@ -40,7 +42,7 @@ impl Memory {
         let bytes = bytes as u64 / STEP_BYTES * STEP_BYTES;
         let total = registration.set_bytes(bytes);
         let limit = node.settings.assembling_bytes_per_node.0;
-        if self.fits(bytes, total, limit, node.alarms.is_raised(Alarm::Memory)) {
+        if self.update(bytes, total, limit, node.alarms.is_raised(Alarm::Memory)) {
             return Ok(());
         }
         if node.alarms.log_limiter.take(node.clock.uptime_ms()) {
@@ -53,12 +55,15 @@ impl Memory {
         Err(End::Forced("not enough memory for its message".to_owned()))
     }
 
-    fn fits(&mut self, bytes: u64, total: u64, limit: u64, has_alarm: bool) -> bool {
-        let has_grown = bytes > std::mem::replace(&mut self.bytes, bytes);
-        self.is_throttled = bytes > SMALL_BYTES && (has_alarm || total > limit / 2);
-        !(has_grown && bytes > LARGE_BYTES && total > limit)
+    /// Stores the tunnel's size and decides on throttling. Returns false if the tunnel must close.
+    fn update(&mut self, bytes: u64, total: u64, limit: u64, has_alarm: bool) -> bool {
+        let has_grown = bytes > self.bytes;
+        self.bytes = bytes;
+        self.is_throttled = bytes > THROTTLE_BYTES && (has_alarm || total > limit / 2);
+        !(has_grown && bytes > CLOSE_BYTES && total > limit)
     }
 
+    /// Whether the client may be read now. This starts a new interval if the last has ended.
     pub(super) fn allows_read(&mut self, now_ms: u64, is_waiting: bool) -> bool {
         if !self.is_throttled {
             return true;
@@ -67,7 +72,7 @@ impl Memory {
             self.read_bytes = 0;
             self.interval_end_ms = now_ms + THROTTLE_INTERVAL_MS;
         }
-        !is_waiting && self.read_bytes < SMALL_BYTES
+        !is_waiting && self.read_bytes < THROTTLE_BYTES
     }
 
     pub(super) fn count_read(&mut self, bytes: usize) {
@@ -76,8 +81,8 @@ impl Memory {
 
     /// When a throttled client may be read again.
     pub(super) fn due_ms(&self, now_ms: u64) -> Option<u64> {
-        (self.read_bytes >= SMALL_BYTES && now_ms < self.interval_end_ms)
-            .then_some(self.interval_end_ms)
+        let is_exhausted = self.read_bytes >= THROTTLE_BYTES && now_ms < self.interval_end_ms;
+        is_exhausted.then_some(self.interval_end_ms)
     }
 }
 
@@ -89,13 +94,13 @@ mod tests {
 
     #[test]
     fn large_holders_are_throttled_and_then_closed() {
-        let mut memory = Memory::default();
-        assert!(memory.fits(SMALL_BYTES, 2 * LIMIT, LIMIT, true));
+        let mut memory = MemoryUsage::default();
+        assert!(memory.update(THROTTLE_BYTES, 2 * LIMIT, LIMIT, true));
         assert!(memory.allows_read(0, true));
-        assert!(memory.fits(8 << 20, LIMIT / 2, LIMIT, false));
+        assert!(memory.update(8 << 20, LIMIT / 2, LIMIT, false));
         assert!(memory.allows_read(0, true));
 
-        assert!(memory.fits(9 << 20, LIMIT, LIMIT, false));
+        assert!(memory.update(9 << 20, LIMIT, LIMIT, false));
         assert!(!memory.allows_read(1000, true));
         assert!(memory.allows_read(1000, false));
         memory.count_read(64 << 10);
@@ -103,7 +108,7 @@ mod tests {
         assert_eq!(memory.due_ms(1099), Some(1100));
         assert!(memory.allows_read(1100, false));
 
-        assert!(memory.fits(9 << 20, LIMIT + 1, LIMIT, false));
-        assert!(!memory.fits(10 << 20, LIMIT + 1, LIMIT, false));
+        assert!(memory.update(9 << 20, LIMIT + 1, LIMIT, false));
+        assert!(!memory.update(10 << 20, LIMIT + 1, LIMIT, false));
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::ResumableTunnel;
 use super::downstream::Downstream;
-use super::memory::Memory;
+use super::memory::MemoryUsage;
 use super::upstream::Upstream;
 use crate::connection::route::Forwarding;
 use crate::connection::{ConnectionState, End, Handler};
@@ -66,14 +66,17 @@ pub(crate) fn register(cluster: &Cluster, vhost: &Name) -> Registration {
 
 /// Handles a substream that starts with `Offer`. It is reset if the client is not here.
 pub(crate) fn accept_offer(node: &Node, client: ClientId, offer: Offer) {
-    if let Some(cluster) = node.cluster.as_ref().filter(|one| one.me() == client.node) {
+    if let Some(cluster) = &node.cluster
+        && cluster.me() == client.node
+    {
         cluster.relays.offer(client.number, offer);
     }
 }
 
 impl Opened {
-    /// Waits for the leader's first answer. An error is its refusal, before which it has executed
-    /// nothing. After any other failure it may have, so the input must not go to another leader.
+    /// Waits for the leader's first answer. Fails only if the leader refuses the client, in which
+    /// case it has executed nothing. After any other failure the leader may have executed the
+    /// input, which therefore must not go to another leader.
     pub(crate) async fn confirm(
         leader: u64,
         substream: Substream,
@@ -87,10 +90,10 @@ impl Opened {
             }
         });
         let first_message = timeout(REFUSAL_TIMEOUT, answer).await.ok().flatten();
-        if let Some(TunnelMessage::Refused(why)) =
+        if let Some(TunnelMessage::Refused(reason)) =
             first_message.as_deref().and_then(TunnelMessage::decode)
         {
-            return Err(why);
+            return Err(reason);
         }
         Ok(Self {
             leader,
@@ -109,18 +112,19 @@ impl Opened {
 }
 
 impl<R> ConnectionState<R> {
-    /// Ends the connection's loop, after which its task is the entry node's end of a tunnel. It must
-    /// be called before the next leader can learn of the client. The link's output must be committed.
+    /// Ends the connection's loop, after which its task is the entry node's end of a tunnel. This
+    /// must be called after the connection's output is committed, and before the next leader can
+    /// learn of the client.
     pub(crate) fn become_tunnel(&mut self, moved: MovedClient) {
-        let Some((cluster, shard)) = self.node.cluster.as_ref().zip(self.link.shard()) else {
+        let (Some(cluster), Some(shard)) = (&self.node.cluster, self.connection.shard()) else {
             return self.abort("the connection has no virtual host in a cluster");
         };
-        let link = &self.link;
+        let connection = &self.connection;
         let registration = cluster.relays.register(moved.client.number, &shard.name);
         // The leader lists and counts the connection from now on.
-        *link.opened.lock() = None;
-        link.flow.publisher.store(false, Ordering::Relaxed);
-        link.flow.is_blocked.store(false, Ordering::Relaxed);
+        *connection.opened.lock() = None;
+        connection.flow.publisher.store(false, Ordering::Relaxed);
+        connection.flow.is_blocked.store(false, Ordering::Relaxed);
         self.release_limits();
         self.tunnel = Some(Box::new(Forwarding::Resumable(Box::new(Start {
             registration,
@@ -133,8 +137,8 @@ impl<R> ConnectionState<R> {
 impl Start {
     /// Relays until the tunnel ends, and returns why it did.
     pub(crate) async fn run(self: Box<Self>, handler: &mut impl Handler) -> String {
-        let link = &handler.state().link;
-        link.is_forwarded.store(true, Ordering::Release);
+        let connection = &handler.state().connection;
+        connection.is_forwarded.store(true, Ordering::Release);
         let Some(tunnel) = self.into_tunnel(handler) else {
             return "the connection cannot be relayed".to_owned();
         };
@@ -152,12 +156,13 @@ impl Start {
         let (downstream, upstream) = match origin {
             Origin::Opened(mut opened) => {
                 let relay = handler.new_relay()?;
-                // The listener has accepted the upgrade, so default options do too.
+                // A new decoder replays the upgrade. The listener has already accepted that
+                // request, so the default options accept it too.
                 let websocket = handler.take_websocket().map(|_| Box::new(WebSocket::new()));
                 let mut downstream = Downstream::new(websocket);
                 let mut upstream = Upstream::opened(relay, opened.leader, opened.substream);
-                let take = |bytes: &[u8]| upstream.on_handshake(now_ms, bytes);
-                downstream.replay(&mut opened.recorded, take);
+                let on_input = |bytes: &[u8]| upstream.on_handshake(now_ms, bytes);
+                downstream.replay(&mut opened.recorded, on_input);
                 if let Some(message) = opened.first_message {
                     upstream.on_message(now_ms, &message).ok()?;
                 }
@@ -175,12 +180,12 @@ impl Start {
                 .group_of(registration.vhost().as_bytes())
                 .map_or(0, |group| group.0),
             registration,
-            reviewed: upstream.stage(),
+            reviewed_stage: upstream.stage(),
             downstream,
             upstream,
-            memory: Memory::default(),
+            memory: MemoryUsage::default(),
             wait: None,
-            heard_ms: now_ms,
+            last_input_ms: now_ms,
             stall_check_ms: None,
             closing: None,
         }))

@@ -20,7 +20,7 @@ impl Queue {
         self.len() == 0
     }
 
-    /// Copies nothing if the queue is empty.
+    /// Appends the bytes. An empty queue takes over their buffer without a copy.
     pub(super) fn push(&mut self, bytes: Vec<u8>) {
         if bytes.is_empty() {
             return;
@@ -30,7 +30,9 @@ impl Queue {
             return;
         }
         if self.sent >= self.len() {
-            self.bytes.drain(..std::mem::take(&mut self.sent));
+            // At least half of the buffer is sent, so move the rest to its start.
+            self.bytes.drain(..self.sent);
+            self.sent = 0;
         }
         self.bytes.extend_from_slice(&bytes);
     }
@@ -42,7 +44,9 @@ impl Queue {
         mut write: impl FnMut(&[IoSlice<'_>]) -> io::Result<usize>,
         poll_ready: impl Fn(&mut Context<'_>) -> Poll<io::Result<()>>,
     ) -> Poll<io::Result<()>> {
-        while let Some(rest @ [_, ..]) = self.bytes.get(self.sent..) {
+        while let Some(rest) = self.bytes.get(self.sent..)
+            && !rest.is_empty()
+        {
             match write(&[IoSlice::new(rest)]) {
                 Ok(count) => self.sent += count,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => ready!(poll_ready(cx))?,

@@ -1,4 +1,5 @@
-//! The order of offers, control messages and bytes, with real substreams and a relay of plain bytes.
+//! The order of offers, control messages and bytes, with real substreams and a relay of plain
+//! bytes.
 
 use std::sync::mpsc::{Receiver, channel};
 use std::task::{Context, Waker};
@@ -10,7 +11,7 @@ use menzil_node::cluster::tunnel_message::TunnelMessage;
 
 use super::End;
 use super::upstream::{Stage, Upstream};
-use super::wait::Prospect;
+use super::wait::Expectation;
 
 /// Counts each byte of input as a publish. Its resume state is the output that it has passed on.
 #[derive(Default)]
@@ -75,38 +76,38 @@ impl Relay for ByteRelay {
     }
 }
 
-struct Scene {
+struct Fixture {
     trunk: Trunk,
     accepted: Receiver<Substream>,
     upstream: Upstream,
     has_left: bool,
 }
 
-impl Scene {
+impl Fixture {
     /// A connection that the leader of term 1 has opened with `+`, and that leader's substream.
     async fn open(has_ticket: bool) -> (Self, Substream) {
         let (sender, accepted) = channel();
-        let (trunk, task) = Trunk::in_process(move |one| sender.send(one).unwrap());
+        let (trunk, task) = Trunk::in_process(move |substream| sender.send(substream).unwrap());
         tokio::spawn(task);
-        let near = trunk.open();
+        let entry_end = trunk.open();
         trunk.flush().await;
         let leader = accepted.try_recv().unwrap();
-        let mut scene = Self {
+        let mut fixture = Self {
             trunk,
             accepted,
-            upstream: Upstream::opened(Box::<ByteRelay>::default(), 1, near),
+            upstream: Upstream::opened(Box::<ByteRelay>::default(), 1, entry_end),
             has_left: false,
         };
         if has_ticket {
             send(&leader, &ticket(1));
         }
         leader.write_past_window(b"+").unwrap();
-        scene.trunk.flush().await;
+        fixture.trunk.flush().await;
         let cx = &mut Context::from_waker(Waker::noop());
-        assert!(scene.upstream.poll_output(cx, 0, &mut [0; 8]));
-        scene.settle().await.unwrap();
-        assert_eq!(scene.upstream.take_output(), b"+");
-        (scene, leader)
+        assert!(fixture.upstream.poll_output(cx, 0, &mut [0; 8]));
+        fixture.settle().await.unwrap();
+        assert_eq!(fixture.upstream.take_output(), b"+");
+        (fixture, leader)
     }
 
     /// Exchanges everything but the leader's bytes, as for a client that does not read.
@@ -135,16 +136,15 @@ impl Scene {
                 ..ChannelProgress::default()
             }],
         });
-        let leader = term;
-        let far = self.accepted.try_recv().unwrap();
+        let leader_end = self.accepted.try_recv().unwrap();
         let offer = Offer {
-            leader,
+            leader: term,
             term,
             progress,
             substream,
         };
         self.upstream.on_offer(0, offer)?;
-        self.settle().await.map(|()| far)
+        self.settle().await.map(|()| leader_end)
     }
 
     async fn pause(&mut self, leader: &Substream) {
@@ -163,138 +163,142 @@ async fn next(substream: &Substream) -> TunnelMessage {
 }
 
 fn ticket(term: u8) -> TunnelMessage {
-    let (term, ticket) = (term.into(), vec![term]);
-    TunnelMessage::Ticket { term, ticket }
+    TunnelMessage::Ticket {
+        term: term.into(),
+        ticket: vec![term],
+    }
 }
 
 fn resume(ticket: u8, output: &[u8]) -> TunnelMessage {
-    let ticket = vec![ticket];
-    let state = output.to_vec();
-    TunnelMessage::Resume { ticket, state }
+    TunnelMessage::Resume {
+        ticket: vec![ticket],
+        state: output.to_vec(),
+    }
 }
 
 #[tokio::test]
 async fn a_move_continues_both_streams_whichever_comes_first() {
     for is_offer_early in [false, true] {
-        let (mut scene, old) = Scene::open(true).await;
-        scene.input(b"ab").await;
-        scene.pause(&old).await;
-        scene.input(b"cd").await;
+        let (mut fixture, old) = Fixture::open(true).await;
+        fixture.input(b"ab").await;
+        fixture.pause(&old).await;
+        fixture.input(b"cd").await;
         let mut new = None;
         if is_offer_early {
-            let early = new.insert(scene.offer(2, None).await.unwrap());
+            let early = new.insert(fixture.offer(2, None).await.unwrap());
             early.write_past_window(b"new").unwrap();
             assert_eq!(early.buffered_bytes(), 0);
         }
         old.write_past_window(b"old").unwrap();
         send(&old, &TunnelMessage::Moved);
-        scene.input(b"ef").await;
+        fixture.input(b"ef").await;
         let new = match new {
             Some(new) => new,
-            None => scene.offer(2, None).await.unwrap(),
+            None => fixture.offer(2, None).await.unwrap(),
         };
-        assert_eq!(scene.upstream.take_output(), b"old");
+        assert_eq!(fixture.upstream.take_output(), b"old");
         assert_eq!(old.take_buffered(), b"ab");
         assert_eq!(new.take_buffered(), b"cdef");
-        assert!(scene.upstream.take_resumed());
+        assert!(fixture.upstream.take_resumed());
     }
 }
 
 #[tokio::test]
 async fn a_move_without_the_old_leaders_last_output_closes_the_client() {
-    let (mut scene, old) = Scene::open(true).await;
-    scene.pause(&old).await;
-    let _new = scene.offer(2, None).await.unwrap();
+    let (mut fixture, old) = Fixture::open(true).await;
+    fixture.pause(&old).await;
+    let _new = fixture.offer(2, None).await.unwrap();
     old.reset();
-    assert_eq!(scene.settle().await, Err(End::Lost));
+    assert_eq!(fixture.settle().await, Err(End::Lost));
 
-    let (mut scene, old) = Scene::open(true).await;
+    let (mut fixture, old) = Fixture::open(true).await;
     old.reset();
-    scene.settle().await.unwrap();
-    assert_eq!(scene.offer(2, None).await.err(), Some(End::Lost));
+    fixture.settle().await.unwrap();
+    assert_eq!(fixture.offer(2, None).await.err(), Some(End::Lost));
 }
 
 #[tokio::test]
 async fn a_resume_follows_the_old_leaders_output_and_resends_only_the_rest() {
-    let (mut scene, old) = Scene::open(true).await;
-    scene.input(b"abcd").await;
+    let (mut fixture, old) = Fixture::open(true).await;
+    fixture.input(b"abcd").await;
     old.write_past_window(b"late").unwrap();
-    assert!(scene.offer(1, Some(0)).await.unwrap().is_reset());
-    let second = scene.offer(2, Some(1)).await.unwrap();
+    assert!(fixture.offer(1, Some(0)).await.unwrap().is_reset());
+    let second = fixture.offer(2, Some(1)).await.unwrap();
     assert!(old.is_reset());
     assert_eq!(next(&second).await, resume(1, b"+late"));
     assert_eq!(second.take_buffered(), b"bcd");
-    assert!(!scene.upstream.take_resumed());
+    assert!(!fixture.upstream.take_resumed());
 
     // The next leader takes over before this one has answered.
-    let fourth = scene.offer(4, Some(3)).await.unwrap();
-    assert!(scene.offer(3, Some(2)).await.unwrap().is_reset());
+    let fourth = fixture.offer(4, Some(3)).await.unwrap();
+    assert!(fixture.offer(3, Some(2)).await.unwrap().is_reset());
     assert_eq!(next(&fourth).await, resume(1, b"+late"));
     send(&fourth, &ticket(4));
-    scene.input(b"e").await;
+    fixture.input(b"e").await;
     assert_eq!(fourth.take_buffered(), b"de");
     assert_eq!(second.take_buffered(), b"");
-    assert!(scene.upstream.take_resumed());
-    let refused = scene.offer(5, Some(9)).await.err();
+    assert!(fixture.upstream.take_resumed());
+    let refused = fixture.offer(5, Some(9)).await.err();
     assert_eq!(refused, Some(End::NotResumed("too far".to_owned())));
 }
 
 #[tokio::test]
 async fn a_crash_during_a_move_and_a_move_after_it_send_input_once() {
-    let (mut scene, old) = Scene::open(true).await;
-    scene.input(b"ab").await;
-    scene.pause(&old).await;
-    scene.input(b"cd").await;
-    let early = scene.offer(2, None).await.unwrap();
-    let third = scene.offer(3, Some(2)).await.unwrap();
+    let (mut fixture, old) = Fixture::open(true).await;
+    fixture.input(b"ab").await;
+    fixture.pause(&old).await;
+    fixture.input(b"cd").await;
+    let early = fixture.offer(2, None).await.unwrap();
+    let third = fixture.offer(3, Some(2)).await.unwrap();
     assert!(early.is_reset() && early.buffered_bytes() == 0);
     assert_eq!(next(&third).await, resume(1, b"+"));
     send(&third, &ticket(3));
-    scene.pause(&third).await;
+    fixture.pause(&third).await;
     send(&third, &TunnelMessage::Moved);
-    scene.input(b"ef").await;
-    let fourth = scene.offer(4, None).await.unwrap();
+    fixture.input(b"ef").await;
+    let fourth = fixture.offer(4, None).await.unwrap();
     assert_eq!(third.take_buffered(), b"cd");
     assert_eq!(fourth.take_buffered(), b"ef");
 }
 
 #[tokio::test]
 async fn the_input_of_a_client_that_has_left_reaches_the_next_leader() {
-    let (mut scene, old) = Scene::open(true).await;
-    scene.has_left = true;
-    scene.input(b"bye").await;
+    let (mut fixture, old) = Fixture::open(true).await;
+    fixture.has_left = true;
+    fixture.input(b"bye").await;
     assert_eq!(old.ending(), Some(Ending::Closed));
     old.reset();
-    scene.settle().await.unwrap();
-    let new = scene.offer(2, Some(1)).await.unwrap();
+    fixture.settle().await.unwrap();
+    let new = fixture.offer(2, Some(1)).await.unwrap();
     assert_eq!(next(&new).await, resume(1, b"+"));
     assert_eq!(new.take_buffered(), b"ye");
     assert_eq!(new.ending(), Some(Ending::Closed));
     new.close();
-    assert_eq!(scene.settle().await, Err(End::Closed));
+    assert_eq!(fixture.settle().await, Err(End::Closed));
 }
 
 #[tokio::test]
 async fn without_a_ticket_nothing_is_kept_and_the_client_closes_with_its_leader() {
-    let (mut scene, leader) = Scene::open(false).await;
-    scene.input(b"ab").await;
+    let (mut fixture, leader) = Fixture::open(false).await;
+    fixture.input(b"ab").await;
     assert_eq!(leader.take_buffered(), b"ab");
-    assert_eq!(scene.upstream.buffered_bytes(), 0);
-    assert_eq!(scene.upstream.set_replaced(0, true), Err(End::Lost));
+    assert_eq!(fixture.upstream.buffered_bytes(), 0);
+    assert_eq!(fixture.upstream.set_replaced(0, true), Err(End::Lost));
     leader.reset();
-    assert_eq!(scene.settle().await, Err(End::Lost));
+    assert_eq!(fixture.settle().await, Err(End::Lost));
 }
 
 #[tokio::test]
 async fn a_view_that_is_older_than_an_offer_starts_no_wait() {
-    let (mut scene, _old) = Scene::open(true).await;
-    let later = scene.upstream.compare(true, Some((2, 2)));
-    assert_eq!(later, (true, Prospect::LaterLeader(2)));
-    let new = scene.offer(2, Some(0)).await.unwrap();
-    assert!(!scene.upstream.compare(true, Some((1, 1))).0);
+    let (mut fixture, _old) = Fixture::open(true).await;
+    let later = fixture.upstream.compare(true, Some((2, 2)));
+    assert_eq!(later, (true, Expectation::LaterLeader(2)));
+    let new = fixture.offer(2, Some(0)).await.unwrap();
+    let (is_replaced, _) = fixture.upstream.compare(true, Some((1, 1)));
+    assert!(!is_replaced);
     new.reset();
-    scene.settle().await.unwrap();
-    assert_eq!(scene.upstream.stage(), Stage::Lost { was_paused: false });
-    let same = scene.upstream.compare(true, Some((2, 2)));
-    assert_eq!(same, (false, Prospect::SameLeader));
+    fixture.settle().await.unwrap();
+    assert_eq!(fixture.upstream.stage(), Stage::Lost { was_paused: false });
+    let same = fixture.upstream.compare(true, Some((2, 2)));
+    assert_eq!(same, (false, Expectation::SameLeader));
 }

@@ -19,7 +19,7 @@ use menzil_node::cluster::tunnel_message::TunnelMessage;
 
 use super::End;
 use super::queue::Queue;
-use super::wait::Prospect;
+use super::wait::Expectation;
 use crate::connection::ConnectionState;
 use crate::connection::closing::ArrivedInput;
 
@@ -51,7 +51,7 @@ enum Ticket {
 /// The leader's unanswered [`TunnelMessage::Flush`].
 #[derive(Default)]
 struct Flush {
-    /// `None` until it is measured.
+    /// The input to send before the answer, or `None` until it has been measured.
     input: Option<ArrivedInput>,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Upstream {
     ticket: Ticket,
     /// The offer after a move, if it has overtaken `Moved`.
     early_offer: Option<Box<Offer>>,
-    /// What precedes the end of the input, on whichever substream that is sent.
+    /// The control message to send just before the input ends, on the substream of that time.
     last_message: Option<Box<TunnelMessage>>,
     is_relay_waiting: bool,
     has_resumed: bool,
@@ -77,7 +77,7 @@ pub(super) struct Upstream {
 }
 
 impl Upstream {
-    /// For a client that the leader has just accepted.
+    /// Creates the upstream of a client that the leader has just accepted.
     pub(super) fn opened(relay: Box<dyn Relay>, leader: u64, substream: Substream) -> Self {
         Self {
             stage: Stage::Serving,
@@ -87,7 +87,7 @@ impl Upstream {
         }
     }
 
-    /// For a client that this node has served as the leader of that term.
+    /// Creates the upstream of a client that this node has served as the leader of `term`.
     pub(super) fn moved(relay: Box<dyn Relay>, leader: u64, term: u64, ticket: Vec<u8>) -> Self {
         Self {
             relay,
@@ -151,33 +151,42 @@ impl Upstream {
         std::mem::take(&mut self.has_resumed)
     }
 
-    /// Compares the tunnel's leader with the leader and term in this node's view, which may be older
-    /// than an offer. Returns whether the leader is replaced, and what a wait may expect.
-    pub(super) fn compare(&self, is_alive: bool, claim: Option<(u64, u64)>) -> (bool, Prospect) {
-        let is_later = |(leader, term): &(u64, u64)| {
-            *term > self.term && (self.term > 0 || *leader != self.leader)
+    /// Compares the tunnel's leader with the leader and term in this node's view, which may be
+    /// older than an offer. Returns whether the leader is replaced, and what a wait may expect.
+    pub(super) fn compare(&self, is_alive: bool, claim: Option<(u64, u64)>) -> (bool, Expectation) {
+        let later_term = match claim {
+            // Before the first ticket the term is unknown, so only another node counts as later.
+            Some((leader, _)) if self.term == 0 && leader == self.leader => None,
+            Some((_, term)) if term > self.term => Some(term),
+            Some(_) | None => None,
         };
-        let later = claim.filter(is_later);
-        let is_in_place = is_alive && claim == Some((self.leader, self.term));
-        let prospect = match (self.stage, later) {
-            _ if self.early_offer.is_some() => Prospect::Move,
-            (_, Some((_, term))) => Prospect::LaterLeader(term),
-            (Stage::Paused | Stage::Moved, None) if is_alive => Prospect::Move,
-            (Stage::Lost { was_paused: false }, None) if is_in_place => Prospect::SameLeader,
-            (_, None) => Prospect::Unknown,
+        let is_same_leader = is_alive && claim == Some((self.leader, self.term));
+        let expectation = if self.early_offer.is_some() {
+            Expectation::Move
+        } else {
+            match (self.stage, later_term) {
+                (_, Some(term)) => Expectation::LaterLeader(term),
+                (Stage::Paused | Stage::Moved, None) if is_alive => Expectation::Move,
+                (Stage::Lost { was_paused: false }, None) if is_same_leader => {
+                    Expectation::SameLeader
+                }
+                (_, None) => Expectation::Unknown,
+            }
         };
-        (!is_alive || later.is_some(), prospect)
+        let is_replaced = !is_alive || later_term.is_some();
+        (is_replaced, expectation)
     }
 
-    /// Starts or ends the relay's wait. A replaced leader's substream stays in use, because the view
-    /// may change back, and `Moved` may still be on its way.
+    /// Starts or ends the relay's wait. A replaced leader's substream stays in use, because the
+    /// view may change back, and `Moved` may still be on its way.
     pub(super) fn set_replaced(&mut self, now_ms: u64, is_replaced: bool) -> Result<(), End> {
         let is_waiting = is_replaced || !self.takes_input();
         let is_moving = matches!(self.stage, Stage::Paused | Stage::Moved);
         if is_waiting && !is_moving {
             self.ticket_for_resume()?;
         }
-        if std::mem::replace(&mut self.is_relay_waiting, is_waiting) != is_waiting {
+        if self.is_relay_waiting != is_waiting {
+            self.is_relay_waiting = is_waiting;
             self.relay.set_waiting(now_ms, is_waiting, &mut self.out);
             self.queue_input();
         }
@@ -212,8 +221,10 @@ impl Upstream {
 
     /// Writes unsent input. With `is_last`, it then closes this direction of the substream.
     pub(super) fn poll_send(&mut self, cx: &mut Context<'_>, is_last: bool) {
-        let takes_input = self.takes_input();
-        let Some(substream) = self.substream.as_ref().filter(|_| takes_input) else {
+        if !self.takes_input() {
+            return;
+        }
+        let Some(substream) = &self.substream else {
             return;
         };
         let write = |slices: &[std::io::IoSlice<'_>]| substream.try_write(slices);
@@ -257,7 +268,8 @@ impl Upstream {
         let input = flush
             .input
             .get_or_insert_with(|| ArrivedInput::for_flush(state));
-        if input.is_read(state) && self.unsent_bytes() == 0 || !self.takes_input() {
+        let is_sent = input.is_read(state) && self.unsent_bytes() == 0;
+        if is_sent || !self.takes_input() {
             self.flush = None;
             self.send(&TunnelMessage::Flushed);
         }
@@ -274,9 +286,11 @@ impl Upstream {
         now_ms: u64,
         buffer: &mut [u8],
     ) -> bool {
-        let read = self.substream.as_ref().map(|one| one.poll_read(cx, buffer));
+        let Some(substream) = &self.substream else {
+            return false;
+        };
         // The substream's end is reported by `poll_control`.
-        let Some(Poll::Ready(Ok(count @ 1..))) = read else {
+        let Poll::Ready(Ok(count @ 1..)) = substream.poll_read(cx, buffer) else {
             return false;
         };
         self.on_output(now_ms, buffer.get(..count).unwrap_or_default());
@@ -285,7 +299,8 @@ impl Upstream {
 
     /// Handles the control messages that have arrived, and the end of the substream.
     pub(super) fn poll_control(&mut self, cx: &mut Context<'_>, now_ms: u64) -> Result<(), End> {
-        while let Some(Poll::Ready(next)) = self.substream.as_ref().map(|one| one.poll_control(cx))
+        while let Some(substream) = &self.substream
+            && let Poll::Ready(next) = substream.poll_control(cx)
         {
             match next {
                 Some(message) => self.on_message(now_ms, &message)?,
@@ -331,9 +346,9 @@ impl Upstream {
                     self.on_offer(now_ms, *offer)?;
                 }
             }
-            TunnelMessage::Refused(why) => {
+            TunnelMessage::Refused(reason) => {
                 self.leave_substream(now_ms);
-                return Err(End::NotResumed(why));
+                return Err(End::NotResumed(reason));
             }
             TunnelMessage::Open { .. }
             | TunnelMessage::Accepted
@@ -362,9 +377,13 @@ impl Upstream {
         Ok(())
     }
 
-    /// An offer that is not accepted is dropped, which resets its substream.
+    /// Handles a leader's offer to take over. An outdated offer is dropped, which resets its
+    /// substream.
     pub(super) fn on_offer(&mut self, now_ms: u64, mut offer: Offer) -> Result<(), End> {
-        let term = self.early_offer.as_ref().map_or(self.term, |one| one.term);
+        let term = self
+            .early_offer
+            .as_ref()
+            .map_or(self.term, |early| early.term);
         if offer.term <= term {
             return Ok(());
         }
@@ -410,14 +429,17 @@ impl Upstream {
 
     /// The ticket, or why the connection ends with its leader.
     fn ticket_for_resume(&self) -> Result<&[u8], End> {
+        if self.relay.is_closed() {
+            return Err(End::Closed);
+        }
         match &self.ticket {
-            _ if self.relay.is_closed() => Err(End::Closed),
             Ticket::Granted(ticket) if self.relay.is_open() => Ok(ticket),
             Ticket::Granted(_) | Ticket::Awaited | Ticket::Denied => Err(End::Lost),
         }
     }
 
-    /// Gives the relay all output that has arrived, whether or not the client reads.
+    /// Drops the substream and returns how it ended. The relay first gets all output that has
+    /// arrived, whether or not the client reads.
     fn leave_substream(&mut self, now_ms: u64) -> Option<Ending> {
         let substream = self.substream.take()?;
         let ending = substream.ending();

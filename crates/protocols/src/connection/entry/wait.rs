@@ -1,4 +1,4 @@
-//! How long a client waits for a leader.
+//! The time limits for a tunnelled client that waits for a leader.
 
 /// How often a wait is checked, which bounds the delay of each of its limits.
 const CHECK_INTERVAL_MS: u64 = 200;
@@ -11,22 +11,23 @@ const MOVE_MS: u64 = 30_000;
 
 /// What a waiting client can expect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Prospect {
+pub(super) enum Expectation {
     /// An election, or the answer to a resume.
     Unknown,
     /// The end of a planned move.
     Move,
-    /// Nothing, if the leader that has dropped the tunnel stays in its term.
+    /// The leader has dropped the tunnel but still leads. No offer comes unless that changes.
     SameLeader,
     /// An offer from the leader of that term.
     LaterLeader(u64),
 }
 
+/// One client's wait for a leader.
 pub(super) struct Wait {
     since_ms: u64,
     checked_ms: u64,
-    prospect: Prospect,
-    prospect_since_ms: u64,
+    expectation: Expectation,
+    expectation_since_ms: u64,
 }
 
 impl Wait {
@@ -34,8 +35,8 @@ impl Wait {
         Self {
             since_ms: now_ms,
             checked_ms: now_ms,
-            prospect: Prospect::Unknown,
-            prospect_since_ms: now_ms,
+            expectation: Expectation::Unknown,
+            expectation_since_ms: now_ms,
         }
     }
 
@@ -48,19 +49,22 @@ impl Wait {
         self.checked_ms + CHECK_INTERVAL_MS
     }
 
-    pub(super) fn is_over(&mut self, now_ms: u64, prospect: Prospect, limit_ms: u64) -> bool {
+    /// Records the current expectation. Returns whether the whole wait has reached `limit_ms`, or
+    /// the expected event is overdue.
+    pub(super) fn is_over(&mut self, now_ms: u64, expectation: Expectation, limit_ms: u64) -> bool {
         self.checked_ms = now_ms;
-        if std::mem::replace(&mut self.prospect, prospect) != prospect {
-            self.prospect_since_ms = now_ms;
+        if self.expectation != expectation {
+            self.expectation = expectation;
+            self.expectation_since_ms = now_ms;
         }
-        let (limit_ms, patience_ms) = match prospect {
-            Prospect::Unknown => (limit_ms, u64::MAX),
-            Prospect::Move => (limit_ms.max(MOVE_MS), u64::MAX),
-            Prospect::SameLeader => (limit_ms, SAME_LEADER_MS),
-            Prospect::LaterLeader(_) => (limit_ms, LATER_LEADER_MS),
+        let (total_ms_max, expectation_ms_max) = match expectation {
+            Expectation::Unknown => (limit_ms, u64::MAX),
+            Expectation::Move => (limit_ms.max(MOVE_MS), u64::MAX),
+            Expectation::SameLeader => (limit_ms, SAME_LEADER_MS),
+            Expectation::LaterLeader(_) => (limit_ms, LATER_LEADER_MS),
         };
-        now_ms.saturating_sub(self.since_ms) >= limit_ms
-            || now_ms.saturating_sub(self.prospect_since_ms) >= patience_ms
+        now_ms.saturating_sub(self.since_ms) >= total_ms_max
+            || now_ms.saturating_sub(self.expectation_since_ms) >= expectation_ms_max
     }
 }
 
@@ -68,13 +72,13 @@ impl Wait {
 mod tests {
     use super::*;
 
-    /// The time at which a wait ends, if its prospect changes at these times.
-    fn end_ms(limit_ms: u64, prospects: &[(u64, Prospect)]) -> u64 {
+    /// The time at which a wait ends, if its expectation changes at these times.
+    fn end_ms(limit_ms: u64, expectations: &[(u64, Expectation)]) -> u64 {
         let mut wait = Wait::new(0);
         let mut now_ms = 0;
         loop {
-            let (_, prospect) = prospects.iter().rfind(|(at, _)| *at <= now_ms).unwrap();
-            if wait.is_over(now_ms, *prospect, limit_ms) {
+            let (_, expectation) = expectations.iter().rfind(|(at, _)| *at <= now_ms).unwrap();
+            if wait.is_over(now_ms, *expectation, limit_ms) {
                 return now_ms;
             }
             now_ms = wait.due_ms();
@@ -83,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_wait_ends_at_its_limit_or_when_no_offer_can_be_expected() {
-        use Prospect::{LaterLeader, Move, SameLeader, Unknown};
+        use Expectation::{LaterLeader, Move, SameLeader, Unknown};
         assert_eq!(end_ms(30_000, &[(0, Unknown)]), 30_000);
         assert_eq!(end_ms(30_000, &[(0, SameLeader)]), 3000);
         assert_eq!(end_ms(30_000, &[(0, SameLeader), (1000, Unknown)]), 30_000);

@@ -13,7 +13,7 @@ pub(crate) static IN_SESSION: Planted = Mutex::new(Vec::new());
 /// Peers whose task panics while it reads the socket, as the decryption of TLS might.
 pub(crate) static IN_READ: Planted = Mutex::new(Vec::new());
 
-pub(crate) fn panic_if_planted(planted: &Planted, link: &ConnectionHandle) {
-    let is_planted = planted.lock().contains(&link.peer);
+pub(crate) fn panic_if_planted(planted: &Planted, connection: &ConnectionHandle) {
+    let is_planted = planted.lock().contains(&connection.peer);
     assert!(!is_planted, "planted panic");
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use menzil_amqp::OpenError;
 use menzil_core::{SessionClient, SessionOwner, Shard, plain_filter};
 use menzil_model::Name;
@@ -18,31 +19,37 @@ use super::Connection;
 use crate::connection::{begin_review, end_review};
 
 impl Connection {
-    /// The listener's virtual host or, as in RabbitMQ, the one in a user name `VHOST:USER`. The
-    /// prefix is then removed from the user name.
+    /// Returns the listener's virtual host or, as in RabbitMQ, the one in a user name `VHOST:USER`.
+    /// The prefix is then removed from the user name.
     pub(super) fn virtual_host_of(&self, login: &mut Login) -> Name {
+        if !self.service.is_confined
+            && login.step.is_none()
+            && let Some(full_name) = &login.user
+            && let Some((vhost, user)) = self.split_user_name(full_name)
+        {
+            login.user = Some(user);
+            return vhost;
+        }
+        self.service.vhost.clone()
+    }
+
+    /// Splits `VHOST:USER`. Returns `None` if the virtual host does not exist, if the full name is
+    /// itself a user, or if the user is restricted to MQTT.
+    fn split_user_name(&self, full_name: &Bytes) -> Option<(Name, Bytes)> {
         let node = &self.state.node;
-        let named = login
-            .user
-            .as_ref()
-            .filter(|_| !self.service.is_confined && login.step.is_none())
-            .and_then(|whole| {
-                let colon = whole.iter().rposition(|byte| *byte == b':')?;
-                let vhost = Name::new(whole.get(..colon)?)?;
-                let user = whole.slice(colon + 1..);
-                let exists =
-                    node.shards.get(vhost.as_bytes()).is_some() || is_led_elsewhere(node, &vhost);
-                let may_choose = node.users.look(|all| {
-                    all.account(whole).is_none()
-                        && !all.account(&user).is_some_and(Account::is_mqtt_only)
-                });
-                (exists && may_choose).then_some((vhost, user))
-            });
-        let Some((vhost, user)) = named else {
-            return self.service.vhost.clone();
-        };
-        login.user = Some(user);
-        vhost
+        let colon = full_name.iter().rposition(|byte| *byte == b':')?;
+        let vhost = Name::new(full_name.get(..colon)?)?;
+        let user = full_name.slice(colon + 1..);
+        let exists = node.shards.get(vhost.as_bytes()).is_some() || is_led_elsewhere(node, &vhost);
+        let may_choose = node.users.look(|users| {
+            users.account(full_name).is_none()
+                && !users.account(&user).is_some_and(Account::is_mqtt_only)
+        });
+        if exists && may_choose {
+            Some((vhost, user))
+        } else {
+            None
+        }
     }
 
     /// Opens the virtual host for an authenticated client, if permissions and limits allow it.
@@ -52,12 +59,14 @@ impl Connection {
         vhost: &Name,
     ) -> Result<(), Refused> {
         let identity = self.service.share_identity(identity, vhost);
-        let ask = PermissionCheck {
+        let check = PermissionCheck {
             client_id: Some(self.inbound.client_id()),
             ..PermissionCheck::virtual_host(vhost.as_bytes())
         };
-        self.state.slot =
-            Some(ConnectionSlot::take(&self.state.node, &self.state.link, &identity, ask).await?);
+        self.state.slot = Some(
+            ConnectionSlot::take(&self.state.node, &self.state.connection, &identity, check)
+                .await?,
+        );
         if self.has_id_of_bridge() {
             return Err(Refused {
                 reason: ReasonCode::ClientIdNotValid,
@@ -65,29 +74,29 @@ impl Connection {
                          remove the bridge and run `menzil ctl delete_mqtt_session`",
             });
         }
-        self.state.link.set_identity(Arc::clone(&identity));
+
+        self.state.connection.set_identity(Arc::clone(&identity));
         self.authorize(identity);
         self.check_session().await?;
-        // A device that connects only briefly must still get the messages behind denied ones.
+        // Earlier denials are checked again now, so that a device that connects only briefly still
+        // gets the messages that wait behind denied ones.
         if self
             .access
             .guard()
             .is_some_and(PermissionCache::begin_recheck)
         {
-            // The new answers follow every change so far, so the open connection can keep them.
-            self.state.link.take_permission_check();
+            // The new answers reflect every change so far, so no further review is needed.
+            self.state.connection.take_permission_check();
             self.check_session().await?;
         }
         Ok(())
     }
 
-    /// Fetches and applies the permissions for the will and for the session that the client resumes.
+    /// Fetches and applies the permissions for the will and for the session that the client
+    /// resumes.
     async fn check_session(&mut self) -> Result<(), Refused> {
-        if let Some((permissions, topic)) = self
-            .access
-            .permissions
-            .as_mut()
-            .zip(self.inbound.busy().and_then(Inbound::will_topic))
+        if let Some(permissions) = &mut self.access.permissions
+            && let Some(topic) = self.inbound.busy().and_then(Inbound::will_topic)
         {
             while permissions.may(Right::Write, topic).is_none() {
                 permissions.guard.look_up().await?;
@@ -110,43 +119,50 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether its CONNECT would replace the session in which messages wait for a bridge.
+    /// Whether the client's CONNECT would replace the session in which messages wait for a bridge.
     fn has_id_of_bridge(&self) -> bool {
-        let client = self.state.link.shard().and_then(|shard| {
-            shard.inspect(|shard| shard.session_client(shard.session_id(self.inbound.client_id())?))
+        let Some(driver) = self.state.connection.shard() else {
+            return false;
+        };
+        let client = driver.inspect(|shard| {
+            let session_id = shard.session_id(self.inbound.client_id())?;
+            shard.session_client(session_id)
         });
         client.is_some_and(|client| client.owner == SessionOwner::bridge())
     }
 
     /// Whether a client with limited permissions resumes a session with messages or subscriptions.
     fn resumes_deliveries(&self) -> bool {
-        let matters = self.access.permissions.is_some() && self.inbound.wants_to_resume();
-        let shard = self.state.link.shard().filter(|_| matters);
-        shard.is_some_and(|shard| {
-            shard.inspect(|shard| {
-                self.own_session(shard)
-                    .is_some_and(|own| Permissions::are_needed_to_resume(shard, &own.client_id))
-            })
+        if self.access.permissions.is_none() || !self.inbound.wants_to_resume() {
+            return false;
+        }
+        let Some(driver) = self.state.connection.shard() else {
+            return false;
+        };
+        driver.inspect(|shard| {
+            self.owned_session(shard)
+                .is_some_and(|session| Permissions::are_needed_to_resume(shard, &session.client_id))
         })
     }
 
-    /// The session with its client identifier, unless another user owns it.
-    fn own_session(&self, shard: &Shard) -> Option<SessionClient> {
+    /// Returns the session with the client's identifier, unless another user owns it or it cannot
+    /// continue on this listener.
+    fn owned_session(&self, shard: &Shard) -> Option<SessionClient> {
         let client = shard.session_client(shard.session_id(self.inbound.client_id())?)?;
-        let is_own = anonymous::is_owner(&self.state.node, &self.access.identity, &client)
-            && (client.listener == self.service.scope || self.may_move(shard, &client));
-        is_own.then_some(client)
+        let is_owned = anonymous::is_owner(&self.state.node, &self.access.identity, &client)
+            && (client.listener == self.service.scope || self.may_change_listener(shard, &client));
+        is_owned.then_some(client)
     }
 
     /// Whether a session from another listener continues here, under this listener's rules. Its
     /// subscriptions must lie within the mount point.
-    fn may_move(&self, shard: &Shard, client: &SessionClient) -> bool {
+    fn may_change_listener(&self, shard: &Shard, client: &SessionClient) -> bool {
         let mount_point = &self.service.config.mount_point;
         let subscriptions = shard.view_subscriptions(&client.client_id, usize::MAX);
         subscriptions
             .iter()
             .flatten()
-            .all(|one| plain_filter(&one.filter).starts_with(mount_point))
+            .all(|subscription| plain_filter(&subscription.filter).starts_with(mount_point))
     }
 
     /// The owner of the client's session, as it is stored. The login has checked its length.
@@ -154,12 +170,12 @@ impl Connection {
         anonymous::stored_owner(&self.state.node, identity).unwrap_or_else(Name::empty)
     }
 
-    /// Applies its permissions to the session that it resumes, before anything is delivered.
+    /// Applies the client's permissions to the session that it resumes, before any delivery.
     async fn prepare_session(&mut self) -> Result<(), Refused> {
         loop {
             self.review_session(true);
-            match self.access.guard().filter(|guard| guard.has_unknown()) {
-                Some(guard) => guard.look_up().await?,
+            match self.access.guard().filter(|cache| cache.has_unknown()) {
+                Some(cache) => cache.look_up().await?,
                 None => return Ok(()),
             }
         }
@@ -168,12 +184,14 @@ impl Connection {
     /// Computes the client's authorization from the current topic rules and permissions.
     pub(super) fn authorize(&mut self, identity: Arc<Identity>) {
         let node = &self.state.node;
-        let link = &self.state.link;
-        let is_at_hand = identity.authority.is_at_hand();
+        let connection = &self.state.connection;
+        let needs_backend = !identity.authority.is_at_hand();
         let client_id = self.inbound.client_id();
-        self.access
-            .replace(self.service.authorize(identity, client_id, node, link));
-        if self.access.permissions.is_some() && !is_at_hand {
+        self.access.replace(
+            self.service
+                .authorize(identity, client_id, node, connection),
+        );
+        if self.access.permissions.is_some() && needs_backend {
             self.inbound.expand().enable_permission_precheck();
         }
     }
@@ -189,60 +207,67 @@ impl Connection {
     /// the review of offline sessions may have skipped its session.
     pub(super) fn review_after_leaving(&mut self) {
         let is_due =
-            self.state.link.take_permission_check() || self.service.reloads() != self.reloads;
-        if is_due && self.state.link.opened.lock().is_some() {
+            self.state.connection.take_permission_check() || self.service.reloads() != self.reloads;
+        if is_due && self.state.connection.opened.lock().is_some() {
             self.authorize(Arc::clone(&self.access.identity));
             self.review_session(false);
         }
     }
 
-    /// If the client `resumes` the session, an older connection may still be attached to it. That
-    /// one stays if this client is refused later, so it must gain nothing from this client's rules.
-    fn review_session(&mut self, resumes: bool) {
+    /// Applies the client's topic rules and permissions to its session in the shard.
+    ///
+    /// If the client is about to resume the session, an older connection may still be attached.
+    /// That connection stays if this client is refused later, so it must gain no rights here.
+    fn review_session(&mut self, is_resuming: bool) {
         let node = &self.state.node;
-        let link = &self.state.link;
-        let Some(shard) = link.shard() else {
+        let connection = &self.state.connection;
+        let Some(shard) = connection.shard() else {
             return;
         };
         let mut batch = shard.batch(node);
-        let client = self.own_session(batch.shard());
-        let is_ours = |client: &SessionClient| match client.connection {
-            Some(id) => id == link.id,
+        let client = self.owned_session(batch.shard());
+        let is_managed_here = |client: &SessionClient| match client.connection {
+            Some(id) => id == connection.id,
             None => client.listener == self.service.scope,
         };
         let owner = self.stored_owner(&self.access.identity);
-        if let Some(client) = client.filter(|client| resumes || is_ours(client)) {
+        if let Some(client) = client
+            && (is_resuming || is_managed_here(&client))
+        {
             let id = client.session;
-            let touched = &mut self.state.touched;
-            let moves = client.connection.is_none() && client.listener != self.service.scope;
+            let flush_list = &mut self.state.flush_list;
+            let changes_listener =
+                client.connection.is_none() && client.listener != self.service.scope;
             let only_suspends =
-                resumes && client.connection.is_some() && node.topic_rules.lock().is_some();
-            if resumes {
-                batch.set_session_user(id, owner, touched);
+                is_resuming && client.connection.is_some() && node.topic_rules.lock().is_some();
+            if is_resuming {
+                batch.set_session_user(id, owner, flush_list);
             }
-            if !resumes || moves {
-                batch.review_rules(id, self.access.topics.clone(), touched);
+            if !is_resuming || changes_listener {
+                batch.review_rules(id, self.access.topics.clone(), flush_list);
             }
+
             let access = &mut self.access;
             if let Some(permissions) = &mut access.permissions
                 && permissions.forbids_resuming(batch.shard(), &client.client_id)
             {
-                batch.hold_queue_by_id(id, touched);
+                batch.hold_queue_by_id(id, flush_list);
             } else if !batch.shard().is_session_on_hold(&client.client_id)
                 || access
                     .permissions
                     .as_deref_mut()
                     .is_none_or(Permissions::allows_resuming)
             {
-                batch.end_session_hold(link.id, touched);
+                batch.end_session_hold(connection.id, flush_list);
             }
-            access.review_session(id, only_suspends, &mut batch, touched);
+
+            access.review_session(id, only_suspends, &mut batch, flush_list);
             if only_suspends {
-                link.request_permission_check();
+                connection.request_permission_check();
             }
         }
         drop(batch);
-        node.flush(&mut self.state.touched);
+        node.flush(&mut self.state.flush_list);
     }
 }
 

@@ -31,19 +31,20 @@ impl Connection {
             self.redirect(reason, &reloadable);
             return;
         }
-        if self.state.node.refuses(&self.state.link) && !login.is_renewal {
+        if self.state.node.refuses(&self.state.connection) && !login.is_renewal {
             self.redirect_or(ReasonCode::ServerUnavailable);
             return;
         }
         // Checked before the password, whose hashing is the main cost of a connection storm.
         let is_connect = !login.is_renewal && self.pending().challenge.is_none();
-        if is_connect && !self.service.takes_connect(self.state.now_ms()) {
+        if is_connect && !self.service.try_count_connect(self.state.now_ms()) {
             let reason = ReasonCode::ConnectionRateExceeded;
             return self.refuse_by_limit(login, reason, "mqtt_connects_per_second");
         }
+
         let admission = match self.log_in(login).await {
             None => return,
-            Some(Ok(Progress::Proved(identity, data))) => Admission::Granted {
+            Some(Ok(Progress::Authenticated(identity, data))) => Admission::Granted {
                 user: self.service.share_owner(self.stored_owner(&identity)),
                 data,
             },
@@ -52,43 +53,58 @@ impl Connection {
                 Admission::Challenge { data }
             }
             Some(Err(Refused { reason, advice })) => {
-                let certificate = self.state.link.certificate();
-                let user = shown(login::claimed_user(&self.service, login, certificate));
-                let client_id = shown(self.inbound.client_id());
-                let ConnectionState { node, link, .. } = &self.state;
-                let mut fields =
-                    link.fields(&[("client_id", &client_id), ("user", &user), ("why", &advice)]);
-                let why_foreign = self.why_foreign();
-                if let Some(why) = why_foreign
-                    .as_ref()
-                    .filter(|_| reason == ReasonCode::NotAuthorized)
-                {
-                    fields.push(("not_loopback", why));
-                }
-                node.logins.log_refusal(node.clock.uptime_ms(), &fields);
+                self.log_refused_login(login, reason, advice);
                 Admission::Refused { reason }
             }
         };
+        self.apply_admission(login, admission);
+    }
+
+    fn log_refused_login(&self, login: &Login, code: ReasonCode, advice: &'static str) {
+        let ConnectionState {
+            node, connection, ..
+        } = &self.state;
+        let user = for_log(login::claimed_user(
+            &self.service,
+            login,
+            connection.certificate(),
+        ));
+        let client_id = for_log(self.inbound.client_id());
+        let mut fields =
+            connection.fields(&[("client_id", &client_id), ("user", &user), ("why", &advice)]);
+        let why_foreign = self.why_foreign();
+        if code == ReasonCode::NotAuthorized
+            && let Some(reason) = &why_foreign
+        {
+            fields.push(("not_loopback", reason));
+        }
+        node.logins.log_refusal(node.clock.uptime_ms(), &fields);
+    }
+
+    /// Passes the decision to the session, and lists the connection if the login has opened it.
+    fn apply_admission(&mut self, login: &Login, admission: Admission) {
         let now_ms = self.state.now_ms();
-        let opens = !login.is_renewal && matches!(admission, Admission::Granted { .. });
-        if opens {
+        let opens_session = !login.is_renewal && matches!(admission, Admission::Granted { .. });
+        if opens_session {
             self.send_ticket();
         }
+
         let mut is_full = false;
         self.in_batch(|inbound, executor| {
-            is_full = opens && !executor.has_place_for(inbound.client_id());
+            is_full = opens_session && !executor.can_open_session(inbound.client_id());
             if !is_full {
                 inbound.authenticated(now_ms, admission, executor);
             }
         });
-        if opens && let Some(shard) = self.state.link.shard().cloned() {
+        if opens_session && let Some(shard) = self.state.connection.shard().cloned() {
             self.renew_if_refused(&shard, &Arc::clone(&self.access.identity));
         }
         if is_full {
             self.refuse_by_limit(login, ReasonCode::QuotaExceeded, "mqtt_sessions_max");
             return;
         }
-        if opens && let Some(version) = self.inbound.expand().version() {
+
+        if opens_session && let Some(version) = self.inbound.expand().version() {
             let handshake = Handshake {
                 protocol: protocol_name(version, self.service.websocket.is_some()),
                 timeout_seconds: self.inbound.expand().keep_alive_seconds(),
@@ -97,7 +113,7 @@ impl Connection {
             };
             self.state.set_open(self.access.user().clone(), handshake);
         }
-        self.review(opens);
+        self.review(opens_session);
         self.decode(&[]);
     }
 
@@ -105,32 +121,37 @@ impl Connection {
     /// here, or is tunnelled.
     async fn log_in(&mut self, login: &mut Login) -> Option<Result<Progress, Refused>> {
         if !login.is_renewal
-            && let Err(why) = await_catalog(&self.state.node, &self.state.link).await
+            && let Err(reason) = await_catalog(&self.state.node, &self.state.connection).await
         {
-            self.close_for_now(&why);
+            self.close_for_now(&reason);
             return None;
         }
         let mut vhost = self.virtual_host_of(login);
-        // Whether another virtual host applies depends on the identity.
-        if vhost == self.service.vhost {
-            self.stay_for(&vhost).await?;
+        // A virtual host from the user name applies only to some identities, so such a client is
+        // routed after its authentication.
+        if vhost == self.service.vhost && !self.route_here(&vhost).await {
+            return None;
         }
+
         let service = Arc::clone(&self.service);
         let from = self.address();
         let session = Some(Session {
             client_id: &login.client_id,
             vhost: vhost.as_bytes(),
         });
-        let attempt = (&*login, self.pending().challenge.take());
-        let progress = login::check(self, &service, attempt, from, session).await?;
+        let challenge = self.pending().challenge.take();
+        let progress = login::check(self, &service, login, challenge, from, session).await?;
+
         // Re-authentication keeps the permissions; a different user is disconnected.
-        if let Ok(Progress::Proved(identity, _)) = &progress
+        if let Ok(Progress::Authenticated(identity, _)) = &progress
             && !login.is_renewal
         {
             if identity.is_anonymous || identity.is_certificate_only {
                 vhost = self.service.vhost.clone();
             }
-            self.stay_for(&vhost).await?;
+            if !self.route_here(&vhost).await {
+                return None;
+            }
             if let Err(refused) = self.open_virtual_host(identity.clone(), &vhost).await {
                 if let Some(shard) = self.state.node.shards.get(vhost.as_bytes()) {
                     self.renew_if_refused(&shard, identity);
@@ -150,20 +171,20 @@ impl Connection {
         let node = &self.state.node;
         let mut batch = shard.batch(node);
         if let Some(id) = offline_session(node, batch.shard(), identity, self.inbound.client_id()) {
-            batch.renew_session(id, &mut self.state.touched);
+            batch.renew_session(id, &mut self.state.flush_list);
         }
         drop(batch);
-        node.flush(&mut self.state.touched);
+        node.flush(&mut self.state.flush_list);
     }
 
-    /// `None` unless this node serves the client.
-    async fn stay_for(&mut self, vhost: &Name) -> Option<()> {
+    /// Returns true if this node serves the client. Otherwise the client is tunnelled or closed.
+    async fn route_here(&mut self, vhost: &Name) -> bool {
         match self.state.route(vhost).await {
-            Route::Here => return Some(()),
+            Route::Here => return true,
             Route::Tunnel => {}
-            Route::Refused(why) => self.close_for_now(&why),
+            Route::Refused(reason) => self.close_for_now(&reason),
         }
-        None
+        false
     }
 
     pub(super) fn close_for_now(&mut self, text: &str) {
@@ -174,7 +195,8 @@ impl Connection {
     fn refuse_by_limit(&mut self, login: &Login, reason: ReasonCode, setting: &str) {
         let clock = self.state.node.clock;
         if self.service.may_log_denial(clock.uptime_ms()) {
-            let user = login::claimed_user(&self.service, login, self.state.link.certificate());
+            let user =
+                login::claimed_user(&self.service, login, self.state.connection.certificate());
             self.warn("client refused by a limit", user, &[("setting", &setting)]);
         }
         let now_ms = clock.now_ms();
@@ -186,37 +208,41 @@ impl Connection {
     /// A connection that has just opened is reviewed even without a change.
     pub(super) fn review(&mut self, has_opened: bool) {
         let node = &self.state.node;
-        let link = &self.state.link;
+        let connection = &self.state.connection;
         let reloads = self.service.reloads();
         let is_reloaded = reloads != self.reloads;
-        let is_outdated = link.shard().is_some() && (link.take_permission_check() || is_reloaded);
+        let is_outdated =
+            connection.shard().is_some() && (connection.take_permission_check() || is_reloaded);
         if !is_outdated && !has_opened {
             return;
         }
         self.reloads = reloads;
-        if let Some(why) = failover_reason(node, link) {
-            connection::discard_uncommitted(node, link);
-            return self.close_for_now(&why);
+        if let Some(reason) = failover_reason(node, connection) {
+            connection::discard_uncommitted(node, connection);
+            return self.close_for_now(&reason);
         }
+
         let reloadable = self.service.reloadable();
         let identity = Arc::clone(&self.access.identity);
         let user = identity.name.as_bytes();
-        let end = if let Some(why) = self.access.revocation(node, link, self.address()) {
-            self.warn("login is no longer valid", user, &[("why", &why)]);
-            let has_expired = identity.has_expired(&node.clock);
-            self.state.revoke(has_expired);
-            // This tells the client to reconnect with a new token.
-            Some(if has_expired {
-                ReasonCode::MaximumConnectTime
+        let close_reason =
+            if let Some(reason) = self.access.revocation(node, connection, self.address()) {
+                self.warn("login is no longer valid", user, &[("why", &reason)]);
+                let has_expired = identity.has_expired(&node.clock);
+                self.state.revoke(has_expired);
+                if has_expired {
+                    // This code tells the client to reconnect with a new token.
+                    Some(ReasonCode::MaximumConnectTime)
+                } else {
+                    Some(ReasonCode::NotAuthorized)
+                }
             } else {
-                ReasonCode::NotAuthorized
-            })
-        } else {
-            if reloadable.redirect.is_some() {
-                link.close("mqtt_redirect is set");
-            }
-            None
-        };
+                if reloadable.redirect.is_some() {
+                    connection.close("mqtt_redirect is set");
+                }
+                None
+            };
+
         if is_outdated {
             self.authorize(identity);
         }
@@ -224,7 +250,7 @@ impl Connection {
             self.in_batch(|inbound, executor| inbound.permissions_changed(executor));
         }
         self.review_subscriptions();
-        if let Some(reason) = end {
+        if let Some(reason) = close_reason {
             self.redirect(reason, &reloadable);
         }
     }
@@ -232,12 +258,15 @@ impl Connection {
     /// Where a drain sends the client: to the configured server, or else to another cluster node.
     pub(super) fn other_server(&self) -> Option<String> {
         let node = &self.state.node;
-        let link = &self.state.link;
-        let reloadable = node.is_drained(link).then(|| self.service.reloadable())?;
-        reloadable
+        let connection = &self.state.connection;
+        if !node.is_drained(connection) {
+            return None;
+        }
+        self.service
+            .reloadable()
             .server_reference
             .clone()
-            .or_else(|| node.other_server(link))
+            .or_else(|| node.other_server(connection))
     }
 
     /// Redirects the client if another server is known, and otherwise disconnects it.
@@ -245,7 +274,9 @@ impl Connection {
         if let Some(server) = self.other_server() {
             let now_ms = self.state.now_ms();
             let reason = ReasonCode::UseAnotherServer;
-            self.in_batch(|inbound, out| inbound.redirect(now_ms, reason, Some(&server), out));
+            self.in_batch(|inbound, executor| {
+                inbound.redirect(now_ms, reason, Some(&server), executor);
+            });
             return;
         }
         let reloadable = self.service.reloadable();
@@ -266,17 +297,19 @@ impl Connection {
     pub(super) fn address(&self) -> IpAddr {
         match self.why_foreign() {
             Some(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-            None => self.state.link.peer.ip(),
+            None => self.state.connection.peer.ip(),
         }
     }
 
     /// Why a WebSocket client with a loopback address does not count as a loopback client.
     fn why_foreign(&self) -> Option<&str> {
-        let why = match self.websocket.as_deref() {
+        if !is_loopback(self.state.connection.peer.ip()) {
+            return None;
+        }
+        match self.websocket.as_deref() {
             Some(websocket) => websocket.why_foreign(),
             None => self.pending.as_ref()?.why_foreign.as_deref(),
-        };
-        why.filter(|_| is_loopback(self.state.link.peer.ip()))
+        }
     }
 
     /// Counts every denial, and logs a connection's first, subject to a rate limit.
@@ -285,10 +318,14 @@ impl Connection {
         node.mqtt_denied.fetch_add(count, Ordering::Relaxed);
         if !self.denials_logged.publish && self.service.may_log_denial(node.clock.uptime_ms()) {
             self.denials_logged.publish = true;
-            let what = "publish denied; further denials on this connection are not logged";
-            let why = self.access.why_not_publish(topic);
+            let message = "publish denied; further denials on this connection are not logged";
+            let reason = self.access.why_not_publish(topic);
             let user = self.access.user().as_bytes();
-            self.warn(what, user, &[("topic", &shown(topic)), ("why", &why)]);
+            self.warn(
+                message,
+                user,
+                &[("topic", &for_log(topic)), ("why", &reason)],
+            );
         }
     }
 
@@ -298,20 +335,21 @@ impl Connection {
         if !self.denials_logged.subscription && self.service.may_log_denial(now_ms) {
             self.denials_logged.subscription = true;
             let lacking = self.access.lacking(Right::Read, filter);
-            let what = format!("subscription denied: the client needs {lacking}");
+            let message = format!("subscription denied: the client needs {lacking}");
             let user = self.access.user().as_bytes();
-            self.warn(&what, user, &[("filter", &shown(filter))]);
+            self.warn(&message, user, &[("filter", &for_log(filter))]);
         }
     }
 
-    fn warn(&self, what: &str, user: &[u8], more: &[log::Field<'_>]) {
-        let client_id = shown(self.inbound.client_id());
-        let user = shown(user);
-        let client = self
+    fn warn(&self, message: &str, user: &[u8], extra_fields: &[log::Field<'_>]) {
+        let client_id = for_log(self.inbound.client_id());
+        let user = for_log(user);
+        let mut fields = self
             .state
-            .link
+            .connection
             .fields(&[("client_id", &client_id), ("user", &user)]);
-        log::warn(what, &[&client, more].concat());
+        fields.extend_from_slice(extra_fields);
+        log::warn(message, &fields);
     }
 }
 
@@ -323,8 +361,8 @@ pub(super) struct DenialsLogged {
 }
 
 /// A client-supplied name, truncated and escaped for the log.
-pub(super) fn shown(name: &[u8]) -> Escaped<'_> {
-    Escaped(name.get(..SHOWN_BYTES_MAX).unwrap_or(name))
+pub(super) fn for_log(name: &[u8]) -> Escaped<'_> {
+    Escaped(name.get(..LOGGED_BYTES_MAX).unwrap_or(name))
 }
 
 pub(super) fn protocol_name(version: Version, is_websocket: bool) -> &'static str {
@@ -338,4 +376,4 @@ pub(super) fn protocol_name(version: Version, is_websocket: bool) -> &'static st
     }
 }
 
-const SHOWN_BYTES_MAX: usize = 256;
+const LOGGED_BYTES_MAX: usize = 256;

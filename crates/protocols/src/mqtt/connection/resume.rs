@@ -26,18 +26,26 @@ impl Connection {
         let suspended = SuspendedState::decode(state).ok_or(UNREADABLE)?;
         let parameters = Parameters::decode(&arrival.parameters).ok_or(UNREADABLE)?;
         let config = parameters.config_on(&service.config)?;
+
         let node = &arrival.node;
-        let identity = &arrival.identity;
         let address = arrival.address;
-        let client = (&*parameters.client_id, identity);
-        login::check_resumed(node, &service, client, address, arrival.vhost())
-            .map_err(|refused| refused.advice)?;
-        let owner = service.share_owner(anonymous::stored_owner(node, identity).ok_or(UNREADABLE)?);
-        let identity = service.share_identity(identity.clone(), arrival.vhost());
+        login::check_resumed(
+            node,
+            &service,
+            &parameters.client_id,
+            &arrival.identity,
+            address,
+            arrival.vhost(),
+        )
+        .map_err(|refused| refused.advice)?;
+        let stored_owner = anonymous::stored_owner(node, &arrival.identity).ok_or(UNREADABLE)?;
+        let owner = service.share_owner(stored_owner);
+        let identity = service.share_identity(arrival.identity.clone(), arrival.vhost());
+
         let now_ms = node.clock.now_ms();
-        let both = (&parameters, &suspended);
-        let outbound = menzil_mqtt::Outbound::restore(&config, both, now_ms);
-        let inbound = Inbound::restore(config, (arrival.id, owner), both, now_ms);
+        let saved_session = (&parameters, &suspended);
+        let mqtt_outbound = menzil_mqtt::Outbound::restore(&config, saved_session, now_ms);
+        let inbound = Inbound::restore(config, (arrival.id, owner), saved_session, now_ms);
         let handshake = Handshake {
             protocol: protocol_name(parameters.version, service.websocket.is_some()),
             timeout_seconds: parameters.keep_alive_s.into(),
@@ -45,27 +53,30 @@ impl Connection {
             channels: None,
         };
         let is_crash = matches!(arrival.origin, Origin::Crash(_));
-        let outbound = Outbound::Mqtt(CompactOutbound::new(outbound));
+        let outbound = Outbound::Mqtt(CompactOutbound::new(mqtt_outbound));
         let (state, start) = arrival.into_state(service.protocol, outbound, handshake);
-        let link = Arc::clone(&state.link);
-        let mut connection = Self::new(state, service);
-        connection.websocket = None;
-        if !is_crash && let Some(shard) = link.shard() {
+
+        let connection = Arc::clone(&state.connection);
+        let mut handler = Self::new(state, service);
+        // The entry node decodes the client's WebSocket frames.
+        handler.websocket = None;
+        if !is_crash && let Some(shard) = connection.shard() {
             shard
-                .batch(&connection.state.node)
-                .set_receive_limits(link.id, inbound.receive_limits());
+                .batch(&handler.state.node)
+                .set_receive_limits(connection.id, inbound.receive_limits());
         }
-        connection.inbound = CompactInbound::new(inbound);
-        connection.pending().in_flight = is_crash.then(|| Box::new(suspended.in_flight));
-        if address != link.peer.ip() {
-            connection.pending().why_foreign = Some("its WebSocket request was not local".into());
+        handler.inbound = CompactInbound::new(inbound);
+        handler.pending().in_flight = is_crash.then(|| Box::new(suspended.in_flight));
+        if address != connection.peer.ip() {
+            handler.pending().why_foreign = Some("its WebSocket request was not local".into());
         }
-        link.set_identity(Arc::clone(&identity));
-        connection.authorize(identity);
-        if let Some(outbound) = link.outbound().mqtt() {
-            outbound.send(Outgoing::Rights(connection.access.topics.clone()));
+
+        connection.set_identity(Arc::clone(&identity));
+        handler.authorize(identity);
+        if let Some(outbound) = connection.outbound().mqtt() {
+            outbound.send(Outgoing::Rights(handler.access.topics.clone()));
         }
-        start.spawn(connection);
+        start.spawn(handler);
         Ok(())
     }
 
@@ -79,11 +90,12 @@ impl Connection {
     }
 
     fn parameters(&mut self) -> Option<Parameters> {
-        let mut outbound = self.state.link.outbound();
+        let mut outbound = self.state.connection.outbound();
         self.inbound.expand().parameters(outbound.mqtt()?)
     }
 
-    /// Call it before the batch that opens the session.
+    /// Sends a resumable client's ticket to its entry node. This must precede the batch that opens
+    /// the session.
     pub(super) fn send_ticket(&mut self) {
         if self.state.is_resumable()
             && let Some(negotiation) = self.describe_handshake()
@@ -101,10 +113,11 @@ impl Connection {
                 .is_none_or(|pending| pending.websocket_end.is_none())
     }
 
+    /// Stops the session for a move, and encodes its state and its unexecuted input.
     pub(super) fn suspend_session(&mut self, exported: &Exported) -> Option<Suspended> {
         let parameters = self.parameters()?;
         let now_ms = self.state.now_ms();
-        let mut outbound = self.state.link.outbound();
+        let mut outbound = self.state.connection.outbound();
         let (state, input) = self.inbound.expand().suspend(now_ms, outbound.mqtt()?)?;
         drop(outbound);
         self.count_assembling();
@@ -120,6 +133,7 @@ impl Connection {
         })
     }
 
+    /// Attaches the connection to its session in the shard after a crash of the previous leader.
     fn rejoin_shard(&mut self) -> Result<(), &'static str> {
         let mut in_flight = self.pending().in_flight.take().ok_or(UNREADABLE)?;
         in_flight.receive_max = in_flight.receive_max.min(self.service.config.in_flight_max);
@@ -131,11 +145,15 @@ impl Connection {
             in_flight: &in_flight,
         };
         let state = &mut self.state;
-        let mut batch = state.link.shard().ok_or(UNREADABLE)?.batch(&state.node);
-        let result = batch.resume_session_client(&state.link, resumed, &mut state.touched);
-        batch.set_receive_limits(state.link.id, limits);
+        let mut batch = state
+            .connection
+            .shard()
+            .ok_or(UNREADABLE)?
+            .batch(&state.node);
+        let result = batch.resume_session_client(&state.connection, resumed, &mut state.flush_list);
+        batch.set_receive_limits(state.connection.id, limits);
         drop(batch);
-        state.node.flush(&mut state.touched);
+        state.node.flush(&mut state.flush_list);
         result
     }
 }

@@ -29,13 +29,15 @@ impl Executor<'_> {
     }
 
     pub(super) fn queue(&mut self, name: &[u8], command: Command<'_>) -> Result<(), Stop> {
-        let copy = Bytes::copy_from_slice;
         let queued = if let Command::Publish(channel, payload) = command {
             let topic = names::topic(&self.client.service.config, channel)?;
             self.check_publish(&topic, payload)?;
-            Queued::Publish(copy(&topic), copy(payload))
+            Queued::Publish(
+                Bytes::copy_from_slice(&topic),
+                Bytes::copy_from_slice(payload),
+            )
         } else if let Command::Echo(message) | Command::Ping(Some(message)) = command {
-            Queued::Echo(copy(message))
+            Queued::Echo(Bytes::copy_from_slice(message))
         } else if let Command::Ping(None) = command {
             Queued::Ping
         } else {
@@ -59,8 +61,8 @@ impl Executor<'_> {
         let commands = transaction.commands().ok_or_else(|| EXECABORT.to_owned())?;
         match self.check_again(commands) {
             Ok(()) => self.execute_queued(commands),
-            Err(Stop::Error(why)) => {
-                return Err(format!("EXECABORT Transaction discarded because of: {why}").into());
+            Err(Stop::Error(reason)) => {
+                return Err(format!("EXECABORT Transaction discarded because of: {reason}").into());
             }
             Err(stop) => {
                 self.client.transaction = Some(transaction);
@@ -70,18 +72,26 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Permissions may have changed since the commands were queued.
+    /// Checks the queued publishes again, because permissions may have changed meanwhile.
     fn check_again(&mut self, commands: &[Queued]) -> Result<(), Stop> {
         let publishes = commands.iter().filter_map(|command| match command {
             Queued::Publish(topic, payload) => Some((topic, payload)),
             Queued::Echo(_) | Queued::Ping => None,
         });
-        // Counting asks every question, so that one wait answers them all.
-        let access = &mut self.client.access;
-        let answers = publishes
-            .clone()
-            .map(|(topic, _)| access.is_permitted(Right::Write, topic));
-        if answers.filter(Option::is_none).count() > 0 {
+
+        // Every topic is checked before the wait, so that one lookup answers them all.
+        let mut awaits_backend = false;
+        for (topic, _) in publishes.clone() {
+            if self
+                .client
+                .access
+                .is_permitted(Right::Write, topic)
+                .is_none()
+            {
+                awaits_backend = true;
+            }
+        }
+        if awaits_backend {
             return Err(Stop::Wait(Wait::Permissions));
         }
         for (topic, payload) in publishes {
