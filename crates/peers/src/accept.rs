@@ -16,15 +16,19 @@ use crate::socket::{self, within};
 use crate::{PeerStream, tls};
 
 impl Peers {
+    /// Authenticates an incoming connection, and passes it to its lane or service. A node without a
+    /// certificate can only ask to join.
     pub(crate) async fn accept(self: Arc<Self>, socket: TcpStream, slot: Slot) -> io::Result<()> {
         socket::tune(&socket)?;
         let mut stream: PeerStream = within(HANDSHAKE_TIMEOUT, self.acceptor.accept(socket))
             .await?
             .into();
-        if stream.get_ref().1.peer_certificates().is_none() {
+        let (_, session) = stream.get_ref();
+        if session.peer_certificates().is_none() {
             return self.accept_joiner(&mut stream, slot).await;
         }
         drop(slot);
+
         let (hello, purpose): (Hello, Purpose) =
             within(HANDSHAKE_TIMEOUT, read_json(&mut stream)).await?;
         if !tls::is_named(
@@ -33,6 +37,7 @@ impl Peers {
         ) {
             return Err(io::Error::other("its hello does not match its certificate"));
         }
+
         match purpose {
             Purpose::Probe => write_json(&mut stream, &Verdict::Accepted(self.hello())).await,
             Purpose::Lane(lane) => {
@@ -58,7 +63,7 @@ impl Peers {
         }
     }
 
-    /// Returns the link if the process is accepted.
+    /// Screens the peer's process and sends it the verdict. Returns its link if it is accepted.
     async fn give_verdict(
         &self,
         stream: &mut PeerStream,
@@ -88,17 +93,27 @@ impl Peers {
             return;
         }
         state.close(lane);
-        let (peers, link, from) = (self.clone(), link.clone(), link.id);
-        *state.receivers.get_mut(lane) = Some(self.lanes.spawn(async move {
-            let frame = |bytes| Input::Frame { from, bytes };
-            let deliver = |frames: Vec<_>| peers.input(frames.into_iter().map(frame).collect());
-            let work = async {
-                let end = lane::receive(*stream, link.reads.get(lane), deliver).await;
-                if end.is_err() && lane == Lane::Control {
-                    peers.input(vec![Input::Lost(from)]);
-                }
-            };
-            link.until_removed(Box::pin(work)).await;
-        }));
+
+        let peers = Arc::clone(self);
+        let link = Arc::clone(link);
+        let task = self.lanes.spawn(async move {
+            link.until_removed(Box::pin(peers.read_lane(&link, lane, stream)))
+                .await;
+        });
+        *state.receivers.get_mut(lane) = Some(task);
+    }
+
+    /// Delivers a lane's frames until its connection ends. A failed control lane is reported as
+    /// lost.
+    async fn read_lane(&self, link: &Link, lane: Lane, stream: Box<PeerStream>) {
+        let from = link.id;
+        let deliver = |frames: Vec<_>| {
+            let inputs = frames.into_iter().map(|bytes| Input::Frame { from, bytes });
+            self.input(inputs.collect());
+        };
+        let result = lane::receive(*stream, link.reads.get(lane), deliver).await;
+        if result.is_err() && lane == Lane::Control {
+            self.input(vec![Input::Lost(from)]);
+        }
     }
 }

@@ -39,6 +39,7 @@ pub enum Proof {
     Secret,
 }
 
+/// What a joining node sends about itself once it is authenticated.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Application {
     pub(crate) seed: Digest,
@@ -47,6 +48,7 @@ pub(crate) struct Application {
     pub(crate) version: Version,
 }
 
+/// The member's answer to an [`Application`].
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Admission {
     /// The node creates its own key, and signs its certificate with the CA's.
@@ -57,6 +59,7 @@ pub(crate) enum Admission {
 }
 
 impl Peers {
+    /// Authenticates a node that has no certificate, and answers its request to join.
     pub(crate) async fn accept_joiner(
         &self,
         stream: &mut PeerStream,
@@ -66,6 +69,7 @@ impl Peers {
         drop(slot);
         let application: Application = within(HANDSHAKE_TIMEOUT, read_json(stream)).await?;
         let admission = within(ADMIT_TIMEOUT, self.decide(&application, proof)).await?;
+
         let reason = match &admission {
             Admission::Admitted(..) => None,
             Admission::Declined(reason) => Some(reason.clone()),
@@ -94,9 +98,8 @@ impl Peers {
         let digest = token::digest_of(secret);
         let result = check(&digest);
         write_json(stream, &result).await?;
-        result
-            .map(|()| Proof::Token { digest })
-            .map_err(io::Error::other)
+        result.map_err(io::Error::other)?;
+        Ok(Proof::Token { digest })
     }
 
     async fn check_secret(&self, stream: &mut PeerStream, message: &Message) -> io::Result<Proof> {
@@ -130,6 +133,7 @@ impl Peers {
         if self.roster.lock().removed.contains(&peer.id) {
             return Ok(Admission::Refused(Refusal::Removed));
         }
+
         let admit = self.hooks.lock().admit.clone().ok_or_else(not_ready)?;
         let runtime = &self.started.get().ok_or_else(not_ready)?.runtime;
         let decision = runtime.spawn(async move { admit(JoinRequest { peer, proof }).await });
@@ -140,7 +144,7 @@ impl Peers {
     }
 }
 
-/// The connection is closed without an answer, so the node tries again.
+/// Returns an error that closes the connection without an answer, so that the node tries again.
 fn not_ready() -> io::Error {
     io::Error::other("this node is not ready to admit others")
 }

@@ -15,11 +15,12 @@ use crate::socket;
 use crate::token::Token;
 
 const NAME_BYTES_MAX: usize = 255;
+const NODE_ID_BITS: u32 = 53;
 
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Random, not zero, and below 2^53.
+    /// The node ID: a random number that is not zero, and below 2^53.
     pub id: u64,
     /// The name that operators see.
     pub name: String,
@@ -38,7 +39,7 @@ impl Peer {
         // The ID is public and the seed is not, so a used token cannot claim its node's ID.
         let hash = sha256(seed).first_chunk().copied().unwrap_or_default();
         Ok(Self {
-            id: (u64::from_be_bytes(hash) >> 11).max(1),
+            id: (u64::from_be_bytes(hash) >> (u64::BITS - NODE_ID_BITS)).max(1),
             name: name.to_owned(),
             address: address.to_owned(),
         })
@@ -63,7 +64,7 @@ pub(crate) struct Authority {
 }
 
 impl Credentials {
-    /// Reads them from `DATA_DIR/cluster`. Returns `None` if the node is not a member.
+    /// Reads the credentials from `DATA_DIR/cluster`. Returns `None` if the node is not a member.
     pub fn load(data_dir: &Path) -> Result<Option<Self>, String> {
         Files::of(data_dir).read(files::CREDENTIALS)
     }
@@ -92,7 +93,7 @@ impl Credentials {
         self
     }
 
-    /// Writes them to `DATA_DIR/cluster` atomically.
+    /// Writes the credentials to `DATA_DIR/cluster` atomically.
     pub fn store(&self, data_dir: &Path) -> Result<(), String> {
         Files::of(data_dir).write(files::CREDENTIALS, self)
     }
@@ -126,10 +127,12 @@ impl Credentials {
         CertificateDer::from_pem_slice(self.authority.certificate.as_bytes()).map_err(damaged)
     }
 
-    /// The chain includes the CA, because a joining node has only its fingerprint.
+    /// Returns the node's certificate chain. It includes the CA's certificate, because a joining
+    /// node knows only the fingerprint.
     pub(crate) fn chain(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let own = CertificateDer::from_pem_slice(self.certificate.as_bytes()).map_err(damaged)?;
-        Ok(vec![own, self.authority_certificate()?])
+        let certificate =
+            CertificateDer::from_pem_slice(self.certificate.as_bytes()).map_err(damaged)?;
+        Ok(vec![certificate, self.authority_certificate()?])
     }
 
     pub(crate) fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
@@ -149,6 +152,7 @@ impl Authority {
         })
     }
 
+    /// Creates a key and a certificate for the node.
     pub(crate) fn issue(self, peer: Peer) -> Result<Credentials, String> {
         let signer = KeyPair::from_pem(&self.key).map_err(not_issued)?;
         let issuer = Issuer::new(authority_parameters(&self.cluster_id), signer);

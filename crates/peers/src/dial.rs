@@ -16,7 +16,7 @@ use crate::screening::Direction;
 use crate::socket::{self, within};
 use crate::{PeerStream, files, tls};
 
-/// Includes the time that the other side may take to screen this process.
+/// The time limit for connecting, including the other side's screening of this process.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -25,6 +25,7 @@ const RETRY_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Peers {
+    /// Connects one outgoing lane and writes its frames, reconnecting after every failure.
     pub(crate) async fn keep_connected(&self, link: &Link, lane: Lane) {
         let began = Instant::now();
         loop {
@@ -44,12 +45,11 @@ impl Peers {
         }
     }
 
-    /// Returns how long to wait before the next attempt.
+    /// Logs a failed attempt to connect. Returns how long to wait before the next one.
     fn report_failure(&self, link: &Link, error: &io::Error) -> Duration {
         // A refusal has been logged where it was made or received.
-        if error
-            .get_ref()
-            .is_some_and(<dyn std::error::Error + Send + Sync>::is::<Refusal>)
+        if let Some(cause) = error.get_ref()
+            && cause.is::<Refusal>()
         {
             return RETRY_AFTER_REFUSAL;
         }
@@ -58,12 +58,13 @@ impl Peers {
             None => (error.to_string(), RETRY_AFTER),
         };
         let peer = link.peer();
-        let peer = format!("{} at {}", peer.name, peer.address);
+        let description = format!("{} at {}", peer.name, peer.address);
         self.reporter
-            .warn("cannot connect to a cluster node", &peer, &reason);
+            .warn("cannot connect to a cluster node", &description, &reason);
         pause
     }
 
+    /// Connects to the peer. This succeeds only if each side accepts the other's process.
     pub(crate) async fn dial(&self, link: &Link, purpose: Purpose) -> io::Result<PeerStream> {
         let (stream, verdict) = within(DIAL_TIMEOUT, self.greet(link, purpose)).await?;
         match verdict {
@@ -75,7 +76,7 @@ impl Peers {
                 Ok(stream)
             }
             Verdict::Refused { refusal, uptime_ms } => {
-                self.refused(link, &refusal, uptime_ms);
+                self.handle_refusal(link, &refusal, uptime_ms);
                 Err(denied(refusal))
             }
             Verdict::UnknownService => Err(io::Error::new(
@@ -85,18 +86,18 @@ impl Peers {
         }
     }
 
-    /// The process that answers at the peer's known address.
+    /// Returns the process that answers at the peer's known address, if one does.
     pub(crate) async fn probe(&self, link: &Link) -> Option<Boot> {
-        match within(PROBE_TIMEOUT, self.greet(link, Purpose::Probe))
+        let (_, verdict) = within(PROBE_TIMEOUT, self.greet(link, Purpose::Probe))
             .await
-            .ok()?
-            .1
-        {
+            .ok()?;
+        match verdict {
             Verdict::Accepted(hello) => Some(hello.boot),
             Verdict::Refused { .. } | Verdict::UnknownService => None,
         }
     }
 
+    /// Opens a TLS connection, sends this node's hello and reads the verdict.
     async fn greet(&self, link: &Link, purpose: Purpose) -> io::Result<(PeerStream, Verdict)> {
         let name = tls::server_name(&self.credentials, link.id)?;
         let socket = socket::connect(&link.peer().address).await?;
@@ -109,7 +110,9 @@ impl Peers {
         Ok((stream, verdict))
     }
 
-    fn refused(&self, link: &Link, refusal: &Refusal, member_uptime_ms: u64) {
+    /// Logs a member's refusal of this node, and calls the `on_refused` hook if this node must
+    /// stop.
+    fn handle_refusal(&self, link: &Link, refusal: &Refusal, member_uptime_ms: u64) {
         let reason = refusal.to_string();
         self.reporter.warn(
             "a cluster member refused this node",
@@ -146,7 +149,8 @@ impl Peers {
     }
 }
 
-/// A node that joins unattended closes its port, and opens it again as a member.
+/// Whether the error may come from a peer that is still starting. A node that joins unattended
+/// closes its port, and opens it again as a member.
 fn may_be_starting(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, UnexpectedEof};
     matches!(

@@ -17,17 +17,22 @@ pub(crate) const COPY: &str = "refused-as-copy";
 const STARTS: &str = "starts";
 
 #[derive(Clone)]
-pub(crate) struct Files(PathBuf);
+pub(crate) struct Files {
+    directory: PathBuf,
+}
 
 impl Files {
     pub(crate) fn of(data_dir: &Path) -> Self {
-        Self(data_dir.join("cluster"))
+        Self {
+            directory: data_dir.join("cluster"),
+        }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.0.join(name)
+        self.directory.join(name)
     }
 
+    /// Reads a JSON file. Returns `None` if it does not exist.
     pub(crate) fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, String> {
         let path = self.path(name);
         match fs::read(&path) {
@@ -43,11 +48,14 @@ impl Files {
     }
 
     pub(crate) fn write(&self, name: &str, value: &impl Serialize) -> Result<(), String> {
-        let bytes = serde_json::to_vec_pretty(value).map_err(io::Error::from);
-        self.written(name, bytes.and_then(|bytes| self.replace(name, &bytes)))
+        let bytes = serde_json::to_vec_pretty(value)
+            .map_err(|error| self.write_error(name, &error.into()))?;
+        self.replace(name, &bytes)
+            .map_err(|error| self.write_error(name, &error))
     }
 
-    /// Adds one to the start counter. It is overwritten in place, which also works on a full disk.
+    /// Increments and returns the start counter. Its file has a fixed size and is overwritten in
+    /// place, which also works on a full disk.
     pub(crate) fn count_start(&self) -> Result<u64, String> {
         let before = self.read::<u64>(STARTS)?;
         let starts = before.unwrap_or(0).saturating_add(1);
@@ -56,21 +64,25 @@ impl Files {
             Some(_) => write_synced(&self.path(STARTS), text.as_bytes(), false),
             None => self.replace(STARTS, text.as_bytes()),
         };
-        self.written(STARTS, result).map(|()| starts)
+        result.map_err(|error| self.write_error(STARTS, &error))?;
+        Ok(starts)
     }
 
+    /// Replaces a file atomically, and syncs its directory and that directory's parent.
     fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let mut directory = DirBuilder::new();
-        directory.recursive(true).mode(0o700).create(&self.0)?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.directory)?;
         let temporary = self.path(&format!("{name}.new"));
         write_synced(&temporary, bytes, true)?;
         fs::rename(temporary, self.path(name))?;
-        File::open(&self.0)?.sync_all()?;
+        File::open(&self.directory)?.sync_all()?;
         File::open(self.path(".."))?.sync_all()
     }
 
-    fn written(&self, name: &str, result: io::Result<()>) -> Result<(), String> {
-        result.map_err(|error| format!("cannot write {}: {error}", self.path(name).display()))
+    fn write_error(&self, name: &str, error: &io::Error) -> String {
+        format!("cannot write {}: {error}", self.path(name).display())
     }
 }
 

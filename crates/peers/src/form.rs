@@ -1,7 +1,7 @@
 //! Forms a cluster unattended, from a shared secret and a list of peers.
 //!
 //! Invariant: only the first listed peer founds a cluster, and only after all the others have
-//! answered in one round that they are empty too.
+//! answered in one round that they are empty too, which means that they belong to no cluster.
 
 use std::io;
 use std::net::SocketAddr;
@@ -30,6 +30,7 @@ pub enum Formed {
     Found,
 }
 
+/// A listed peer's answer to the proof of the secret.
 enum Answer {
     Member(Box<PeerStream>),
     Empty,
@@ -47,12 +48,18 @@ pub async fn form(
     let (name, address) = me;
     let secret = SharedSecret::new(secret)?;
     let mut others = peers.to_vec();
-    let position = find(address, peers).await?;
+    let position = position_among_peers(address, peers).await?;
     let listed_as = others.remove(position);
     others.retain(|peer| *peer != listed_as);
+    let founder = if position == 0 {
+        None
+    } else {
+        others.first().cloned()
+    };
+
     let forming = Forming {
         joiner: Joiner::new(name, address, data_dir)?,
-        founder: others.first().filter(|_| position > 0).cloned(),
+        founder,
         others,
         secret,
         reporter: Arc::default(),
@@ -84,7 +91,7 @@ impl Forming {
         let handle = move |socket, slot| {
             within(
                 HANDSHAKE_TIMEOUT,
-                answer(acceptor.clone(), secret.clone(), socket, slot),
+                answer_query(acceptor.clone(), secret.clone(), socket, slot),
             )
         };
         let worker = Worker::start("cluster-port")?;
@@ -94,16 +101,20 @@ impl Forming {
         Ok(worker)
     }
 
+    /// Queries all other peers once. Returns `None` if this node can neither join nor found yet.
     async fn round(&self) -> Result<Option<Formed>, String> {
-        let mut asking = JoinSet::new();
+        let mut queries = JoinSet::new();
         for peer in self.others.clone() {
             let secret = self.secret.clone();
-            asking
-                .spawn(async move { (within(HANDSHAKE_TIMEOUT, ask(&peer, &secret)).await, peer) });
+            queries.spawn(async move {
+                let answer = within(HANDSHAKE_TIMEOUT, query_peer(&peer, &secret)).await;
+                (answer, peer)
+            });
         }
-        let mut empty = 0;
-        let mut differing = None;
-        while let Some(Ok((answer, peer))) = asking.join_next().await {
+
+        let mut empty_peers = 0;
+        let mut peer_with_other_secret = None;
+        while let Some(Ok((answer, peer))) = queries.join_next().await {
             let is_founder = self.founder.as_ref() == Some(&peer);
             match answer {
                 Ok(Answer::Member(mut stream)) => {
@@ -112,32 +123,34 @@ impl Forming {
                     }
                 }
                 Ok(Answer::Empty) if is_founder => {
-                    self.wait(&peer, "it has not founded the cluster yet");
+                    self.report_wait(&peer, "it has not founded the cluster yet");
                 }
-                Ok(Answer::Empty) => empty += 1,
+                Ok(Answer::Empty) => empty_peers += 1,
                 // Another empty peer with a different secret may be the one that is wrong.
                 Ok(Answer::WrongSecret { is_member }) if is_member || is_founder => {
-                    differing = Some(peer);
+                    peer_with_other_secret = Some(peer);
                 }
-                Ok(Answer::WrongSecret { .. }) => self.wait(&peer, WRONG_SECRET),
-                Err(error) => self.wait(
+                Ok(Answer::WrongSecret { .. }) => self.report_wait(&peer, WRONG_SECRET),
+                Err(error) => self.report_wait(
                     &peer,
                     &tls::explain(&error).unwrap_or_else(|| error.to_string()),
                 ),
             }
         }
-        if let Some(peer) = differing {
+
+        if let Some(peer) = peer_with_other_secret {
             return Err(format!(
                 "cannot join the cluster through {peer}: {WRONG_SECRET}; give all nodes the same secret"
             ));
         }
-        if self.founder.is_some() || empty < self.others.len() {
+        if self.founder.is_some() || empty_peers < self.others.len() {
             return Ok(None);
         }
         self.joiner.remove_seed();
         Ok(Some(Formed::Found))
     }
 
+    /// Asks a member for admission. Returns `None` if the attempt should be repeated later.
     async fn join(
         &self,
         peer: &str,
@@ -150,19 +163,19 @@ impl Forming {
             Ok(Admission::Refused(refusal)) => {
                 return Err(format!("cannot join the cluster through {peer}: {refusal}"));
             }
-            Ok(Admission::Declined(reason)) => self.wait(peer, &reason),
-            Err(error) => self.wait(peer, &error.to_string()),
+            Ok(Admission::Declined(reason)) => self.report_wait(peer, &reason),
+            Err(error) => self.report_wait(peer, &error.to_string()),
         }
         Ok(None)
     }
 
-    fn wait(&self, peer: &str, reason: &str) {
+    fn report_wait(&self, peer: &str, reason: &str) {
         self.reporter
             .warn("waiting for a peer to form the cluster", peer, reason);
     }
 }
 
-async fn ask(peer: &str, secret: &SharedSecret) -> io::Result<Answer> {
+async fn query_peer(peer: &str, secret: &SharedSecret) -> io::Result<Answer> {
     let mut stream = tls::connect_as_joiner(peer, None).await?;
     secret.prove(proof::SECRET, &mut stream).await?;
     let message = Message::read(&mut stream).await?;
@@ -176,7 +189,7 @@ async fn ask(peer: &str, secret: &SharedSecret) -> io::Result<Answer> {
     }
 }
 
-async fn answer(
+async fn answer_query(
     acceptor: TlsAcceptor,
     secret: SharedSecret,
     socket: TcpStream,
@@ -199,19 +212,19 @@ async fn answer(
 }
 
 /// The position of `address` in `peers`, as written or else as resolved.
-async fn find(address: &str, peers: &[String]) -> Result<usize, String> {
+async fn position_among_peers(address: &str, peers: &[String]) -> Result<usize, String> {
     for peer in peers {
         socket::split(peer)?;
     }
     if let Some(position) = peers.iter().position(|peer| peer == address) {
         return Ok(position);
     }
-    let own = resolve(address).await;
+    let local_addresses = resolve(address).await;
     for (position, peer) in peers.iter().enumerate() {
         if resolve(peer)
             .await
             .iter()
-            .any(|resolved| own.contains(resolved))
+            .any(|resolved| local_addresses.contains(resolved))
         {
             return Ok(position);
         }

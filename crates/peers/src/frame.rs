@@ -17,7 +17,7 @@ use crate::PeerStream;
 pub const FRAME_BYTES_MAX: usize = 600 << 20;
 /// The limit for hellos, verdicts and the messages of a join.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
-/// The length shares a TLS record with this much of the frame.
+/// This many bytes of a frame fit into one 16 KiB TLS record together with the length.
 const FIRST_RECORD_BYTES: usize = (16 << 10) - 4;
 
 /// Writes one frame and flushes the stream.
@@ -44,9 +44,8 @@ pub async fn read_frame(
 
 pub(crate) fn header(bytes: &[u8]) -> io::Result<[u8; 4]> {
     check_length(bytes.len(), FRAME_BYTES_MAX)?;
-    Ok(u32::try_from(bytes.len())
-        .map_err(io::Error::other)?
-        .to_be_bytes())
+    let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+    Ok(length.to_be_bytes())
 }
 
 pub(crate) fn check_length(length: usize, bytes_max: usize) -> io::Result<()> {
@@ -62,7 +61,6 @@ pub(crate) async fn write_json(stream: &mut PeerStream, value: &impl Serialize) 
 }
 
 pub(crate) async fn read_json<T: DeserializeOwned>(stream: &mut PeerStream) -> io::Result<T> {
-    Ok(serde_json::from_slice(
-        &read_frame(stream, MESSAGE_BYTES_MAX).await?,
-    )?)
+    let frame = read_frame(stream, MESSAGE_BYTES_MAX).await?;
+    Ok(serde_json::from_slice(&frame)?)
 }

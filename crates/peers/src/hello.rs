@@ -10,10 +10,14 @@ use crate::credentials::Peer;
 use crate::lane::Lane;
 use crate::refusal::Refusal;
 
+/// The oldest and the newest version of the cluster protocol that this build speaks.
+const PROTOCOL_MIN: u32 = 1;
+const PROTOCOL_MAX: u32 = 3;
+
 /// A release, and the versions of the cluster protocol that it speaks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// Such as `0.2.0`.
+    /// The release number, such as `0.2.0`.
     pub release: String,
     /// The oldest protocol version.
     pub protocol_min: u32,
@@ -22,10 +26,13 @@ pub struct Version {
 }
 
 impl Version {
-    /// This build's. In debug builds, `MENZIL_TEST_CLUSTER_PROTOCOL=MIN-MAX` replaces the range.
+    /// Returns the version of this build.
+    ///
+    /// In debug builds, `MENZIL_TEST_CLUSTER_PROTOCOL=MIN-MAX` replaces the range.
     /// `MENZIL_TEST_CLUSTER_RELEASE` replaces the release, which affects no format.
     pub fn current() -> Self {
-        let (protocol_min, protocol_max) = range_for_tests().unwrap_or((1, 3));
+        let (protocol_min, protocol_max) =
+            range_for_tests().unwrap_or((PROTOCOL_MIN, PROTOCOL_MAX));
         Self {
             release: std::env::var("MENZIL_TEST_CLUSTER_RELEASE")
                 .unwrap_or_else(|_| env!("CARGO_PKG_VERSION").to_owned()),
@@ -40,9 +47,10 @@ impl Version {
 }
 
 fn range_for_tests() -> Option<(u32, u32)> {
-    let range = std::env::var("MENZIL_TEST_CLUSTER_PROTOCOL")
-        .ok()
-        .filter(|_| cfg!(debug_assertions))?;
+    if !cfg!(debug_assertions) {
+        return None;
+    }
+    let range = std::env::var("MENZIL_TEST_CLUSTER_PROTOCOL").ok()?;
     let (min, max) = range.split_once('-')?;
     Some((min.parse().ok()?, max.parse().ok()?))
 }

@@ -52,6 +52,7 @@ pub async fn join(
     ))
 }
 
+/// Presents the token to its member and, if it is accepted, asks for admission.
 async fn present(token: &Token, joiner: &Joiner) -> io::Result<Admission> {
     let connecting = tls::connect_as_joiner(&token.address, Some(token.fingerprint));
     let mut stream = within(HANDSHAKE_TIMEOUT, connecting).await?;
@@ -66,6 +67,7 @@ async fn present(token: &Token, joiner: &Joiner) -> io::Result<Admission> {
     }
 }
 
+/// A node that is about to join, with its request for admission.
 pub(crate) struct Joiner {
     files: Files,
     peer: Peer,
@@ -98,12 +100,14 @@ impl Joiner {
         })
     }
 
+    /// Sends the application and waits for the member's decision.
     pub(crate) async fn apply(&self, stream: &mut PeerStream) -> io::Result<Admission> {
         write_json(stream, &self.application).await?;
         within(ADMIT_TIMEOUT + HANDSHAKE_TIMEOUT, read_json(stream)).await
     }
 
-    /// The credentials are written last, because they make the directory a member's.
+    /// Issues this node's credentials, and stores them and the members. The credentials are written
+    /// last, because they make the node a member.
     pub(crate) fn store(
         &self,
         authority: Authority,

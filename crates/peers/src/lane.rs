@@ -17,7 +17,7 @@ use crate::frame::{FRAME_BYTES_MAX, check_length};
 
 /// The size of reads, and of writes that combine frames.
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
-/// Larger frames are encrypted from where they are.
+/// At most this much of a frame is copied into the write buffer. The rest is encrypted directly.
 pub(crate) const COPY_BYTES_MAX: usize = 16 << 10;
 pub(crate) const KEEPALIVE: [u8; 4] = [0xFF; 4];
 /// A connection ends after this long without a byte received or acknowledged.
@@ -39,15 +39,15 @@ pub enum Input {
     Frame {
         /// The sender's node ID.
         from: u64,
-        /// It may share a buffer with other frames.
+        /// The frame's content, which may share a buffer with other frames.
         bytes: Bytes,
     },
     /// That peer closed or reset its Control connection, or restarted. Silence is not reported.
     Lost(u64),
 }
 
-/// Delivers the frames of each read together, and counts `reads`. Returns `Ok` after silence, and
-/// an error for any other end.
+/// Reads a lane until its connection ends. The frames of each read are delivered together, and each
+/// read is counted in `reads`. Returns `Ok` after silence, and an error for any other end.
 pub(crate) async fn receive(
     stream: PeerStream,
     reads: &AtomicU64,
@@ -59,10 +59,10 @@ pub(crate) async fn receive(
     // Left to itself, rustls would read the socket 4 KiB at a time.
     let (mut socket, mut tls) = stream.into_inner();
     let mut encrypted = Vec::with_capacity(BUFFER_BYTES);
-    let mut plain = BytesMut::new();
+    let mut plaintext = BytesMut::new();
     loop {
         let mut frames = Vec::new();
-        let decoded = decode(&mut tls, &encrypted, &mut plain, &mut frames);
+        let decoded = decode(&mut tls, &encrypted, &mut plaintext, &mut frames);
         if !frames.is_empty() {
             deliver(frames);
         }
@@ -86,12 +86,12 @@ pub(crate) async fn receive(
 fn decode(
     tls: &mut ServerConnection,
     mut encrypted: &[u8],
-    plain: &mut BytesMut,
+    plaintext: &mut BytesMut,
     frames: &mut Vec<Bytes>,
 ) -> io::Result<()> {
     loop {
-        decrypt(tls, plain)?;
-        while let Some(frame) = next_frame(plain)? {
+        decrypt(tls, plaintext)?;
+        while let Some(frame) = next_frame(plaintext)? {
             frames.push(frame);
         }
         if encrypted.is_empty() {
@@ -103,39 +103,44 @@ fn decode(
     }
 }
 
-fn decrypt(tls: &mut ServerConnection, plain: &mut BytesMut) -> io::Result<()> {
+fn decrypt(tls: &mut ServerConnection, plaintext: &mut BytesMut) -> io::Result<()> {
     tls.process_new_packets().map_err(io::Error::other)?;
     let mut reader = tls.reader();
-    while let Ok(chunk @ [_, ..]) = reader.fill_buf() {
+    while let Ok(chunk) = reader.fill_buf()
+        && !chunk.is_empty()
+    {
         let count = chunk.len();
-        plain.extend_from_slice(chunk);
+        plaintext.extend_from_slice(chunk);
         reader.consume(count);
     }
     Ok(())
 }
 
-fn next_frame(plain: &mut BytesMut) -> io::Result<Option<Bytes>> {
-    while plain.starts_with(&KEEPALIVE) {
-        plain.advance(KEEPALIVE.len());
+/// Removes the next frame from the buffer, skipping keep-alives. Returns `None` if it is
+/// incomplete.
+fn next_frame(plaintext: &mut BytesMut) -> io::Result<Option<Bytes>> {
+    while plaintext.starts_with(&KEEPALIVE) {
+        plaintext.advance(KEEPALIVE.len());
     }
-    let Some((header, body)) = plain.split_first_chunk() else {
+    let Some((header, body)) = plaintext.split_first_chunk() else {
         return Ok(None);
     };
     let length = u32::from_be_bytes(*header) as usize;
     check_length(length, FRAME_BYTES_MAX)?;
     if body.len() < length {
         let missing = length - body.len();
-        if plain.capacity() - plain.len() < missing {
+        if plaintext.capacity() - plaintext.len() < missing {
             // The record that completes the frame may hold the start of the next one.
-            plain.reserve(missing + 2 * COPY_BYTES_MAX);
+            plaintext.reserve(missing + 2 * COPY_BYTES_MAX);
         }
         return Ok(None);
     }
-    plain.advance(4);
-    let frame = plain.split_to(length).freeze();
+
+    plaintext.advance(size_of::<u32>());
+    let frame = plaintext.split_to(length).freeze();
     if length > BUFFER_BYTES {
-        // A large buffer is freed with its frame.
-        *plain = BytesMut::from(&**plain);
+        // Copy the remaining bytes, so that the large buffer is freed with its frame.
+        *plaintext = BytesMut::from(&**plaintext);
     }
     Ok(Some(frame))
 }
@@ -148,11 +153,11 @@ mod tests {
     fn frames_are_found_however_the_input_is_split() {
         let input = b"\xff\xff\xff\xff\0\0\0\x02ab\0\0\0\0\xff\xff\xff\xff\0\0\0\x01c";
         for size in 1..=input.len() {
-            let mut plain = BytesMut::new();
+            let mut plaintext = BytesMut::new();
             let mut frames = Vec::new();
             for chunk in input.chunks(size) {
-                plain.extend_from_slice(chunk);
-                frames.extend(std::iter::from_fn(|| next_frame(&mut plain).unwrap()));
+                plaintext.extend_from_slice(chunk);
+                frames.extend(std::iter::from_fn(|| next_frame(&mut plaintext).unwrap()));
             }
             assert_eq!(frames, ["ab", "", "c"]);
         }

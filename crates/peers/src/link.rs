@@ -76,6 +76,7 @@ impl Link {
 }
 
 impl State {
+    /// Whether `boot` is the process that is accepted as this peer.
     pub(crate) fn runs(&self, boot: Boot) -> bool {
         matches!(self.process, Some((accepted, _)) if accepted == boot)
     }

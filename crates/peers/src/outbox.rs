@@ -47,12 +47,14 @@ struct Connection {
 }
 
 impl Outbox {
+    /// Writes or queues a frame. It is dropped if it is too large, or the lane is full or down.
     pub(crate) fn push(&self, frame: Vec<u8>) {
         let mut guard = self.queue.lock();
         let queue = &mut *guard;
         if !queue.connected || queue.bytes >= QUEUE_BYTES_MAX || frame.len() > FRAME_BYTES_MAX {
             return;
         }
+
         let was_empty = queue.frames.is_empty();
         if was_empty
             && frame.len() <= DIRECT_BYTES_MAX
@@ -83,6 +85,7 @@ impl Outbox {
         let socket = Arc::clone(&connection.socket);
         self.queue.lock().idle = Some(connection);
         let _connected = Connected::new(self);
+
         let mut frames = Vec::new();
         let mut buffer = Vec::new();
         let mut byte = [0];
@@ -111,18 +114,20 @@ impl Outbox {
 }
 
 /// Opens an outbox, and closes and empties it when dropped.
-struct Connected<'a>(&'a Outbox);
+struct Connected<'a> {
+    outbox: &'a Outbox,
+}
 
 impl<'a> Connected<'a> {
     fn new(outbox: &'a Outbox) -> Self {
         outbox.queue.lock().connected = true;
-        Self(outbox)
+        Self { outbox }
     }
 }
 
 impl Drop for Connected<'_> {
     fn drop(&mut self) {
-        let _freed_after_unlocking = std::mem::take(&mut *self.0.queue.lock());
+        let _freed_after_unlocking = std::mem::take(&mut *self.outbox.queue.lock());
     }
 }
 
@@ -181,6 +186,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Writes the frames, combining small ones in `buffer`.
     async fn write_batch(
         &mut self,
         frames: &mut Vec<Vec<u8>>,

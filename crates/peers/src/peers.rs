@@ -44,7 +44,13 @@ pub struct Peers {
     /// Locked before `roster`.
     links: RwLock<BTreeMap<u64, Arc<Link>>>,
     listener: Mutex<Option<TcpListener>>,
-    workers: Mutex<Option<[Worker; 2]>>,
+    workers: Mutex<Option<Workers>>,
+}
+
+struct Workers {
+    port: Worker,
+    /// This keeps the thread of [`Peers::lanes`] running.
+    _lanes: Worker,
 }
 
 pub(crate) struct Started {
@@ -94,7 +100,10 @@ impl Peers {
             bound_at: Instant::now(),
             links: RwLock::default(),
             listener: Mutex::new(Some(listener)),
-            workers: Mutex::new(Some([port, lanes])),
+            workers: Mutex::new(Some(Workers {
+                port,
+                _lanes: lanes,
+            })),
         };
         for member in peers.members() {
             peers.link_to(&member);
@@ -102,8 +111,9 @@ impl Peers {
         Ok(Arc::new(peers))
     }
 
-    /// Starts to accept and to connect. `input` gets what has arrived together. It must be quick,
-    /// because no lane is read meanwhile.
+    /// Starts to accept connections and to connect to the members. `input` is called with each
+    /// batch of received frames and events. It must return quickly, because no lane is read
+    /// meanwhile.
     pub fn start(
         self: &Arc<Self>,
         runtime: &Handle,
@@ -122,9 +132,12 @@ impl Peers {
         };
         let links = self.links.write();
         let _ = self.started.set(started);
-        links.values().for_each(|link| self.connect_lanes(link));
+        for link in links.values() {
+            self.connect_lanes(link);
+        }
         drop(links);
-        if let Some([port, _]) = &*self.workers.lock() {
+
+        if let Some(Workers { port, .. }) = &*self.workers.lock() {
             let peers = self.clone();
             let handle = move |socket, slot| peers.clone().accept(socket, slot);
             port.handle
@@ -158,14 +171,18 @@ impl Peers {
     /// Replaces the members and adds to the removed nodes. A change is synced before this returns.
     pub fn set_members(&self, mut members: Vec<Peer>, removed: Vec<u64>) {
         let mut roster = self.roster.lock();
-        let removed: Vec<u64> = removed
-            .into_iter()
-            .filter(|id| roster.removed.insert(*id))
-            .collect();
+        let mut newly_removed = Vec::new();
+        for id in removed {
+            let is_new = roster.removed.insert(id);
+            if is_new {
+                newly_removed.push(id);
+            }
+        }
         members.retain(|member| !roster.removed.contains(&member.id));
         let before = std::mem::replace(&mut roster.members, members.clone());
         drop(roster);
-        for id in &removed {
+
+        for id in &newly_removed {
             if let Some(link) = self.links.write().remove(id) {
                 link.remove();
             }
@@ -175,13 +192,13 @@ impl Peers {
                 link.state.lock().peer.clone_from(member);
             }
         }
-        if before != members || !removed.is_empty() {
+        if before != members || !newly_removed.is_empty() {
             self.roster.store();
         }
     }
 
-    /// Writes or queues a frame without blocking. Frames of one lane arrive in order. A frame is dropped
-    /// while the lane is disconnected, or if 64 MiB are already queued.
+    /// Writes or queues a frame without blocking. Frames of one lane arrive in order. A frame is
+    /// dropped while the lane is disconnected, or if 64 MiB are already queued.
     pub fn send(&self, to: u64, lane: Lane, frame: Vec<u8>) {
         if let Some(link) = self.links.read().get(&to) {
             link.outboxes.get(lane).push(frame);
@@ -206,12 +223,12 @@ impl Peers {
 
     /// Refuses from now on the nodes that do not speak that version of the protocol or a newer one.
     /// Fails if this node does not.
-    pub fn require_protocol(&self, least: u32) -> Result<(), Version> {
+    pub fn require_protocol(&self, protocol_min: u32) -> Result<(), Version> {
         let mut version = self.version.lock();
-        if version.protocol_max < least {
+        if version.protocol_max < protocol_min {
             return Err(version.clone());
         }
-        version.protocol_min = version.protocol_min.max(least);
+        version.protocol_min = version.protocol_min.max(protocol_min);
         Ok(())
     }
 
@@ -242,27 +259,27 @@ impl Peers {
         self.links.read().get(&id).cloned()
     }
 
-    /// Creates the link if needed. There is none to this node or to a removed one.
+    /// Returns the link to the peer, creating it if needed. Returns `None` for this node and for a
+    /// removed one.
     pub(crate) fn link_to(&self, peer: &Peer) -> Option<Arc<Link>> {
-        self.link(peer.id).or_else(|| {
-            let mut links = self.links.write();
-            if peer.id == self.me().id || self.roster.lock().removed.contains(&peer.id) {
-                return None;
-            }
-            let link = links.entry(peer.id).or_insert_with(|| {
-                let link = Arc::new(Link::new(peer.clone()));
-                self.connect_lanes(&link);
-                link
-            });
-            Some(link.clone())
-        })
+        if let Some(link) = self.link(peer.id) {
+            return Some(link);
+        }
+        let mut links = self.links.write();
+        if peer.id == self.me().id || self.roster.lock().removed.contains(&peer.id) {
+            return None;
+        }
+        let link = links.entry(peer.id).or_insert_with(|| {
+            let link = Arc::new(Link::new(peer.clone()));
+            self.connect_lanes(&link);
+            link
+        });
+        Some(link.clone())
     }
 
     fn connect_lanes(&self, link: &Arc<Link>) {
-        if let Some(peers) = self
-            .started
-            .get()
-            .and_then(|started| started.peers.upgrade())
+        if let Some(started) = self.started.get()
+            && let Some(peers) = started.peers.upgrade()
         {
             for lane in [Lane::Control, Lane::Entries] {
                 let peers = peers.clone();

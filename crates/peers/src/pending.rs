@@ -3,6 +3,7 @@
 //! At the limit, a new connection replaces the oldest one of the host that has the most. Idle
 //! connections therefore cannot keep a member out.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -16,21 +17,32 @@ use tokio::task::AbortHandle;
 use crate::report::Reporter;
 
 const PENDING_MAX: usize = 512;
-/// For the TLS handshake and the first message.
+/// The time limit for the TLS handshake, and for the first message.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 
-type Pending = BTreeMap<u64, (IpAddr, AbortHandle)>;
+/// The pending connections, numbered in the order of their arrival.
+type Pending = BTreeMap<u64, PendingConnection>;
+
+struct PendingConnection {
+    host: IpAddr,
+    task: AbortHandle,
+}
 
 /// Counts a connection as pending until it is dropped.
-pub(crate) struct Slot(Arc<Mutex<Pending>>, u64);
+pub(crate) struct Slot {
+    pending: Arc<Mutex<Pending>>,
+    number: u64,
+}
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.0.lock().remove(&self.1);
+        self.pending.lock().remove(&self.number);
     }
 }
 
-/// Must run on a single-threaded runtime, so that a task starts only after it has been listed.
+/// Accepts connections, and runs `handle` for each in a task. This must run on a single-threaded
+/// runtime, so that a task starts only after it has been listed as pending.
 pub(crate) async fn accept_all<F>(
     listener: std::net::TcpListener,
     reporter: Arc<Reporter>,
@@ -44,21 +56,30 @@ where
     for number in 0..u64::MAX {
         let (socket, from) = next(&listener, &reporter).await;
         let evicted = make_room(&mut pending.lock());
-        if let Some((host, task)) = evicted {
+        if let Some(PendingConnection { host, task }) = evicted {
             task.abort();
             let reason = format!("{PENDING_MAX} connections are waiting to authenticate");
             reporter.failed(SocketAddr::new(host, 0), &io::Error::other(reason));
         }
-        let connection = Box::pin(handle(socket, Slot(pending.clone(), number)));
+
+        let slot = Slot {
+            pending: Arc::clone(&pending),
+            number,
+        };
+        let connection = Box::pin(handle(socket, slot));
         let reporter = reporter.clone();
         let task = tokio::spawn(async move {
             if let Err(error) = connection.await {
                 reporter.failed(from, &error);
             }
         });
-        pending
-            .lock()
-            .insert(number, (from.ip(), task.abort_handle()));
+        pending.lock().insert(
+            number,
+            PendingConnection {
+                host: from.ip(),
+                task: task.abort_handle(),
+            },
+        );
         // Lets handshakes advance during a flood of new connections.
         tokio::task::yield_now().await;
     }
@@ -75,23 +96,32 @@ async fn next(listener: &TcpListener, reporter: &Reporter) -> (TcpStream, Socket
                     "any",
                     &error.to_string(),
                 );
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                tokio::time::sleep(PAUSE_AFTER_ERROR).await;
             }
         }
     }
 }
 
-fn make_room(pending: &mut Pending) -> Option<(IpAddr, AbortHandle)> {
+/// At the limit, removes and returns the oldest connection of the host that has the most.
+fn make_room(pending: &mut Pending) -> Option<PendingConnection> {
+    struct HostConnections {
+        count: usize,
+        oldest: u64,
+    }
+
     if pending.len() < PENDING_MAX {
         return None;
     }
     let mut hosts = HashMap::new();
-    for (&number, (host, _)) in &*pending {
-        hosts
-            .entry(*host)
-            .or_insert((0, std::cmp::Reverse(number)))
-            .0 += 1;
+    for (&number, connection) in &*pending {
+        let host = hosts.entry(connection.host).or_insert(HostConnections {
+            count: 0,
+            oldest: number,
+        });
+        host.count += 1;
     }
-    let (_, oldest) = hosts.into_values().max()?;
-    pending.remove(&oldest.0)
+    let busiest = hosts
+        .into_values()
+        .max_by_key(|host| (host.count, Reverse(host.oldest)))?;
+    pending.remove(&busiest.oldest)
 }

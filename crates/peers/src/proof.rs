@@ -17,9 +17,12 @@ use crate::PeerStream;
 
 pub(crate) type Digest = [u8; 32];
 
+// The kinds of message with which a joining node starts.
 pub(crate) const TOKEN: u8 = 1;
 pub(crate) const SECRET: u8 = 2;
-/// The answers to `SECRET`. Only the first two carry an HMAC.
+
+// The answers to `SECRET`, from a member or from an empty node, which belongs to no cluster yet.
+// Only the first two carry an HMAC.
 pub(crate) const MEMBER: u8 = 3;
 pub(crate) const EMPTY: u8 = 4;
 pub(crate) const WRONG_FOR_MEMBER: u8 = 5;
@@ -34,6 +37,7 @@ pub(crate) struct Message {
 }
 
 impl Message {
+    /// Returns a message that carries no secret or HMAC.
     pub(crate) fn bare(kind: u8) -> Self {
         Self {
             kind,
@@ -42,16 +46,16 @@ impl Message {
     }
 
     pub(crate) async fn read(stream: &mut PeerStream) -> io::Result<Self> {
-        let mut bytes = [0; 33];
+        let mut bytes = [0; 1 + size_of::<Digest>()];
         stream.read_exact(&mut bytes).await?;
         let [kind, value @ ..] = bytes;
         Ok(Self { kind, value })
     }
 
     pub(crate) async fn write(&self, stream: &mut PeerStream) -> io::Result<()> {
-        stream
-            .write_all(&[[self.kind].as_slice(), &self.value].concat())
-            .await?;
+        let mut bytes = vec![self.kind];
+        bytes.extend_from_slice(&self.value);
+        stream.write_all(&bytes).await?;
         stream.flush().await
     }
 }
@@ -86,10 +90,18 @@ impl SharedSecret {
 fn signed_bytes(kind: u8, stream: &PeerStream) -> io::Result<Vec<u8>> {
     const LABEL: &[u8] = b"EXPERIMENTAL menzil cluster secret";
     let exported = match stream {
-        PeerStream::Client(tls) => tls.get_ref().1.export_keying_material([0; 32], LABEL, None),
-        PeerStream::Server(tls) => tls.get_ref().1.export_keying_material([0; 32], LABEL, None),
+        PeerStream::Client(tls) => {
+            let (_, session) = tls.get_ref();
+            session.export_keying_material([0; 32], LABEL, None)
+        }
+        PeerStream::Server(tls) => {
+            let (_, session) = tls.get_ref();
+            session.export_keying_material([0; 32], LABEL, None)
+        }
     };
-    Ok([[kind].as_slice(), &exported.map_err(io::Error::other)?].concat())
+    let mut bytes = vec![kind];
+    bytes.extend_from_slice(&exported.map_err(io::Error::other)?);
+    Ok(bytes)
 }
 
 pub(crate) fn sha256(bytes: &[u8]) -> Digest {
@@ -103,8 +115,9 @@ pub(crate) fn random<const N: usize>() -> [u8; N] {
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
+    let mut text = String::new();
+    for byte in bytes {
         let _ = write!(text, "{byte:02x}");
-        text
-    })
+    }
+    text
 }

@@ -11,11 +11,15 @@ use parking_lot::Mutex;
 use crate::tls;
 
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
-/// For each message, in one period. Unauthenticated peers therefore cannot hide other messages.
+/// The most lines with one message in one period. Each message has its own limit, so that
+/// unauthenticated peers cannot suppress other messages.
 const LINES_MAX: usize = 64;
 
 #[derive(Default)]
-pub(crate) struct Reporter(Mutex<HashMap<&'static str, HashMap<String, Instant>>>);
+pub(crate) struct Reporter {
+    /// For each message, its recent lines and when they were logged.
+    recent: Mutex<HashMap<&'static str, HashMap<String, Instant>>>,
+}
 
 impl Reporter {
     pub(crate) fn warn(&self, message: &'static str, peer: &str, reason: &str) {
@@ -34,8 +38,9 @@ impl Reporter {
         }
     }
 
+    /// Returns whether the line may be logged now, and records it if so.
     fn is_due(&self, message: &'static str, line: String) -> bool {
-        let mut messages = self.0.lock();
+        let mut messages = self.recent.lock();
         let logged = messages.entry(message).or_default();
         logged.retain(|_, at| at.elapsed() < REPEAT_AFTER);
         let due = logged.len() < LINES_MAX && !logged.contains_key(&line);

@@ -14,7 +14,7 @@ use crate::hello::Boot;
 pub(crate) struct Roster {
     cluster_id: String,
     pub(crate) members: Vec<Peer>,
-    /// Only grows, because node IDs are never reused.
+    /// The IDs of removed nodes. The set only grows, because node IDs are never reused.
     pub(crate) removed: BTreeSet<u64>,
     /// The last accepted run of each node.
     pub(crate) boots: BTreeMap<u64, Boot>,
@@ -39,7 +39,8 @@ pub(crate) struct StoredRoster {
 }
 
 impl StoredRoster {
-    /// Ignores the list of another cluster, which forced recovery leaves behind.
+    /// Loads the stored list. The list of another cluster, which forced recovery leaves, is
+    /// ignored.
     pub(crate) fn load(files: Files, credentials: &Credentials) -> Result<Self, String> {
         let roster = files
             .read::<Roster>(files::MEMBERS)?
@@ -56,7 +57,8 @@ impl StoredRoster {
         self.roster.lock()
     }
 
-    /// A failure is only logged: a node with a full disk must still reach its peers.
+    /// Writes the list. A failure is only logged: a node with a full disk must still reach its
+    /// peers.
     pub(crate) fn store(&self) {
         let _writing = self.writing.lock();
         let roster = self.lock().clone();

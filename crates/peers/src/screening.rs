@@ -16,7 +16,8 @@ use crate::refusal::Refusal;
 const CHECK_EVERY: Duration = Duration::from_millis(50);
 /// The previous process is gone after this many checks in a row without a read.
 const SILENT_CHECKS: u32 = 20;
-/// It is running after this many checks with a read. Fewer could be its last bytes in transit.
+/// The previous process is running after this many checks with a read. Fewer reads could be its
+/// last bytes in transit.
 const ACTIVE_CHECKS: u32 = 6;
 
 /// Which side opened the connection.
@@ -27,6 +28,7 @@ pub(crate) enum Direction {
 }
 
 impl Peers {
+    /// Returns the peer's link if its process is accepted, and otherwise logs the refusal.
     pub(crate) async fn screen(
         &self,
         hello: &Hello,
@@ -56,6 +58,7 @@ impl Peers {
         }
         if !link.state.lock().runs(hello.boot) {
             let _screening = link.screening.lock().await;
+            // Another connection may have accepted the process during the wait for the lock.
             if !link.state.lock().runs(hello.boot) {
                 self.check_new_process(&link, hello, direction).await?;
                 self.adopt(&link, hello).await;
@@ -64,6 +67,7 @@ impl Peers {
         Ok(link)
     }
 
+    /// Refuses a process that runs from a copy of its node's data directory.
     async fn check_new_process(
         &self,
         link: &Link,
@@ -77,14 +81,14 @@ impl Peers {
         if is_still_sending(link).await {
             return Err(Refusal::Copy);
         }
+
         let is_old =
             |boot: Boot| last.is_some_and(|last| boot != last && boot.starts <= last.starts);
         // The original may be running although it is not connected to this node at the moment.
         if direction == Direction::Incoming
-            && self
-                .probe(link)
-                .await
-                .is_some_and(|boot| boot != hello.boot && !is_old(boot))
+            && let Some(running) = self.probe(link).await
+            && running != hello.boot
+            && !is_old(running)
         {
             return Err(Refusal::Copy);
         }
@@ -94,6 +98,7 @@ impl Peers {
         Ok(())
     }
 
+    /// Accepts a new process as the peer, and closes the connections of the previous one.
     async fn adopt(&self, link: &Link, hello: &Hello) {
         let was_receiving = {
             let mut state = link.state.lock();
@@ -115,7 +120,8 @@ impl Peers {
     }
 }
 
-/// After a power cut the previous process's connection is still open, but silent.
+/// Whether the peer's previous process still sends on its control lane. An open connection is not
+/// enough, because after a power cut it stays open but silent.
 async fn is_still_sending(link: &Link) -> bool {
     let reads = || link.reads.control.load(Ordering::Relaxed);
     let mut active = 0;
@@ -126,11 +132,12 @@ async fn is_still_sending(link: &Link) -> bool {
         }
         let before = reads();
         tokio::time::sleep(CHECK_EVERY).await;
-        (active, silent) = if reads() == before {
-            (active, silent + 1)
+        if reads() == before {
+            silent += 1;
         } else {
-            (active + 1, 0)
-        };
+            active += 1;
+            silent = 0;
+        }
     }
     false
 }

@@ -22,12 +22,12 @@ use crate::refusal::Refusal;
 use crate::socket::within;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Includes the wait behind other streams that are being opened.
+/// The time limit for opening a stream, including the wait behind other streams.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Task<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 type Service = Arc<dyn Fn(Arc<Link>, PeerStream) -> Task<()> + Send + Sync>;
-type Answerer = Arc<dyn Fn(u64, &[u8]) -> io::Result<Task<io::Result<Vec<u8>>>> + Send + Sync>;
+type CallHandler = Arc<dyn Fn(u64, &[u8]) -> io::Result<Task<io::Result<Vec<u8>>>> + Send + Sync>;
 type Admit = Arc<dyn Fn(JoinRequest) -> Task<Result<Vec<Peer>, String>> + Send + Sync>;
 type CheckToken = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
 
@@ -68,23 +68,22 @@ impl Peers {
         self.hooks.lock().services.insert(service, handler);
     }
 
-    /// Sends a question as JSON and waits up to 10 seconds for the answer.
+    /// Sends a request as JSON and waits up to 10 seconds for the answer.
     pub async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         to: u64,
         service: &'static str,
-        question: &Q,
+        request: &Q,
     ) -> io::Result<A> {
-        let question = serde_json::to_vec(question)?;
-        Ok(serde_json::from_slice(
-            &self.exchange(to, service, &question).await?,
-        )?)
+        let encoded = serde_json::to_vec(request)?;
+        let answer = self.exchange(to, service, &encoded).await?;
+        Ok(serde_json::from_slice(&answer)?)
     }
 
-    async fn exchange(&self, to: u64, service: &'static str, question: &[u8]) -> io::Result<Bytes> {
+    async fn exchange(&self, to: u64, service: &'static str, request: &[u8]) -> io::Result<Bytes> {
         within(CALL_TIMEOUT, async {
             let mut stream = self.open(to, service).await?;
-            write_frame(&mut stream, question).await?;
+            write_frame(&mut stream, request).await?;
             read_frame(&mut stream, FRAME_BYTES_MAX).await
         })
         .await
@@ -96,24 +95,23 @@ impl Peers {
         service: &'static str,
         handler: impl Fn(u64, Q) -> F + Send + Sync + 'static,
     ) {
-        self.answer_bytes(
-            service,
-            Arc::new(move |from, question| {
-                let answer = handler(from, serde_json::from_slice(question)?);
-                Ok(Box::pin(
-                    async move { Ok(serde_json::to_vec(&answer.await)?) },
-                ))
-            }),
-        );
+        let call_handler: CallHandler = Arc::new(move |from, request| {
+            let pending = handler(from, serde_json::from_slice(request)?);
+            Ok(Box::pin(async move {
+                let answer = pending.await;
+                Ok(serde_json::to_vec(&answer)?)
+            }))
+        });
+        self.answer_bytes(service, call_handler);
     }
 
-    fn answer_bytes(&self, service: &'static str, answerer: Answerer) {
+    fn answer_bytes(&self, service: &'static str, call_handler: CallHandler) {
         let reporter = self.reporter.clone();
         let handler: Service = Arc::new(move |link, mut stream| {
-            let answerer = answerer.clone();
+            let call_handler = call_handler.clone();
             let reporter = reporter.clone();
             Box::pin(async move {
-                if let Err(error) = answer_call(&answerer, link.id, &mut stream).await {
+                if let Err(error) = answer_call(&call_handler, link.id, &mut stream).await {
                     let reason = format!("{service}: {error}");
                     reporter.warn("cannot answer a cluster node", &link.peer().name, &reason);
                 }
@@ -149,8 +147,12 @@ impl Peers {
     }
 }
 
-async fn answer_call(answerer: &Answerer, from: u64, stream: &mut PeerStream) -> io::Result<()> {
-    let question = within(CALL_TIMEOUT, read_frame(stream, FRAME_BYTES_MAX)).await?;
-    let answer = answerer(from, &question)?.await?;
+async fn answer_call(
+    call_handler: &CallHandler,
+    from: u64,
+    stream: &mut PeerStream,
+) -> io::Result<()> {
+    let request = within(CALL_TIMEOUT, read_frame(stream, FRAME_BYTES_MAX)).await?;
+    let answer = call_handler(from, &request)?.await?;
     within(CALL_TIMEOUT, write_frame(stream, &answer)).await
 }

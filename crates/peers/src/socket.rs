@@ -13,31 +13,35 @@ use crate::PeerStream;
 
 const ADDRESS_BYTES_MAX: usize = 260;
 const BACKLOG: i32 = 4096;
-/// Short, so that a new attempt follows a healed partition sooner than TCP's own would.
+/// This is short, so that after a partition a new attempt comes sooner than TCP's retransmission.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The host and the port.
+/// Validates a cluster address, and returns its host and port.
 pub(crate) fn split(address: &str) -> Result<(&str, u16), String> {
-    let is_name = |host: &str| {
-        !host.is_empty()
-            && host
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
-    };
     let literal = address.parse::<SocketAddr>().ok();
     if literal.is_some_and(|literal| literal.ip().is_unspecified()) {
         return Err(format!(
             "other nodes cannot connect to {address}; use this host's name or IP address"
         ));
     }
-    address
-        .rsplit_once(':')
-        .and_then(|(host, port)| Some((host, port.parse().ok()?)))
-        .filter(|&(host, port)| port != 0 && (literal.is_some() || is_name(host)))
-        .filter(|_| address.len() <= ADDRESS_BYTES_MAX)
-        .ok_or_else(|| {
-            format!("{address:?} is not a cluster address; write HOST:PORT, such as node1:25672")
-        })
+    if address.len() <= ADDRESS_BYTES_MAX
+        && let Some((host, port_text)) = address.rsplit_once(':')
+        && let Ok(port) = port_text.parse()
+        && port != 0
+        && (literal.is_some() || is_host_name(host))
+    {
+        return Ok((host, port));
+    }
+    Err(format!(
+        "{address:?} is not a cluster address; write HOST:PORT, such as node1:25672"
+    ))
+}
+
+fn is_host_name(host: &str) -> bool {
+    !host.is_empty()
+        && host
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
 }
 
 /// Checks that `address` is a cluster address on which this host can listen now.
@@ -48,16 +52,7 @@ pub fn check_address(address: &str) -> Result<(), String> {
 /// Binds the cluster port. The standard library sets `SO_REUSEADDR`.
 pub(crate) fn listen(address: &str) -> Result<TcpListener, String> {
     let (host, port) = split(address)?;
-    let listener = match address.parse::<SocketAddr>() {
-        Ok(literal) => TcpListener::bind(literal),
-        Err(_) => bind_name(host, port),
-    };
-    let listener = listener.and_then(|listener| {
-        rustix::net::listen(&listener, BACKLOG)?;
-        listener.set_nonblocking(true)?;
-        Ok(listener)
-    });
-    listener.map_err(|error| {
+    bind(address, host, port).map_err(|error| {
         let fix = if error.kind() == io::ErrorKind::AddrInUse {
             "stop the process that uses the port. A new node needs a port of its own, and cannot \
              start from a copy of a member's data directory"
@@ -66,6 +61,16 @@ pub(crate) fn listen(address: &str) -> Result<TcpListener, String> {
         };
         format!("cannot listen on the cluster address {address}: {error}; {fix}")
     })
+}
+
+fn bind(address: &str, host: &str, port: u16) -> io::Result<TcpListener> {
+    let listener = match address.parse::<SocketAddr>() {
+        Ok(literal) => TcpListener::bind(literal),
+        Err(_) => bind_name(host, port),
+    }?;
+    rustix::net::listen(&listener, BACKLOG)?;
+    listener.set_nonblocking(true)?;
+    Ok(listener)
 }
 
 /// Binds all interfaces unless the name has a local address that other hosts could reach.
@@ -77,13 +82,14 @@ fn bind_name(host: &str, port: u16) -> io::Result<TcpListener> {
             result => return result,
         }
     }
-    let all = [
+    let wildcards = [
         IpAddr::from(Ipv6Addr::UNSPECIFIED),
         Ipv4Addr::UNSPECIFIED.into(),
     ];
-    TcpListener::bind(all.map(|ip| SocketAddr::new(ip, port)).as_slice())
+    TcpListener::bind(wildcards.map(|ip| SocketAddr::new(ip, port)).as_slice())
 }
 
+/// Tries each resolved address in turn. Returns the first connection, or the last error.
 pub(crate) async fn connect(address: &str) -> io::Result<TcpStream> {
     let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
     for target in lookup_host(address).await? {
@@ -105,13 +111,14 @@ async fn connect_to(target: SocketAddr) -> io::Result<TcpStream> {
     socket.set_reuseaddr(true)?;
     let socket = socket.connect(target).await?;
     if socket.local_addr()? == target {
+        // The kernel chose the target's port as the local one, so the socket reached itself.
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
     tune(&socket)?;
     Ok(socket)
 }
 
-/// Sends at once, and ends an idle connection to a vanished host after 11 seconds.
+/// Disables Nagle's algorithm, and makes TCP keep-alive detect a vanished host after 11 seconds.
 pub(crate) fn tune(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
     sockopt::set_socket_keepalive(socket, true)?;
@@ -122,14 +129,15 @@ pub(crate) fn tune(socket: &TcpStream) -> io::Result<()> {
 
 /// Moves the socket to the reactor of `runtime`.
 pub(crate) fn move_to(runtime: &Handle, stream: &mut PeerStream) -> io::Result<()> {
-    let socket = stream.get_mut().0;
+    let (socket, _) = stream.get_mut();
     let duplicate = socket.as_fd().try_clone_to_owned()?;
     let _entered = runtime.enter();
     *socket = TcpStream::from_std(duplicate.into())?;
     Ok(())
 }
 
-/// The work is boxed at once, because a future that holds a TLS connection is large.
+/// Runs `work` with a time limit. It is boxed at once, because a future that holds a TLS
+/// connection is large.
 pub(crate) fn within<T>(
     limit: Duration,
     work: impl Future<Output = io::Result<T>>,

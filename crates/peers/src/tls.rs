@@ -31,8 +31,8 @@ pub(crate) fn acceptor(credentials: &Credentials) -> Result<TlsAcceptor, String>
     Ok(Arc::new(server_config(credentials)?).into())
 }
 
-/// For a node that has not joined yet. Members get the alert `access_denied`, because they would
-/// take its temporary certificate for that of another cluster.
+/// Returns the acceptor of a node that has not joined yet. Members get the alert `access_denied`,
+/// because they would take its temporary certificate for that of another cluster.
 pub(crate) fn acceptor_for_joiners(temporary: &Credentials) -> Result<TlsAcceptor, String> {
     let mut config = server_config(temporary)?;
     config.cert_resolver = Arc::new(JoinersOnly(config.cert_resolver));
@@ -105,9 +105,12 @@ pub(crate) fn server_name(credentials: &Credentials, id: u64) -> io::Result<Serv
 
 /// Whether the other side's verified certificate has this name.
 pub(crate) fn is_named(stream: &PeerStream, name: &ServerName<'_>) -> bool {
-    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let parsed = chain.first().map(ParsedCertificate::try_from);
-    matches!(parsed, Some(Ok(certificate)) if verify_server_name(&certificate, name).is_ok())
+    let (_, session) = stream.get_ref();
+    let Some(leaf) = session.peer_certificates().unwrap_or_default().first() else {
+        return false;
+    };
+    ParsedCertificate::try_from(leaf)
+        .is_ok_and(|certificate| verify_server_name(&certificate, name).is_ok())
 }
 
 /// The reason in an operator's terms, if TLS caused the error.
@@ -116,7 +119,7 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
         return Some("it is waiting to join a cluster".to_owned());
     }
     let error = cause(error)?;
-    Some(if let Error::InvalidCertificate(problem) = error {
+    let reason = if let Error::InvalidCertificate(problem) = error {
         if matches!(
             problem,
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
@@ -131,7 +134,8 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
         "it expected another node at this address".to_owned()
     } else {
         format!("it does not speak the cluster protocol: {error}")
-    })
+    };
+    Some(reason)
 }
 
 fn client_builder(
@@ -172,6 +176,7 @@ impl TimeProvider for FixedDate {
     }
 }
 
+/// Offers the certificate only to clients that ask for [`JOINER_SERVER_NAME`].
 #[derive(Debug)]
 struct JoinersOnly(Arc<dyn ResolvesServerCert>);
 

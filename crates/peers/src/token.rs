@@ -12,6 +12,7 @@ use base64ct::{Base64UrlUnpadded, Encoding as _};
 use crate::proof::{Digest, hex, sha256};
 
 const PREFIX: &str = "menzil1_";
+const CHECKSUM_BYTES: usize = 4;
 
 /// Lets a node join: a member's address, the fingerprint of the cluster's CA, and a secret.
 #[derive(Clone)]
@@ -29,11 +30,14 @@ impl Token {
 
     fn decode(text: &str) -> Option<Self> {
         let bytes = Base64UrlUnpadded::decode_vec(text).ok()?;
-        let (checksum, body) = bytes.split_first_chunk::<4>()?;
+        let (checksum, body) = bytes.split_first_chunk::<CHECKSUM_BYTES>()?;
         let (fingerprint, rest) = body.split_first_chunk()?;
         let (secret, address) = rest.split_first_chunk()?;
         let address = String::from_utf8(address.to_vec()).ok()?;
-        sha256(body).starts_with(checksum).then_some(Self {
+        if !sha256(body).starts_with(checksum) {
+            return None;
+        }
+        Some(Self {
             address,
             fingerprint: *fingerprint,
             secret: *secret,
@@ -53,7 +57,8 @@ impl fmt::Display for Token {
             self.address.as_bytes(),
         ]
         .concat();
-        let bytes: Vec<u8> = sha256(&body).into_iter().take(4).chain(body).collect();
+        let checksum = sha256(&body).into_iter().take(CHECKSUM_BYTES);
+        let bytes: Vec<u8> = checksum.chain(body).collect();
         write!(f, "{PREFIX}{}", Base64UrlUnpadded::encode_string(&bytes))
     }
 }

@@ -6,10 +6,16 @@ use std::thread::{self, JoinHandle};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// Dropping it ends its tasks and closes their sockets before it returns.
+/// A thread that runs a Tokio runtime. Dropping the worker ends its tasks and closes their sockets.
 pub(crate) struct Worker {
     pub(crate) handle: Handle,
-    running: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+    running: Option<Running>,
+}
+
+struct Running {
+    /// Dropping this sender stops the runtime.
+    stop: oneshot::Sender<()>,
+    thread: JoinHandle<()>,
 }
 
 impl Worker {
@@ -25,20 +31,21 @@ impl Worker {
             .name(name.to_owned())
             .spawn(move || {
                 let _ = runtime.block_on(stopped);
-                // Does not wait for a slow name lookup.
+                // Dropping the runtime instead would wait for a slow name lookup.
                 runtime.shutdown_background();
             })?;
         Ok(Self {
             handle,
-            running: Some((stop, thread)),
+            running: Some(Running { stop, thread }),
         })
     }
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        if let Some((stop, thread)) = self.running.take() {
+        if let Some(Running { stop, thread }) = self.running.take() {
             drop(stop);
+            // Wait until the sockets are closed, unless the worker is dropped by its own thread.
             if thread.thread().id() != thread::current().id() {
                 let _ = thread.join();
             }

@@ -1,16 +1,28 @@
+//! Tests of forming a cluster from a list of peers.
+
 use super::*;
 use crate::{Formed, form};
 
-/// Returns the node, and whether it founded the cluster.
-async fn start(peers: &[String], position: usize) -> (Node, bool) {
+struct Started {
+    node: Node,
+    has_founded: bool,
+}
+
+async fn start(peers: &[String], position: usize) -> Started {
     let dir = directory();
     let address = &peers[position];
-    match soon(form(SECRET, peers, ("node", address), dir.path()))
+    match with_timeout(form(SECRET, peers, ("node", address), dir.path()))
         .await
         .unwrap()
     {
-        Formed::Found => (Node::found_at(address, dir), true),
-        Formed::Joined(_) => (Node::start(dir), false),
+        Formed::Found => Started {
+            node: Node::found_at(address, dir),
+            has_founded: true,
+        },
+        Formed::Joined(_) => Started {
+            node: Node::start(dir),
+            has_founded: false,
+        },
     }
 }
 
@@ -18,12 +30,17 @@ async fn start(peers: &[String], position: usize) -> (Node, bool) {
 async fn the_first_peer_founds_once_and_joins_after_a_wipe() {
     let peers = [free_address(), free_address(), free_address()];
     let (a, mut b, c) = tokio::join!(start(&peers, 0), start(&peers, 1), start(&peers, 2));
-    assert_eq!([a.1, b.1, c.1], [true, false, false]);
-    c.0.reaches(&mut b.0).await;
-    drop((a, c));
-    let (a, founded) = start(&peers, 0).await;
-    assert!(!founded);
-    a.reaches(&mut b.0).await;
+    assert_eq!(
+        [a.has_founded, b.has_founded, c.has_founded],
+        [true, false, false]
+    );
+    c.node.reaches(&mut b.node).await;
+    drop(a);
+    drop(c);
+
+    let wiped = start(&peers, 0).await;
+    assert!(!wiped.has_founded);
+    wiped.node.reaches(&mut b.node).await;
 }
 
 #[tokio::test]
@@ -61,7 +78,7 @@ async fn bad_settings_are_errors() {
         ("short", &peers[..], "at least 16 characters"),
         (SECRET, &peers[1..], "not among the peers"),
     ] {
-        let error = soon(form(secret, peers, ("node", &address), dir.path()))
+        let error = with_timeout(form(secret, peers, ("node", &address), dir.path()))
             .await
             .err()
             .unwrap();

@@ -1,3 +1,5 @@
+//! Tests of joining with a token.
+
 use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;

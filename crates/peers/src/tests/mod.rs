@@ -52,7 +52,9 @@ impl Node {
         let peers = Peers::bind_as(version, credentials, dir.path()).unwrap();
         let (input, inputs) = unbounded_channel();
         let (refused, refusals) = unbounded_channel();
-        peers.on_refused(move |refusal| drop(refused.send(refusal)));
+        peers.on_refused(move |refusal| {
+            let _ = refused.send(refusal);
+        });
         peers.set_secret(SECRET).unwrap();
         let member = peers.clone();
         peers.on_join(move |request| {
@@ -64,7 +66,7 @@ impl Node {
         });
         peers.start(&tokio::runtime::Handle::current(), move |events| {
             for event in events {
-                drop(input.send(event));
+                let _ = input.send(event);
             }
         });
         Self {
@@ -83,9 +85,11 @@ impl Node {
         let token = self.peers.credentials().token();
         let expected = token.digest();
         self.peers.on_token(move |digest| {
-            (digest == expected)
-                .then_some(())
-                .ok_or_else(|| "unknown token".to_owned())
+            if digest == expected {
+                Ok(())
+            } else {
+                Err("unknown token".to_owned())
+            }
         });
         token.to_string().parse().unwrap()
     }
@@ -104,11 +108,11 @@ impl Node {
     }
 
     async fn input(&mut self) -> Input {
-        soon(self.inputs.recv()).await.unwrap()
+        with_timeout(self.inputs.recv()).await.unwrap()
     }
 
     async fn refusal(&mut self) -> Refusal {
-        soon(self.refusals.recv()).await.unwrap()
+        with_timeout(self.refusals.recv()).await.unwrap()
     }
 
     /// Sends until a frame arrives, because a lane drops frames while it reconnects.
@@ -120,7 +124,7 @@ impl Node {
             from,
             bytes: bytes.clone().into(),
         };
-        until(|| {
+        wait_until(|| {
             self.peers.send(to, Lane::Control, bytes.clone());
             std::iter::from_fn(|| other.inputs.try_recv().ok()).any(|input| input == expected)
         })
@@ -137,7 +141,7 @@ impl Drop for Node {
 async fn pair() -> (Node, Node) {
     let a = Node::found();
     let b = Node::start(a.admit().await);
-    until(|| a.peers.is_connected(b.id()) && b.peers.is_connected(a.id())).await;
+    wait_until(|| a.peers.is_connected(b.id()) && b.peers.is_connected(a.id())).await;
     (a, b)
 }
 
@@ -171,14 +175,14 @@ fn free_address() -> String {
     }
 }
 
-async fn soon<T>(work: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(90), work)
         .await
         .unwrap()
 }
 
-async fn until(mut condition: impl FnMut() -> bool) {
-    soon(async {
+async fn wait_until(mut condition: impl FnMut() -> bool) {
+    with_timeout(async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

@@ -1,3 +1,5 @@
+//! Tests of the reasons for which a member refuses a node.
+
 use tokio::io::AsyncReadExt as _;
 
 use super::*;
@@ -14,12 +16,12 @@ async fn a_removed_node_is_disconnected_and_stays_refused() {
     let mut stream = b.peers.open(a.id(), "hold").await.unwrap();
     a.peers
         .set_members(vec![a.peers.me().clone()], vec![b.id()]);
-    assert!(soon(stream.read_u8()).await.is_err());
+    assert!(with_timeout(stream.read_u8()).await.is_err());
     assert_eq!(b.refusal().await, Refusal::Removed);
-    let a = a.stop();
-    let b = b.stop();
-    let a = Node::start(a);
-    let mut b = Node::start(b);
+    let a_dir = a.stop();
+    let b_dir = b.stop();
+    let a = Node::start(a_dir);
+    let mut b = Node::start(b_dir);
     assert_eq!(b.refusal().await, Refusal::Removed);
     assert!(a.inputs.is_empty() && a.refusals.is_empty());
 }
@@ -34,7 +36,7 @@ async fn only_the_newcomer_is_told_about_an_incompatible_version() {
         protocol_max: 9,
     };
     // The member must be older by more than a verdict's time in transit.
-    until(|| a.peers.uptime_ms() > 2000).await;
+    wait_until(|| a.peers.uptime_ms() > 2000).await;
     let mut b = Node::start_as(version.clone(), load(&dir), dir);
     let expected = Refusal::Incompatible {
         node: version,
@@ -85,8 +87,8 @@ async fn a_copy_is_refused_and_the_original_can_restart() {
     let mut copy = Node::start_elsewhere(copy_of(b.dir.path()));
     assert_eq!(copy.refusal().await, Refusal::Copy);
     assert!(copy.inputs.is_empty() && !copy.peers.is_connected(a.id()));
-    let copy = copy.stop();
-    let error = Peers::bind(load(&copy), copy.path()).err().unwrap();
+    let copy_dir = copy.stop();
+    let error = Peers::bind(load(&copy_dir), copy_dir.path()).err().unwrap();
     assert!(error.contains("is a copy"), "{error}");
     let b = Node::start(b.stop());
     b.reaches(&mut a).await;
@@ -96,13 +98,13 @@ async fn a_copy_is_refused_and_the_original_can_restart() {
 #[tokio::test]
 async fn an_old_copy_is_refused_after_all_have_restarted() {
     let (mut a, b) = pair().await;
-    let copy = copy_of(b.dir.path());
+    let copy_dir = copy_of(b.dir.path());
     let b = Node::start(b.stop());
     b.reaches(&mut a).await;
-    let a = a.stop();
-    let _b = b.stop();
-    let a = Node::start(a);
-    let mut copy = Node::start(copy);
+    let a_dir = a.stop();
+    let _b_dir = b.stop();
+    let a = Node::start(a_dir);
+    let mut copy = Node::start(copy_dir);
     assert_eq!(copy.refusal().await, Refusal::OldCopy);
     assert!(!a.peers.is_connected(copy.id()));
 }

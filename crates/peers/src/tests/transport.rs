@@ -1,3 +1,5 @@
+//! Tests of lanes, calls and service streams.
+
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -47,9 +49,11 @@ async fn a_small_frame_is_written_by_its_sender() {
     let (a, mut b) = pair().await;
     let _stalled = stall_lanes(&a).await;
     a.peers.send(b.id(), Lane::Control, vec![7]);
-    let from = a.id();
-    let bytes = vec![7].into();
-    assert_eq!(b.input().await, Input::Frame { from, bytes });
+    let expected = Input::Frame {
+        from: a.id(),
+        bytes: vec![7].into(),
+    };
+    assert_eq!(b.input().await, expected);
 }
 
 #[tokio::test]
@@ -63,9 +67,11 @@ async fn a_peer_that_does_not_read_blocks_no_sender_and_loses_no_frame() {
     }
     drop(stalled);
     for frame in frames() {
-        let from = a.id();
-        let bytes = frame.into();
-        let intact = b.input().await == Input::Frame { from, bytes };
+        let expected = Input::Frame {
+            from: a.id(),
+            bytes: frame.into(),
+        };
+        let intact = b.input().await == expected;
         assert!(intact);
     }
 }
@@ -104,7 +110,7 @@ async fn a_new_connection_replaces_the_old_one_without_a_loss() {
     }
     // One was replaced and the other stays silent.
     for stream in &mut streams {
-        assert!(soon(stream.read_u8()).await.is_err());
+        assert!(with_timeout(stream.read_u8()).await.is_err());
     }
     assert!(a.inputs.is_empty());
 }
@@ -156,7 +162,7 @@ async fn a_burst_of_streams_is_served() {
             );
         });
     }
-    soon(streams.join_all()).await;
+    with_timeout(streams.join_all()).await;
 }
 
 #[tokio::test]
@@ -166,17 +172,16 @@ async fn unauthenticated_connections_do_not_lock_members_out() {
     let address = &b.peers.me().address;
     let mut garbage = TcpStream::connect(address).await.unwrap();
     garbage.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-    let _ = soon(garbage.read_to_end(&mut Vec::new())).await;
+    let _ = with_timeout(garbage.read_to_end(&mut Vec::new())).await;
     // Two descriptors for each would exceed the usual limit of 1,024.
     let mut limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
-    limit.current = limit
-        .current
-        .max(Some(4096).min(limit.maximum.or(Some(4096))));
+    let wanted = limit.maximum.unwrap_or(u64::MAX).min(4096);
+    limit.current = limit.current.max(Some(wanted));
     rustix::process::setrlimit(rustix::process::Resource::Nofile, limit).unwrap();
     let mut idle = Vec::new();
     for _ in 0..550 {
         idle.push(TcpStream::connect(address).await.unwrap());
     }
     a.peers.call::<_, ()>(b.id(), "ping", &()).await.unwrap();
-    assert!(soon(idle[0].read_u8()).await.is_err());
+    assert!(with_timeout(idle[0].read_u8()).await.is_err());
 }
