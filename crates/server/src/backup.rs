@@ -2,6 +2,7 @@
 //!
 //! Invariant: a server starts empty only if the store has answered that it has no backup.
 
+use std::fmt::Display;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
@@ -10,13 +11,14 @@ use menzil_backup::{Archive, Progress, Restore, Until, needs_restore, time_text}
 use menzil_base::config::Settings;
 use menzil_base::log;
 
-/// `None` without `backup_url`. It makes no request.
+/// Opens the backup's store without making a request. Returns `None` if `backup_url` is not set.
 pub(crate) fn open(settings: &Settings) -> Result<Option<Archive>, String> {
     if settings.backup_url.is_empty() {
         return Ok(None);
     }
     let archive = Archive::open(&settings.backup_url, &settings.backup_key_file)
         .map_err(|error| format!("backup_url: {error}"))?;
+
     let data_dir = std::path::absolute(&settings.data_dir).unwrap_or_default();
     let is_inside =
         |path: &Path| std::path::absolute(path).is_ok_and(|path| path.starts_with(&data_dir));
@@ -27,7 +29,8 @@ pub(crate) fn open(settings: &Settings) -> Result<Option<Archive>, String> {
         );
     }
     match archive.directory() {
-        // It is more often a mistyped bucket, and would then be lost with the machine.
+        // A relative path is often a mistyped bucket, and the backup would be lost with the
+        // machine.
         Some(directory) if directory.is_relative() => {
             return Err(format!(
                 "backup_url: {archive} is neither a URL nor an absolute path: use s3://BUCKET/PREFIX or /DIRECTORY"
@@ -51,7 +54,8 @@ pub(crate) fn open(settings: &Settings) -> Result<Option<Archive>, String> {
     Ok(Some(archive))
 }
 
-/// Returns true if the server starts empty because there is no backup.
+/// Restores an empty data directory if `restore_if_empty` is set. Returns true if the server starts
+/// empty because there is no backup.
 pub(crate) fn restore_if_empty(
     settings: &Settings,
     archive: Option<&Archive>,
@@ -61,13 +65,17 @@ pub(crate) fn restore_if_empty(
         && crate::refounding::is_member(data_dir)
         && data_dir.join("cluster").exists()
     {
-        let why = "restore_if_empty cannot be used in a cluster, because a restore founds a new one: remove it";
-        return Err(why.to_owned());
+        let reason = "restore_if_empty cannot be used in a cluster, because a restore founds a \
+                      new one: remove it";
+        return Err(reason.to_owned());
     }
-    let Some(archive) = archive.filter(|_| settings.restore_if_empty && needs_restore(data_dir))
-    else {
+    let Some(archive) = archive else {
         return Ok(false);
     };
+    if !settings.restore_if_empty || !needs_restore(data_dir) {
+        return Ok(false);
+    }
+
     let restore = Restore {
         archive: &archive.with_retries(),
         until: Until::End,
@@ -78,16 +86,7 @@ pub(crate) fn restore_if_empty(
             None => log::info("restore_if_empty", &[("progress", &text)]),
         },
     };
-    let key = &settings.backup_key_file;
-    let key = (key != Path::new("")).then(|| format!(" --key-file {}", key.display()));
-    let failed = |why: &dyn std::fmt::Display| {
-        format!(
-            "restore_if_empty: {why}; the server does not start empty: correct that, or add \
-             --from or --partial to `menzil restore {archive} --data-dir {}{}`",
-            data_dir.display(),
-            key.as_deref().unwrap_or_default()
-        )
-    };
+    let failed = |reason: &dyn Display| restore_error(settings, archive, reason);
     let Some(selection) = restore.select(None).map_err(|error| failed(&error))? else {
         log::warn(
             "restore_if_empty found no backup; starting empty",
@@ -98,6 +97,7 @@ pub(crate) fn restore_if_empty(
     if selection.is_member() {
         return Err(failed(&"the newest backup is of a cluster"));
     }
+
     let restored = restore
         .into_directory(&selection, data_dir, &|_| Ok(()))
         .map_err(|error| failed(&error))?;
@@ -109,4 +109,19 @@ pub(crate) fn restore_if_empty(
         &[("until", &time_text(restored.time_ms))],
     );
     Ok(false)
+}
+
+/// Explains a failed restore, with the command that restores by hand.
+fn restore_error(settings: &Settings, archive: &Archive, reason: &dyn Display) -> String {
+    let key_file = &settings.backup_key_file;
+    let key_option = if key_file == Path::new("") {
+        String::new()
+    } else {
+        format!(" --key-file {}", key_file.display())
+    };
+    format!(
+        "restore_if_empty: {reason}; the server does not start empty: correct that, or add \
+         --from or --partial to `menzil restore {archive} --data-dir {}{key_option}`",
+        settings.data_dir.display()
+    )
 }

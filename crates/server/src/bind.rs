@@ -9,24 +9,28 @@ use tokio::net::{TcpListener, TcpSocket};
 /// Connections that may wait to be accepted, as when a fleet reconnects. The kernel lowers it to
 /// `net.core.somaxconn`.
 const BACKLOG: i32 = 65_535;
+/// The standard library's backlog.
+const DEFAULT_BACKLOG: u32 = 128;
 
-/// Empty if the listener is off.
+/// Binds each address of the listener. Returns no socket if the listener is off.
 pub(crate) async fn bind(listener: &Listener) -> Result<Vec<TcpListener>, String> {
     let mut sockets = Vec::new();
     for address in listener.address.each() {
-        let bound = bind_address(address).await;
-        sockets.extend(bound.map_err(|error| explain(listener, address, &error))?);
+        let bound = bind_address(address)
+            .await
+            .map_err(|error| explain(listener, address, &error))?;
+        sockets.extend(bound);
     }
     for socket in &sockets {
-        // If this fails, the standard library's backlog of 128 stays.
+        // If this fails, the default backlog stays.
         let _ = rustix::net::listen(socket, BACKLOG);
     }
     Ok(sockets)
 }
 
+/// Binds one address. The host `*` means every IPv4 and IPv6 address, and `*6` every IPv6 address.
 async fn bind_address(address: &str) -> io::Result<Vec<TcpListener>> {
-    let parts = address.rsplit_once(':');
-    match parts.and_then(|(host, port)| Some((host, port.parse().ok()?))) {
+    match host_and_port(address) {
         Some(("*6", port)) => Ok(vec![bind_ipv6(port)?]),
         Some(("*", port)) => {
             let ipv4 = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?;
@@ -41,26 +45,30 @@ async fn bind_address(address: &str) -> io::Result<Vec<TcpListener>> {
     }
 }
 
+fn host_and_port(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host, port.parse().ok()?))
+}
+
 /// Binds every IPv6 address and none of IPv4.
 fn bind_ipv6(port: u16) -> io::Result<TcpListener> {
     let socket = TcpSocket::new_v6()?;
     socket.set_reuseaddr(true)?;
     rustix::net::sockopt::set_ipv6_v6only(&socket, true)?;
     socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
-    socket.listen(128)
+    socket.listen(DEFAULT_BACKLOG)
 }
 
 fn explain(listener: &Listener, address: &str, error: &io::Error) -> String {
     let option = listener.address_option();
     let advice = if error.kind() == io::ErrorKind::AddrInUse {
-        let next = address.rsplit_once(':').and_then(|(host, port)| {
-            let next = port.parse::<u16>().ok()?.checked_add(1)?;
-            Some(format!(", such as {host}:{next}"))
-        });
+        let example = match host_and_port(address) {
+            Some((host, port)) if port < u16::MAX => format!(", such as {host}:{}", port + 1),
+            Some(_) | None => String::new(),
+        };
         format!(
-            "stop the program that uses the port, or choose another port with {option}{} (port 0 \
-             picks a free port; off disables the listener)",
-            next.unwrap_or_default()
+            "stop the program that uses the port, or choose another port with {option}{example} \
+             (port 0 picks a free port; off disables the listener)"
         )
     } else {
         format!("choose a local address and a permitted port with {option}")

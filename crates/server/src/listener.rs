@@ -20,7 +20,7 @@ pub(crate) struct Acceptor {
     /// The listener's name.
     pub(crate) name: String,
     pub(crate) preamble: Option<Preamble>,
-    /// If set, it gets every connection except WebSocket upgrades for `messaging`.
+    /// The HTTP service, which gets every connection except WebSocket upgrades for `messaging`.
     pub(crate) http: Option<http::Service>,
     pub(crate) messaging: Option<Arc<dyn Service>>,
 }
@@ -59,7 +59,8 @@ impl Acceptor {
         if self.preamble.is_none() {
             return self.dispatch(Stream::Plain(stream), peer);
         }
-        // In a task of its own, so that the connection's task needs no room for a handshake.
+        // The handshake runs in a task of its own, so that it does not enlarge the connection's
+        // task.
         let acceptor = Arc::clone(self);
         tokio::spawn(async move {
             if let Some(preamble) = &acceptor.preamble
@@ -90,7 +91,8 @@ impl Acceptor {
         });
     }
 
-    /// HTTP requests do not count against `connections_max`, so a full node can still be managed.
+    /// Serves HTTP, and passes a WebSocket upgrade on to MQTT. HTTP requests do not count against
+    /// `connections_max`, so a full node can still be managed.
     async fn serve_http(
         &self,
         http: http::Service,
@@ -136,8 +138,8 @@ fn limit_unsent(stream: &Stream, bytes: u32) {
 #[cfg(not(target_os = "linux"))]
 fn limit_unsent(_: &Stream, _: u32) {}
 
-/// Linux otherwise reports a socket as writable only after megabytes have drained, and a client
-/// that reads steadily would count as stalled.
+/// Without this limit, Linux reports a socket as writable only after megabytes have drained, and a
+/// client that reads steadily would count as stalled.
 const HTTP_UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);

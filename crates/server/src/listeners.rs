@@ -18,9 +18,14 @@ use crate::bind::bind;
 use crate::listener::Acceptor;
 
 pub(crate) struct Listeners {
-    /// A listener that is off has no socket.
-    all: Vec<(Listener, Vec<TcpListener>)>,
+    bound: Vec<BoundListener>,
     rules: Option<Arc<TopicRules>>,
+}
+
+struct BoundListener {
+    listener: Listener,
+    /// A listener that is off has no socket.
+    sockets: Vec<TcpListener>,
 }
 
 /// The services that a reload must reach, each with the name of its listener.
@@ -29,44 +34,41 @@ pub(crate) type Services = Vec<(String, Arc<dyn Service>)>;
 impl Listeners {
     pub(crate) async fn bind(settings: &Settings) -> Result<Self, String> {
         let rules = TopicRules::load(settings)?.map(Arc::new);
-        let mut all: Vec<_> = settings
+        let mut bound: Vec<_> = settings
             .listeners()?
             .into_iter()
-            .map(|one| (one, Vec::new()))
+            .map(|listener| BoundListener {
+                listener,
+                sockets: Vec::new(),
+            })
             .collect();
-        // Metrics late, so that a port conflict names a listener for clients first. Streams last,
-        // because their default address yields to any other use.
-        let mut order: Vec<_> = all.iter_mut().collect();
-        order.sort_by_key(|(one, _)| {
-            (
-                one.protocol == Protocol::Stream,
-                one.protocol == Protocol::Metrics,
-            )
-        });
-        for (one, sockets) in order {
-            match bind(one).await {
-                Ok(bound) => *sockets = bound,
-                Err(why) if is_optional(one) => {
-                    log::warn("starting without the stream listener", &[("why", &why)]);
+
+        let mut in_order: Vec<_> = bound.iter_mut().collect();
+        in_order.sort_by_key(|entry| bind_order(entry.listener.protocol));
+        for BoundListener { listener, sockets } in in_order {
+            match bind(listener).await {
+                Ok(new_sockets) => *sockets = new_sockets,
+                Err(reason) if is_optional(listener) => {
+                    log::warn("starting without the stream listener", &[("why", &reason)]);
                 }
-                Err(why) => return Err(why),
+                Err(reason) => return Err(reason),
             }
         }
-        Ok(Self { all, rules })
+        Ok(Self { bound, rules })
     }
 
     /// Each listener with its bound addresses, in the order of the ready line: `amqp`, those that
     /// accept MQTT, then the rest.
     pub(crate) fn each(&self) -> impl Iterator<Item = (&Listener, Vec<SocketAddr>)> {
-        let mut all: Vec<_> = self
-            .all
+        let mut listeners: Vec<_> = self
+            .bound
             .iter()
-            .map(|(one, sockets)| (one, addresses(sockets)))
+            .map(|entry| (&entry.listener, addresses(&entry.sockets)))
             .collect();
-        if let [_amqp, rest @ ..] = all.as_mut_slice() {
-            rest.sort_by_key(|(one, _)| !one.protocol.accepts_mqtt());
+        if let [_amqp, rest @ ..] = listeners.as_mut_slice() {
+            rest.sort_by_key(|(listener, _)| !listener.protocol.accepts_mqtt());
         }
-        all.into_iter()
+        listeners.into_iter()
     }
 
     /// The topic rules that were read at startup.
@@ -87,23 +89,25 @@ impl Listeners {
     ) -> Services {
         let node = &admin.node;
         let mut services = Services::new();
-        for (one, sockets) in self.all {
+        for BoundListener { listener, sockets } in self.bound {
             // A listener that is off here may be on at a node that tunnels its clients.
             if sockets.is_empty() && node.cluster.is_none() {
                 continue;
             }
-            let protocol = one.protocol;
-            let is_tls = one.is_tls;
+            let protocol = listener.protocol;
+            let is_tls = listener.is_tls;
             let router = if protocol == Protocol::Metrics {
                 Some(http::Service::new(http::metrics_router(admin)))
+            } else if protocol == Protocol::Http {
+                Some(http::Service::of_api(api.clone(), &node.settings))
             } else {
-                (protocol == Protocol::Http)
-                    .then(|| http::Service::of_api(api.clone(), &node.settings))
+                None
             };
-            let messaging = service_for(node, &one, self.rules.clone());
+            let messaging = service_for(node, &listener, self.rules.clone());
             if router.is_none() && messaging.is_none() {
                 continue;
             }
+
             for address in addresses(&sockets) {
                 node.listening.lock().push(Endpoint {
                     protocol,
@@ -116,31 +120,50 @@ impl Listeners {
                     &[("protocol", &name), ("address", &address), ("tls", &is_tls)],
                 );
             }
+
             let acceptor = Arc::new(Acceptor {
                 node: Arc::clone(node),
-                name: one.name.clone(),
-                preamble: Preamble::of(&node.settings, &one),
+                name: listener.name.clone(),
+                preamble: Preamble::of(&node.settings, &listener),
                 http: router,
                 messaging: messaging.clone(),
             });
             for socket in sockets {
                 tasks.push(tokio::spawn(Arc::clone(&acceptor).run(socket)));
             }
-            services.extend(messaging.map(|service| (one.name, service)));
+            if let Some(service) = messaging {
+                services.push((listener.name, service));
+            }
         }
         serve_tunnels(node, services.clone());
         services
     }
 }
 
-/// Configurations from before the stream protocol must still start, whatever uses its port. The
-/// image's default is the second address.
+/// Returns the position at which a protocol is bound. Metrics come late, so that a port conflict
+/// names a listener for clients first. Streams come last, because their default address yields to
+/// any other use.
+fn bind_order(protocol: Protocol) -> u8 {
+    if protocol == Protocol::Stream {
+        return 2;
+    }
+    if protocol == Protocol::Metrics {
+        return 1;
+    }
+    0
+}
+
+/// Whether the server starts even if the listener cannot be bound. This is true of the stream
+/// listener at its default address, or at that of the container image: a configuration that is
+/// older than the stream protocol must start even if another program uses the port.
 pub(crate) fn is_optional(listener: &Listener) -> bool {
     let defaults = ["127.0.0.1:5552", "0.0.0.0:5552"];
     listener.name == "stream" && defaults.contains(&listener.address.to_string().as_str())
 }
 
 fn addresses(sockets: &[TcpListener]) -> Vec<SocketAddr> {
-    let bound = sockets.iter().map(TcpListener::local_addr);
-    bound.filter_map(Result::ok).collect()
+    sockets
+        .iter()
+        .filter_map(|socket| socket.local_addr().ok())
+        .collect()
 }

@@ -1,7 +1,7 @@
 //! Makes a data directory a member of a cluster.
 //!
-//! Invariant: a directory is a member's once it has credentials. The first member then starts once
-//! more as a single node, which enters it in its own catalog.
+//! Invariant: a directory belongs to a member once it has credentials. The first member then starts
+//! once more as a single node, to add itself to its catalog.
 
 mod joining;
 
@@ -46,7 +46,7 @@ pub fn init(data_dir: &Path, address: &str) -> Result<(), String> {
     store_founder(data_dir, &credentials)
 }
 
-/// The server could not read the files that root creates in another user's directory.
+/// Fails if root runs in another user's directory, because the server could not read the new files.
 pub(crate) fn check_owner(data_dir: &Path) -> Result<(), String> {
     let owner = data_dir.metadata().map_or(0, |metadata| metadata.uid());
     if owner == 0 || !rustix::process::geteuid().is_root() {
@@ -58,7 +58,8 @@ pub(crate) fn check_owner(data_dir: &Path) -> Result<(), String> {
     ))
 }
 
-/// The credentials are written last: after a crash before that, the directory is as it was.
+/// Writes the founding marker and then the credentials. After a crash in between, the directory
+/// does not belong to a member yet.
 fn store_founder(data_dir: &Path, credentials: &Credentials) -> Result<(), String> {
     let directory = data_dir.join("cluster");
     let marker = founding_marker(data_dir);
@@ -72,19 +73,25 @@ fn store_founder(data_dir: &Path, credentials: &Credentials) -> Result<(), Strin
     credentials.store(data_dir)
 }
 
-/// Binds the cluster port of a member, which joins first if the settings say so. `None` for a single
-/// node. `signals` is set if the node has waited for others.
+/// Binds the cluster port of a member, which joins first if the settings say so. Returns `None` for
+/// a single node. `signals` is set if the node has waited for others.
 pub(crate) fn connect(
     settings: &Settings,
     runtime: &Runtime,
     signals: &mut Option<Signals>,
 ) -> Result<Option<Arc<Peers>>, String> {
     let data_dir = &settings.data_dir;
-    // If the whole directory is inaccessible, locking it names the fix.
-    let stored = Credentials::load(data_dir).or_else(|why| lock_directory(data_dir).and(Err(why)));
-    let credentials = match stored? {
+    let stored = match Credentials::load(data_dir) {
+        Ok(stored) => stored,
+        Err(reason) => {
+            // If the whole directory is inaccessible, the lock's error gives better advice.
+            lock_directory(data_dir)?;
+            return Err(reason);
+        }
+    };
+    let credentials = match stored {
         Some(credentials) => credentials,
-        None if joining::is_asked_for(settings) => {
+        None if joining::has_cluster_settings(settings) => {
             runtime.block_on(joining::become_member(settings, signals))?
         }
         None => {
@@ -94,6 +101,7 @@ pub(crate) fn connect(
             return Ok(None);
         }
     };
+
     let credentials = apply_settings(settings, credentials)?;
     host::set_node_name(&credentials.peer().name);
     if founding_marker(data_dir).exists() {
@@ -108,33 +116,32 @@ pub(crate) fn connect(
     Ok(Some(peers))
 }
 
-/// A member's address never changes, and its name only before the cluster is founded.
+/// Checks the settings against the stored credentials, and applies `node_name`. A member's address
+/// never changes, and its name changes only before the cluster is founded.
 fn apply_settings(settings: &Settings, credentials: Credentials) -> Result<Credentials, String> {
     let data_dir = &settings.data_dir;
-    let me = credentials.peer();
+    let member = credentials.peer();
     let _locked = lock_directory(data_dir)?;
-    if !settings.cluster.is_empty() && settings.cluster != me.address {
+    if !settings.cluster.is_empty() && settings.cluster != member.address {
         return Err(format!(
             "--cluster is {}, but {} belongs to the member {} at {}: use that address. A member's \
              address cannot change, and a copy of its directory cannot run as another node; to \
              add a node, start it with an empty data directory and a new join token",
             settings.cluster,
             data_dir.display(),
-            me.name,
-            me.address
+            member.name,
+            member.address
         ));
     }
-    if !joining::is_asked_for(settings) {
+    if !joining::has_cluster_settings(settings) {
         log::warn(
             "the setting cluster is missing, so this node would start as a separate broker if its \
              data directory were empty or not mounted; set it to this member's address",
-            &[("cluster", &me.address)],
+            &[("cluster", &member.address)],
         );
     }
-    if settings
-        .cluster_join
-        .parse()
-        .is_ok_and(|token| !credentials.is_issuer_of(&token))
+    if let Ok(token) = settings.cluster_join.parse()
+        && !credentials.is_issuer_of(&token)
     {
         log::warn(
             "the join token is ignored: it is for another cluster than the one that this node \
@@ -142,18 +149,20 @@ fn apply_settings(settings: &Settings, credentials: Credentials) -> Result<Crede
             &[("cluster", &credentials.cluster_id())],
         );
     }
-    if settings.node_name.is_empty() || settings.node_name == me.name {
+
+    if settings.node_name.is_empty() || settings.node_name == member.name {
         return Ok(credentials);
     }
     if !founding_marker(data_dir).exists() {
         log::warn(
             "node_name has no effect: a cluster member keeps the name with which it joined",
-            &[("name", &me.name)],
+            &[("name", &member.name)],
         );
         return Ok(credentials);
     }
     let renamed = credentials.with_name(&settings.node_name);
-    renamed.store(data_dir).map(|()| renamed)
+    renamed.store(data_dir)?;
+    Ok(renamed)
 }
 
 /// The exit is immediate, because a refused node can neither commit nor hand anything over.
@@ -177,7 +186,7 @@ fn found(settings: &Settings, credentials: &Credentials) -> Result<(), String> {
     let prepared = menzil_ingest::backup::finish_restore(&node)
         .and_then(|()| at_start::carry_out(&node, definitions))
         .and_then(|()| {
-            prepare_first_member(&node, &credentials.peer()).map_err(|why| why.to_string())
+            prepare_first_member(&node, &credentials.peer()).map_err(|reason| reason.to_string())
         });
     threads.stop(&node);
     prepared?;
@@ -186,7 +195,7 @@ fn found(settings: &Settings, credentials: &Credentials) -> Result<(), String> {
     Ok(())
 }
 
-/// Present until the first member is in its own catalog.
+/// Returns the path of a file that exists until the first member is in its own catalog.
 fn founding_marker(data_dir: &Path) -> PathBuf {
     data_dir.join("cluster").join("founding")
 }
@@ -201,7 +210,7 @@ fn remove_founding_marker(data_dir: &Path) -> Result<(), String> {
         .map_err(|error| format!("cannot remove {}: {error}", marker.display()))
 }
 
-/// A name that differs for every address.
+/// Returns the default node name, which differs for every address.
 fn name_for(address: &str) -> String {
     match address.rsplit_once(':') {
         Some((host, port)) if port != USUAL_PORT => format!("menzil-{port}@{host}"),

@@ -1,7 +1,7 @@
 //! Starts a new cluster from a member's data: forced recovery, and a restored backup.
 //!
-//! Invariant: a marker file keeps the server from using the directory until both its credentials and
-//! its journal are those of the new cluster.
+//! Invariant: a marker file keeps the server from using the directory until both its credentials
+//! and its journal are those of the new cluster.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -106,6 +106,7 @@ pub(crate) fn complete(settings: &Settings) -> Result<(), String> {
     Ok(())
 }
 
+/// Creates a marker file durably.
 fn mark(data_dir: &Path, marker: &str) -> io::Result<()> {
     let directory = data_dir.join("cluster");
     DirBuilder::new()
@@ -116,10 +117,11 @@ fn mark(data_dir: &Path, marker: &str) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
+/// Removes the obsolete files of the old cluster, and then the marker.
 fn unmark(data_dir: &Path, marker: &str) -> io::Result<()> {
     let directory = data_dir.join("cluster");
-    let paths = OBSOLETE.iter().chain([&marker]);
-    for path in paths.map(|name| directory.join(name)) {
+    for name in OBSOLETE.iter().chain([&marker]) {
+        let path = directory.join(name);
         if path.exists() {
             fs::remove_file(path)?;
             File::open(&directory)?.sync_all()?;

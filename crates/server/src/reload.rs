@@ -6,18 +6,18 @@ use menzil_base::config::{self, Settings, Sources};
 use menzil_base::log;
 use menzil_node::auth::sessions::{TopicRules, review};
 use menzil_node::driver::Node;
-
 use toml::{Table, Value};
 
 use crate::listeners::Services;
 
-/// Logs the outcome. It reads files, so it must not run on a connection's task.
+/// Reloads the settings and logs the outcome. This reads files, so it must not run on a
+/// connection's task.
 pub(crate) fn reload(node: &Node, services: &Services, sources: &Sources) {
     match try_reload(node, services, sources) {
         Ok(()) => log::info("reloaded users, topic rules, redirections and TLS", &[]),
-        Err(why) => log::error(
+        Err(reason) => log::error(
             "configuration not reloaded; keeping the previous settings",
-            &[("why", &why)],
+            &[("why", &reason)],
         ),
     }
 }
@@ -27,32 +27,35 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     let listeners = settings.listeners()?;
     // A running listener would otherwise get another listener's users and rules, or none.
     if scopes(&settings)? != scopes(&node.settings)? {
-        let why = "the listeners that have their own files or mount point have changed: restart";
-        return Err(why.to_owned());
+        let reason = "the listeners that have their own files or mount point have changed: restart";
+        return Err(reason.to_owned());
     }
     let rules = TopicRules::load(&settings)?.map(Arc::new);
     let tls = node.tls.prepare(&settings)?;
     let previous_users = node.users.table();
+
     // This is the last step that can fail, and the first that changes anything.
     node.users.reload(&settings)?;
     node.tls.replace(tls);
     menzil_base::tls::allow_expired_ca(settings.tls_allow_expired_ca);
     node.maintenance.set_redirect(settings.mqtt_redirect);
     for (name, service) in services {
-        let own = listeners
+        let listener_settings = listeners
             .iter()
-            .find(|one| one.name == *name)
-            .map_or(&settings, |one| &one.settings);
-        service.reload(own, rules.clone());
+            .find(|listener| listener.name == *name)
+            .map_or(&settings, |listener| &listener.settings);
+        service.reload(listener_settings, rules.clone());
     }
+
     node.topic_rules.lock().clone_from(&rules);
-    for link in node.connections.lock().values() {
-        link.request_permission_check();
+    for connection in node.connections.lock().values() {
+        connection.request_permission_check();
     }
     review::hold_sessions_of_removed(node, &previous_users);
     review::after_reload(node, rules.as_deref());
-    let running = fixed(&node.settings);
-    for (key, value) in fixed(&settings) {
+
+    let running = restart_settings(&node.settings);
+    for (key, value) in restart_settings(&settings) {
         if running.get(&key) != Some(&value) {
             log::warn("a changed setting needs a restart", &[("setting", &key)]);
         }
@@ -60,28 +63,41 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     Ok(())
 }
 
-fn scopes(settings: &Settings) -> Result<Vec<(String, String, String)>, String> {
-    let all = settings.scoped_listeners()?.into_iter();
-    Ok(all
-        .map(|one| (one.scope, one.address.to_string(), one.mount_point))
-        .collect())
+/// The properties of a listener with its own files or mount point that a reload must not change.
+#[derive(PartialEq)]
+struct ListenerScope {
+    scope: String,
+    address: String,
+    mount_point: String,
+}
+
+fn scopes(settings: &Settings) -> Result<Vec<ListenerScope>, String> {
+    let mut scopes = Vec::new();
+    for listener in settings.scoped_listeners()? {
+        scopes.push(ListenerScope {
+            scope: listener.scope,
+            address: listener.address.to_string(),
+            mount_point: listener.mount_point,
+        });
+    }
+    Ok(scopes)
 }
 
 /// The settings that only a restart changes.
-fn fixed(settings: &Settings) -> Table {
-    let mut all = Table::try_from(settings).unwrap_or_default();
-    all.retain(|key, _| !RELOADED.contains(&key));
-    let listeners = all.get_mut("mqtt_listeners").and_then(Value::as_table_mut);
-    for own in listeners
-        .into_iter()
-        .flatten()
-        .filter_map(|(_, own)| own.as_table_mut())
-    {
-        own.retain(|key, _| !RELOADED.contains(&format!("mqtt_{key}").as_str()));
+fn restart_settings(settings: &Settings) -> Table {
+    let mut table = Table::try_from(settings).unwrap_or_default();
+    table.retain(|key, _| !RELOADED.contains(&key));
+    if let Some(Value::Table(listeners)) = table.get_mut("mqtt_listeners") {
+        for (_, listener) in listeners {
+            if let Value::Table(overrides) = listener {
+                overrides.retain(|key, _| !RELOADED.contains(&format!("mqtt_{key}").as_str()));
+            }
+        }
     }
-    all
+    table
 }
 
+/// The settings that a reload applies.
 const RELOADED: &[&str] = &[
     "users",
     "guest",

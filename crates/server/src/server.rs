@@ -32,8 +32,8 @@ use crate::{backup, member, standby};
 pub struct StartError(String);
 
 impl StartError {
-    /// Whether a signal stopped the server while it was a standby, or waited for the other nodes of a
-    /// cluster.
+    /// Whether a signal stopped the server while it was a standby, or waited for the other nodes of
+    /// a cluster.
     pub fn is_stop(&self) -> bool {
         self.0 == member::STOPPED || self.0 == standby::STOPPED
     }
@@ -65,9 +65,9 @@ pub struct Server {
     runtime: Runtime,
     listeners: Listeners,
     threads: Threads,
-    /// Set if the start has waited for other nodes.
+    /// The signal handlers, if the start has waited for other nodes or for a promotion.
     signals: Option<Signals>,
-    /// What a member imports once its cluster is available.
+    /// The definitions that a member imports once its cluster is available.
     definitions: Option<Parsed>,
     archive: Option<menzil_backup::Archive>,
     /// Whether `restore_if_empty` found no backup.
@@ -83,14 +83,14 @@ impl Server {
         Self::start_or_stand_by(settings, &|_| ())
     }
 
-    /// As [`Server::start`]. `standing_by` is called, with the address of the metrics, once a standby
-    /// waits for its promotion.
+    /// As [`Server::start`]. `standing_by` is called, with the address of the metrics, once a
+    /// standby waits for its promotion.
     #[doc(hidden)]
     pub fn start_or_stand_by(
         settings: Settings,
         standing_by: &dyn Fn(Option<SocketAddr>),
     ) -> Result<Self, StartError> {
-        Self::open(settings, standing_by, None)
+        Self::open(settings, standing_by, None).map_err(StartError)
     }
 
     /// As [`Server::start`], with timers that a test controls (ADR 0049).
@@ -99,7 +99,7 @@ impl Server {
         settings: Settings,
         time: &'static ManualTime,
     ) -> Result<Self, StartError> {
-        Self::open(settings, &|_| (), Some(time))
+        Self::open(settings, &|_| (), Some(time)).map_err(StartError)
     }
 
     /// The node, through which a test inspects and stops the server.
@@ -112,62 +112,66 @@ impl Server {
         settings: Settings,
         standing_by: &dyn Fn(Option<SocketAddr>),
         time: Option<&'static ManualTime>,
-    ) -> Result<Self, StartError> {
-        let mut startup = Startup::new(settings).map_err(StartError)?;
-        let archive = backup::open(&startup.settings).map_err(StartError)?;
+    ) -> Result<Self, String> {
+        let mut startup = Startup::new(settings)?;
+        let archive = backup::open(&startup.settings)?;
         let settings = &startup.settings;
-        let mut definitions = at_start::read(settings, &startup.users).map_err(StartError)?;
-        // A wrong `ingest_url` must leave no data directory.
-        menzil_ingest::store_of(settings).map_err(StartError)?;
-        let configured = menzil_links::static_links(settings).map_err(StartError)?;
+        let mut definitions = at_start::read(settings, &startup.users)?;
+        // This is checked early, so that a wrong `ingest_url` leaves no data directory.
+        menzil_ingest::store_of(settings)?;
+        let static_links = menzil_links::static_links(settings)?;
+
         raise_file_limit(settings.connections_max);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
             .thread_name("menzil")
             .build()
-            .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
+            .map_err(|error| format!("cannot start threads: {error}"))?;
+
         let mut signals = None;
         let mut promotion = None;
         if !settings.standby.is_empty() {
-            promotion = runtime
-                .block_on(standby::run(settings, &mut signals, standing_by))
-                .map_err(StartError)?;
+            promotion = runtime.block_on(standby::run(settings, &mut signals, standing_by))?;
             // The files that the settings name may have changed meanwhile.
-            startup = Startup::new(startup.settings).map_err(StartError)?;
-            definitions = at_start::read(&startup.settings, &startup.users).map_err(StartError)?;
+            startup = Startup::new(startup.settings)?;
+            definitions = at_start::read(&startup.settings, &startup.users)?;
         }
+
         let settings = &startup.settings;
-        let listeners = runtime
-            .block_on(Listeners::bind(settings))
-            .map_err(StartError)?;
-        warn_about(settings, &listeners);
+        let listeners = runtime.block_on(Listeners::bind(settings))?;
+        warn_about_listeners(settings, &listeners);
         warn_about_platform();
-        let started_empty =
-            backup::restore_if_empty(settings, archive.as_ref()).map_err(StartError)?;
+
+        let started_empty = backup::restore_if_empty(settings, archive.as_ref())?;
         let is_new =
             settings.cluster.is_empty() && menzil_backup::needs_restore(&settings.data_dir);
-        crate::refounding::complete(settings).map_err(StartError)?;
+        crate::refounding::complete(settings)?;
         let peers = match member::connect(settings, &runtime, &mut signals) {
             Ok(peers) => peers,
-            Err(why) => {
-                // Dropping it would wait for a name lookup that hangs.
+            Err(reason) => {
+                // Dropping the runtime would wait for a name lookup that hangs.
                 runtime.shutdown_background();
-                return Err(StartError(why));
+                return Err(reason);
             }
         };
-        let of_cluster = definitions.take_if(|_| peers.is_some());
+
+        let cluster_definitions = if peers.is_some() {
+            definitions.take()
+        } else {
+            None
+        };
         startup.member = peers.map(|peers| (peers, runtime.handle().clone()));
         startup.topic_rules = listeners.shared_rules();
         if let Some(time) = time {
             startup.clock = Clock::manual(time);
         }
-        let (node, threads) = startup
-            .open(|settings, users, recovered| match &mut definitions {
+        let (node, threads) =
+            startup.open(|settings, users, recovered| match &mut definitions {
                 Some(parsed) => at_start::check(settings, users, parsed, recovered),
                 None => Ok(()),
-            })
-            .map_err(StartError)?;
-        let complete = || {
+            })?;
+
+        let finish_recovery = || {
             let store = menzil_ingest::files::open_store(&node)?;
             if node.cluster.is_none() {
                 menzil_ingest::backup::finish_restore(&node)?;
@@ -175,13 +179,14 @@ impl Server {
             }
             Ok(store)
         };
-        let store = match complete() {
+        let store = match finish_recovery() {
             Ok(store) => store,
             Err(error) => {
                 threads.stop(&node);
-                return Err(StartError(error));
+                return Err(error);
             }
         };
+
         startup::finish(&node, listeners.rules());
         warn_about_users(&node);
         if let Some(record) = promotion
@@ -191,13 +196,13 @@ impl Server {
         }
         Ok(Self {
             ingest: Ingest::new(&node, store),
-            links: Links::new(&node, configured),
+            links: Links::new(&node, static_links),
             node,
             runtime,
             listeners,
             threads,
             signals,
-            definitions: of_cluster,
+            definitions: cluster_definitions,
             archive,
             started_empty,
             is_new,
@@ -220,15 +225,19 @@ impl Server {
             started_empty,
             is_new,
         } = self;
-        let socket = runtime.block_on(async {
-            let mut stop = signals.map_or_else(Signals::new, Ok).map_err(StartError)?;
+        let socket_path = runtime.block_on(async {
+            let mut stop = match signals {
+                Some(signals) => signals,
+                None => Signals::new().map_err(StartError)?,
+            };
             let mut tasks = spawn_tasks(&node);
             tasks.push(tokio::spawn(Arc::clone(&ingest).run()));
             if !member::wait_for_second_voter(&node, &mut stop).await {
                 node.begin_stop();
                 return Ok(None);
             }
-            let statistics = http::Socket::bind(&node.settings.data_dir);
+
+            let control_socket = http::Socket::bind(&node.settings.data_dir);
             tasks.push(tokio::spawn(definitions::member::run(
                 Arc::clone(&node),
                 definitions,
@@ -245,54 +254,41 @@ impl Server {
                     .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
             }
             tasks.push(tokio::spawn(admin.clone().sample_history()));
+
             let api = http::router(&admin);
-            let path = statistics.as_ref().map(http::Socket::path);
-            if let Some(statistics) = statistics {
-                statistics.link_at(&node.settings.socket_link);
+            let path = control_socket.as_ref().map(http::Socket::path);
+            if let Some(control_socket) = control_socket {
+                control_socket.link_at(&node.settings.socket_link);
                 tasks.push(tokio::spawn(
-                    statistics.serve(Arc::clone(&node), api.clone()),
+                    control_socket.serve(Arc::clone(&node), api.clone()),
                 ));
             }
+
             let listening = Ready {
-                listeners: listeners
-                    .each()
-                    .map(|(listener, addresses)| (listener, addresses.first().copied()))
-                    .filter(|(listener, address)| {
-                        let is_listed = listener.protocol.names().is_listed_when_off;
-                        address.is_some() || !listener.is_tls && is_listed
-                    })
-                    .map(|(listener, address)| (listener.name.clone(), address))
-                    .collect(),
+                listeners: ready_listeners(&listeners),
                 data_dir: node.settings.data_dir.clone(),
             };
             let services = listeners.serve(&admin, &api, &mut tasks);
             tasks.push(tokio::spawn(Arc::clone(&links).run()));
             ready(&listening);
             notify("READY=1");
+
             let signal = tokio::select! {
                 signal = stop.next(|| reload(&node, &services, sources)) => signal,
                 () = node.stop_requested.notified() => "ctl",
             };
             notify("STOPPING=1");
             log::info("stopping", &[("signal", &signal)]);
-            tokio::select! {
-                () = stop_serving(&admin, tasks) => {}
-                signal = stop.next(|| ()) => {
-                    let left = node.connections.lock().len();
-                    log::warn(
-                        "second signal received: closing connections immediately",
-                        &[("signal", &signal), ("connections", &left)],
-                    );
-                }
-            }
+            shut_down(&admin, tasks, &mut stop).await;
             Ok::<_, StartError>(path)
         })?;
-        if let Some(path) = socket {
-            // What is left of it is removed at the next start.
+
+        if let Some(path) = socket_path {
+            // If this fails, the next start removes the socket.
             let _ = http::Socket::remove(&path);
         }
-        // Connections that did not go by themselves go with the runtime; what they held
-        // unsettled is in the journal.
+        // The remaining connections end with the runtime. Their unsettled messages are in the
+        // journal.
         runtime.shutdown_timeout(Duration::from_secs(1));
         ingest.stop();
         threads.stop(&node);
@@ -302,6 +298,19 @@ impl Server {
         crate::log::flush();
         Ok(())
     }
+}
+
+/// Returns the entries of [`Ready::listeners`].
+fn ready_listeners(listeners: &Listeners) -> Vec<(String, Option<SocketAddr>)> {
+    let mut entries = Vec::new();
+    for (listener, addresses) in listeners.each() {
+        let address = addresses.first().copied();
+        let is_listed_when_off = !listener.is_tls && listener.protocol.names().is_listed_when_off;
+        if address.is_some() || is_listed_when_off {
+            entries.push((listener.name.clone(), address));
+        }
+    }
+    entries
 }
 
 fn warn_about_platform() {
@@ -315,12 +324,12 @@ fn warn_about_platform() {
 
 fn warn_about_users(node: &Node) {
     let settings = &node.settings;
-    let is_without_users = settings.mqtt_anonymous_user.is_empty()
-        && settings.mqtt_anonymous != Anonymous::Never
-        || settings.has_certificate_any_user();
+    let allows_anonymous =
+        settings.mqtt_anonymous_user.is_empty() && settings.mqtt_anonymous != Anonymous::Never;
+    let needs_no_users = allows_anonymous || settings.has_certificate_any_user();
     if settings.auth_backends == ["internal"]
-        && !is_without_users
-        && node.users.look(|all| all.accounts().next().is_none())
+        && !needs_no_users
+        && node.users.look(|users| users.accounts().next().is_none())
     {
         log::warn(
             "nobody can log in: guest is false and there are no users; `menzil hash-password` \
@@ -330,10 +339,13 @@ fn warn_about_users(node: &Node) {
     }
 }
 
-/// Says what the settings make of who can log in from where.
-fn warn_about(settings: &Settings, listeners: &Listeners) {
+/// Warns about listeners that remote hosts can use without TLS or without a login of their own.
+fn warn_about_listeners(settings: &Settings, listeners: &Listeners) {
     for (listener, addresses) in listeners.each() {
-        let Some(address) = addresses.into_iter().find(|one| !is_loopback(one.ip())) else {
+        let Some(address) = addresses
+            .into_iter()
+            .find(|address| !is_loopback(address.ip()))
+        else {
             continue;
         };
         let fields: &[log::Field<'_>] = &[("listener", &listener.name), ("address", &address)];
@@ -343,7 +355,7 @@ fn warn_about(settings: &Settings, listeners: &Listeners) {
                 fields,
             );
         } else if !listener.is_tls {
-            log::warn(exposed(settings), fields);
+            log::warn(plaintext_warning(settings), fields);
         } else if settings.guest && !settings.loopback_users.iter().any(|user| user == "guest") {
             log::warn(
                 "guest may log in from anywhere, because it is not in loopback_users",
@@ -360,11 +372,11 @@ fn warn_about(settings: &Settings, listeners: &Listeners) {
     }
 }
 
-/// What it means to be reached from other machines.
-fn exposed(settings: &Settings) -> &'static str {
-    let guest =
+/// Returns the warning for a listener that remote hosts can reach without TLS.
+fn plaintext_warning(settings: &Settings) -> &'static str {
+    let has_default_guest =
         settings.guest && settings.default_user == "guest" && !settings.users.contains_key("guest");
-    if !guest {
+    if !has_default_guest {
         "remote hosts can connect without TLS: passwords and messages are sent unencrypted"
     } else if settings.loopback_users.iter().any(|user| user == "guest") {
         "remote hosts can connect without TLS: passwords and messages are sent unencrypted; guest \
@@ -375,7 +387,7 @@ fn exposed(settings: &Settings) -> &'static str {
     }
 }
 
-/// As many open files as the system allows, for each connection is one.
+/// Raises the limit on open files as far as the system allows, because each connection needs one.
 fn raise_file_limit(connections_max: usize) {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
@@ -388,7 +400,9 @@ fn raise_file_limit(connections_max: usize) {
         Err(_) => limit.current,
     };
     let needed = connections_max as u64 + OTHER_FILES;
-    if let Some(allowed) = allowed.filter(|allowed| *allowed < needed) {
+    if let Some(allowed) = allowed
+        && allowed < needed
+    {
         log::warn(
             "the open file limit is too low for connections_max, so excess connections will wait: \
              raise it with `ulimit -n` or LimitNOFILE",
@@ -397,8 +411,22 @@ fn raise_file_limit(connections_max: usize) {
     }
 }
 
-/// Segments, sockets of the process itself.
+/// The open files that are reserved for journal segments and the server's own sockets.
 const OTHER_FILES: u64 = 128;
+
+/// Stops serving in order, unless a second signal cuts that short.
+async fn shut_down(admin: &Admin, tasks: Vec<JoinHandle<()>>, signals: &mut Signals) {
+    tokio::select! {
+        () = stop_serving(admin, tasks) => {}
+        signal = signals.next(|| ()) => {
+            let remaining = admin.node.connections.lock().len();
+            log::warn(
+                "second signal received: closing connections immediately",
+                &[("signal", &signal), ("connections", &remaining)],
+            );
+        }
+    }
+}
 
 /// Hands the leaderships over and closes the connections, each within a time limit.
 async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
@@ -414,61 +442,67 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
         node.interrupt_clients();
         admin.links.stop().await;
         node.begin_stop();
-        // First, so that the clients find a leader when they reconnect to another node.
+        // Hand over before the wait below, so that reconnecting clients find a leader.
         moves::hand_over(node).await;
     }
     for task in tasks {
         let _ = task.await;
     }
-    let left = node.connections.lock().len();
-    if left > 0 {
-        log::info(
-            "waiting for clients to answer connection.close; send a second signal to stop \
-             immediately",
-            &[
-                ("connections", &left),
-                ("seconds_at_most", &node.settings.stop_seconds),
-            ],
-        );
-    }
-    let waiting = async {
-        while !node.connections.lock().is_empty() {
-            tokio::time::sleep(STOP_LOOK_EVERY).await;
-        }
-        node.http_connections.closed().await;
-    };
-    let patience = Duration::from_secs(node.settings.stop_seconds);
-    if tokio::time::timeout(patience, waiting).await.is_err() {
-        let left = node.connections.lock().len();
-        log::warn(
-            "connections did not close in time",
-            &[
-                ("connections", &left),
-                ("http_connections", &node.http_connections.receiver_count()),
-            ],
-        );
-    }
+
+    wait_for_connections(node).await;
     if let Some(cluster) = &node.cluster {
         cluster.trunks.flush(TRUNKS_TIMEOUT).await;
     }
     admin.backups.finish().await;
 }
 
+/// Waits up to `stop_seconds` for all connections to close.
+async fn wait_for_connections(node: &Node) {
+    let remaining = node.connections.lock().len();
+    if remaining > 0 {
+        log::info(
+            "waiting for clients to answer connection.close; send a second signal to stop \
+             immediately",
+            &[
+                ("connections", &remaining),
+                ("seconds_at_most", &node.settings.stop_seconds),
+            ],
+        );
+    }
+    let waiting = async {
+        while !node.connections.lock().is_empty() {
+            tokio::time::sleep(STOP_CHECK_INTERVAL).await;
+        }
+        node.http_connections.closed().await;
+    };
+    let timeout = Duration::from_secs(node.settings.stop_seconds);
+    if tokio::time::timeout(timeout, waiting).await.is_err() {
+        let remaining = node.connections.lock().len();
+        log::warn(
+            "connections did not close in time",
+            &[
+                ("connections", &remaining),
+                ("http_connections", &node.http_connections.receiver_count()),
+            ],
+        );
+    }
+}
+
 /// How long other nodes may take to receive the last output of their clients.
 const TRUNKS_TIMEOUT: Duration = Duration::from_secs(2);
-const STOP_LOOK_EVERY: Duration = Duration::from_millis(10);
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_of_guest_is_what_holds() {
+    fn the_warning_says_where_guest_may_log_in() {
         let mut settings = Settings::default();
-        assert!(exposed(&settings).contains("over loopback only"));
+        assert!(plaintext_warning(&settings).contains("over loopback only"));
         settings.loopback_users.clear();
-        assert!(exposed(&settings).contains("from anywhere"));
+        assert!(plaintext_warning(&settings).contains("from anywhere"));
         settings.guest = false;
-        assert!(!exposed(&settings).contains("guest"));
+        assert!(!plaintext_warning(&settings).contains("guest"));
     }
 }

@@ -12,7 +12,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 static IS_STARTING: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
 /// Makes SIGTERM and SIGINT end process 1 of a container until the server handles them. The kernel
-/// discards a signal to that process unless it has a handler. A start can be cut short at any point.
+/// discards a signal to that process unless it has a handler. Exiting is safe at any point of a
+/// start.
 #[doc(hidden)]
 pub fn exit_on_early_signal() -> io::Result<()> {
     use signal_hook::consts::{SIGINT, SIGTERM};
@@ -32,17 +33,18 @@ pub(crate) struct Signals {
 
 impl Signals {
     pub(crate) fn new() -> Result<Self, String> {
-        let error = |error: io::Error| format!("cannot listen for signals: {error}");
+        let listen =
+            |kind| signal(kind).map_err(|error| format!("cannot listen for signals: {error}"));
         let signals = Self {
-            terminate: signal(SignalKind::terminate()).map_err(error)?,
-            interrupt: signal(SignalKind::interrupt()).map_err(error)?,
-            hangup: signal(SignalKind::hangup()).map_err(error)?,
+            terminate: listen(SignalKind::terminate())?,
+            interrupt: listen(SignalKind::interrupt())?,
+            hangup: listen(SignalKind::hangup())?,
         };
         IS_STARTING.store(false, Ordering::SeqCst);
         Ok(signals)
     }
 
-    /// The next that asks to stop.
+    /// Waits for SIGTERM or SIGINT and returns its name. Each SIGHUP meanwhile calls `on_hangup`.
     pub(crate) async fn next(&mut self, on_hangup: impl Fn()) -> &'static str {
         loop {
             tokio::select! {

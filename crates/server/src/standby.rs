@@ -22,8 +22,8 @@ use crate::signals::Signals;
 /// The error of a start that a signal has ended.
 pub(crate) const STOPPED: &str = "the standby has stopped";
 
-/// Returns once the data directory is a server's. `ready` receives the address of its metrics.
-/// The result is the audit record of the promotion, unless that happened in an earlier run.
+/// Follows the backup until the standby is promoted. `ready` receives the address of the metrics.
+/// Returns the audit record of the promotion, unless that happened in an earlier run.
 pub(crate) async fn run(
     settings: &Settings,
     signals: &mut Option<Signals>,
@@ -37,6 +37,7 @@ pub(crate) async fn run(
         );
         return Ok(None);
     }
+
     let standby = Archive::open(&settings.standby, &settings.backup_key_file)
         .and_then(|archive| {
             Standby::open(
@@ -51,23 +52,27 @@ pub(crate) async fn run(
     let stop = signals.insert(Signals::new()?);
     let mut tasks = JoinSet::new();
     let (sender, mut promotions) = mpsc::channel(1);
-    // It has no users, and so no login for metrics.
-    let (own, later): (Vec<_>, Vec<_>) = settings.listeners()?.into_iter().partition(|one| {
-        one.protocol == Protocol::Metrics && !one.is_tls && !settings.metrics_login
-    });
+
+    // A standby serves only metrics. It has no users, so it cannot serve those that need a login.
+    let (metrics_listeners, server_listeners): (Vec<_>, Vec<_>) =
+        settings.listeners()?.into_iter().partition(|listener| {
+            listener.protocol == Protocol::Metrics && !listener.is_tls && !settings.metrics_login
+        });
     let mut ports = Vec::new();
-    for one in own {
-        ports.extend(bind(&one).await?);
+    for listener in metrics_listeners {
+        ports.extend(bind(&listener).await?);
     }
     let address = ports.first().and_then(|port| port.local_addr().ok());
+
     let socket = Socket::bind(&data_dir).ok_or("a standby needs its control socket")?;
     socket.link_at(&settings.socket_link);
-    let path = socket.path();
+    let socket_path = socket.path();
     tasks.spawn(serve_socket(socket, Arc::clone(&standby), sender));
     for port in ports {
-        let path = settings.metrics_path.as_str().into();
-        tasks.spawn(serve_metrics(port, Arc::clone(&standby), path));
+        let metrics_path = settings.metrics_path.as_str().into();
+        tasks.spawn(serve_metrics(port, Arc::clone(&standby), metrics_path));
     }
+
     let follower = Arc::clone(&standby);
     thread::Builder::new()
         .name("standby".to_owned())
@@ -75,48 +80,54 @@ pub(crate) async fn run(
         .map_err(|error| format!("cannot start threads: {error}"))?;
     ready(address);
     notify("READY=1");
+
     let outcome = loop {
         let promotion = tokio::select! {
             Some(promotion) = promotions.recv() => promotion,
             _ = stop.next(|| ()) => break Err(STOPPED.to_owned()),
         };
-        let promoted = check_ports(&later)
+        let promoted = check_ports(&server_listeners)
             .await
             .and_then(|()| promote(&standby, &settings.cluster))
-            .inspect_err(|why| log::warn("the promotion failed", &[("why", why)]));
+            .inspect_err(|reason| log::warn("the promotion failed", &[("why", reason)]));
         let is_promoted = promoted.is_ok();
-        // The promotion holds even if the command has gone.
+        // The promotion stands even if the requesting command has disconnected.
         let _ = promotion.outcome.send(promoted);
         if is_promoted {
-            // It deletes the mirrors.
+            // On a promoted directory, this check also deletes the mirrors.
             let _ = thread::Builder::new().spawn(move || menzil_backup::is_promoted(&data_dir));
             break Ok(promotion.by.record("standby.promoted", None, b""));
         }
     };
+
     standby.stop();
     // The server binds the same addresses, so their listeners must be closed first.
     tasks.shutdown().await;
-    let _ = Socket::remove(&path);
+    let _ = Socket::remove(&socket_path);
     outcome
 }
 
-/// A promotion cannot be undone, and a server that cannot bind a port exits.
+/// Checks that the listeners can be bound. A promotion cannot be undone, and a server that cannot
+/// bind a port exits.
 async fn check_ports(listeners: &[Listener]) -> Result<(), String> {
-    for one in listeners.iter().filter(|one| !is_optional(one)) {
-        bind(one).await.map_err(|why| {
-            format!("{why}. If the original server still runs on this machine, stop it instead")
+    for listener in listeners.iter().filter(|listener| !is_optional(listener)) {
+        bind(listener).await.map_err(|reason| {
+            format!("{reason}. If the original server still runs on this machine, stop it instead")
         })?;
     }
     Ok(())
 }
 
-/// Blocks the thread. `address` is this node's, if the backup is of a cluster.
+/// Promotes the standby, blocking the thread. If the backup is of a cluster, this node founds a new
+/// one at `address`.
 fn promote(standby: &Standby, address: &str) -> Result<Restored, String> {
-    let found = |directory: &Path| {
+    let found_cluster = |directory: &Path| {
         crate::refounding::mark_restored(directory).map_err(|error| error.to_string())?;
         crate::member::init(directory, address)
     };
-    let restored = standby.promote(&found).map_err(|error| error.to_string())?;
+    let restored = standby
+        .promote(&found_cluster)
+        .map_err(|error| error.to_string())?;
     for warning in &restored.warnings {
         log::warn("promotion", &[("warning", warning)]);
     }

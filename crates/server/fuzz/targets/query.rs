@@ -11,14 +11,14 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 fuzz_target!(|input: &str| {
-    let (body, own) = input.split_once('\n').unwrap_or((input, "{}"));
-    let own = serde_json::from_str(own).ok().filter(Value::is_object);
-    let usual = [
+    let (body, line) = input.split_once('\n').unwrap_or((input, "{}"));
+    let extra = serde_json::from_str(line).ok().filter(Value::is_object);
+    let samples = [
         json!({"a": 1, "b": "text", "c": [1, {"d": 2.5}, [null]], "at": "2026-01-02T03:04:05Z"}),
         json!({"a": -1e308, "b": {"type": "Point", "coordinates": [29.0, 41.0]}, "c": []}),
     ];
     let mut generate = |each: &mut dyn FnMut(Value) -> ControlFlow<()>| {
-        let _ = usual.iter().chain(&own).cloned().try_for_each(each);
+        let _ = samples.iter().chain(&extra).cloned().try_for_each(each);
     };
     let parsed = [
         Query::find(body, Some(10)),

@@ -11,9 +11,12 @@ const UNCOMPRESSED_BYTES_MAX: u32 = 64 << 20;
 
 fuzz_target!(|input: &[u8]| {
     let mut reader = Reader::new(input);
-    let (mut entries, mut messages, mut length) = (0, 0, 0);
+    let mut entries = 0;
+    let mut messages = 0;
+    let mut length = 0;
     while let (start, Ok(_)) = (reader.rest(), StreamEntry::read(&mut reader)) {
         messages += match *start {
+            // The header of a sub-entry batch has its message count and its uncompressed size.
             [0x80..=0xFF, a, b, c, d, e, f, ..] => {
                 if u32::from_be_bytes([c, d, e, f]) > UNCOMPRESSED_BYTES_MAX {
                     return;

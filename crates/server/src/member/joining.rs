@@ -25,14 +25,14 @@ enum Method {
     Secret(String),
 }
 
-/// Whether the settings are meant for a member. Such a node never runs as a single one.
-pub(super) fn is_asked_for(settings: &Settings) -> bool {
+/// Whether the settings are meant for a member. Such a node never runs as a single node.
+pub(super) fn has_cluster_settings(settings: &Settings) -> bool {
     !settings.cluster.is_empty()
         || !settings.cluster_join.is_empty()
         || !settings.cluster_peers.is_empty()
 }
 
-/// Returns the stored credentials.
+/// Joins or founds a cluster, and returns the credentials that were stored.
 pub(super) async fn become_member(
     settings: &Settings,
     signals: &mut Option<Signals>,
@@ -49,7 +49,7 @@ pub(super) async fn become_member(
             dir = data_dir.display()
         ));
     }
-    // An interrupted `init` leaves it behind.
+    // An interrupted `init` may have left the marker behind.
     remove_founding_marker(data_dir)?;
     // Process 1 of a container ignores a signal that has no handler.
     let stop = signals.insert(Signals::new()?);
@@ -59,11 +59,12 @@ pub(super) async fn become_member(
     }
 }
 
+/// Chooses how to join, or explains which setting is missing.
 fn method(settings: &Settings) -> Result<Method, String> {
     if settings.cluster.is_empty() {
-        let why = "to join a cluster, this node needs the address at which the others reach it: \
-                   add --cluster HOST:PORT, such as --cluster node2:25672";
-        return Err(why.to_owned());
+        let reason = "to join a cluster, this node needs the address at which the others reach it: \
+                      add --cluster HOST:PORT, such as --cluster node2:25672";
+        return Err(reason.to_owned());
     }
     if !settings.cluster_join.is_empty() {
         return settings.cluster_join.parse().map(Method::Token);
@@ -107,7 +108,8 @@ async fn join(settings: &Settings, method: &Method) -> Result<Credentials, Strin
         }
         Formed::Found => {
             let credentials = Credentials::found(&name, address)?;
-            store_founder(data_dir, &credentials).map(|()| credentials)
+            store_founder(data_dir, &credentials)?;
+            Ok(credentials)
         }
     }
 }
@@ -116,25 +118,24 @@ async fn join(settings: &Settings, method: &Method) -> Result<Credentials, Strin
 /// Returns false if a signal stops the server first.
 pub(crate) async fn wait_for_second_voter(node: &Node, stop: &mut Signals) -> bool {
     let has_peers = node.settings.cluster_peers.len() > 1;
-    let waits = || has_peers && node.cluster.as_ref().is_some_and(is_only_voter);
-    if waits() {
+    let must_wait = || has_peers && node.cluster.as_ref().is_some_and(is_only_voter);
+    if must_wait() {
         log::info(
             "waiting for another node of cluster_peers to join before serving clients; to run \
              with a single copy, remove that setting",
             &[],
         );
     }
-    while waits() {
-        if tokio::time::timeout(CHECK_EVERY, stop.next(|| ()))
-            .await
-            .is_ok()
-        {
+    while must_wait() {
+        let signal = tokio::time::timeout(CHECK_EVERY, stop.next(|| ())).await;
+        if signal.is_ok() {
             return false;
         }
     }
     true
 }
 
+/// Whether this node is the only voter of any group.
 fn is_only_voter(cluster: &Cluster) -> bool {
     let engine = cluster.engine();
     engine
