@@ -17,7 +17,8 @@ use tokio::sync::{Semaphore, mpsc};
 
 /// The backups under way.
 pub struct Backups {
-    seats: Arc<Semaphore>,
+    /// Each streamed backup holds one permit.
+    permits: Arc<Semaphore>,
     /// Taken while the continuous backup runs.
     uploading: Arc<Semaphore>,
     is_finishing: AtomicBool,
@@ -28,7 +29,7 @@ pub struct Backups {
 impl Backups {
     pub(crate) fn new() -> Self {
         Self {
-            seats: Arc::new(Semaphore::new(SEATS.into())),
+            permits: Arc::new(Semaphore::new(STREAMED_BACKUPS_MAX.into())),
             uploading: Arc::new(Semaphore::new(1)),
             is_finishing: AtomicBool::new(false),
             monitor: Arc::default(),
@@ -46,7 +47,7 @@ impl Backups {
         let backups = Arc::clone(self);
         let node = Arc::clone(node);
         let ingest = Arc::clone(ingest);
-        let seat = Arc::clone(&self.uploading).try_acquire_owned();
+        let permit = Arc::clone(&self.uploading).try_acquire_owned();
         let upload = move || {
             let uploader = Uploader {
                 node: &node,
@@ -56,7 +57,7 @@ impl Backups {
                 is_finishing: &backups.is_finishing,
             };
             uploader.run();
-            drop(seat);
+            drop(permit);
         };
         thread::Builder::new()
             .name("backup-log".to_owned())
@@ -64,19 +65,27 @@ impl Backups {
             .map(drop)
     }
 
-    /// Once clients are served no more: those that follow get the rest, a bounded time long.
+    /// Lets the running backups send the last changes, and waits up to [`FINISH_TIMEOUT`] for them.
+    /// Call it after the node has stopped serving clients.
     pub async fn finish(&self) {
         self.is_finishing.store(true, Ordering::Release);
-        let all = async {
+        let finished = async {
             tokio::join!(
-                self.seats.acquire_many(SEATS.into()),
+                self.permits.acquire_many(STREAMED_BACKUPS_MAX.into()),
                 self.uploading.acquire()
             )
         };
-        if tokio::time::timeout(FINISH_MAX, all).await.is_err() {
+        if tokio::time::timeout(FINISH_TIMEOUT, finished)
+            .await
+            .is_err()
+        {
             log::warn("timed out waiting for a backup during shutdown", &[]);
         }
-        if let Some(since_ms) = self.monitor.status().and_then(|one| one.behind_since_ms) {
+        if let Some(since_ms) = self
+            .monitor
+            .status()
+            .and_then(|status| status.behind_since_ms)
+        {
             log::warn(
                 "the backup lacks the last changes: keep the data directory, and start the server again to upload them",
                 &[("since", &menzil_backup::time_text(since_ms))],
@@ -85,8 +94,9 @@ impl Backups {
     }
 }
 
-/// The pieces of one round or, if it `follows`, of round after round. Where it fails they end
-/// early, which who takes them can tell; dropping the mailbox ends it.
+/// Starts a backup and returns a channel with its bytes. The backup has one round or, with
+/// `follows`, continues until the node stops. After a failure the bytes end early, which the
+/// reader can detect. Dropping the receiver cancels the backup.
 pub fn start(
     node: Arc<Node>,
     backups: Arc<Backups>,
@@ -104,13 +114,13 @@ pub(crate) fn start_with(
     follows: bool,
     reader: Identity,
 ) -> io::Result<mpsc::Receiver<Vec<u8>>> {
-    let seat = Arc::clone(&backups.seats)
+    let permit = Arc::clone(&backups.permits)
         .try_acquire_owned()
         .map_err(|_| {
             io::Error::other("four backups are already running; wait for one to finish")
         })?;
     let user = text_of(reader.name.as_bytes());
-    let (mailbox, pieces) = mpsc::channel(2);
+    let (output, pieces) = mpsc::channel(2);
     thread::Builder::new()
         .name("backup".to_owned())
         .spawn(move || {
@@ -121,15 +131,15 @@ pub(crate) fn start_with(
                 &backups,
                 &reader,
                 follows,
-                &mailbox,
+                &output,
             ) {
                 Ok(()) => log::info("backup sent", &[("user", &user)]),
-                Err(why) => log::warn(
+                Err(error) => log::warn(
                     "backup aborted",
-                    &[("user", &user), ("why", &why.to_string())],
+                    &[("user", &user), ("why", &error.to_string())],
                 ),
             }
-            drop(seat);
+            drop(permit);
         })?;
     Ok(pieces)
 }
@@ -140,12 +150,12 @@ fn send(
     backups: &Backups,
     reader: &Identity,
     follows: bool,
-    mailbox: &mpsc::Sender<Vec<u8>>,
+    output: &mpsc::Sender<Vec<u8>>,
 ) -> Result<(), BackupError> {
     let snapshots = || {
         node.cluster
             .as_ref()
-            .map(|one| one.engine().counters().snapshots_installed)
+            .map(|cluster| cluster.engine().counters().snapshots_installed)
     };
     let installed = snapshots();
     let post = |bytes| {
@@ -158,16 +168,17 @@ fn send(
         if !follows && *node.stopping.borrow() {
             return Err(io::Error::other("the server is shutting down"));
         }
-        let now = reader.renewed(&node.users, &node.clock);
-        if !now.is_some_and(|now| now.tags.has(Tag::Administrator)) {
+        let identity = reader.renewed(&node.users, &node.clock);
+        if !identity.is_some_and(|identity| identity.tags.has(Tag::Administrator)) {
             return Err(io::Error::other(
                 "the client's login expired or lost the administrator tag",
             ));
         }
-        mailbox
+        output
             .blocking_send(bytes)
             .map_err(|_| io::Error::other("the client disconnected or stopped reading"))
     };
+
     // A publisher without confirms, or a request over HTTP, may be ahead of its commit.
     commit_all(node);
     let mut sender = node.journal.backup()?;
@@ -185,25 +196,28 @@ fn send(
             }
         }
     };
+
     if !follows {
         return round();
     }
     while !backups.is_finishing.load(Ordering::Acquire) {
         round()?;
-        thread::sleep(BETWEEN_ROUNDS);
+        thread::sleep(ROUND_INTERVAL);
     }
+
     commit_all(node);
     round()?;
-    // That the reader hung up proves that nothing is left in our buffers, and only a write sees it.
+    // Repeat the end marker until the reader disconnects, which proves that it has received
+    // everything. Only a write detects the disconnection.
     let end = sender.finish();
     while post(end.clone()).is_ok() {
-        thread::sleep(BETWEEN_ENDS);
+        thread::sleep(END_MARKER_INTERVAL);
     }
     Ok(())
 }
 
-const SEATS: u8 = 4;
-const FINISH_MAX: Duration = Duration::from_secs(10);
-const BETWEEN_ENDS: Duration = Duration::from_millis(20);
+const STREAMED_BACKUPS_MAX: u8 = 4;
+const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
+const END_MARKER_INTERVAL: Duration = Duration::from_millis(20);
 /// Each round costs the other side a few syncs.
-const BETWEEN_ROUNDS: Duration = Duration::from_millis(500);
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);

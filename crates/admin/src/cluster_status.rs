@@ -88,26 +88,29 @@ pub(crate) struct NodeStatus {
 }
 
 impl ClusterStatus {
-    /// Takes time in proportion to the number of virtual hosts.
+    /// Builds the status, in time proportional to the number of virtual hosts.
     pub(crate) fn of(node: &Node, cluster: &Cluster, reports: &Reports) -> Self {
         let groups = Groups::new(node, cluster, reports);
         let vhosts = groups
             .catalog
             .groups
             .iter()
-            .map(|([name], one)| groups.vhost(text_of(name.as_bytes()), one));
+            .map(|([name], group)| groups.vhost(text_of(name.as_bytes()), group));
         let mut status = Self {
             enabled: true,
             cluster_id: cluster.peers.credentials().cluster_id().to_owned(),
             cluster_name: groups.catalog.cluster_name().to_owned(),
             feature_level: groups.catalog.cluster_entry().feature_level,
             node: host::node_name().to_owned(),
-            unavailable: availability(node, cluster).err().map(|why| why.to_string()),
+            unavailable: availability(node, cluster)
+                .err()
+                .map(|error| error.to_string()),
             nodes: Vec::new(),
             catalog: groups.of_catalog(),
             vhosts: vhosts.collect(),
             findings: Vec::new(),
         };
+
         for member in groups.catalog.members_by_rank() {
             let id = member.peer.id;
             let name = &member.peer.name;
@@ -115,8 +118,12 @@ impl ClusterStatus {
             let report = reports.get(&id);
             let version = cluster.peers.version_of(id).map(|version| version.release);
             let (is_draining, clock_offset_ms) = last_ping(cluster, id);
-            let lags = status.groups().filter_map(|one| one.lag_entries.get(name));
-            let needs = reports.values().filter_map(|one| one.space_needed.get(&id));
+            let lags = status
+                .groups()
+                .filter_map(|group| group.lag_entries.get(name));
+            let needs = reports
+                .values()
+                .filter_map(|report| report.space_needed.get(&id));
             let vhosts = status.vhosts.iter();
             let node = NodeStatus {
                 name: name.clone(),
@@ -128,14 +135,20 @@ impl ClusterStatus {
                 } else {
                     "member"
                 },
-                being_drained: running && is_draining || report.is_some_and(|one| one.is_drained),
+                being_drained: running && is_draining
+                    || report.is_some_and(|report| report.is_drained),
                 version,
-                clock_offset_ms: clock_offset_ms.filter(|_| running),
-                alarms: report.map_or_else(|| pinged_alarms(cluster, id), |one| one.alarms.clone()),
-                usage: report.and_then(|one| one.usage),
-                listeners: report.map(|one| one.listeners.clone()).unwrap_or_default(),
-                leaders: vhosts.clone().filter(|one| one.is_led_by(name)).count(),
-                replicas: vhosts.filter(|one| one.has_replica_on(name)).count(),
+                clock_offset_ms: if running { clock_offset_ms } else { None },
+                alarms: report.map_or_else(
+                    || pinged_alarms(cluster, id),
+                    |report| report.alarms.clone(),
+                ),
+                usage: report.and_then(|report| report.usage),
+                listeners: report
+                    .map(|report| report.listeners.clone())
+                    .unwrap_or_default(),
+                leaders: vhosts.clone().filter(|vhost| vhost.is_led_by(name)).count(),
+                replicas: vhosts.filter(|vhost| vhost.has_replica_on(name)).count(),
                 lag_entries: lags.max().copied().unwrap_or(0),
                 disk_bytes_needed: needs.max().copied().unwrap_or(0),
             };
@@ -151,7 +164,7 @@ impl ClusterStatus {
 
     /// Whether the answering node reaches more than half of the nodes.
     pub(crate) fn has_majority(&self) -> bool {
-        2 * self.nodes.iter().filter(|one| one.running).count() > self.nodes.len()
+        2 * self.nodes.iter().filter(|node| node.running).count() > self.nodes.len()
     }
 }
 

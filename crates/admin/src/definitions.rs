@@ -1,9 +1,9 @@
-//! Definitions in RabbitMQ's JSON: read whole, checked whole, and only then carried out.
+//! Imports and exports definitions in RabbitMQ's JSON format.
 //!
-//! An exchange or queue that is there already stays as it is, so the same file may come again; one
-//! that is not what the file says is a mistake like others. Policies, users, permissions and
-//! parameters the file replaces. What is passed over, such as objects named `amq.…`, is named and
-//! counted. Operator policies stand among the parameters.
+//! An import parses and checks the whole file before it changes anything. Existing exchanges and
+//! queues are kept, so a file can be imported again; one that differs from the file is an error.
+//! Policies, users, permissions and parameters are replaced. Ignored entries, such as objects named
+//! `amq.…`, are reported. A file lists operator policies among its parameters.
 
 mod access;
 pub mod at_start;
@@ -47,7 +47,7 @@ pub use screen::{Objection, Screened, screen};
 /// The size limit of a definitions file sent over HTTP.
 pub(crate) const CONTENT_BYTES_MAX: usize = 256 << 20;
 
-/// Why definitions were not imported: where the mistake is, and what.
+/// The reason why definitions were not imported, and its location in the file.
 #[derive(Debug)]
 pub(crate) struct ImportError {
     /// A line and column, or the name of `entry`.
@@ -56,7 +56,7 @@ pub(crate) struct ImportError {
     /// The line on which `entry` starts, once it has been looked up.
     line: Option<usize>,
     what: String,
-    /// Nothing is wrong with the file.
+    /// Whether the cause is the server's state, so that a retry with the same file may succeed.
     pub(crate) is_temporary: bool,
 }
 
@@ -97,17 +97,17 @@ impl ImportError {
         self
     }
 
-    fn not_now(why: String) -> Self {
+    fn temporary(reason: String) -> Self {
         Self {
             is_temporary: true,
-            ..Self::new("definitions", why)
+            ..Self::new("definitions", reason)
         }
     }
 }
 
 impl From<NotLeader> for ImportError {
-    fn from(why: NotLeader) -> Self {
-        Self::not_now(why.to_string())
+    fn from(reason: NotLeader) -> Self {
+        Self::temporary(reason.to_string())
     }
 }
 
@@ -123,10 +123,11 @@ impl From<ChangeError> for ImportError {
     }
 }
 
-/// Definitions that read, by virtual host.
+/// Parsed definitions, grouped by virtual host.
 pub struct Parsed {
     pub(crate) plans: BTreeMap<String, Plan>,
-    /// What the plans were made of, as a file; `None` where there is nothing to note.
+    /// The objects of the plans as JSON, which the catalog stores until the import has finished.
+    /// `None` if nothing needs to be stored.
     objects: Option<String>,
     access: access::Access,
     passed_over: Vec<Ignored>,
@@ -136,8 +137,8 @@ pub struct Parsed {
     pub(crate) keeps_operator_policies: bool,
 }
 
-/// Reads definitions. Nothing of the server is looked at. Objects that name no virtual host, as in
-/// an export of a single one, belong to `vhost`; without it they are a mistake.
+/// Parses definitions without consulting the server. Objects that name no virtual host, as in an
+/// export of a single one, belong to `vhost`; without `vhost` they are an error.
 pub(crate) fn parse(bytes: &[u8], vhost: Option<&str>) -> Result<Parsed, ImportError> {
     let mut file = read(bytes)?;
     if let Some(vhost) = vhost {
@@ -146,21 +147,21 @@ pub(crate) fn parse(bytes: &[u8], vhost: Option<&str>) -> Result<Parsed, ImportE
     plan::plans(file)
 }
 
-/// As [`parse`], but every object belongs to `vhost`, and what is the whole node's is passed over.
+/// As [`parse`], but every object belongs to `vhost`, and the global sections are ignored.
 pub(crate) fn parse_into(bytes: &[u8], vhost: &str) -> Result<Parsed, ImportError> {
     let mut file = read(bytes)?;
-    file.pass_access_over();
+    file.ignore_global_sections();
     file.place_in(vhost, true);
     plan::plans(file)
 }
 
-/// Waits until all of it is on disk, and has reached every object. Not for tasks.
+/// Blocks the thread until policies apply to every object and the shard's changes are on disk.
 pub fn finish(node: &Node, shard: &ShardDriver) -> Result<(), NotLeader> {
     shard.finish_policies(node);
     node.log.sync_blocking(&shard.marks)
 }
 
-/// A refusal as a client would read it.
+/// Formats a refusal as an AMQP client would receive it.
 pub(crate) fn text_of(refusal: &Refusal, vhost: &str) -> String {
     let violation = menzil_amqp::refusal::violation(refusal, vhost.as_bytes());
     Escaped(&violation.text()).to_string()

@@ -128,7 +128,9 @@ impl Doctor {
         progress: &ConsumerProgress,
     ) -> Activity {
         let hosts = self.consumers.read();
-        let known = hosts.get(&shard).and_then(|all| all.get(&progress.id));
+        let known = hosts
+            .get(&shard)
+            .and_then(|tracks| tracks.get(&progress.id));
         let now = seconds(node);
         progress::Track::after(known, progress, now).activity(now)
     }
@@ -165,19 +167,21 @@ impl Examination<'_> {
         for shard in node.shards.all() {
             let shard = &*shard;
             let host = Host { node, shard, now };
-            let mut own = state.hosts.remove(&shard.id).unwrap_or_default();
+            let mut host_state = state.hosts.remove(&shard.id).unwrap_or_default();
             let before = self.doctor.consumers.read();
             let (tracks, stuck) = consumers::examine(&host, before.get(&shard.id), &mut report);
-            let captures = own.exchanges.examine(&host, &own.queues, &mut report);
+            let captures = host_state
+                .exchanges
+                .examine(&host, &host_state.queues, &mut report);
             let causes = queues::Causes {
-                exchanges: &own.exchanges,
+                exchanges: &host_state.exchanges,
                 captures: &captures,
                 stuck: &stuck,
                 growth: &|queue| growth(shard.id, queue),
             };
-            own.queues.examine(&host, &causes, &mut report);
-            own.unroutable.examine(&host, &mut report);
-            own.churn.examine(&host, &mut report);
+            host_state.queues.examine(&host, &causes, &mut report);
+            host_state.unroutable.examine(&host, &mut report);
+            host_state.churn.examine(&host, &mut report);
             collections::examine(&host, ingest, &mut report);
             readings::examine(&host, ingest, &mut report);
             links::examine_names(&host, &mut report);
@@ -185,8 +189,9 @@ impl Examination<'_> {
             holds::examine(&host, &mut report);
             owners::examine(&host, &mut report);
             consumers.insert(shard.id, tracks);
-            hosts.insert(shard.id, own);
+            hosts.insert(shard.id, host_state);
         }
+
         state.hosts = hosts;
         state.alarms.examine(node, now, &self.holders, &mut report);
         state.churn.examine_connections(node, now, &mut report);

@@ -1,9 +1,8 @@
-//! Where messages would go, and why: asked of a running server, or of a file of definitions.
+//! Explains how messages would be routed, by a running server or by a definitions file.
 //!
-//! Both are answered by the same topology and the same words. A file is declared in a shard of
-//! its own that writes nothing, as an import would declare it, so that policies, layered and
-//! operator ones too, mean what they mean in a server. What an import would refuse is told and
-//! left out.
+//! Both cases use the same routing code. A file is declared in a temporary shard that writes
+//! nothing, so its policies, including layered and operator policies, apply as they would in a
+//! server. Definitions that an import would refuse are reported and left out.
 
 mod align;
 mod onward;
@@ -31,7 +30,7 @@ use route::{Route, streams};
 pub(crate) use tree::ExplainedBinding;
 use tree::RouteExplanation;
 
-/// What is to be printed.
+/// The result of `menzil explain`, ready to print.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Answer {
     /// The explanation, in lines.
@@ -39,7 +38,7 @@ pub struct Answer {
     /// What was left out of a file, and why.
     #[serde(default)]
     pub notes: Vec<String>,
-    /// Why the question ends with a failure: a message would be dropped or refused.
+    /// The reason for a failing exit status, such as a message that would be dropped or refused.
     pub failure: Option<String>,
 }
 
@@ -54,7 +53,7 @@ pub fn of_definitions(file: &[u8], question: &Question) -> Result<Answer, String
         let names: Vec<&str> = plans.keys().map(String::as_str).collect();
         return Err(no_virtual_host(&question.vhost, &names));
     }
-    let (mut shard, notes) = declared(&plan.unwrap_or_default(), &question.vhost);
+    let (mut shard, notes) = temporary_shard(&plan.unwrap_or_default(), &question.vhost);
     shard.set_ingest_rules(0, rules, &mut NullLog::default());
     let mut answer = answer(&shard, question)?;
     answer.notes = notes;
@@ -75,11 +74,12 @@ pub(crate) struct Explained {
     explanation: Option<RouteExplanation>,
 }
 
-/// Answers from a running server. `shard` is the question's, and `vhosts` are those that the caller sees.
+/// Answers from a running server. `shard` is the virtual host that the question names, and `vhosts`
+/// are the virtual hosts that the caller may see.
 pub(crate) fn of_server(
     shard: Option<&ShardDriver>,
     vhosts: &[Name],
-    around: &Surroundings<'_>,
+    surroundings: &Surroundings<'_>,
     question: &Question,
 ) -> Result<Explained, String> {
     let Some(shard) = shard else {
@@ -92,24 +92,25 @@ pub(crate) fn of_server(
         let explanation = message.explain(shard, exchange, key)?;
         let collections = shard.inspect(|shard| message.collections(shard, exchange, key));
         let mut route = Route::new(explanation, collections);
-        for some in route.explanation.queues.chunks(VIEW_PAGE_SLOTS) {
+        for chunk in route.explanation.queues.chunks(VIEW_PAGE_SLOTS) {
             route
                 .streams
-                .extend(shard.inspect(|shard| streams(shard, some)));
+                .extend(shard.inspect(|shard| streams(shard, chunk)));
         }
         let keys: Vec<_> = std::iter::once(key)
             .chain(question.cc.iter().map(String::as_str))
             .collect();
-        route.forwardings = around.forwardings(&shard.name, &route.explanation, &keys);
-        route.hide_collections(around.may_read);
+        route.forwardings = surroundings.forwardings(&shard.name, &route.explanation, &keys);
+        route.hide_collections(surroundings.may_read);
         Ok::<_, String>(route)
     };
+
     let (answer, explanation) = if let Some(lines) = &question.keys {
-        (many(question, lines, route)?, None)
+        (answer_for_keys(question, lines, route)?, None)
     } else {
         let route = route(&question.exchange, &question.key)?;
         (
-            one(&route, question),
+            answer_for_key(&route, question),
             Some(RouteExplanation::new(&route, &question.key)),
         )
     };
@@ -135,12 +136,15 @@ fn answer(shard: &Shard, question: &Question) -> Result<Answer, String> {
     let message = question.message()?;
     let route = |exchange: &str, key: &str| message.route(shard, exchange, key);
     match &question.keys {
-        None => Ok(one(&route(&question.exchange, &question.key)?, question)),
-        Some(lines) => many(question, lines, route),
+        None => Ok(answer_for_key(
+            &route(&question.exchange, &question.key)?,
+            question,
+        )),
+        Some(lines) => answer_for_keys(question, lines, route),
     }
 }
 
-fn one(route: &Route, question: &Question) -> Answer {
+fn answer_for_key(route: &Route, question: &Question) -> Answer {
     let explanation = &route.explanation;
     let failure = match &explanation.refusal {
         Some(refusal) => Some(text::refusal(
@@ -152,14 +156,14 @@ fn one(route: &Route, question: &Question) -> Answer {
         None => None,
     };
     Answer {
-        text: text::whole(route),
+        text: text::full_route(route),
         notes: Vec::new(),
         failure,
     }
 }
 
-/// `route` takes an exchange and a routing key.
-fn many(
+/// Explains each routing key of `lines` in one line. `route` takes an exchange and a routing key.
+fn answer_for_keys(
     question: &Question,
     lines: &str,
     route: impl Fn(&str, &str) -> Result<Route, String>,
@@ -176,7 +180,9 @@ fn many(
             .unwrap_or((question.exchange.as_str(), line));
         let route = route(exchange, key)?;
         count += 1;
-        lost += usize::from(route.is_lost());
+        if route.is_lost() {
+            lost += 1;
+        }
         if route.explanation.is_unroutable() {
             is_bridged |= !route.forwardings.is_empty();
             destination = if is_bridged {
@@ -187,6 +193,7 @@ fn many(
         }
         text += &text::line(&route, line, &question.vhost);
     }
+
     if count == 0 {
         let failure = "no keys to check; expected one routing key per line";
         return Ok(Answer {
@@ -226,8 +233,8 @@ fn key_line(line: &str) -> Option<&str> {
     (!is_ignored).then_some(line)
 }
 
-/// A shard that has what the file says, and what of it was left out.
-fn declared(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
+/// Declares a plan in a new shard. Returns the shard, and a note for each refused definition.
+fn temporary_shard(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
     let mut log = NullLog::default();
     let mut effects = Vec::new();
     let name = Name::cut(vhost.as_bytes());
@@ -238,20 +245,24 @@ fn declared(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
             continue;
         };
         let place = plan.place(number);
-        let why = definitions::text_of(&refusal, vhost);
-        // The code is for clients.
-        let why = why.split_once(" - ").map_or(why.as_str(), |(_, why)| why);
-        let plain = definition.queue().map(plain_queue);
-        let is_there = plain.is_some_and(|plain| {
-            let plain = menzil_core::Definition::Queue(&plain);
-            shard.define(0, plain, &mut log, &mut effects).is_ok()
-        });
-        let what = if is_there {
+        let reason = definitions::text_of(&refusal, vhost);
+        // Remove the AMQP reply code, which only clients need.
+        let reason = reason
+            .split_once(" - ")
+            .map_or(reason.as_str(), |(_, reason)| reason);
+        let is_declared = match definition.queue().map(plain_queue) {
+            Some(queue) => {
+                let fallback = menzil_core::Definition::Queue(&queue);
+                shard.define(0, fallback, &mut log, &mut effects).is_ok()
+            }
+            None => false,
+        };
+        let outcome = if is_declared {
             "is treated as a plain queue"
         } else {
             "is ignored"
         };
-        notes.push(format!("{place} {what}:\n  {why}"));
+        notes.push(format!("{place} {outcome}:\n  {reason}"));
     }
     while shard.is_applying_policies() {
         shard.expire(0, &mut log, &mut effects);
@@ -259,7 +270,7 @@ fn declared(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
     (shard, notes)
 }
 
-/// Whatever a queue is, messages are routed to it by its name.
+/// Returns the declaration without its options, which do not affect routing to the queue.
 fn plain_queue(declare: &QueueDeclare) -> QueueDeclare {
     QueueDeclare {
         auto_delete: false,

@@ -34,42 +34,48 @@ pub(crate) const STEP_SECONDS: u64 = crate::doctor::SAMPLE_SECONDS;
 /// filled or consumed in bursts would alternate between growing and shrinking.
 const GROWTH_SECONDS: u64 = 30;
 
-/// See the module.
+/// The recorded samples of all objects.
 #[derive(Default)]
-pub(crate) struct History(RwLock<Kept>);
+pub(crate) struct History(RwLock<Store>);
 
 #[derive(Default)]
-struct Kept {
+struct Store {
     series: Map<Key, Series>,
-    /// Seconds of the first round, of the one before the last, and of the last.
+    /// The times in seconds of the first round of samples, and of the last two.
     first: u64,
     previous: u64,
     latest: u64,
 }
 
-/// The values of every object to which something has happened.
+/// The values of every object that has a value other than zero.
 type Round = Vec<(Key, Box<[u64]>)>;
 
+/// A time in seconds since 1970, and the value at that time.
+type Point = (u64, u64);
+
 impl History {
-    /// By how much a second the sum of that figure of those objects changed between the last rounds.
+    /// Returns the change per second between the last two rounds of a figure, summed over `keys`.
     pub(crate) fn rate(&self, keys: &[Key], figure: usize) -> f64 {
-        let kept = self.0.read();
-        let mut known = keys.iter().filter_map(|key| kept.series.get(key));
-        if known.all(|series| series.changed < kept.latest) {
+        let store = self.0.read();
+        let mut known = keys.iter().filter_map(|key| store.series.get(key));
+        if known.all(|series| series.changed < store.latest) {
             return 0.0;
         }
-        let at = |second| kept.sum(keys, figure, second).map(|sum| (second, sum));
-        at(kept.previous)
-            .zip(at(kept.latest))
-            .map_or(0.0, |(earlier, later)| slope(earlier, later))
+        let Some(earlier) = store.sum(keys, figure, store.previous) else {
+            return 0.0;
+        };
+        let Some(later) = store.sum(keys, figure, store.latest) else {
+            return 0.0;
+        };
+        slope((store.previous, earlier), (store.latest, later))
     }
 
     /// The second and the length of a queue at both ends of the period in which growth is measured.
     /// Messages that a new leader found in the queue are not growth.
-    pub(crate) fn growth(&self, queue: Key) -> Option<((u64, u64), (u64, u64))> {
-        let kept = self.0.read();
+    pub(crate) fn growth(&self, queue: Key) -> Option<(Point, Point)> {
+        let store = self.0.read();
         let at = |second| {
-            let figure = |figure| kept.sum(&[queue], figure, second);
+            let figure = |figure| store.sum(&[queue], figure, second);
             Some((
                 second,
                 figure(Reading::QUEUE_LENGTH)?,
@@ -78,54 +84,50 @@ impl History {
         };
         let (start, before, entered_before) = (1..=GROWTH_SECONDS / STEP_SECONDS)
             .rev()
-            .filter_map(|back| kept.latest.checked_sub(back * STEP_SECONDS))
+            .filter_map(|back| store.latest.checked_sub(back * STEP_SECONDS))
             .find_map(at)?;
-        let (end, after, entered) = at(kept.latest)?;
+        let (end, after, entered) = at(store.latest)?;
         let after = after.min(before + entered.saturating_sub(entered_before));
         Some(((start, before), (end, after)))
     }
 
-    /// That sum at multiples of `step` over `age` seconds as far as it is known, the newest first.
-    pub(crate) fn samples(
-        &self,
-        keys: &[Key],
-        figure: usize,
-        (age, step): (u64, u64),
-    ) -> Vec<(u64, u64)> {
-        let kept = self.0.read();
-        let newest = kept.latest - kept.latest % step;
+    /// Returns a figure, summed over `keys`, at the multiples of `step` in the last `age` seconds.
+    /// The newest sample is first, and the list ends where the history does.
+    pub(crate) fn samples(&self, keys: &[Key], figure: usize, age: u64, step: u64) -> Vec<Point> {
+        let store = self.0.read();
+        let newest = store.latest - store.latest % step;
         let seconds = (0..=age / step).map_while(|back| newest.checked_sub(back * step));
         seconds
-            .map_while(|second| Some((second, kept.sum(keys, figure, second)?)))
+            .map_while(|second| Some((second, store.sum(keys, figure, second)?)))
             .collect()
     }
 
-    /// Begins anew with the next round.
+    /// Discards all samples.
     pub(crate) fn forget(&self) {
-        *self.0.write() = Kept::default();
+        *self.0.write() = Store::default();
     }
 
     fn record(&self, second: u64, round: Round, bytes_max: u64) {
-        let kept = &mut *self.0.write();
-        let is_first = kept.first == 0;
+        let store = &mut *self.0.write();
+        let is_first = store.first == 0;
         if is_first {
-            kept.first = second;
+            store.first = second;
         }
-        kept.previous = std::mem::replace(&mut kept.latest, second);
+        store.previous = std::mem::replace(&mut store.latest, second);
         for (key, values) in round {
-            let series = kept
+            let series = store
                 .series
                 .entry(key)
                 .or_insert_with(|| Series::new(!is_first));
             series.record(second, values);
         }
-        kept.series.retain(|_, series| series.recorded == second);
-        kept.series.shrink_to(2 * kept.series.len());
-        kept.fit_into(bytes_max);
+        store.series.retain(|_, series| series.recorded == second);
+        store.series.shrink_to(2 * store.series.len());
+        store.fit_into(bytes_max);
     }
 }
 
-impl Kept {
+impl Store {
     fn sum(&self, keys: &[Key], figure: usize, second: u64) -> Option<u64> {
         if second < self.first.max(1) {
             return None;
@@ -157,10 +159,12 @@ impl Kept {
     }
 }
 
-/// The change a second between two values, each with its second.
+/// Returns the change per second between two points.
 #[expect(clippy::cast_precision_loss, reason = "counts stay far below 2^53")]
-pub(crate) fn slope(earlier: (u64, u64), later: (u64, u64)) -> f64 {
-    (later.1 as f64 - earlier.1 as f64) / later.0.saturating_sub(earlier.0).max(1) as f64
+pub(crate) fn slope(earlier: Point, later: Point) -> f64 {
+    let (start, before) = earlier;
+    let (end, after) = later;
+    (after as f64 - before as f64) / end.saturating_sub(start).max(1) as f64
 }
 
 /// Takes samples until the server stops. The doctor uses the same scan of the queues, and runs even
@@ -179,24 +183,28 @@ pub(crate) async fn sample_loop(
     while let Some(sampling) = node.due_round().await {
         let second =
             node.clock.by_calendar(node.clock.now_ms()) / 1000 / STEP_SECONDS * STEP_SECONDS;
-        let own = Arc::clone(&node);
+        let task_node = Arc::clone(&node);
         let history = Arc::clone(&history);
         let doctor = Arc::clone(&doctor);
         let ingest = Arc::clone(&ingest);
         let links = Arc::clone(&links);
         let backup = BackupSample::take(&node, &monitor, &survey).await;
         let sample = move || {
-            let mut examination = doctor.examine(&own);
+            let mut examination = doctor.examine(&task_node);
             if bytes_max > 0 {
-                history.record(second, round(&own, &links, &mut examination), bytes_max);
+                history.record(
+                    second,
+                    round(&task_node, &links, &mut examination),
+                    bytes_max,
+                );
             } else {
-                for shard in own.shards.all() {
+                for shard in task_node.shards.all() {
                     examination.queues(&shard).for_each(drop);
                 }
             }
             examination.finish(&ingest, &links, &backup, |shard, queue| {
-                let (before, after) = history.growth(Key::Queue(shard, queue))?;
-                Some(after.1.saturating_sub(before.1) * 60 / (after.0 - before.0))
+                let ((start, before), (end, after)) = history.growth(Key::Queue(shard, queue))?;
+                Some(after.saturating_sub(before) * 60 / (end - start))
             });
         };
         let _ = tokio::task::spawn_blocking(sample).await;
@@ -211,37 +219,37 @@ pub(crate) async fn sample_loop(
 
 fn round(node: &Node, links: &Links, examination: &mut Examination<'_>) -> Round {
     let mut round = Round::new();
-    let mut note = |reading: Reading| {
+    let mut add = |reading: Reading| {
         let values = reading.figures.iter().map(|(.., value)| *value);
         if values.clone().any(|value| value > 0) {
             round.push((reading.key, values.collect()));
         }
     };
-    note(Reading::of_node(node));
+    add(Reading::of_node(node));
     for link in links.list() {
-        note(Reading::of_link(&link));
+        add(Reading::of_link(&link));
     }
-    let connections = views::connections(node).filter(|one| !is_idle_mqtt_client(&one.link));
-    connections.for_each(|one| note(Reading::of_connection(&one)));
+    let connections = views::connections(node).filter(|view| !is_idle_mqtt_client(&view.link));
+    connections.for_each(|view| add(Reading::of_connection(&view)));
     for shard in node.shards.all() {
         let queues = examination
             .queues(&shard)
-            .inspect(|one| note(Reading::of_queue(shard.id, one)));
+            .inspect(|view| add(Reading::of_queue(shard.id, view)));
         let lengths = Lengths::of(queues);
-        note(Reading::of_virtual_host(&shard, lengths));
-        views::exchanges(&shard).for_each(|one| note(Reading::of_exchange(shard.id, &one)));
-        views::channels(&shard).for_each(|one| note(Reading::of_channel(&one)));
+        add(Reading::of_virtual_host(&shard, lengths));
+        views::exchanges(&shard).for_each(|view| add(Reading::of_exchange(shard.id, &view)));
+        views::channels(&shard).for_each(|view| add(Reading::of_channel(&view)));
     }
     round
 }
 
 /// Whether an MQTT client has exchanged little more than its handshake and pings. Its samples would
 /// take more memory than its connection.
-fn is_idle_mqtt_client(link: &ConnectionHandle) -> bool {
-    let sum = |one: &AtomicU64, other: &AtomicU64| one.load(Relaxed) + other.load(Relaxed);
-    let of_pings = PING_BYTES * sum(&link.reads, &link.writes);
-    link.protocol == Protocol::Mqtt
-        && sum(&link.bytes_in, &link.bytes_out) <= of_pings + IDLE_BYTES_MAX
+fn is_idle_mqtt_client(connection: &ConnectionHandle) -> bool {
+    let sum = |input: &AtomicU64, output: &AtomicU64| input.load(Relaxed) + output.load(Relaxed);
+    let ping_bytes = PING_BYTES * sum(&connection.reads, &connection.writes);
+    connection.protocol == Protocol::Mqtt
+        && sum(&connection.bytes_in, &connection.bytes_out) <= ping_bytes + IDLE_BYTES_MAX
 }
 
 const PING_BYTES: u64 = 2;
@@ -259,7 +267,7 @@ mod tests {
         Key::Connection(ConnectionId(number))
     }
 
-    /// Of the node and so many connections, whose figure is twice the second.
+    /// Records a history of the node and of some connections, whose figure is twice the time.
     fn after(seconds: u64, connections: u64, bytes_max: u64) -> History {
         let history = History::default();
         for second in (START..=START + seconds).step_by(5) {
@@ -278,7 +286,7 @@ mod tests {
     fn a_minute_an_hour_and_a_day_are_exact_in_some_400_samples() {
         let history = after(200_215, 0, u64::MAX);
         for (age, step) in [(60, 5), (3600, 60), (86_400, 300)] {
-            let samples = history.samples(&[Key::Node], 0, (age, step));
+            let samples = history.samples(&[Key::Node], 0, age, step);
             assert_eq!(samples.len() as u64, age / step + 1);
             assert!(samples.iter().all(|(second, value)| *value == 2 * second));
         }
@@ -288,8 +296,8 @@ mod tests {
     #[test]
     fn over_the_bound_objects_keep_less_of_their_past_and_totals_all() {
         let history = after(3600, 100, 30_000);
-        assert_eq!(history.samples(&[Key::Node], 0, (3600, 60)).len(), 61);
-        assert_eq!(history.samples(&[key(1)], 0, (3600, 60)).len(), 1);
+        assert_eq!(history.samples(&[Key::Node], 0, 3600, 60).len(), 61);
+        assert_eq!(history.samples(&[key(1)], 0, 3600, 60).len(), 1);
         assert!((history.rate(&[key(1), key(2)], 0) - 4.0).abs() < f64::EPSILON);
     }
 
@@ -298,7 +306,7 @@ mod tests {
         let history = after(0, 1, u64::MAX);
         history.record(START + 5, vec![(key(7), [10].into())], u64::MAX);
         assert_eq!(
-            history.samples(&[key(7)], 0, (60, 5)),
+            history.samples(&[key(7)], 0, 60, 5),
             [(START + 5, 10), (START, 0)]
         );
         assert_eq!(history.0.read().series.len(), 1);

@@ -91,7 +91,8 @@ impl LinkSummary {
     }
 }
 
-/// A bridge counts only outgoing messages. While it is down, 0 would hide those on the other broker.
+/// Returns the number of messages that wait for a link, if it is known. A bridge counts only
+/// outgoing messages, so while it is down, 0 would hide those on the other broker.
 pub(crate) fn lag(link: &Link, status: &Status) -> Option<u64> {
     let receives = !link.endpoints().destination.topics.is_empty();
     let is_partial = receives && status.state != State::Running;
@@ -111,9 +112,13 @@ impl From<State> for LinkState {
 
 impl LinkEnd {
     fn of(end: &Endpoint, last_uri: &str) -> Self {
-        let uri = Some(last_uri).filter(|uri| !uri.is_empty());
+        let uri: &str = if last_uri.is_empty() {
+            &end.uri
+        } else {
+            last_uri
+        };
         Self {
-            uri: uri.unwrap_or(&end.uri).to_owned(),
+            uri: uri.to_owned(),
             vhost: end.vhost.as_ref().map(text),
             queue: end.queue.as_ref().map(text),
             exchange: end.exchange.as_ref().map(text),

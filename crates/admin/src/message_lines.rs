@@ -40,21 +40,8 @@ pub struct ParsedLine {
 
 /// Reads an object. An omitted field is empty, except that the message is persistent.
 pub fn read(line: &[u8]) -> Result<ParsedLine, String> {
-    let object: Object<'_> = serde_json::from_slice(line).map_err(|error| {
-        // The position would be "line 1", and would keep equal errors from forming a range.
-        let text = error.to_string();
-        let cause = text
-            .rsplit_once(" at line ")
-            .map_or(&*text, |parts| parts.0);
-        let cause = if error.is_data() {
-            "not an object"
-        } else {
-            cause
-        };
-        format!(
-            r#"invalid JSON ({cause}); write one object per line, such as {{"payload":"hello"}}"#
-        )
-    })?;
+    let object: Object<'_> =
+        serde_json::from_slice(line).map_err(|error| describe_json_error(&error))?;
     let mut message = Message::new("", "", "");
     let mut mark = None;
     let mut is_base64 = false;
@@ -95,18 +82,30 @@ pub fn read(line: &[u8]) -> Result<ParsedLine, String> {
     Ok(ParsedLine { message, mark })
 }
 
+fn describe_json_error(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let cause = if error.is_data() {
+        "not an object"
+    } else {
+        // The position would be "line 1", and would keep equal errors from forming a range.
+        text.rsplit_once(" at line ")
+            .map_or(&*text, |(cause, _)| cause)
+    };
+    format!(r#"invalid JSON ({cause}); write one object per line, such as {{"payload":"hello"}}"#)
+}
+
 fn read_payload(value: &RawValue) -> Result<Bytes, String> {
     read::string(value)
         .map(Bytes::from)
         .map_err(|reason| format!(r#"{reason}; write a JSON body as in "{{\"a\":1}}""#))
 }
 
-/// `null` removes the property.
+/// Sets the property `name`, or removes it if the value is `null`.
 fn read_property(to: &mut Properties, name: &str, value: &RawValue) -> Result<(), String> {
     let value = Some(value).filter(|value| value.get() != "null");
     let text = || {
         value
-            .map(|one| read::text(one).map(ShortString::from))
+            .map(|value| read::text(value).map(ShortString::from))
             .transpose()
     };
     match name {

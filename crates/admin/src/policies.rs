@@ -1,5 +1,5 @@
-//! Setting and clearing policies. Both return once it is on disk and has reached every object:
-//! not for tasks.
+//! Sets and clears policies. Both operations block the thread until the change is on disk and
+//! applies to every object.
 
 use menzil_base::log;
 use menzil_core::{PolicyError, Refusal};
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::definitions::{self, PolicyParts, json_of};
 
-/// Returns what was set, or all that is wrong with it.
+/// Sets a policy. Returns the stored policy, or all of its validation errors.
 pub(crate) fn set(
     node: &Node,
     shard: &ShardDriver,
@@ -23,19 +23,19 @@ pub(crate) fn set(
 ) -> Result<Result<PolicyDefinition, Vec<PolicyError>>, NotLeader> {
     let policy = match definitions::policy_of(name, is_operator, parts) {
         Ok(policy) => policy,
-        mistakes @ Err(_) => return Ok(mistakes),
+        Err(errors) => return Ok(Err(errors)),
     };
     let mut touched = FlushList::new();
-    let done = shard.batch(node).set_policy(policy.clone(), &mut touched);
+    let result = shard.batch(node).set_policy(policy.clone(), &mut touched);
     node.flush(&mut touched);
-    if let Err(refusal) = done {
-        return Ok(Err(vec![mistake_of(&refusal, shard)]));
+    if let Err(refusal) = result {
+        return Ok(Err(vec![policy_error(&refusal, shard)]));
     }
     finish(node, shard, "policy set", name, is_operator)?;
     Ok(Ok(policy))
 }
 
-/// False where there is no such policy.
+/// Deletes a policy, and returns whether it existed.
 pub(crate) fn clear(
     node: &Node,
     shard: &ShardDriver,
@@ -43,16 +43,16 @@ pub(crate) fn clear(
     is_operator: bool,
 ) -> Result<bool, NotLeader> {
     let mut touched = FlushList::new();
-    let was_there = Name::new(name.as_bytes()).is_some_and(|name| {
+    let existed = Name::new(name.as_bytes()).is_some_and(|name| {
         shard
             .batch(node)
             .clear_policy(&name, is_operator, &mut touched)
     });
     node.flush(&mut touched);
-    if was_there {
+    if existed {
         finish(node, shard, "policy cleared", name, is_operator)?;
     }
-    Ok(was_there)
+    Ok(existed)
 }
 
 /// A policy or an operator policy.
@@ -84,7 +84,7 @@ pub(crate) struct Usage {
     pub(crate) exchanges: usize,
 }
 
-/// As RabbitMQ shows one.
+/// Formats a policy as RabbitMQ's API does.
 pub(crate) fn json(vhost: &Name, policy: &PolicyDefinition) -> Value {
     json_with_usage(vhost, policy, None, None)
 }
@@ -110,13 +110,13 @@ pub(crate) fn json_with_usage(
 fn finish(
     node: &Node,
     shard: &ShardDriver,
-    what: &str,
+    message: &str,
     name: &str,
     is_operator: bool,
 ) -> Result<(), NotLeader> {
     definitions::finish(node, shard)?;
     log::info(
-        what,
+        message,
         &[
             ("virtual_host", &shard.name),
             ("name", &name),
@@ -126,8 +126,8 @@ fn finish(
     Ok(())
 }
 
-/// A refusal without the code that it has for clients.
-fn mistake_of(refusal: &Refusal, shard: &ShardDriver) -> PolicyError {
+/// Converts a refusal to a policy error, without its AMQP reply code.
+fn policy_error(refusal: &Refusal, shard: &ShardDriver) -> PolicyError {
     let text = text_of(&menzil_amqp::refusal::violation(refusal, shard.name.as_bytes()).detail);
     PolicyError {
         plain: text.clone(),

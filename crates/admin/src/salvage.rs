@@ -60,7 +60,9 @@ pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
             match remains.line(lost, origin, published)? {
                 Some(line) => {
                     exported += 1;
-                    settled += u64::from(remains.is_settled(origin, published));
+                    if remains.is_settled(origin, published) {
+                        settled += 1;
+                    }
                     writeln!(out, "{line}")?;
                 }
                 None => incomplete += 1,
@@ -69,6 +71,7 @@ pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
     }
     out.flush()?;
     file.sync_all()?;
+
     let host = remains.name.map_or_else(
         || format!("the virtual host in shard {} (name unknown)", lost.shard),
         |name| format!("virtual host {:?}", text_of(name.as_bytes())),
@@ -172,8 +175,10 @@ impl Remains {
                 self.unsettled.extract_if(range, |_, _| true).for_each(drop);
             }
         } else if let Fact::QueueDeleted { id } = fact {
-            let all = (*id, Sequence(0))..=(*id, Sequence(u64::MAX));
-            self.unsettled.extract_if(all, |_, _| true).for_each(drop);
+            let entries = (*id, Sequence(0))..=(*id, Sequence(u64::MAX));
+            self.unsettled
+                .extract_if(entries, |_, _| true)
+                .for_each(drop);
         } else if matches!(fact, Fact::VirtualHostDeleted) {
             *self = Self::default();
         }
@@ -189,7 +194,7 @@ impl Remains {
             .collect()
     }
 
-    /// A retained message has no entry, and is not settled.
+    /// Whether every entry of the message is settled. False for a retained message, which has none.
     fn is_settled(&self, origin: Origin, published: &Published) -> bool {
         !published.entries.is_empty() && self.queues_of(origin, published).is_empty()
     }

@@ -27,6 +27,7 @@ use crate::http::{Socket, system_user};
 const CONNECTIONS_MAX: usize = 64;
 const BODY_BYTES_MAX: usize = 64 << 10;
 const TIMEOUT: Duration = Duration::from_secs(10);
+const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
 const METRICS_TYPE: [(&str, &str); 1] = [("content-type", "text/plain; version=0.0.4")];
 
 /// A request for a promotion.
@@ -74,6 +75,7 @@ pub async fn serve_metrics(port: TcpListener, standby: Arc<Standby>, path: Arc<s
 }
 
 /// Serves one request, so that no connection outlives the standby.
+/// `stream` is `None` if accepting failed.
 async fn spawn<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: Option<S>,
     slot: OwnedSemaphorePermit,
@@ -81,7 +83,7 @@ async fn spawn<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     access: Access,
 ) {
     let Some(stream) = stream else {
-        return tokio::time::sleep(TIMEOUT / 100).await;
+        return tokio::time::sleep(ACCEPT_RETRY_PAUSE).await;
     };
     let standby = Arc::clone(standby);
     let service = service_fn(move |request| answer(request, Arc::clone(&standby), access.clone()));
@@ -103,7 +105,7 @@ async fn answer(
     access: Access,
 ) -> Result<Response, Infallible> {
     let (head, body) = request.into_parts();
-    // For every route, because a client fails if the connection closes while it is sending.
+    // Read the body on every route, because a client fails if the connection closes while it sends.
     let body = match read_bounded(Body::new(body), BODY_BYTES_MAX, None).await {
         Ok(body) => body,
         Err(error) => return Ok(error.into_response()),
@@ -111,7 +113,9 @@ async fn answer(
     let path = head.uri.path();
     let status = standby.status();
     Ok(match (access, head.method, path) {
-        (Access::Metrics(own), Method::GET, _) if *own == *path || path == "/metrics" => {
+        (Access::Metrics(metrics_path), Method::GET, _)
+            if *metrics_path == *path || path == "/metrics" =>
+        {
             let text = format!(
                 "# HELP menzil_standby_lag_seconds Time since the standby last had everything in the backup\n\
                  # TYPE menzil_standby_lag_seconds gauge\nmenzil_standby_lag_seconds {:.3}\n\
@@ -173,7 +177,7 @@ async fn promote(
             axum::Json(json!({"restored_until": time, "warnings": restored.warnings}))
                 .into_response()
         }
-        Ok(Err(why)) => refusal(StatusCode::CONFLICT, &why),
+        Ok(Err(reason)) => refusal(StatusCode::CONFLICT, &reason),
         Err(_) => refusal(
             StatusCode::CONFLICT,
             "the standby has been promoted or is stopping",

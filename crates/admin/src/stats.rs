@@ -15,8 +15,8 @@ pub(crate) fn all(node: &Node, shards: &[Arc<ShardDriver>]) -> Value {
     let journal = node.journal.counters();
     let (bytes_in, bytes_out) = node.socket_bytes();
     let mut open: BTreeMap<_, u64> = Protocol::all().map(|protocol| (protocol, 0)).collect();
-    for link in node.connections.lock().values() {
-        *open.entry(link.protocol).or_default() += 1;
+    for connection in node.connections.lock().values() {
+        *open.entry(connection.protocol).or_default() += 1;
     }
     let mut connections = json!({
         "open": open.values().sum::<u64>(),
@@ -70,7 +70,7 @@ pub(crate) fn all(node: &Node, shards: &[Arc<ShardDriver>]) -> Value {
     })
 }
 
-/// Counts by the bound up to which they go.
+/// Lists the count of each bucket with its upper bound, which is null for the last bucket.
 fn histogram(bounds: &[u64], counts: &[u64]) -> Value {
     bounds
         .iter()
@@ -147,7 +147,6 @@ fn of_counters(counters: &menzil_core::Counters) -> Value {
     })
 }
 
-/// One queue.
 pub(crate) fn of_queue(queue: &menzil_core::QueueSummary) -> Value {
     json!({
         "name": text_of(queue.name.as_bytes()),

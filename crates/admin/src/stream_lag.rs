@@ -29,10 +29,16 @@ pub(crate) struct ConsumerLag {
 }
 
 impl ConsumerLag {
-    /// `next` follows the stored offset.
+    /// Computes the lag of a consumer. `next` is the offset after its stored one.
     pub(crate) fn new(name: Name, next: u64, stream: &StreamSummary, readers: &Readers) -> Self {
         let resume_offset = next.max(stream.first_offset).min(stream.next_offset);
-        let is_connected = readers.names.contains(&name);
+        let is_connected = if readers.names.contains(&name) {
+            Some(true)
+        } else if readers.has_unnamed {
+            None
+        } else {
+            Some(false)
+        };
         let messages = stream.next_offset - resume_offset;
         Self {
             name,
@@ -40,7 +46,7 @@ impl ConsumerLag {
             messages,
             missed: stream.first_offset.saturating_sub(next),
             seconds: (messages == 0).then_some(0),
-            is_connected: (is_connected || !readers.has_unnamed).then_some(is_connected),
+            is_connected,
         }
     }
 }
@@ -81,14 +87,15 @@ pub(crate) fn of_stream(shard: &ShardDriver, stream: &[u8]) -> Vec<ConsumerLag> 
     };
     let readers = Readers::of(&view.readers);
     let lag = |(name, next)| ConsumerLag::new(name, next, &view.summary, &readers);
-    let mut all: Vec<_> = offsets.into_iter().map(lag).collect();
-    let mut behind: Vec<_> = all.iter_mut().filter(|one| one.messages > 0).collect();
-    behind.sort_by_key(|one| Reverse(one.messages));
-    for one in behind.into_iter().take(TIMED_MAX) {
-        let start = StartOffset::Offset(one.resume_offset);
+    let mut lags: Vec<_> = offsets.into_iter().map(lag).collect();
+    let mut behind: Vec<_> = lags.iter_mut().filter(|lag| lag.messages > 0).collect();
+    behind.sort_by_key(|lag| Reverse(lag.messages));
+    for lag in behind.into_iter().take(TIMED_MAX) {
+        let start = StartOffset::Offset(lag.resume_offset);
         let run = shard.inspect(|shard| shard.browse_stream(stream, start, 1));
-        let stored_ms = run.and_then(|run| Some(run.entries.first()?.1));
-        one.seconds = stored_ms.map(|at| system_ms().saturating_sub(at) / 1000);
+        let stored_ms =
+            run.and_then(|run| run.entries.first().map(|(_, stored_ms, ..)| *stored_ms));
+        lag.seconds = stored_ms.map(|at| system_ms().saturating_sub(at) / 1000);
     }
-    all
+    lags
 }

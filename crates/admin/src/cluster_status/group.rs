@@ -66,7 +66,7 @@ impl GroupStatus {
 
     /// Whether that node votes, and the other online members are no majority.
     pub(crate) fn depends_on(&self, node: &String) -> bool {
-        let others = self.online.iter().filter(|one| *one != node).count();
+        let others = self.online.iter().filter(|member| *member != node).count();
         self.members.contains(node) && 2 * others <= self.members.len()
     }
 

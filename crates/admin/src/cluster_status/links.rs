@@ -11,7 +11,7 @@ use menzil_node::driver::Node;
 const SERVICE: &str = "configured-links";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The virtual host, the component and the name.
+/// Identifies a link by its virtual host, component and name.
 type Key = [String; 3];
 
 /// A link of this node's settings that other replicas of its virtual host lack.
@@ -24,29 +24,33 @@ pub(crate) struct PartialLink {
 }
 
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
-    let own = keys(node);
-    cluster
-        .peers
-        .answer(SERVICE, move |_, (): ()| std::future::ready(own.clone()));
+    let local_keys = keys(node);
+    cluster.peers.answer(SERVICE, move |_, (): ()| {
+        std::future::ready(local_keys.clone())
+    });
 }
 
-/// Blocks the thread while it asks the other nodes.
+/// Returns the configured links that other replicas lack. Blocks the thread while it asks them.
 pub(crate) fn partial_links(node: &Node, cluster: &Cluster) -> Vec<PartialLink> {
-    let own = keys(node);
-    if own.is_empty() || !node.has_feature_level(2) {
+    let local_keys = keys(node);
+    if local_keys.is_empty() || !node.has_feature_level(2) {
         return Vec::new();
     }
-    let (catalog, view) = (node.catalog.read(), cluster.view());
-    let asked = cluster.ask::<Vec<Key>>(&view.alive, SERVICE, &(), ANSWER_TIMEOUT);
+    let catalog = node.catalog.read();
+    let view = cluster.view();
+    let request = cluster.ask::<Vec<Key>>(&view.alive, SERVICE, &(), ANSWER_TIMEOUT);
     let answers = cluster
         .runtime
-        .block_on(node.until_stopped(asked))
+        .block_on(node.until_stopped(request))
         .unwrap_or_default();
-    let partial = own.into_iter().filter_map(|key| {
+
+    let partial = local_keys.into_iter().filter_map(|key| {
         let [vhost, ..] = &key;
         let group = catalog.groups.get([vhost])?;
         let name_if_lacking = |id: &u64| {
-            answers.get(id).filter(|keys| !keys.contains(&key))?;
+            if answers.get(id)?.contains(&key) {
+                return None;
+            }
             Some(catalog.member(*id)?.peer.name.clone())
         };
         let claim = view.claims.get(&GroupId(group.id));

@@ -13,18 +13,23 @@ use menzil_node::driver::Node;
 use super::{Report, Reports};
 
 /// Fails if this node is still catching up after its start, if it serves no virtual host, or if
-/// another node serves the same ones and more. The reason names none, since anybody may ask.
+/// another node serves the same ones and more. The reason names no virtual host, because the
+/// check needs no login.
 pub(crate) fn check_served(
     node: &Node,
     cluster: &Cluster,
     others: &Reports,
 ) -> Result<(), &'static str> {
     check_start(cluster)?;
-    let (catalog, view, own) = (node.catalog.read(), cluster.view(), Report::of(node));
+    let catalog = node.catalog.read();
+    let view = cluster.view();
+    let local_report = Report::of(node);
+
     let is_down_at_leader = |group: &u64| {
         let claim = view.claims.get(&GroupId(*group));
         let leader = claim.and_then(|claim| others.get(&claim.leader));
-        leader.is_some_and(|leader| leader.unserved.contains(group)) || own.stalled.contains(group)
+        leader.is_some_and(|leader| leader.unserved.contains(group))
+            || local_report.stalled.contains(group)
     };
     let served_by = |report: &Report| -> BTreeSet<u64> {
         let groups = catalog.groups.iter().map(|(_, group)| group.id);
@@ -32,18 +37,19 @@ pub(crate) fn check_served(
             .filter(|group| !report.unserved.contains(group) && !is_down_at_leader(group))
             .collect()
     };
-    let served = served_by(&own);
+
+    let served = served_by(&local_report);
     if served.len() == catalog.groups.iter().len() {
         return Ok(());
     }
     if served.is_empty() {
         return Err("this node reaches no leader of a virtual host that can commit");
     }
-    let mut theirs = others
+    let mut served_by_others = others
         .values()
-        .filter(|one| one.is_available)
+        .filter(|report| report.is_available)
         .map(|report| served_by(report));
-    if theirs.any(|theirs| theirs.len() > served.len() && theirs.is_superset(&served)) {
+    if served_by_others.any(|other| other.len() > served.len() && other.is_superset(&served)) {
         return Err("this node does not reach the leader of a virtual host that other nodes serve");
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Asks the other nodes for what only they know.
+//! Collects status reports from the other nodes of the cluster.
 //!
 //! Invariant: no request waits for a node for longer than [`DEADLINE`], or after that node is lost.
 
@@ -37,11 +37,11 @@ pub(crate) struct Report {
     /// As in `/api/overview`.
     pub(crate) listeners: Vec<Value>,
     pub(crate) contexts: Vec<Value>,
-    /// It is not drained, and has a quorum and the current catalog.
+    /// Whether the node is not drained, and has a quorum and the current catalog.
     pub(super) is_available: bool,
-    /// The groups that are out of service through it.
+    /// The groups that clients cannot use through the node.
     pub(super) unserved: BTreeSet<u64>,
-    /// Those of them that it leads, and in which it cannot commit.
+    /// The unserved groups that the node leads, and in which it cannot commit.
     pub(super) stalled: BTreeSet<u64>,
     /// For the groups that it leads, the followers that lack entries.
     pub(super) lags: BTreeMap<u64, Vec<Lag>>,
@@ -72,7 +72,7 @@ pub(super) struct Lag {
 pub(crate) type Reports = BTreeMap<NodeId, Arc<Report>>;
 
 impl Report {
-    /// Without the lags and the usage.
+    /// Builds this node's report, without the lags and the usage.
     pub(crate) fn of(node: &Node) -> Self {
         let name = host::node_name();
         let alarms = node.alarms.raised();
@@ -85,11 +85,11 @@ impl Report {
         report.alarms.dedup();
         if let Some(cluster) = &node.cluster {
             report.space_needed = cluster.engine().space_needed();
-        }
-        if let Some(cluster) = &node.cluster {
             report.is_available = !report.is_drained && availability(node, cluster).is_ok();
             let outages = cluster.outages.lock();
-            let stalled = outages.iter().filter(|(_, one)| **one == Outage::Stalled);
+            let stalled = outages
+                .iter()
+                .filter(|(_, outage)| **outage == Outage::Stalled);
             report.stalled = stalled.map(|(group, _)| group.0).collect();
             report.unserved = outages.keys().map(|group| group.0).collect();
         }
@@ -111,7 +111,8 @@ impl Report {
         report
     }
 
-    /// Locks the engine once for each group that this node leads.
+    /// Builds this node's report with the lags and the usage. Locks the engine once for each group
+    /// that this node leads.
     pub(crate) fn with_lags(node: &Node, cluster: &Cluster) -> Self {
         let mut report = Self::of(node);
         let view = cluster.view();
@@ -154,7 +155,10 @@ impl Survey {
         let monitor = Arc::clone(monitor);
         cluster.peers.answer(SERVICE, move |_, _: Value| {
             let node = Arc::clone(&node);
-            let backup_url = monitor.status().map(|one| one.url).unwrap_or_default();
+            let backup_url = monitor
+                .status()
+                .map(|status| status.url)
+                .unwrap_or_default();
             let report = move || {
                 let report = Report::with_lags(&node, node.cluster.as_ref()?);
                 Some(Report {
@@ -180,15 +184,15 @@ impl Survey {
         self: &Arc<Self>,
         node: &Arc<Node>,
         age_max: Duration,
-        patience: Duration,
+        timeout: Duration,
     ) -> Reports {
         let Some(cluster) = &node.cluster else {
             return Reports::new();
         };
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let round = async {
             let mut began = Arc::clone(&self.began).lock_owned().await;
-            if began.is_some_and(|began| began + age_max >= asked) {
+            if began.is_some_and(|began| began + age_max >= requested_at) {
                 return;
             }
             let survey = Arc::clone(self);
@@ -196,14 +200,17 @@ impl Survey {
             // A task, so that the round ends even if this request stops waiting.
             let _ = tokio::spawn(async move {
                 *began = Some(Instant::now());
-                let nodes = node.cluster.as_ref().map(|one| one.view().alive.clone());
+                let nodes = node
+                    .cluster
+                    .as_ref()
+                    .map(|cluster| cluster.view().alive.clone());
                 let answers = ask(&node, &nodes.unwrap_or_default(), SERVICE, &Value::Null).await;
                 survey.store(answers);
                 drop(began);
             })
             .await;
         };
-        let _ = tokio::time::timeout(patience, round).await;
+        let _ = tokio::time::timeout(timeout, round).await;
         let view = cluster.view();
         let mut reports = self.reports.lock();
         reports.retain(|id, _| view.alive.contains(id));

@@ -1,4 +1,4 @@
-//! The sections of a file that are the catalog's: as they read, and into a draft.
+//! The sections of a definitions file that the catalog stores, such as users and permissions.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ pub(super) struct Access {
     pub(super) users: Vec<User>,
     pub(super) permissions: Vec<Granted<catalog::Permission>>,
     pub(super) topic_permissions: Vec<Granted<OnExchange>>,
-    /// Each with its number in the file; operator policies are not among them.
+    /// The parameters other than operator policies, each with its index in the file.
     pub(super) parameters: Vec<(usize, Parameter)>,
     pub(super) global_parameters: Vec<GlobalParameter>,
     pub(super) ingest_rules: Vec<Rule>,
@@ -29,9 +29,9 @@ pub(super) struct Access {
 #[derive(Default, Deserialize)]
 pub(super) struct VirtualHost {
     pub(super) name: String,
-    /// Older exports have it here.
+    /// Older exports have the description outside of `metadata`.
     #[serde(flatten)]
-    pub(super) beside: Description,
+    pub(super) top_level: Description,
     #[serde(default, deserialize_with = "object")]
     pub(super) metadata: Description,
     #[serde(default, deserialize_with = "object")]
@@ -49,13 +49,13 @@ pub(super) struct User {
     limits: Limits,
 }
 
-/// Something that a user has in a virtual host.
+/// A user's permission or topic permission in a virtual host.
 #[derive(Deserialize, Serialize)]
 pub(crate) struct Granted<T> {
     pub(crate) user: String,
     pub(crate) vhost: String,
     #[serde(flatten)]
-    pub(crate) what: T,
+    pub(crate) permission: T,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -71,7 +71,7 @@ pub(super) struct GlobalParameter {
     value: Value,
 }
 
-/// Of what was entered: how much made a difference and how much none, and what was passed over.
+/// The numbers of entries that changed a draft and that did not, and the ignored entries.
 #[derive(Default)]
 pub(super) struct Entered {
     pub(super) new: u64,
@@ -88,8 +88,16 @@ pub(super) struct CatalogEntry {
     pub(super) differs: bool,
 }
 
+/// The identity of an entry, and whether the catalog already has one with its key.
+pub(super) struct EntryLookup<'a> {
+    pub(super) vhost: Option<&'a str>,
+    pub(super) name: &'a str,
+    pub(super) exists: bool,
+}
+
 impl Entered {
-    fn one(
+    /// Applies one entry to the draft with `enter`, and records whether that changed anything.
+    fn apply(
         &mut self,
         draft: &mut CatalogDraft<'_>,
         list: &'static str,
@@ -99,7 +107,7 @@ impl Entered {
     ) -> Result<(), ImportError> {
         let before = draft.change_count();
         enter(draft)
-            .map_err(|why| ImportError::in_entry(Place(list, number), name, why.to_string()))?;
+            .map_err(|error| ImportError::in_entry(Place(list, number), name, error.to_string()))?;
         let differs = draft.change_count() > before;
         self.entries.push(CatalogEntry {
             list,
@@ -109,7 +117,7 @@ impl Entered {
         if differs {
             self.new += 1;
         } else if list != "vhosts" {
-            // A virtual host that is there only says where the rest belongs.
+            // An existing virtual host is not counted, because it only locates other entries.
             self.kept += 1;
         }
         Ok(())
@@ -121,53 +129,61 @@ impl Access {
     pub(super) fn limits_queues_of(&self, vhost: &str) -> bool {
         self.vhosts
             .iter()
-            .any(|one| one.name == vhost && one.limits.of(Limits::QUEUES).is_some())
-            || self.parameters.iter().any(|(_, one)| {
-                one.component == VHOST_LIMITS && one.vhost.as_deref() == Some(vhost)
+            .any(|entry| entry.name == vhost && entry.limits.of(Limits::QUEUES).is_some())
+            || self.parameters.iter().any(|(_, entry)| {
+                entry.component == VHOST_LIMITS && entry.vhost.as_deref() == Some(vhost)
             })
     }
 
-    /// The virtual host and name of an entry, and whether the draft has one with its key.
+    /// Looks up an entry of the file in the draft.
     pub(super) fn look_up(
         &self,
         entry: &CatalogEntry,
         draft: &CatalogDraft<'_>,
-    ) -> Option<(Option<&str>, &str, bool)> {
-        let all = draft.directory();
+    ) -> Option<EntryLookup<'_>> {
+        let directory = draft.directory();
         let catalog = &draft.catalog;
         let number = entry.number;
-        Some(match entry.list {
+        let (vhost, name, exists): (Option<&str>, &str, bool) = match entry.list {
             "vhosts" => {
                 let name = &self.vhosts.get(number)?.name;
                 (None, name, draft.vhosts.contains(name.as_bytes()))
             }
             "users" => {
                 let name = &self.users.get(number)?.name;
-                (None, name, all.account(name.as_bytes()).is_some())
+                (None, name, directory.account(name.as_bytes()).is_some())
             }
             "permissions" => {
                 let Granted { user, vhost, .. } = self.permissions.get(number)?;
-                let current = all.permission(user.as_bytes(), vhost.as_bytes());
+                let current = directory.permission(user.as_bytes(), vhost.as_bytes());
                 (Some(vhost), user, current.is_some())
             }
             "topic_permissions" => {
-                let Granted { user, vhost, what } = self.topic_permissions.get(number)?;
-                let current = catalog.topic_permissions.get([user, vhost, &what.exchange]);
+                let Granted {
+                    user,
+                    vhost,
+                    permission,
+                } = self.topic_permissions.get(number)?;
+                let current = catalog
+                    .topic_permissions
+                    .get([user, vhost, &permission.exchange]);
                 (Some(vhost), user, current.is_some())
             }
             "parameters" => {
-                let place = self.parameters.binary_search_by_key(&number, |one| one.0);
-                let (_, one) = self.parameters.get(place.ok()?)?;
-                let vhost = one.vhost.as_ref()?;
-                let exists = if one.component == VHOST_LIMITS {
+                let place = self
+                    .parameters
+                    .binary_search_by_key(&number, |(index, _)| *index);
+                let (_, parameter) = self.parameters.get(place.ok()?)?;
+                let vhost = parameter.vhost.as_ref()?;
+                let exists = if parameter.component == VHOST_LIMITS {
                     !catalog.vhost(vhost.as_bytes()).limits.0.is_empty()
                 } else {
                     catalog
                         .parameters
-                        .get([vhost, &one.component, &one.name])
+                        .get([vhost, &parameter.component, &parameter.name])
                         .is_some()
                 };
-                (Some(vhost), &one.name, exists)
+                (Some(vhost), &parameter.name, exists)
             }
             "ingest_rules" => {
                 let rule = &self.ingest_rules.get(number)?.rule;
@@ -180,83 +196,137 @@ impl Access {
                 let name = &self.global_parameters.get(number)?.name;
                 (None, name, catalog.global_parameters.get([name]).is_some())
             }
+        };
+        Some(EntryLookup {
+            vhost,
+            name,
+            exists,
         })
     }
 
-    /// What the file has takes the place of what has its name; nothing is removed.
+    /// Adds the entries to the draft. An entry replaces one of the same name; nothing is removed.
     pub(super) fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<Entered, ImportError> {
         let mut entered = Entered::default();
-        for (number, one) in self.vhosts.iter().enumerate() {
-            entered.one(draft, "vhosts", number, &one.name, |draft| one.enter(draft))?;
+        for (number, vhost) in self.vhosts.iter().enumerate() {
+            entered.apply(draft, "vhosts", number, &vhost.name, |draft| {
+                vhost.enter(draft)
+            })?;
         }
-        // Where the settings say that there is no such user, what it is granted has nobody to go to.
-        let is_ruled_out = |draft: &CatalogDraft<'_>, user: &str| {
-            draft.check_changeable(user).is_err()
-                && draft.directory().account(user.as_bytes()).is_none()
-        };
-        for (number, one) in self.users.iter().enumerate() {
-            if draft.check_changeable(&one.name).is_err() {
+        self.enter_users_and_permissions(draft, &mut entered)?;
+        self.enter_parameters(draft, &mut entered)?;
+        self.enter_ingest_rules(draft, &mut entered)?;
+        Ok(entered)
+    }
+
+    fn enter_users_and_permissions(
+        &self,
+        draft: &mut CatalogDraft<'_>,
+        entered: &mut Entered,
+    ) -> Result<(), ImportError> {
+        for (number, user) in self.users.iter().enumerate() {
+            if draft.check_changeable(&user.name).is_err() {
                 add(&mut entered.passed_over, Ignored::user());
             }
-            if !is_ruled_out(draft, &one.name) {
-                entered.one(draft, "users", number, &one.name, |draft| one.enter(draft))?;
-            }
-        }
-        for (number, Granted { user, vhost, what }) in self.permissions.iter().enumerate() {
-            if !is_ruled_out(draft, user) {
-                entered.one(draft, "permissions", number, user, |draft| {
-                    draft.set_permission(user, vhost, what.clone()).map(drop)
+            if !is_disabled_user(draft, &user.name) {
+                entered.apply(draft, "users", number, &user.name, |draft| {
+                    user.enter(draft)
                 })?;
             }
         }
-        for (number, Granted { user, vhost, what }) in self.topic_permissions.iter().enumerate() {
-            if !is_ruled_out(draft, user) {
-                entered.one(draft, "topic_permissions", number, user, |draft| {
+        for (number, granted) in self.permissions.iter().enumerate() {
+            let Granted {
+                user,
+                vhost,
+                permission,
+            } = granted;
+            if !is_disabled_user(draft, user) {
+                entered.apply(draft, "permissions", number, user, |draft| {
+                    draft
+                        .set_permission(user, vhost, permission.clone())
+                        .map(drop)
+                })?;
+            }
+        }
+        for (number, granted) in self.topic_permissions.iter().enumerate() {
+            let Granted {
+                user,
+                vhost,
+                permission,
+            } = granted;
+            if !is_disabled_user(draft, user) {
+                entered.apply(draft, "topic_permissions", number, user, |draft| {
                     draft
                         .set_topic_permission(
-                            [user, vhost, &what.exchange],
-                            what.permission.clone(),
+                            [user, vhost, &permission.exchange],
+                            permission.permission.clone(),
                         )
                         .map(drop)
                 })?;
             }
         }
-        for (number, one) in &self.parameters {
+        Ok(())
+    }
+
+    fn enter_parameters(
+        &self,
+        draft: &mut CatalogDraft<'_>,
+        entered: &mut Entered,
+    ) -> Result<(), ImportError> {
+        for (number, parameter) in &self.parameters {
             let key = [
-                one.vhost.as_deref().unwrap_or_default(),
-                &one.component,
-                &one.name,
+                parameter.vhost.as_deref().unwrap_or_default(),
+                &parameter.component,
+                &parameter.name,
             ];
-            let is_link = link::is_link(&one.component);
+            let is_link = link::is_link(&parameter.component);
             if is_link {
-                let error = menzil_links::check(key, &one.value).err();
+                let error = menzil_links::check(key, &parameter.value).err();
                 entered
                     .passed_over
                     .extend(error.map(|error| Ignored::link(key, &error)));
-            } else if one.component != VHOST_LIMITS {
-                add(&mut entered.passed_over, Ignored::parameter(&one.component));
+            } else if parameter.component != VHOST_LIMITS {
+                add(
+                    &mut entered.passed_over,
+                    Ignored::parameter(&parameter.component),
+                );
             }
-            entered.one(draft, "parameters", *number, &one.name, |draft| {
+            entered.apply(draft, "parameters", *number, &parameter.name, |draft| {
                 if !is_link {
-                    return draft.set_parameter(key, &one.value);
+                    return draft.set_parameter(key, &parameter.value);
                 }
                 // An import never lifts the restriction of a link that exists.
-                let creator = || draft.catalog.creator(key).map(str::to_owned);
-                let creator = one.created_by.clone().or_else(creator);
+                let creator = parameter
+                    .created_by
+                    .clone()
+                    .or_else(|| draft.catalog.creator(key).map(str::to_owned));
                 draft
-                    .set_link(key, &one.value, creator, one.paused)
+                    .set_link(key, &parameter.value, creator, parameter.paused)
                     .map(drop)
             })?;
         }
-        for (number, one) in self.global_parameters.iter().enumerate() {
-            entered.one(draft, "global_parameters", number, &one.name, |draft| {
-                draft
-                    .set_global_parameter(&one.name, one.value.clone())
-                    .map(drop)
-            })?;
+        for (number, parameter) in self.global_parameters.iter().enumerate() {
+            entered.apply(
+                draft,
+                "global_parameters",
+                number,
+                &parameter.name,
+                |draft| {
+                    draft
+                        .set_global_parameter(&parameter.name, parameter.value.clone())
+                        .map(drop)
+                },
+            )?;
         }
+        Ok(())
+    }
+
+    fn enter_ingest_rules(
+        &self,
+        draft: &mut CatalogDraft<'_>,
+        entered: &mut Entered,
+    ) -> Result<(), ImportError> {
         for (number, Rule { rule, created_by }) in self.ingest_rules.iter().enumerate() {
-            entered.one(draft, "ingest_rules", number, rule.name(), |draft| {
+            entered.apply(draft, "ingest_rules", number, rule.name(), |draft| {
                 let key = [
                     rule.vhost.as_deref().unwrap_or_default(),
                     link::INGEST_RULE,
@@ -272,19 +342,25 @@ impl Access {
         let vhosts = self
             .ingest_rules
             .iter()
-            .filter_map(|one| one.rule.vhost.as_ref());
+            .filter_map(|entry| entry.rule.vhost.as_ref());
         for vhost in vhosts.collect::<BTreeSet<_>>() {
             let checked = draft.check_ingest_rules(vhost);
-            checked.map_err(|why| ImportError::new("ingest_rules".to_owned(), why.to_string()))?;
+            checked
+                .map_err(|error| ImportError::new("ingest_rules".to_owned(), error.to_string()))?;
         }
-        Ok(entered)
+        Ok(())
     }
+}
+
+/// Whether the settings disable the user. An import skips such a user and its permissions.
+fn is_disabled_user(draft: &CatalogDraft<'_>, user: &str) -> bool {
+    draft.check_changeable(user).is_err() && draft.directory().account(user.as_bytes()).is_none()
 }
 
 impl VirtualHost {
     fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
         draft.add_vhost(&self.name)?;
-        draft.describe_vhost(&self.name, &self.beside)?;
+        draft.describe_vhost(&self.name, &self.top_level)?;
         draft.describe_vhost(&self.name, &self.metadata)?;
         draft.change_vhost(&self.name, |vhost| {
             vhost.limits.0.extend(self.limits.0.clone());

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::file::File;
-use super::import::{finish_last, prepare};
+use super::import::{finish_interrupted, prepare};
 use super::{CONTENT_BYTES_MAX, ImportError, Parsed, Place, import, plan, syntax};
 
 /// The global parameter with the cluster's tags.
@@ -27,14 +27,14 @@ pub(crate) const CLUSTER_TAGS: &str = "cluster_tags";
 /// The global parameter with the hash of the files that were last imported at a start.
 const IMPORTED_HASH: &str = "imported_definition_hash_value";
 
-/// The setting's definitions, if it names any, checked as far as they can be before a folder is opened.
-/// Virtual hosts of a folder that is not there yet have nothing but their own exchanges.
+/// Reads the files of the `definitions` setting, or returns `None` if it is empty. If the data
+/// directory is new, they are also checked here, against virtual hosts with only built-in exchanges.
 pub fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String> {
     let path = &settings.definitions;
     if path.as_os_str().is_empty() {
         return Ok(None);
     }
-    let mut all = File::default();
+    let mut combined = File::default();
     let mut hash = Sha256::new();
     for file in files(path).map_err(|error| in_file(path, &error))? {
         let bytes = if is_url(&file) {
@@ -44,17 +44,19 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String
         };
         let bytes = bytes.map_err(|error| in_file(&file, &error))?;
         hash.update(&bytes);
-        all.append(syntax::read(&bytes).map_err(|error| in_file(&file, &error))?);
+        combined.append(syntax::read(&bytes).map_err(|error| in_file(&file, &error))?);
     }
+
     let digest = Base64::encode_string(&hash.finalize());
     let digest = settings.definitions_skip_unchanged.then_some(digest);
     if let Some(digest) = &digest {
         // As an entry of the file, the hash is committed together with the import.
         let entry = json!({"global_parameters": [{"name": IMPORTED_HASH, "value": digest}]});
         let entry = syntax::read(entry.to_string().as_bytes());
-        all.append(entry.map_err(|error| in_file(path, &error))?);
+        combined.append(entry.map_err(|error| in_file(path, &error))?);
     }
-    let mut parsed = plan::plans(all).map_err(|error| told(settings, &error))?;
+
+    let mut parsed = plan::plans(combined).map_err(|error| describe_error(settings, &error))?;
     parsed.digest = digest;
     if is_new(&settings.data_dir) {
         check(settings, users, &mut parsed, &[])?;
@@ -62,7 +64,7 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String
     Ok(Some(parsed))
 }
 
-/// Checks it against what a folder has, before anything new is written there.
+/// Checks the definitions against the recovered state, before anything is written.
 pub fn check(
     settings: &Settings,
     users: &Users,
@@ -73,13 +75,15 @@ pub fn check(
         return Ok(());
     }
     let mut draft = draft(settings, users, recovered);
-    let done = prepare(&mut draft, parsed, |vhost, plan| {
-        let one = recovered
+    let result = prepare(&mut draft, parsed, |vhost, plan| {
+        let host = recovered
             .iter()
-            .find(|one| !one.is_new && one.name.as_bytes() == vhost.as_bytes())?;
-        Some(import::check(&one.shard, vhost, plan))
+            .find(|host| !host.is_new && host.name.as_bytes() == vhost.as_bytes())?;
+        Some(import::check(&host.shard, vhost, plan))
     });
-    done.map(drop).map_err(|error| told(settings, &error))
+    result
+        .map(drop)
+        .map_err(|error| describe_error(settings, &error))
 }
 
 /// Whether `definitions_skip_unchanged` is set, and the same files were imported before.
@@ -131,7 +135,7 @@ pub(super) fn draft<'a>(
         table: users.table(),
         vhosts: recovered
             .iter()
-            .map(|one| one.name.clone())
+            .map(|host| host.name.clone())
             .chain(named)
             .chain(users.catalog.read().vhost_names().cloned())
             .collect(),
@@ -141,31 +145,33 @@ pub(super) fn draft<'a>(
 /// Finishes an import that was cut short, then imports the setting's file.
 pub fn carry_out(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
     let by = Actor::definitions();
-    if let Err(why) = finish_last(node, &CatalogLock::take(node, &by)) {
+    if let Err(error) = finish_interrupted(node, &CatalogLock::take(node, &by)) {
         // On a full disk, which only a running server can drain.
         log::error(
             "cannot finish an interrupted definitions import",
-            &[("why", &why.to_string())],
+            &[("why", &error.to_string())],
         );
         return Ok(());
     }
-    if let Err(why) = name_cluster(node, &by) {
+    if let Err(error) = name_cluster(node, &by) {
         log::error(
             "cannot set cluster_name and cluster_tags",
-            &[("why", &why.to_string())],
+            &[("why", &error.to_string())],
         );
     }
-    let parsed = parsed.filter(|parsed| !is_unchanged(parsed, &node.catalog.read()));
-    let done = parsed.map(|mut parsed| {
-        if parsed.digest.is_none() {
-            // After a crash the file itself is imported again.
-            parsed.objects = None;
-        }
-        import(node, &by, parsed, &mut |_, _| ())
-    });
-    done.transpose()
-        .map(drop)
-        .map_err(|error| told(&node.settings, &error))
+    let Some(mut parsed) = parsed else {
+        return Ok(());
+    };
+    if is_unchanged(&parsed, &node.catalog.read()) {
+        return Ok(());
+    }
+    if parsed.digest.is_none() {
+        // After a crash the file itself is imported again.
+        parsed.objects = None;
+    }
+    import(node, &by, parsed, &mut |_, _| ())
+        .map_err(|error| describe_error(&node.settings, &error))?;
+    Ok(())
 }
 
 /// The file itself, or the files of a directory in the order of their names. Editors' backups are
@@ -187,33 +193,42 @@ fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// An error with its file and line, for which the files are read again.
-pub(super) fn told(settings: &Settings, error: &ImportError) -> String {
-    let located = || {
-        let Place(list, mut number) = error.entry?;
-        for file in files(&settings.definitions).ok()? {
-            // A pipe cannot be read twice.
-            let bytes = file.is_file().then(|| std::fs::read(&file).ok())??;
-            let place = Place(list, number);
-            match place.line_in(&bytes) {
-                Ok(line) => {
-                    let mut error = ImportError::in_entry(place, &error.place, &error.what);
-                    error.line = Some(line);
-                    return Some(in_file(&file, &error));
-                }
-                Err(count) => number -= count,
-            }
-        }
-        None
-    };
-    located().unwrap_or_else(|| in_file(&settings.definitions, error))
+/// Formats an error with its file and line, if they can be found.
+pub(super) fn describe_error(settings: &Settings, error: &ImportError) -> String {
+    describe_with_line(settings, error).unwrap_or_else(|| in_file(&settings.definitions, error))
 }
 
-/// A URL is shown without its credentials and query, which may be secret.
+/// Reads the files again to find the entry that the error refers to.
+fn describe_with_line(settings: &Settings, error: &ImportError) -> Option<String> {
+    let Place(list, mut number) = error.entry?;
+    for file in files(&settings.definitions).ok()? {
+        // A pipe cannot be read twice.
+        if !file.is_file() {
+            return None;
+        }
+        let bytes = std::fs::read(&file).ok()?;
+        let place = Place(list, number);
+        match place.line_in(&bytes) {
+            Ok(line) => {
+                let mut error = ImportError::in_entry(place, &error.place, &error.what);
+                error.line = Some(line);
+                return Some(in_file(&file, &error));
+            }
+            Err(count) => number -= count,
+        }
+    }
+    None
+}
+
+/// Prefixes an error with its file. A URL loses its credentials and query, which may be secret.
 fn in_file(file: &Path, error: &dyn std::fmt::Display) -> String {
     let name = file.to_string_lossy();
-    let shown = is_url(file).then(|| name.split('?').next()?.rsplit('@').next());
-    format!("{}: {error}", shown.flatten().unwrap_or(&name))
+    if !is_url(file) {
+        return format!("{name}: {error}");
+    }
+    let without_query = name.split('?').next().unwrap_or_default();
+    let without_login = without_query.rsplit('@').next().unwrap_or_default();
+    format!("{without_login}: {error}")
 }
 
 fn is_url(path: &Path) -> bool {
@@ -221,7 +236,7 @@ fn is_url(path: &Path) -> bool {
         .is_some_and(|text| text.starts_with("https://") || text.starts_with("http://"))
 }
 
-/// Whether a folder has nothing of a journal yet.
+/// Whether the data directory has no journal files yet.
 fn is_new(data_dir: &Path) -> bool {
     let Ok(entries) = std::fs::read_dir(data_dir) else {
         return true;

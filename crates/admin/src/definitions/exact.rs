@@ -1,8 +1,7 @@
-//! Arguments that JSON has no type for, such as byte arrays, or no place for: a repeated key.
+//! Preserves arguments that JSON cannot represent, such as byte arrays and repeated keys.
 //!
-//! An export has them twice: among `arguments` as well as JSON can say them, and as an AMQP field
-//! table in base64 under `menzil_arguments`, which RabbitMQ passes over. Where somebody has edited
-//! the first, it counts.
+//! An export has them twice: approximately in `arguments`, and exactly in `menzil_arguments`, an
+//! AMQP field table in base64 that RabbitMQ ignores. An edited value in `arguments` takes precedence.
 
 use std::collections::BTreeMap;
 
@@ -17,16 +16,18 @@ use super::json::{json_of_value, table_of, table_of_fields};
 
 type Field<'a> = (&'a [u8], Value<'a>);
 
-/// Those that would come back as something else, if there are any.
-/// To a queue or an exchange the width of a whole number means nothing.
+/// Encodes the arguments of a queue or exchange that a round trip through JSON would change, if
+/// there are any. The width of an integer does not matter to these objects.
 pub(super) fn write(arguments: &Table) -> Option<String> {
     write_fields(arguments.fields().map(|(key, value)| {
-        let whole = value.as_integer().and_then(|whole| whole.try_into().ok());
-        (key, whole.map_or(value, Value::I64))
+        let integer = value
+            .as_integer()
+            .and_then(|integer| integer.try_into().ok());
+        (key, integer.map_or(value, Value::I64))
     }))
 }
 
-/// As [`write()`]; a binding with another width is another binding.
+/// As [`write()`], but keeps the width of integers, which is part of a binding's identity.
 pub(super) fn write_of_binding(arguments: &Table) -> Option<String> {
     write_fields(arguments.fields())
 }
@@ -34,12 +35,12 @@ pub(super) fn write_of_binding(arguments: &Table) -> Option<String> {
 fn write_fields<'a>(fields: impl Iterator<Item = Field<'a>>) -> Option<String> {
     let changed = by_name(fields)
         .into_values()
-        .filter(|all| !matches!(all.as_slice(), [(key, value)] if survives(key, *value)));
-    let content = in_order(changed.flatten());
+        .filter(|group| !matches!(group.as_slice(), [(key, value)] if survives_json(key, *value)));
+    let content = encode_sorted(changed.flatten());
     (!content.is_empty()).then(|| Base64::encode_string(&content))
 }
 
-/// The arguments of a file, given what [`write()`] said of them.
+/// Combines the JSON arguments with `exact`, the result of [`write()`].
 pub(super) fn read(arguments: &Arguments, exact: Option<&str>) -> Result<Table, String> {
     let Some(exact) = exact else {
         return table_of(arguments);
@@ -48,38 +49,38 @@ pub(super) fn read(arguments: &Arguments, exact: Option<&str>) -> Result<Table, 
     let exact = Table::copy_from(&content).map_err(|_| UNREADABLE)?;
     let mut others = arguments.clone();
     let mut fields = Vec::new();
-    for (name, all) in by_name(exact.fields()) {
-        if others.get(&name) == all.last().map(|(_, value)| reread(*value)).as_ref() {
+    for (name, group) in by_name(exact.fields()) {
+        if others.get(&name) == group.last().map(|(_, value)| reread(*value)).as_ref() {
             others.remove(&name);
-            fields.extend(all);
+            fields.extend(group);
         }
     }
     let others = table_of(&others)?;
-    let content = in_order(fields.into_iter().chain(others.fields()));
+    let content = encode_sorted(fields.into_iter().chain(others.fields()));
     Ok(Table::copy_from(&content).map_err(|_| UNREADABLE)?)
 }
 
-/// Of each name JSON has only the last.
+/// Groups fields by name. JSON keeps only the last field of each group.
 fn by_name<'a>(fields: impl Iterator<Item = Field<'a>>) -> BTreeMap<String, Vec<Field<'a>>> {
     let mut named = BTreeMap::<_, Vec<_>>::new();
-    for field in fields {
-        named.entry(text_of(field.0)).or_default().push(field);
+    for (key, value) in fields {
+        named.entry(text_of(key)).or_default().push((key, value));
     }
     named
 }
 
-fn survives(key: &[u8], value: Value<'_>) -> bool {
-    let back = table_of_fields([(text_of(key).as_str(), &reread(value))].into_iter());
-    back.is_ok_and(|back| back.as_bytes() == encoded(key, value))
+fn survives_json(key: &[u8], value: Value<'_>) -> bool {
+    let table = table_of_fields([(text_of(key).as_str(), &reread(value))].into_iter());
+    table.is_ok_and(|table| table.as_bytes() == encoded(key, value))
 }
 
-/// As it comes out of a file: the last digit of a fraction may differ.
+/// Writes a value as JSON and parses it again, which may change the last digit of a fraction.
 fn reread(value: Value<'_>) -> Json {
     serde_json::from_str(&json_of_value(value).to_string()).unwrap_or_default()
 }
 
-/// By their keys, as JSON has them.
-fn in_order<'a>(fields: impl Iterator<Item = Field<'a>>) -> Vec<u8> {
+/// Encodes the fields sorted by key, which is their order in JSON.
+fn encode_sorted<'a>(fields: impl Iterator<Item = Field<'a>>) -> Vec<u8> {
     let mut fields: Vec<_> = fields.collect();
     fields.sort_by_key(|(key, _)| *key);
     fields

@@ -1,4 +1,4 @@
-//! What a node has, in RabbitMQ's JSON. The lists of the catalog are the HTTP API's too.
+//! Exports definitions in RabbitMQ's JSON format. The HTTP API uses the same lists of the catalog.
 //!
 //! Everything is in the order of its names, so that two exports of the same state are equal.
 
@@ -23,15 +23,15 @@ use super::access::{Granted, OnExchange};
 use super::file::{
     Arguments, Binding, Exchange, Objects, Parameter, Policy, PolicyParts, Queue, Rule,
 };
-use super::import::finish_last;
+use super::import::finish_interrupted;
 use super::json::json_of;
-use super::plan::{OPERATOR_POLICY, QUEUE_TYPE, is_passed_over};
+use super::plan::{OPERATOR_POLICY, QUEUE_TYPE, is_reserved};
 use super::{ImportError, exact, leaders, link_objects};
 
 /// A whole file.
 #[derive(Serialize)]
 pub(crate) struct Export {
-    /// Whose form it has: RabbitMQ takes files without it for older than 3.6.
+    /// The version of the format. Without it, RabbitMQ assumes a file from before 3.6.
     rabbit_version: &'static str,
     rabbitmq_version: &'static str,
     product_name: &'static str,
@@ -43,18 +43,18 @@ pub(crate) struct Export {
 }
 
 impl Export {
-    /// Of the whole node or cluster, and never of half an import. Not for tasks.
+    /// Exports the whole node or cluster. Blocks the thread until a running import has finished.
     pub(crate) fn of_node(node: &Node, by: &Name) -> Result<Self, ImportError> {
-        let turn = CatalogLock::take(node, by);
-        turn.check_granted()?;
+        let lock = CatalogLock::take(node, by);
+        lock.check_granted()?;
         if node.cluster.is_some() {
-            finish_last(node, &turn)?;
+            finish_interrupted(node, &lock)?;
         }
-        let draft = turn.draft();
-        let all = draft.directory();
+        let draft = lock.draft();
+        let directory = draft.directory();
         let catalog = &draft.catalog;
-        // Elsewhere nothing would keep them to MQTT.
-        let accounts: Vec<_> = all
+        // MQTT-only users are omitted, because another broker would not restrict them to MQTT.
+        let accounts: Vec<_> = directory
             .accounts()
             .filter(|(_, account)| !account.is_mqtt_only())
             .collect();
@@ -66,10 +66,10 @@ impl Export {
         let mut export = Self::new(json!({
             "rabbitmq_definition_format": "cluster",
             "original_cluster_name": catalog.cluster_name(),
-            "users": accounts.iter().map(|one| user(all, *one)).collect::<Value>(),
+            "users": accounts.iter().map(|(name, account)| user(directory, name, *account)).collect::<Value>(),
             "vhosts": vhosts.collect::<Value>(),
-            "permissions": users().flat_map(|user| permissions(node, all, user)).collect::<Value>(),
-            "topic_permissions": users().flat_map(|user| topic_permissions(all, user)).collect::<Value>(),
+            "permissions": users().flat_map(|user| permissions(node, directory, user)).collect::<Value>(),
+            "topic_permissions": users().flat_map(|user| topic_permissions(directory, user)).collect::<Value>(),
             "global_parameters": global_parameters(catalog),
         }));
         for name in &draft.vhosts {
@@ -89,9 +89,9 @@ impl Export {
         export.objects
     }
 
-    /// Of one virtual host, to be imported into any. Not for tasks.
+    /// Exports one virtual host, in a form that any virtual host can import. Blocks the thread.
     pub(crate) fn of_vhost(node: &Node, by: &Name, shard: &ShardDriver) -> Self {
-        let _turn = CatalogLock::take(node, by);
+        let _lock = CatalogLock::take(node, by);
         let catalog = node.catalog.read();
         let vhost = catalog.vhost(shard.name.as_bytes());
         let mut export = Self::new(json!({
@@ -116,76 +116,114 @@ impl Export {
         }
     }
 
+    /// Adds the objects of a shard. `vhost` is the name that each of them carries in the file.
     fn add(&mut self, node: &Node, catalog: &Catalog, shard: &ShardDriver, vhost: Option<&str>) {
+        self.add_parameters_and_policies(catalog, shard, vhost);
+        self.add_ingest_rules(node, catalog, shard, vhost);
+        self.add_topology(catalog, shard, vhost);
+    }
+
+    fn add_parameters_and_policies(
+        &mut self,
+        catalog: &Catalog,
+        shard: &ShardDriver,
+        vhost: Option<&str>,
+    ) {
         let objects = &mut self.objects;
         let vhost = || vhost.map(str::to_owned);
         objects
             .parameters
-            .extend(parameters(catalog, shard).into_iter().map(|one| Parameter {
-                vhost: vhost(),
-                ..one
-            }));
+            .extend(
+                parameters(catalog, shard)
+                    .into_iter()
+                    .map(|parameter| Parameter {
+                        vhost: vhost(),
+                        ..parameter
+                    }),
+            );
         objects
             .policies
-            .extend(policies(shard, false).map(|one| Policy {
+            .extend(policies(shard, false).map(|policy| Policy {
                 vhost: vhost(),
-                name: text(&one.name),
-                parts: parts(&one),
+                name: text(&policy.name),
+                parts: parts(&policy),
             }));
+    }
+
+    fn add_ingest_rules(
+        &mut self,
+        node: &Node,
+        catalog: &Catalog,
+        shard: &ShardDriver,
+        vhost: Option<&str>,
+    ) {
         let rules = ingest_rules::all(&node.settings, catalog, &shard.name).into_iter();
         let suspended = owners::rule_checker(node).suspended(&shard.name);
-        objects.ingest_rules.extend(rules.map(|one| {
-            let name = one.name().as_bytes();
+        self.objects.ingest_rules.extend(rules.map(|rule| {
+            let name = rule.name().as_bytes();
             let creator = catalog.creator([shard.name.as_bytes(), INGEST_RULE.as_bytes(), name]);
             // An administrator's rule belongs to the administrators of the broker that imports it.
             let is_restricted = !Owner::stored(&node.users, creator).is_administrator()
                 || suspended.iter().any(|(other, _)| other.as_bytes() == name);
-            let creator = creator.filter(|_| is_restricted && node.has_feature_level(2));
+            let created_by = match creator {
+                Some(creator) if is_restricted && node.has_feature_level(2) => {
+                    Some(creator.to_owned())
+                }
+                _ => None,
+            };
             Rule {
-                created_by: creator.map(str::to_owned),
+                created_by,
                 rule: IngestRule {
-                    vhost: vhost(),
-                    ..one
+                    vhost: vhost.map(str::to_owned),
+                    ..rule
                 },
             }
         }));
+    }
+
+    fn add_topology(&mut self, catalog: &Catalog, shard: &ShardDriver, vhost: Option<&str>) {
+        let objects = &mut self.objects;
+        let vhost = || vhost.map(str::to_owned);
         let mut outline = shard.outline();
         link_objects::omit(&mut outline, catalog);
         outline
             .exchanges
             .sort_unstable_by(|a, b| a.name.cmp(&b.name));
         outline.queues.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        // Deleted and declared again meanwhile.
+        // A queue appears twice if it was deleted and declared again during the scan.
         outline.queues.dedup_by(|a, b| a.name == b.name);
-        let exchanges = outline.exchanges.iter().map(|one| Exchange {
+
+        let exchanges = outline.exchanges.iter().map(|exchange| Exchange {
             vhost: vhost(),
-            name: text(&one.name),
-            r#type: one.kind.name().to_owned(),
-            durable: one.durable,
-            auto_delete: one.auto_delete,
-            internal: one.internal,
-            arguments: object_of(&one.arguments),
-            exact: exact::write(&one.arguments),
+            name: text(&exchange.name),
+            r#type: exchange.kind.name().to_owned(),
+            durable: exchange.durable,
+            auto_delete: exchange.auto_delete,
+            internal: exchange.internal,
+            arguments: object_of(&exchange.arguments),
+            exact: exact::write(&exchange.arguments),
         });
         objects
             .exchanges
-            .extend(exchanges.filter(|one| !is_passed_over(&one.name)));
-        objects.queues.extend(outline.queues.iter().map(|one| {
-            // Without the argument it would get the default of the virtual host that it comes to.
-            let mut arguments = object_of(&one.arguments);
+            .extend(exchanges.filter(|exchange| !is_reserved(&exchange.name)));
+
+        objects.queues.extend(outline.queues.iter().map(|queue| {
+            // Without the argument, the queue would get the importing virtual host's default type.
+            let mut arguments = object_of(&queue.arguments);
             let kind = arguments
                 .entry(QUEUE_TYPE)
                 .or_insert_with(|| "classic".into());
             Queue {
                 vhost: vhost(),
-                name: text(&one.name),
+                name: text(&queue.name),
                 r#type: kind.as_str().map(str::to_owned),
-                durable: one.durable,
-                auto_delete: one.auto_delete,
+                durable: queue.durable,
+                auto_delete: queue.auto_delete,
                 arguments,
-                exact: exact::write(&one.arguments),
+                exact: exact::write(&queue.arguments),
             }
         }));
+
         outline.each_binding(&mut |source, destination, binding| {
             let kind = match binding.destination {
                 Destination::Queue(_) => "queue",
@@ -204,23 +242,24 @@ impl Export {
     }
 }
 
-pub(crate) fn user(all: Directory<'_>, (name, account): (&[u8], Account<'_>)) -> Value {
+pub(crate) fn user(directory: Directory<'_>, name: &[u8], account: Account<'_>) -> Value {
     let password = account.password();
     json!({
         "name": text_of(name),
         "password_hash": password,
         "hashing_algorithm": password.hashing().name(),
         "tags": account.tags(),
-        "limits": all.catalog.user_limits.get([name]).cloned().unwrap_or_default(),
+        "limits": directory.catalog.user_limits.get([name]).cloned().unwrap_or_default(),
     })
 }
 
-/// Of one user, by virtual host.
-pub(crate) fn permissions(node: &Node, all: Directory<'_>, user: &[u8]) -> Vec<Value> {
-    let vhosts: Vec<Name> = if all.is_of_settings(user) {
+/// Lists a user's permissions, ordered by virtual host.
+pub(crate) fn permissions(node: &Node, directory: Directory<'_>, user: &[u8]) -> Vec<Value> {
+    let vhosts: Vec<Name> = if directory.is_of_settings(user) {
         node.vhost_names()
     } else {
-        all.catalog
+        directory
+            .catalog
             .permissions
             .under(user)
             .map(|([_, vhost], _)| vhost.clone())
@@ -232,32 +271,37 @@ pub(crate) fn permissions(node: &Node, all: Directory<'_>, user: &[u8]) -> Vec<V
             Some(granted(
                 user,
                 vhost,
-                all.permission(user, vhost.as_bytes())?,
+                directory.permission(user, vhost.as_bytes())?,
             ))
         })
         .collect()
 }
 
-/// Of one user, by virtual host and exchange.
-pub(crate) fn topic_permissions(all: Directory<'_>, user: &[u8]) -> Vec<Value> {
-    let own = all.catalog.topic_permissions.under(user);
-    own.map(|([_, vhost, exchange], permission)| {
-        granted(
-            user,
-            vhost,
-            OnExchange {
-                exchange: text(exchange),
-                permission: permission.clone(),
-            },
-        )
-    })
-    .collect()
+/// Lists a user's topic permissions, ordered by virtual host and exchange.
+pub(crate) fn topic_permissions(directory: Directory<'_>, user: &[u8]) -> Vec<Value> {
+    let entries = directory.catalog.topic_permissions.under(user);
+    entries
+        .map(|([_, vhost, exchange], permission)| {
+            granted(
+                user,
+                vhost,
+                OnExchange {
+                    exchange: text(exchange),
+                    permission: permission.clone(),
+                },
+            )
+        })
+        .collect()
 }
 
-fn granted(user: &[u8], vhost: &Name, what: impl Serialize) -> Value {
+fn granted(user: &[u8], vhost: &Name, permission: impl Serialize) -> Value {
     let user = text_of(user);
     let vhost = text(vhost);
-    json!(Granted { user, vhost, what })
+    json!(Granted {
+        user,
+        vhost,
+        permission
+    })
 }
 
 pub(crate) fn metadata(vhost: &VirtualHost) -> Value {
@@ -269,7 +313,7 @@ pub(crate) fn metadata(vhost: &VirtualHost) -> Value {
     })
 }
 
-/// Of one virtual host; its limits and operator policies are among them.
+/// Lists the parameters of a virtual host, including its limits and operator policies.
 pub(crate) fn parameters(catalog: &Catalog, shard: &ShardDriver) -> Vec<Parameter> {
     let parameter = |component: &str, name: String, value| Parameter {
         vhost: Some(text(&shard.name)),
@@ -279,8 +323,8 @@ pub(crate) fn parameters(catalog: &Catalog, shard: &ShardDriver) -> Vec<Paramete
         paused: None,
         created_by: None,
     };
-    let kept = catalog.parameters.under(shard.name.as_bytes());
-    let mut all: Vec<_> = kept
+    let stored = catalog.parameters.under(shard.name.as_bytes());
+    let mut parameters: Vec<_> = stored
         .map(|(key @ [_, component, name], value)| {
             let component = text(component);
             let state = catalog.links.get(key.each_ref());
@@ -291,15 +335,15 @@ pub(crate) fn parameters(catalog: &Catalog, shard: &ShardDriver) -> Vec<Paramete
             }
         })
         .collect();
-    all.extend(
+    parameters.extend(
         policies(shard, true)
-            .map(|one| parameter(OPERATOR_POLICY, text(&one.name), json!(parts(&one)))),
+            .map(|policy| parameter(OPERATOR_POLICY, text(&policy.name), json!(parts(&policy)))),
     );
     let limits = &catalog.vhost(shard.name.as_bytes()).limits;
     if !limits.0.is_empty() {
-        all.push(parameter(VHOST_LIMITS, "limits".to_owned(), json!(limits)));
+        parameters.push(parameter(VHOST_LIMITS, "limits".to_owned(), json!(limits)));
     }
-    all
+    parameters
 }
 
 #[derive(Serialize)]
@@ -323,10 +367,11 @@ pub(crate) fn global_parameters(catalog: &Catalog) -> Vec<Value> {
 }
 
 fn policies(shard: &ShardDriver, of_operator: bool) -> impl Iterator<Item = PolicyDefinition> {
-    let mut all = shard.policies();
-    all.sort_by(|a, b| a.name.cmp(&b.name));
-    all.into_iter()
-        .filter(move |one| one.is_operator == of_operator)
+    let mut policies = shard.policies();
+    policies.sort_by(|a, b| a.name.cmp(&b.name));
+    policies
+        .into_iter()
+        .filter(move |policy| policy.is_operator == of_operator)
 }
 
 fn parts(policy: &PolicyDefinition) -> PolicyParts {

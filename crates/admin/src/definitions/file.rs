@@ -1,4 +1,4 @@
-//! A file of definitions as it reads.
+//! The structure of a definitions file.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,12 +10,12 @@ use serde::de::{self, Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAcces
 use super::access::{Access, VirtualHost};
 use super::ignored::{self, Ignored};
 
-/// The file: what this broker has a use for, and what it passes over.
+/// The supported sections of a file, and a list of the ignored ones.
 #[derive(Default)]
 pub(super) struct File {
     pub(super) access: Access,
     pub(super) objects: Objects,
-    /// What an export of a single virtual host says of that.
+    /// The description in an export of a single virtual host.
     metadata: Option<Description>,
     pub(super) passed_over: Vec<Ignored>,
 }
@@ -43,63 +43,76 @@ impl Objects {
         self.ingest_rules.extend(later.ingest_rules);
     }
 
-    /// By virtual host and in the same order.
+    /// Groups the objects by virtual host, and keeps their order.
     pub(super) fn split(self) -> BTreeMap<Option<String>, Self> {
-        let mut all = BTreeMap::<_, Self>::new();
-        for one in self.parameters {
-            all.entry(one.vhost.clone())
+        let mut by_vhost = BTreeMap::<_, Self>::new();
+        for entry in self.parameters {
+            by_vhost
+                .entry(entry.vhost.clone())
                 .or_default()
                 .parameters
-                .push(one);
+                .push(entry);
         }
-        for one in self.policies {
-            all.entry(one.vhost.clone()).or_default().policies.push(one);
+        for entry in self.policies {
+            by_vhost
+                .entry(entry.vhost.clone())
+                .or_default()
+                .policies
+                .push(entry);
         }
-        for one in self.exchanges {
-            all.entry(one.vhost.clone())
+        for entry in self.exchanges {
+            by_vhost
+                .entry(entry.vhost.clone())
                 .or_default()
                 .exchanges
-                .push(one);
+                .push(entry);
         }
-        for one in self.queues {
-            all.entry(one.vhost.clone()).or_default().queues.push(one);
+        for entry in self.queues {
+            by_vhost
+                .entry(entry.vhost.clone())
+                .or_default()
+                .queues
+                .push(entry);
         }
-        for one in self.bindings {
-            all.entry(one.vhost.clone()).or_default().bindings.push(one);
+        for entry in self.bindings {
+            by_vhost
+                .entry(entry.vhost.clone())
+                .or_default()
+                .bindings
+                .push(entry);
         }
-        for one in self.ingest_rules {
-            all.entry(one.rule.vhost.clone())
+        for entry in self.ingest_rules {
+            by_vhost
+                .entry(entry.rule.vhost.clone())
                 .or_default()
                 .ingest_rules
-                .push(one);
+                .push(entry);
         }
-        all
+        by_vhost
     }
 }
 
 impl File {
-    /// Puts the objects that name no virtual host into that one, or else all of them.
+    /// Assigns the virtual host `name` to the objects that have none or, with `moves_all`, to all.
     pub(super) fn place_in(&mut self, name: &str, moves_all: bool) {
         let objects = &mut self.objects;
         let vhosts = objects
             .parameters
             .iter_mut()
-            .map(|one| &mut one.vhost)
+            .map(|entry| &mut entry.vhost)
             .chain(
                 objects
                     .ingest_rules
                     .iter_mut()
-                    .map(|one| &mut one.rule.vhost),
+                    .map(|entry| &mut entry.rule.vhost),
             )
-            .chain(objects.policies.iter_mut().map(|one| &mut one.vhost))
-            .chain(objects.exchanges.iter_mut().map(|one| &mut one.vhost))
-            .chain(objects.queues.iter_mut().map(|one| &mut one.vhost))
-            .chain(objects.bindings.iter_mut().map(|one| &mut one.vhost));
+            .chain(objects.policies.iter_mut().map(|entry| &mut entry.vhost))
+            .chain(objects.exchanges.iter_mut().map(|entry| &mut entry.vhost))
+            .chain(objects.queues.iter_mut().map(|entry| &mut entry.vhost))
+            .chain(objects.bindings.iter_mut().map(|entry| &mut entry.vhost));
         for vhost in vhosts.filter(|vhost| moves_all || vhost.is_none()) {
-            if vhost
-                .replace(name.to_owned())
-                .is_some_and(|own| own != name)
-            {
+            let previous = vhost.replace(name.to_owned());
+            if previous.is_some_and(|previous| previous != name) {
                 ignored::add(&mut self.passed_over, Ignored::other_vhost());
             }
         }
@@ -128,7 +141,7 @@ impl File {
         self.passed_over.extend(later.passed_over);
     }
 
-    pub(super) fn pass_access_over(&mut self) {
+    pub(super) fn ignore_global_sections(&mut self) {
         let access = std::mem::take(&mut self.access);
         let counts = [
             ("vhosts", access.vhosts.len()),
@@ -137,12 +150,12 @@ impl File {
             ("topic_permissions", access.topic_permissions.len()),
             ("global_parameters", access.global_parameters.len()),
         ];
-        self.passed_over.extend(
-            counts
-                .into_iter()
-                .filter(|(_, count)| *count > 0)
-                .map(Ignored::of_node),
-        );
+        for (section, count) in counts {
+            if count > 0 {
+                self.passed_over
+                    .push(Ignored::global_section(section, count));
+            }
+        }
     }
 }
 
@@ -180,7 +193,7 @@ pub(crate) struct Parameter {
     pub(crate) component: String,
     pub(crate) name: String,
     pub(crate) value: serde_json::Value,
-    /// Of a shovel or a federation upstream. An export has it only if it is true.
+    /// Whether a shovel or federation upstream is paused. An export has it only if it is true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) paused: Option<bool>,
     /// The user whose permissions its local ends have.
@@ -197,7 +210,7 @@ pub(super) struct Policy {
     pub(super) parts: PolicyParts,
 }
 
-/// What a policy says of itself, in a file or over the socket.
+/// The unvalidated fields of a policy, from a file or a request.
 #[derive(Debug, Default, serde::Deserialize, serde::Serialize)]
 pub(crate) struct PolicyParts {
     pub(crate) pattern: Option<serde_json::Value>,
@@ -213,7 +226,7 @@ pub(super) struct Exchange {
     pub(super) vhost: Option<String>,
     pub(super) name: String,
     pub(super) r#type: String,
-    #[serde(default = "yes")]
+    #[serde(default = "default_durable")]
     pub(super) durable: bool,
     #[serde(default)]
     pub(super) auto_delete: bool,
@@ -230,9 +243,9 @@ pub(super) struct Queue {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) vhost: Option<String>,
     pub(super) name: String,
-    /// What the queue was where it was exported. RabbitMQ reads the argument `x-queue-type` alone.
+    /// The queue's type on the exporting broker. RabbitMQ reads only the argument `x-queue-type`.
     pub(super) r#type: Option<String>,
-    #[serde(default = "yes")]
+    #[serde(default = "default_durable")]
     pub(super) durable: bool,
     #[serde(default)]
     pub(super) auto_delete: bool,
@@ -257,13 +270,13 @@ pub(super) struct Binding {
     pub(super) exact: Option<String>,
 }
 
-fn yes() -> bool {
+fn default_durable() -> bool {
     true
 }
 
-/// What an export says of itself: nothing is lost by not reading it.
+/// The keys that describe the export itself. An import skips them without a report.
 const METADATA: [&str; 10] = [
-    // Of a single virtual host, whose parameters have them too.
+    // An export of a single virtual host repeats its limits among the parameters.
     "limits",
     "rabbit_version",
     "rabbitmq_version",
@@ -311,7 +324,7 @@ impl<'de> Visitor<'de> for FileVisitor {
                     map.next_value::<IgnoredAny>()?;
                 }
                 _ => {
-                    let Counted(count) = map.next_value()?;
+                    let ElementCount(count) = map.next_value()?;
                     if count > 0 {
                         file.passed_over.push(Ignored::section(section, count));
                     }
@@ -322,10 +335,10 @@ impl<'de> Visitor<'de> for FileVisitor {
     }
 }
 
-/// How many elements something has that is not read.
-struct Counted(usize);
+/// The number of elements in an ignored section.
+struct ElementCount(usize);
 
-impl<'de> Deserialize<'de> for Counted {
+impl<'de> Deserialize<'de> for ElementCount {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let value = serde_json::Value::deserialize(deserializer)?;
         Ok(Self(match value {
@@ -339,12 +352,12 @@ impl<'de> Deserialize<'de> for Counted {
     }
 }
 
-/// Arguments. None are an empty list to some exporters, RabbitMQ reads that too.
+/// Reads an object of arguments. Like RabbitMQ, it accepts the empty list that some exporters write.
 fn arguments<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arguments, D::Error> {
     deserializer.deserialize_any(ArgumentsVisitor)
 }
 
-/// Any object that may be written as arguments are.
+/// Reads any object, and accepts an empty list or null as an empty object.
 pub(super) fn object<'de, D: Deserializer<'de>, T: de::DeserializeOwned>(
     deserializer: D,
 ) -> Result<T, D::Error> {

@@ -1,4 +1,4 @@
-//! What of a file an import passes over: said, and never silent.
+//! Reports of the entries that an import ignores.
 
 use menzil_model::Escaped;
 use serde::Serialize;
@@ -17,7 +17,7 @@ pub(crate) struct Ignored {
 }
 
 impl Ignored {
-    /// A whole section that is none of those that are imported.
+    /// An unknown section.
     pub(super) fn section(what: String, count: usize) -> Self {
         Self {
             what,
@@ -26,8 +26,8 @@ impl Ignored {
         }
     }
 
-    /// A section that is the whole node's, where one virtual host is imported into.
-    pub(super) fn of_node((section, count): (&str, usize)) -> Self {
+    /// A global section, in an import into one virtual host.
+    pub(super) fn global_section(section: &str, count: usize) -> Self {
         Self {
             what: section.to_owned(),
             count,
@@ -35,7 +35,7 @@ impl Ignored {
         }
     }
 
-    /// The virtual host that an object names, where another is imported into.
+    /// An object that names another virtual host than the one into which it is imported.
     pub(super) fn other_vhost() -> Self {
         Self {
             what: "the vhost of objects".to_owned(),
@@ -53,8 +53,8 @@ impl Ignored {
         }
     }
 
-    /// An object that could be declared when the file was checked.
-    pub(super) fn overtaken() -> Self {
+    /// An object that passed the check, but could no longer be declared afterwards.
+    pub(super) fn dependency_deleted() -> Self {
         Self {
             what: "objects".to_owned(),
             count: 1,
@@ -80,8 +80,8 @@ impl Ignored {
         }
     }
 
-    /// An object of the broker's own.
-    pub(super) fn own(section: &str) -> Self {
+    /// An exchange or queue with a reserved name.
+    pub(super) fn reserved(section: &str) -> Self {
         Self {
             what: section.to_owned(),
             count: 1,
@@ -89,7 +89,7 @@ impl Ignored {
         }
     }
 
-    /// A binding that there is without being made, or that leads to what is passed over.
+    /// A binding of the default exchange, or a binding to an ignored queue.
     pub(super) fn binding(is_of_default: bool) -> Self {
         let why = if is_of_default {
             "bindings of the default exchange are implicit"
@@ -104,11 +104,11 @@ impl Ignored {
     }
 }
 
-/// Adds one to a list in which each kind stands once.
-pub(super) fn add(list: &mut Vec<Ignored>, one: Ignored) {
-    let same = |other: &&mut Ignored| other.what == one.what && other.why == one.why;
+/// Adds a report to the list, or increases the count of an equal report.
+pub(super) fn add(list: &mut Vec<Ignored>, ignored: Ignored) {
+    let same = |other: &&mut Ignored| other.what == ignored.what && other.why == ignored.why;
     match list.iter_mut().find(same) {
-        Some(other) => other.count += one.count,
-        None => list.push(one),
+        Some(other) => other.count += ignored.count,
+        None => list.push(ignored),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Everything is checked first, and the disk space for it is reserved. Then one record of the catalog
 //! has its users, virtual hosts and the like, and with them the objects that are still to be declared.
-//! Those follow some at a time, so that no shard is held for long. After a crash the next start
+//! Those are declared in batches, so that no shard is held for long. After a crash the next start
 //! declares the rest before any client can connect. In a cluster each virtual host's leader checks
 //! and declares its objects, and the catalog's leader finishes an interrupted import.
 
@@ -24,73 +24,84 @@ use super::{ImportError, Parsed, Plan, finish, leaders, parse, text_of};
 /// What an import did.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Imported {
-    /// What was not there before, or was changed.
+    /// The number of entries that were created or changed.
     pub(super) new: u64,
-    /// What was there already.
+    /// The number of entries that already existed.
     pub(super) kept: u64,
-    /// What of the file has no use here.
+    /// The entries that were ignored.
     pub(super) passed_over: Vec<Ignored>,
     #[serde(skip)]
     pub(super) entries: Vec<CatalogEntry>,
 }
 
-/// Hears how many objects are done, of how many.
+/// A callback that receives the number of finished objects and the total.
 pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 
-/// Returns when all of it is on disk and policies have reached every object. Not for tasks.
+/// Imports definitions. Blocks the thread until they are on disk and policies apply to every object.
 pub(crate) fn import(
     node: &Node,
     by: &Actor,
     mut parsed: Parsed,
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
-    let turn = CatalogLock::take(node, by);
-    turn.check_granted()?;
-    // The catalog has room for one, and this one would make it forget the other.
-    finish_last(node, &turn).map_err(|why| {
-        ImportError::not_now(format!("an interrupted import must finish first: {why}"))
+    let lock = CatalogLock::take(node, by);
+    lock.check_granted()?;
+    // The catalog stores only one unfinished import, which this one would overwrite.
+    finish_interrupted(node, &lock).map_err(|error| {
+        ImportError::temporary(format!("an interrupted import must finish first: {error}"))
     })?;
-    let mut draft = turn.draft();
+
+    let mut draft = lock.draft();
     let mut imported = prepare_on(node, &mut draft, &mut parsed)?;
     let _space = reserve(node, &parsed)?;
     if let Some(objects) = parsed.objects.take() {
         draft.catalog.import.set([], objects);
     }
     if let Some(record) = audit_record(by, &parsed, &imported) {
-        turn.record(&mut draft, record);
+        lock.record(&mut draft, record);
     }
-    turn.commit(draft)?;
+    lock.commit(draft)?;
+
     for Ignored { what, count, why } in &imported.passed_over {
         log::info(
             "ignored entries in definitions",
             &[("what", what), ("count", count), ("why", why)],
         );
     }
-    declare_all(node, &turn, &parsed, &mut imported, progress)?;
+    declare_all(node, &lock, &parsed, &mut imported, progress)?;
     Ok(imported)
 }
 
 /// The import's own record. Its changes to the catalog get their records when they are committed.
 fn audit_record(by: &Actor, parsed: &Parsed, imported: &Imported) -> Option<Record> {
     let vhosts: Vec<&str> = parsed.plans.keys().map(String::as_str).collect();
-    let only = vhosts.first().filter(|_| vhosts.len() == 1);
-    let mut record = by.record("definitions.imported", only.map(|one| one.as_bytes()), b"")?;
-    let objects: usize = parsed
-        .plans
-        .values()
-        .map(|plan| plan.definitions.iter().count())
-        .sum();
-    record.add_detail("objects", objects as u64 + imported.new + imported.kept);
+    let only_vhost = match vhosts.as_slice() {
+        [vhost] => Some(vhost.as_bytes()),
+        _ => None,
+    };
+    let mut record = by.record("definitions.imported", only_vhost, b"")?;
+    record.add_detail(
+        "objects",
+        object_count(parsed) + imported.new + imported.kept,
+    );
     if vhosts.len() > 1 {
         record.add_detail("vhosts", vhosts.join(", "));
     }
     Some(record)
 }
 
+fn object_count(parsed: &Parsed) -> u64 {
+    parsed
+        .plans
+        .values()
+        .map(|plan| plan.definitions.iter().count() as u64)
+        .sum()
+}
+
 pub(super) type Checked = Result<(), ImportError>;
 
 /// Declares what is left of an import that a crash or a shutdown interrupted.
-pub(super) fn finish_last(node: &Node, turn: &CatalogLock<'_>) -> Checked {
+pub(super) fn finish_interrupted(node: &Node, lock: &CatalogLock<'_>) -> Checked {
     let catalog = node.catalog.read();
     let Some((_, objects)) = catalog.import.iter().next() else {
         return Ok(());
@@ -98,7 +109,7 @@ pub(super) fn finish_last(node: &Node, turn: &CatalogLock<'_>) -> Checked {
     log::info("finishing an interrupted definitions import", &[]);
     let mut parsed = parse(objects.as_bytes(), None)?;
     for (vhost, plan) in &mut parsed.plans {
-        plan.give_types(catalog.vhost(vhost.as_bytes()).terms());
+        plan.apply_options(catalog.vhost(vhost.as_bytes()).terms());
     }
     leaders::split(node, &mut parsed)?;
     // The catalog has the objects already.
@@ -106,14 +117,14 @@ pub(super) fn finish_last(node: &Node, turn: &CatalogLock<'_>) -> Checked {
     let _space = reserve(node, &parsed)?;
     declare_all(
         node,
-        turn,
+        lock,
         &parsed,
         &mut Imported::default(),
         &mut |_, _| (),
     )
 }
 
-/// In a cluster, each leader reserves the space for its own objects.
+/// Reserves disk space on a single node. In a cluster, each leader reserves its own.
 fn reserve<'a>(node: &'a Node, parsed: &Parsed) -> Result<Option<ImportSpace<'a>>, ImportError> {
     if node.cluster.is_some() {
         return Ok(None);
@@ -161,10 +172,10 @@ pub(super) fn prepare(
         }
         let mut terms = draft.catalog.vhost(vhost.as_bytes()).terms();
         if parsed.access.limits_queues_of(vhost) {
-            // Where the file comes from, its queues may have been there before its limit.
+            // On the exporting broker, the queues may have been declared before the limit was set.
             terms.queues_max = None;
         }
-        plan.give_types(terms);
+        plan.apply_options(terms);
         in_shard(vhost, plan).unwrap_or_else(|| check(&fresh, vhost, plan))?;
     }
     Ok(Imported {
@@ -176,44 +187,41 @@ pub(super) fn prepare(
 }
 
 pub(super) fn check(shard: &Shard, vhost: &str, plan: &Plan) -> Checked {
-    refusal(shard, vhost, plan).map_or(Ok(()), |(number, text)| Err(plan.error(number, text)))
+    match refusal(shard, vhost, plan) {
+        Some((number, text)) => Err(plan.error(number, text)),
+        None => Ok(()),
+    }
 }
 
 /// The number of the first definition that the shard would refuse, and the reason.
 pub(super) fn refusal(shard: &Shard, vhost: &str, plan: &Plan) -> Option<(usize, String)> {
-    let checked = shard.check_definitions(&plan.definitions);
-    checked
-        .and_then(|()| shard.check_queue_count(&plan.definitions, plan.terms))
-        .err()
-        .map(|refused| {
-            let (number, refusal) = *refused;
-            let mut text = text_of(&refusal, vhost);
-            if matches!(refusal, Refusal::Inequivalent { .. }) {
-                text.push_str("; delete it first, or change the file to match it");
-            }
-            (number, text)
-        })
-        .or_else(|| plan.refused_rule(shard))
+    let checked = shard
+        .check_definitions(&plan.definitions)
+        .and_then(|()| shard.check_queue_count(&plan.definitions, plan.terms));
+    let Err(refused) = checked else {
+        return plan.refused_rule(shard);
+    };
+    let (number, refusal) = *refused;
+    let mut text = text_of(&refusal, vhost);
+    if matches!(refusal, Refusal::Inequivalent { .. }) {
+        text.push_str("; delete it first, or change the file to match it");
+    }
+    Some((number, text))
 }
 
-/// The second half, after which the catalog forgets the objects.
+/// Declares the objects of all virtual hosts, then removes the unfinished import from the catalog.
 fn declare_all(
     node: &Node,
-    turn: &CatalogLock<'_>,
+    lock: &CatalogLock<'_>,
     parsed: &Parsed,
     imported: &mut Imported,
     progress: Progress<'_>,
 ) -> Checked {
-    let objects: usize = parsed
-        .plans
-        .values()
-        .map(|plan| plan.definitions.iter().count())
-        .sum();
-    let total = imported.new + imported.kept + objects as u64;
-    let mut told = 0;
-    let mut tell = |done: u64| {
-        if done >= told + TOLD_EVERY {
-            told = done;
+    let total = imported.new + imported.kept + object_count(parsed);
+    let mut last_reported = 0;
+    let mut report_progress = |done: u64| {
+        if done >= last_reported + PROGRESS_STEP {
+            last_reported = done;
             log::info(
                 "importing definitions",
                 &[("done", &done), ("total", &total)],
@@ -224,18 +232,19 @@ fn declare_all(
     if node.cluster.is_some() {
         for (vhost, plan) in &parsed.plans {
             leaders::declare(node, vhost, plan, imported)?;
-            tell(imported.new + imported.kept);
+            report_progress(imported.new + imported.kept);
         }
     } else {
-        declare_here(node, parsed, imported, &mut tell)?;
+        declare_here(node, parsed, imported, &mut report_progress)?;
     }
-    let mut draft = turn.draft();
+
+    let mut draft = lock.draft();
     draft.catalog.import.remove_where(|_| true);
-    if let Err(why) = turn.commit(draft) {
+    if let Err(reason) = lock.commit(draft) {
         // Everything is declared, so the import has succeeded.
         log::warn(
             "cannot mark the definitions import as finished; the next start or import repeats it",
-            &[("why", &why.to_string())],
+            &[("why", &reason.to_string())],
         );
     }
     log::info(
@@ -249,14 +258,14 @@ fn declare_here(
     node: &Node,
     parsed: &Parsed,
     imported: &mut Imported,
-    tell: &mut dyn FnMut(u64),
+    report_progress: &mut dyn FnMut(u64),
 ) -> Checked {
     let plans = parsed
         .plans
         .iter()
         .filter_map(|(vhost, plan)| Some((node.shards.get(vhost.as_bytes())?, plan)));
     for (shard, plan) in plans.clone() {
-        declare(node, (&shard, plan), imported, tell)?;
+        declare(node, &shard, plan, imported, report_progress)?;
     }
     for (shard, _) in plans {
         finish(node, &shard)?;
@@ -266,34 +275,35 @@ fn declare_here(
 
 pub(super) fn declare(
     node: &Node,
-    (shard, plan): (&ShardDriver, &Plan),
+    shard: &ShardDriver,
+    plan: &Plan,
     imported: &mut Imported,
-    tell: &mut dyn FnMut(u64),
+    report_progress: &mut dyn FnMut(u64),
 ) -> Checked {
-    let all: Vec<Definition<'_>> = plan.definitions.iter().collect();
-    for some in all.chunks(OBJECTS_AT_ONCE) {
+    let definitions: Vec<Definition<'_>> = plan.definitions.iter().collect();
+    for chunk in definitions.chunks(OBJECTS_PER_BATCH) {
         if *node.stopping.borrow() {
-            let why = "the server is shutting down; the import will finish at the next start";
-            return Err(ImportError::not_now(why.to_owned()));
+            let reason = "the server is shutting down; the import will finish at the next start";
+            return Err(ImportError::temporary(reason.to_owned()));
         }
         let mut touched = FlushList::new();
         let mut batch = shard.batch(node);
-        let done: Vec<_> = some
+        let results: Vec<_> = chunk
             .iter()
-            .map(|one| batch.define(*one, &mut touched))
+            .map(|definition| batch.define(*definition, &mut touched))
             .collect();
         batch.yield_lock();
         node.flush(&mut touched);
-        for one in done {
-            match one {
+        for result in results {
+            match result {
                 Ok(true) => imported.new += 1,
                 Ok(false) => imported.kept += 1,
                 Err(_) => {
-                    super::ignored::add(&mut imported.passed_over, Ignored::overtaken());
+                    super::ignored::add(&mut imported.passed_over, Ignored::dependency_deleted());
                 }
             }
         }
-        tell(imported.new + imported.kept);
+        report_progress(imported.new + imported.kept);
         if node.journal.pending_bytes() >= node.settings.journal_pending_bytes_max.0 {
             node.log.sync_blocking(&shard.marks)?;
         }
@@ -301,6 +311,6 @@ pub(super) fn declare(
     Ok(())
 }
 
-/// Objects that the shard is held for at once.
-pub(super) const OBJECTS_AT_ONCE: usize = 200;
-const TOLD_EVERY: u64 = 10_000;
+/// The number of objects that are handled under one lock of the shard.
+pub(super) const OBJECTS_PER_BATCH: usize = 200;
+const PROGRESS_STEP: u64 = 10_000;

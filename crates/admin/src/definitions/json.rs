@@ -4,7 +4,7 @@ pub(crate) use menzil_base::json_table::{field_of, json_of_value, table_of, tabl
 use menzil_model::{Table, Value};
 use serde_json::Value as Json;
 
-/// A field table as a JSON object. Bytes that are no UTF-8 are escaped.
+/// Converts a field table to a JSON object. Bytes that are not UTF-8 are escaped.
 pub(crate) fn json_of(table: &Table) -> Json {
     json_of_value(Value::Table(table.fields()))
 }

@@ -50,12 +50,15 @@ struct Question {
     prefers_stream: bool,
 }
 
-/// `None` from a node that does not lead the virtual host.
+/// The result of a task as JSON, or `None` if the node does not lead the virtual host.
 type Answer = Option<Result<Box<RawValue>, String>>;
 
 /// In a cluster, gives each plan its [`Plan::file`].
 pub(super) fn split(node: &Node, parsed: &mut Parsed) -> Checked {
-    let Some(objects) = parsed.objects.as_ref().filter(|_| node.cluster.is_some()) else {
+    if node.cluster.is_none() {
+        return Ok(());
+    }
+    let Some(objects) = &parsed.objects else {
         return Ok(());
     };
     let objects: Objects = serde_json::from_str(objects).map_err(failed)?;
@@ -71,15 +74,15 @@ pub(super) fn export(node: &Node, vhost: &str) -> Result<Objects, ImportError> {
     Ok(ask(node, vhost, &Plan::default(), Task::Export)?.unwrap_or_default())
 }
 
-/// `None` if the virtual host does not exist yet, or the plan is empty.
+/// Has the leader check the plan. Returns `None` if the virtual host is new or the plan is empty.
 pub(super) fn check(node: &Node, vhost: &str, plan: &Plan) -> Option<Checked> {
     plan.file.as_ref()?;
     let refused = ask::<Option<(usize, String)>>(node, vhost, plan, Task::Check).transpose()?;
-    Some(
-        refused.and_then(|refused| {
-            refused.map_or(Ok(()), |(number, text)| Err(plan.error(number, text)))
-        }),
-    )
+    Some(match refused {
+        Ok(None) => Ok(()),
+        Ok(Some((number, text))) => Err(plan.error(number, text)),
+        Err(error) => Err(error),
+    })
 }
 
 pub(super) fn statuses(
@@ -98,7 +101,7 @@ pub(super) fn declare(node: &Node, vhost: &str, plan: &Plan, imported: &mut Impo
         return Ok(());
     }
     let counts = ask(node, vhost, plan, Task::Declare).map_err(|error| {
-        ImportError::not_now(format!(
+        ImportError::temporary(format!(
             "the import is incomplete, and the cluster will finish it as soon as it can: {}",
             error.what
         ))
@@ -111,14 +114,14 @@ pub(super) fn declare(node: &Node, vhost: &str, plan: &Plan, imported: &mut Impo
             &mut imported.passed_over,
             Ignored {
                 count,
-                ..Ignored::overtaken()
+                ..Ignored::dependency_deleted()
             },
         );
     }
     Ok(())
 }
 
-/// `None` if the virtual host does not exist. Blocks the thread.
+/// Runs a task on the leader, and blocks the thread. Returns `None` for an unknown virtual host.
 fn ask<T: DeserializeOwned>(
     node: &Node,
     vhost: &str,
@@ -132,12 +135,12 @@ fn ask<T: DeserializeOwned>(
         prefers_quorum: plan.terms.prefers_quorum,
         prefers_stream: plan.terms.prefers_stream,
     };
-    let answer = find_answer(node, &question, &plan.file.clone().unwrap_or_default())?
+    let answer = ask_with_retries(node, &question, &plan.file.clone().unwrap_or_default())?
         .map(|answer| serde_json::from_str(answer.get()));
     answer.transpose().map_err(failed)
 }
 
-fn find_answer(
+fn ask_with_retries(
     node: &Node,
     question: &Question,
     file: &Bytes,
@@ -150,18 +153,18 @@ fn find_answer(
     loop {
         let answer = match cluster.leader_of(vhost.as_bytes()) {
             Err(Unavailable::NoVirtualHost) => return Ok(None),
-            Err(why) => Err(why.to_string()),
+            Err(reason) => Err(reason.to_string()),
             Ok(leader) if leader == cluster.me() => Ok(answer(node, question, file)),
             Ok(leader) => Ok(send(cluster, leader, question, file.clone())),
         };
-        let why = match answer {
-            Ok(Some(answer)) => return answer.map(Some).map_err(ImportError::not_now),
+        let reason = match answer {
+            Ok(Some(answer)) => return answer.map(Some).map_err(ImportError::temporary),
             Ok(None) => format!("the leader of vhost {vhost:?} does not answer"),
-            Err(why) => why,
+            Err(reason) => reason,
         };
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + TIMEOUT);
         if Instant::now() >= deadline || *node.stopping.borrow() {
-            return Err(ImportError::not_now(why));
+            return Err(ImportError::temporary(reason));
         }
         std::thread::sleep(RETRY_PAUSE);
     }
@@ -205,14 +208,14 @@ async fn answer_peer(node: Arc<Node>, mut stream: PeerStream) -> Option<()> {
 
 fn answer(node: &Node, question: &Question, file: &[u8]) -> Answer {
     let shard = node.shards.get(question.vhost.as_bytes())?;
-    let done = carry_out(node, &shard, question, file);
+    let result = run_task(node, &shard, question, file);
     match finish(node, &shard) {
-        Ok(()) => Some(done.map_err(|error| error.what)),
+        Ok(()) => Some(result.map_err(|error| error.what)),
         Err(NotLeader) => None,
     }
 }
 
-fn carry_out(
+fn run_task(
     node: &Node,
     shard: &ShardDriver,
     question: &Question,
@@ -222,19 +225,23 @@ fn carry_out(
     let vhost = &question.vhost;
     let empty = Plan::default();
     let plan = parsed.plans.get(vhost).unwrap_or(&empty);
-    let done = match question.task {
+    let result = match question.task {
         Task::Export => to_raw_value(&Export::objects_of(node, shard)),
         Task::Check => to_raw_value(&shard.inspect(|shard| import::refusal(shard, vhost, plan))),
         Task::Compare => to_raw_value(&preview::statuses(shard, plan)),
         Task::Declare => {
             let _space = ImportSpace::reserve(node, &parsed)?;
-            let mut done = Imported::default();
-            import::declare(node, (shard, plan), &mut done, &mut |_| ())?;
-            let overtaken: usize = done.passed_over.iter().map(|one| one.count).sum();
-            to_raw_value(&(done.new, done.kept, overtaken))
+            let mut imported = Imported::default();
+            import::declare(node, shard, plan, &mut imported, &mut |_| ())?;
+            let skipped: usize = imported
+                .passed_over
+                .iter()
+                .map(|ignored| ignored.count)
+                .sum();
+            to_raw_value(&(imported.new, imported.kept, skipped))
         }
     };
-    done.map_err(failed)
+    result.map_err(failed)
 }
 
 fn parsed(question: &Question, file: &[u8]) -> Result<Parsed, ImportError> {
@@ -242,7 +249,7 @@ fn parsed(question: &Question, file: &[u8]) -> Result<Parsed, ImportError> {
     // The catalog has the objects already.
     parsed.objects = None;
     for plan in parsed.plans.values_mut() {
-        plan.give_types(VirtualHostOptions {
+        plan.apply_options(VirtualHostOptions {
             queues_max: question.queues_max,
             prefers_quorum: question.prefers_quorum,
             prefers_stream: question.prefers_stream,
@@ -251,6 +258,6 @@ fn parsed(question: &Question, file: &[u8]) -> Result<Parsed, ImportError> {
     Ok(parsed)
 }
 
-fn failed(why: impl std::fmt::Display) -> ImportError {
-    ImportError::new("definitions", why.to_string())
+fn failed(reason: impl std::fmt::Display) -> ImportError {
+    ImportError::new("definitions", reason.to_string())
 }

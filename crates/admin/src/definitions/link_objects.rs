@@ -7,16 +7,16 @@ use menzil_core::Outline;
 use menzil_model::{Name, text_of};
 use menzil_node::metadata::catalog::{CLUSTER_NAME, Catalog};
 
-/// Removes them, and so their bindings. Those of other brokers' links stay.
+/// Removes these objects, and with them their bindings. The objects of other brokers' links stay.
 pub(super) fn omit(outline: &mut Outline, catalog: &Catalog) {
     let ids: BTreeSet<_> = catalog
         .links
         .iter()
-        .map(|(_, one)| format!("{:08x}", one.id))
+        .map(|(_, link)| format!("{:08x}", link.id))
         .collect();
     let site = format!(" -> {}", catalog.cluster_name());
     let is_named = catalog.global_parameters.get([CLUSTER_NAME]).is_some();
-    // What follows `shovel`, or the default cluster name.
+    // A link's ID follows `shovel` or the default cluster name, as a hyphen and 8 hex digits.
     let has_own_id = |rest: &str| {
         let id = rest.strip_prefix('-').and_then(|rest| rest.get(..8));
         id.is_some_and(|id| ids.contains(id))
@@ -35,6 +35,6 @@ pub(super) fn omit(outline: &mut Outline, catalog: &Catalog) {
             None => false,
         }
     };
-    outline.queues.retain(|one| !is_own(&one.name));
-    outline.exchanges.retain(|one| !is_own(&one.name));
+    outline.queues.retain(|queue| !is_own(&queue.name));
+    outline.exchanges.retain(|exchange| !is_own(&exchange.name));
 }

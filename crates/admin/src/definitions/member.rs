@@ -9,7 +9,7 @@ use menzil_node::driver::Node;
 use menzil_node::metadata::catalog::audit::Actor;
 use menzil_node::metadata::changes::CatalogLock;
 
-use super::import::finish_last;
+use super::import::finish_interrupted;
 use super::{ImportError, Parsed, at_start, import, leaders};
 
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -30,26 +30,26 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
         if !(is_due || is_interrupted) || cluster.check_catalog(node.clock.uptime_ms()).is_err() {
             continue;
         }
-        let own = Arc::clone(&node);
+        let task_node = Arc::clone(&node);
         let parsed = setting.take();
         let attempt = tokio::task::spawn_blocking(move || {
             let by = Actor::definitions();
             if is_due {
-                return import_setting(&own, &by, parsed);
+                return import_setting(&task_node, &by, parsed);
             }
-            let turn = CatalogLock::take(&own, &by);
-            turn.check_granted()?;
-            finish_last(&own, &turn)
+            let lock = CatalogLock::take(&task_node, &by);
+            lock.check_granted()?;
+            finish_interrupted(&task_node, &lock)
         });
         match node.until_stopped(attempt).await {
             Some(Ok(Ok(()))) => {
                 is_due = false;
                 pause = PAUSE_MIN;
             }
-            Some(Ok(Err(why))) => {
+            Some(Ok(Err(reason))) => {
                 log::warn(
                     "cannot import definitions yet; will try again",
-                    &[("why", &why.to_string())],
+                    &[("why", &reason.to_string())],
                 );
                 pause = PAUSE_MAX.min(2 * pause);
             }
@@ -58,23 +58,27 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
     }
 }
 
-/// Fails only if a later attempt may succeed. That attempt reads the files again.
+/// Imports the `definitions` setting. Fails only if a later attempt, which reads the files again,
+/// may succeed.
 fn import_setting(node: &Node, by: &Actor, parsed: Option<Parsed>) -> Result<(), ImportError> {
     at_start::name_cluster(node, by)?;
-    let read = || at_start::read(&node.settings, &node.users).transpose();
-    let why = match parsed.map(Ok).or_else(read) {
-        None => return Ok(()),
-        Some(Err(why)) => why,
-        Some(Ok(parsed)) if at_start::is_unchanged(&parsed, &node.catalog.read()) => return Ok(()),
-        Some(Ok(parsed)) => match import(node, by, parsed, &mut |_, _| ()) {
+    let parsed = match parsed {
+        Some(parsed) => Ok(Some(parsed)),
+        None => at_start::read(&node.settings, &node.users),
+    };
+    let reason = match parsed {
+        Ok(None) => return Ok(()),
+        Err(reason) => reason,
+        Ok(Some(parsed)) if at_start::is_unchanged(&parsed, &node.catalog.read()) => return Ok(()),
+        Ok(Some(parsed)) => match import(node, by, parsed, &mut |_, _| ()) {
             Ok(_) => return Ok(()),
             Err(error) if error.is_temporary => return Err(error),
-            Err(error) => at_start::told(&node.settings, &error),
+            Err(error) => at_start::describe_error(&node.settings, &error),
         },
     };
     log::error(
         "the definitions setting was not imported; fix the file and import it",
-        &[("why", &why)],
+        &[("why", &reason)],
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A file of definitions as what each virtual host is to have.
+//! Converts a definitions file into one plan for each virtual host.
 
 use std::collections::BTreeMap;
 
@@ -22,11 +22,11 @@ use super::{ImportError, Parsed, Place, exact};
 /// The component of a parameter that is an operator policy.
 pub(crate) const OPERATOR_POLICY: &str = "operator_policy";
 
-/// What one virtual host is to have, and where each of it stands in the file.
+/// The objects to declare in one virtual host, and their places in the file.
 #[derive(Default)]
 pub(crate) struct Plan {
     pub(crate) definitions: Definitions,
-    /// Set by [`Plan::give_types`].
+    /// Set by [`Plan::apply_options`].
     pub(super) terms: VirtualHostOptions,
     /// In a cluster, the same objects as a file for the leader; `None` if there are none.
     pub(super) file: Option<Bytes>,
@@ -42,16 +42,16 @@ pub(crate) struct Plan {
 impl Parsed {
     /// The ingest rules of a virtual host, as its shard needs them.
     pub(crate) fn collection_rules(&self, vhost: &str) -> Vec<menzil_core::CollectionRules> {
-        let rules = self.access.ingest_rules.iter().map(|one| &one.rule);
-        let own: Vec<_> = rules
+        let rules = self.access.ingest_rules.iter().map(|entry| &entry.rule);
+        let selected: Vec<_> = rules
             .filter(|rule| rule.vhost.as_deref() == Some(vhost))
             .collect();
-        ingest_rules::by_collection(&own)
+        ingest_rules::by_collection(&selected)
     }
 }
 
 impl Plan {
-    /// Where the definition of that number stands.
+    /// Describes the place in the file of the definition with that number.
     pub(crate) fn place(&self, number: usize) -> String {
         match self.entry(number) {
             Some((Place(list, number), name)) => format!("{list}[{number}] {name:?}"),
@@ -60,10 +60,10 @@ impl Plan {
     }
 
     /// An error in the definition of that number.
-    pub(super) fn error(&self, number: usize, what: String) -> ImportError {
+    pub(super) fn error(&self, number: usize, reason: String) -> ImportError {
         match self.entry(number) {
-            Some((place, name)) => error(place, &name, what),
-            None => ImportError::new("definitions", what),
+            Some((place, name)) => error(place, &name, reason),
+            None => ImportError::new("definitions", reason),
         }
     }
 
@@ -73,20 +73,32 @@ impl Plan {
         let names = definitions
             .policies
             .iter()
-            .map(|one| name(&one.name))
-            .chain(definitions.exchanges.iter().map(|one| name(&one.exchange)))
-            .chain(definitions.queues.iter().map(|one| name(&one.queue)));
-        let between = definitions.exchange_bindings.iter();
-        let names = names.chain(between.map(|one| pair(&one.source, &one.destination)));
-        let bindings = definitions.queue_bindings.iter();
-        let mut names = names
-            .chain(bindings.map(|one| pair(&one.exchange, &one.queue)))
+            .map(|entry| name(&entry.name))
+            .chain(
+                definitions
+                    .exchanges
+                    .iter()
+                    .map(|entry| name(&entry.exchange)),
+            )
+            .chain(definitions.queues.iter().map(|entry| name(&entry.queue)))
+            .chain(
+                definitions
+                    .exchange_bindings
+                    .iter()
+                    .map(|binding| pair(&binding.source, &binding.destination)),
+            )
+            .chain(
+                definitions
+                    .queue_bindings
+                    .iter()
+                    .map(|binding| pair(&binding.exchange, &binding.queue)),
+            )
             .chain(self.rules.iter().map(|(_, rule)| rule.name().to_owned()));
-        self.places().nth(number).zip(names.nth(number))
+        self.places().zip(names).nth(number)
     }
 
-    /// Queues that say no type get the default of their virtual host.
-    pub(super) fn give_types(&mut self, terms: VirtualHostOptions) {
+    /// Stores the options of the virtual host, and gives its default type to queues without a type.
+    pub(super) fn apply_options(&mut self, terms: VirtualHostOptions) {
         self.terms = terms;
         for queue in &mut self.definitions.queues {
             terms.apply_default_type(queue);
@@ -107,8 +119,8 @@ impl Plan {
     /// The number of the first ingest rule that the shard's collections exclude, and the reason.
     pub(super) fn refused_rule(&self, shard: &Shard) -> Option<(usize, String)> {
         let collections = self.rules.iter().map(|(_, rule)| rule.collection.as_str());
-        let (number, why) = ingest_rules::case_conflict(shard, collections)?;
-        Some((self.places().count() - self.rules.len() + number, why))
+        let (number, reason) = ingest_rules::case_conflict(shard, collections)?;
+        Some((self.places().count() - self.rules.len() + number, reason))
     }
 }
 
@@ -120,51 +132,53 @@ fn pair(source: &Name, target: &Name) -> String {
 pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
     // Other nodes need no creators, and those of Menzil 0.2.0 would refuse them.
     let rules = file.objects.ingest_rules.clone();
-    for one in &mut file.objects.ingest_rules {
-        one.created_by = None;
+    for entry in &mut file.objects.ingest_rules {
+        entry.created_by = None;
     }
     let objects = serde_json::to_string(&file.objects).ok();
     let named = file
         .access
         .vhosts
         .iter()
-        .map(|one| (one.name.clone(), Plan::default()));
+        .map(|entry| (entry.name.clone(), Plan::default()));
     let mut plans = Plans {
         plans: named.collect(),
         access: file.access,
         passed_over: file.passed_over,
     };
-    for (number, one) in file.objects.policies.into_iter().enumerate() {
-        plans.policy(number, one)?;
+
+    for (number, entry) in file.objects.policies.into_iter().enumerate() {
+        plans.policy(number, entry)?;
     }
-    for (number, one) in file.objects.parameters.into_iter().enumerate() {
-        plans.parameter(number, one)?;
+    for (number, entry) in file.objects.parameters.into_iter().enumerate() {
+        plans.parameter(number, entry)?;
     }
-    for (number, one) in rules.into_iter().enumerate() {
+    for (number, entry) in rules.into_iter().enumerate() {
         let place = Place("ingest_rules", number);
-        let rule = &one.rule;
+        let rule = &entry.rule;
         let plan = plans.of(rule.vhost.clone(), place, rule.name())?;
         plan.rules.push((place, rule.clone()));
-        plans.access.ingest_rules.push(one);
+        plans.access.ingest_rules.push(entry);
     }
-    for (number, one) in file.objects.exchanges.into_iter().enumerate() {
-        plans.exchange(number, one)?;
+    for (number, entry) in file.objects.exchanges.into_iter().enumerate() {
+        plans.exchange(number, entry)?;
     }
-    for (number, one) in file.objects.queues.into_iter().enumerate() {
-        plans.queue(number, one)?;
+    for (number, entry) in file.objects.queues.into_iter().enumerate() {
+        plans.queue(number, entry)?;
     }
-    for (number, one) in file.objects.bindings.into_iter().enumerate() {
-        plans.binding(number, one)?;
+    for (number, entry) in file.objects.bindings.into_iter().enumerate() {
+        plans.binding(number, entry)?;
     }
+
     let Plans {
         plans,
         access,
         passed_over,
     } = plans;
-    let objects = objects.filter(|_| plans.values().any(|plan| plan.places().next().is_some()));
+    let has_objects = plans.values().any(|plan| plan.places().next().is_some());
     Ok(Parsed {
         plans,
-        objects,
+        objects: if has_objects { objects } else { None },
         access,
         passed_over,
         digest: None,
@@ -196,49 +210,49 @@ impl Plans {
         Ok(self.plans.entry(vhost).or_default())
     }
 
-    fn policy(&mut self, number: usize, one: Policy) -> Result<(), ImportError> {
+    fn policy(&mut self, number: usize, entry: Policy) -> Result<(), ImportError> {
         let place = Place("policies", number);
-        let policy = imported_policy(&one.name, false, &one.parts)
-            .map_err(|what| error(place, &one.name, what))?;
-        let plan = self.of(one.vhost, place, &one.name)?;
+        let policy = imported_policy(&entry.name, false, &entry.parts)
+            .map_err(|reason| error(place, &entry.name, reason))?;
+        let plan = self.of(entry.vhost, place, &entry.name)?;
         plan.definitions.policies.push(policy);
         plan.policies.push(place);
         Ok(())
     }
 
-    fn parameter(&mut self, number: usize, one: Parameter) -> Result<(), ImportError> {
+    fn parameter(&mut self, number: usize, entry: Parameter) -> Result<(), ImportError> {
         let place = Place("parameters", number);
-        if one.component != OPERATOR_POLICY {
-            self.of(one.vhost.clone(), place, &one.name)?;
-            self.access.parameters.push((number, one));
+        if entry.component != OPERATOR_POLICY {
+            self.of(entry.vhost.clone(), place, &entry.name)?;
+            self.access.parameters.push((number, entry));
             return Ok(());
         }
-        let parts: Result<PolicyParts, _> = serde_json::from_value(one.value);
-        let parts = parts.map_err(|what| error(place, &one.name, what.to_string()))?;
-        let policy = imported_policy(&one.name, true, &parts)
-            .map_err(|what| error(place, &one.name, what))?;
-        let plan = self.of(one.vhost, place, &one.name)?;
+        let parts: Result<PolicyParts, _> = serde_json::from_value(entry.value);
+        let parts = parts.map_err(|reason| error(place, &entry.name, reason.to_string()))?;
+        let policy = imported_policy(&entry.name, true, &parts)
+            .map_err(|reason| error(place, &entry.name, reason))?;
+        let plan = self.of(entry.vhost, place, &entry.name)?;
         plan.definitions.policies.push(policy);
         plan.policies.push(place);
         Ok(())
     }
 
-    fn exchange(&mut self, number: usize, one: Exchange) -> Result<(), ImportError> {
+    fn exchange(&mut self, number: usize, entry: Exchange) -> Result<(), ImportError> {
         let place = Place("exchanges", number);
-        let name = name_of(place, &one.name)?;
+        let name = name_of(place, &entry.name)?;
         let declare = ExchangeDeclare {
             exchange: name,
-            kind: name_of(place, &one.r#type)?,
+            kind: name_of(place, &entry.r#type)?,
             passive: false,
-            durable: one.durable,
-            auto_delete: one.auto_delete,
-            internal: one.internal,
+            durable: entry.durable,
+            auto_delete: entry.auto_delete,
+            internal: entry.internal,
             nowait: true,
-            arguments: arguments_of(place, &one.name, &one.arguments, one.exact.as_deref())?,
+            arguments: arguments_of(place, &entry.name, &entry.arguments, entry.exact.as_deref())?,
         };
-        let plan = self.of(one.vhost, place, &one.name)?;
-        if is_passed_over(&one.name) {
-            add(&mut self.passed_over, Ignored::own("exchanges"));
+        let plan = self.of(entry.vhost, place, &entry.name)?;
+        if is_reserved(&entry.name) {
+            add(&mut self.passed_over, Ignored::reserved("exchanges"));
         } else {
             plan.definitions.exchanges.push(declare);
             plan.exchanges.push(place);
@@ -246,28 +260,29 @@ impl Plans {
         Ok(())
     }
 
-    fn queue(&mut self, number: usize, mut one: Queue) -> Result<(), ImportError> {
+    fn queue(&mut self, number: usize, mut entry: Queue) -> Result<(), ImportError> {
         let place = Place("queues", number);
-        // Where the default of its virtual host made it what it is, no argument says so.
-        if let Some(kind @ (CLASSIC | QUORUM | STREAM)) = one.r#type.as_deref()
-            && !one.arguments.contains_key(QUEUE_TYPE)
+        // A queue that got its type from the virtual host's default has no argument for it.
+        if let Some(kind @ (CLASSIC | QUORUM | STREAM)) = entry.r#type.as_deref()
+            && !entry.arguments.contains_key(QUEUE_TYPE)
         {
-            one.arguments
+            entry
+                .arguments
                 .insert(QUEUE_TYPE.to_owned(), Json::from(kind));
         }
         let declare = QueueDeclare {
-            queue: name_of(place, &one.name)?,
+            queue: name_of(place, &entry.name)?,
             passive: false,
-            durable: one.durable,
+            durable: entry.durable,
             exclusive: false,
-            auto_delete: one.auto_delete,
+            auto_delete: entry.auto_delete,
             nowait: true,
-            arguments: arguments_of(place, &one.name, &one.arguments, one.exact.as_deref())?,
+            arguments: arguments_of(place, &entry.name, &entry.arguments, entry.exact.as_deref())?,
             entropy: 0,
         };
-        let plan = self.of(one.vhost, place, &one.name)?;
-        if is_passed_over(&one.name) {
-            add(&mut self.passed_over, Ignored::own("queues"));
+        let plan = self.of(entry.vhost, place, &entry.name)?;
+        if is_reserved(&entry.name) {
+            add(&mut self.passed_over, Ignored::reserved("queues"));
         } else {
             plan.definitions.queues.push(declare);
             plan.queues.push(place);
@@ -275,17 +290,17 @@ impl Plans {
         Ok(())
     }
 
-    fn binding(&mut self, number: usize, one: Binding) -> Result<(), ImportError> {
+    fn binding(&mut self, number: usize, entry: Binding) -> Result<(), ImportError> {
         let place = Place("bindings", number);
-        let between = format!("{} -> {}", one.source, one.destination);
-        let source = name_of(place, &one.source)?;
-        let target = name_of(place, &one.destination)?;
-        let routing_key = name_of(place, &one.routing_key)?;
-        let arguments = arguments_of(place, &between, &one.arguments, one.exact.as_deref())?;
-        let plan = self.of(one.vhost, place, &between)?;
-        match one.destination_type.as_str() {
-            "queue" if one.source.is_empty() || is_passed_over(&one.destination) => {
-                let is_of_default = one.source.is_empty();
+        let between = format!("{} -> {}", entry.source, entry.destination);
+        let source = name_of(place, &entry.source)?;
+        let target = name_of(place, &entry.destination)?;
+        let routing_key = name_of(place, &entry.routing_key)?;
+        let arguments = arguments_of(place, &between, &entry.arguments, entry.exact.as_deref())?;
+        let plan = self.of(entry.vhost, place, &between)?;
+        match entry.destination_type.as_str() {
+            "queue" if entry.source.is_empty() || is_reserved(&entry.destination) => {
+                let is_of_default = entry.source.is_empty();
                 add(&mut self.passed_over, Ignored::binding(is_of_default));
             }
             "queue" => {
@@ -309,9 +324,9 @@ impl Plans {
                 plan.exchange_bindings.push(place);
             }
             other => {
-                let what =
+                let reason =
                     format!("destination_type is {other:?}, but must be \"queue\" or \"exchange\"");
-                return Err(error(place, &between, what));
+                return Err(error(place, &between, reason));
             }
         }
         Ok(())
@@ -323,12 +338,12 @@ const CLASSIC: &str = "classic";
 const QUORUM: &str = "quorum";
 const STREAM: &str = "stream";
 
-pub(super) fn is_passed_over(name: &str) -> bool {
+pub(super) fn is_reserved(name: &str) -> bool {
     name.is_empty() || name.starts_with("amq.")
 }
 
-fn error(place: Place, name: &str, what: impl Into<String>) -> ImportError {
-    ImportError::in_entry(place, name, what)
+fn error(place: Place, name: &str, reason: impl Into<String>) -> ImportError {
+    ImportError::in_entry(place, name, reason)
 }
 
 fn name_of(place: Place, name: &str) -> Result<Name, ImportError> {
@@ -343,19 +358,19 @@ fn arguments_of(
     arguments: &Arguments,
     exact: Option<&str>,
 ) -> Result<Table, ImportError> {
-    exact::read(arguments, exact).map_err(|what| error(place, name, what))
+    exact::read(arguments, exact).map_err(|reason| error(place, name, reason))
 }
 
-/// A policy from its parts, or RabbitMQ's text of what is wrong with it.
+/// Validates a policy of a file. The error has RabbitMQ's wording.
 fn imported_policy(
     name: &str,
     is_operator: bool,
     parts: &PolicyParts,
 ) -> Result<PolicyDefinition, String> {
-    policy_of(name, is_operator, parts).map_err(|mistakes| {
-        let texts: Vec<String> = mistakes.into_iter().map(|mistake| mistake.text).collect();
-        let keys = parts.definition.as_ref().and_then(Json::as_object);
-        let has = |prefix| keys.is_some_and(|all| all.keys().any(|key| key.starts_with(prefix)));
+    policy_of(name, is_operator, parts).map_err(|errors| {
+        let texts: Vec<String> = errors.into_iter().map(|error| error.text).collect();
+        let fields = parts.definition.as_ref().and_then(Json::as_object);
+        let has = |prefix| fields.is_some_and(|fields| fields.keys().any(|key| key.starts_with(prefix)));
         let fix = if has("ha-") {
             "; queue mirroring is not supported: remove the ha-* keys, and any policy that is then empty"
         } else {
@@ -365,22 +380,25 @@ fn imported_policy(
     })
 }
 
-/// A policy from its parts, or what is wrong with it.
+/// Validates the parts of a policy, and returns the policy or its errors.
 pub(crate) fn policy_of(
     name: &str,
     is_operator: bool,
     parts: &PolicyParts,
 ) -> Result<PolicyDefinition, Vec<PolicyError>> {
-    let unreadable = |what: String| {
-        let plain = what.clone();
-        vec![PolicyError { text: what, plain }]
+    let unreadable = |reason: String| {
+        let plain = reason.clone();
+        vec![PolicyError {
+            text: reason,
+            plain,
+        }]
     };
     let part = |key: &str, value: &Option<Json>| {
         value
             .as_ref()
             .map(field_of)
             .transpose()
-            .map_err(|what| unreadable(format!("{key}: {what}")))
+            .map_err(|reason| unreadable(format!("{key}: {reason}")))
     };
     let pattern = part("pattern", &parts.pattern)?;
     let apply_to = part("apply-to", &parts.apply_to)?;

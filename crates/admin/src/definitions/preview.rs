@@ -8,7 +8,7 @@ use menzil_node::metadata::changes::CatalogLock;
 use serde::{Deserialize, Serialize};
 
 use super::ignored::Ignored;
-use super::import::{OBJECTS_AT_ONCE, prepare_on};
+use super::import::{OBJECTS_PER_BATCH, prepare_on};
 use super::{ImportError, Parsed, Plan, leaders};
 
 /// What an import would do. It never deletes anything.
@@ -60,23 +60,24 @@ pub(crate) fn preview(
     by: &Name,
     mut parsed: Parsed,
 ) -> Result<ImportPreview, ImportError> {
-    let turn = CatalogLock::take(node, by);
-    turn.check_granted()?;
-    let imported = prepare_on(node, &mut turn.draft(), &mut parsed)?;
-    let current = turn.draft();
+    let lock = CatalogLock::take(node, by);
+    lock.check_granted()?;
+    let imported = prepare_on(node, &mut lock.draft(), &mut parsed)?;
+    let current = lock.draft();
     let mut preview = ImportPreview {
         kinds: Vec::new(),
         ignored: imported.passed_over,
     };
     for entry in &imported.entries {
-        if let Some((vhost, name, exists)) = parsed.access.look_up(entry, &current) {
-            let differs = entry.differs;
-            preview.add(entry.list, Status { exists, differs }, vhost, || {
-                name.to_owned()
-            });
+        if let Some(found) = parsed.access.look_up(entry, &current) {
+            let status = Status {
+                exists: found.exists,
+                differs: entry.differs,
+            };
+            preview.add(entry.list, status, found.vhost, || found.name.to_owned());
         }
     }
-    drop(turn);
+    drop(lock);
     for (vhost, plan) in &parsed.plans {
         preview.add_objects(vhost, plan, &statuses_on(node, vhost, plan)?);
     }
@@ -90,12 +91,12 @@ pub(super) fn check_operator_policies_kept(
 ) -> Result<(), ImportError> {
     for (vhost, plan) in &parsed.plans {
         let policies = &plan.definitions.policies;
-        if !policies.iter().any(|one| one.is_operator) {
+        if !policies.iter().any(|policy| policy.is_operator) {
             continue;
         }
         let statuses = statuses_on(node, vhost, plan)?;
-        for (number, one) in policies.iter().enumerate() {
-            if one.is_operator && statuses.get(number).unwrap_or(&ABSENT).differs {
+        for (number, policy) in policies.iter().enumerate() {
+            if policy.is_operator && statuses.get(number).unwrap_or(&ABSENT).differs {
                 let what = "the server's setting disabled_features lists operator_policy_changes: \
                             remove the entry, or import the file through the control socket";
                 return Err(plan.error(number, what.to_owned()));
@@ -105,7 +106,7 @@ pub(super) fn check_operator_policies_kept(
     Ok(())
 }
 
-/// Empty if the virtual host does not exist yet.
+/// Compares the plan with its virtual host. The result is empty if that does not exist yet.
 fn statuses_on(node: &Node, vhost: &str, plan: &Plan) -> Result<Vec<Status>, ImportError> {
     let found = if node.cluster.is_some() {
         leaders::statuses(node, vhost, plan)?
@@ -120,8 +121,8 @@ fn statuses_on(node: &Node, vhost: &str, plan: &Plan) -> Result<Vec<Status>, Imp
 impl ImportPreview {
     /// `statuses` is empty if the virtual host does not exist yet.
     fn add_objects(&mut self, vhost: &str, plan: &Plan, statuses: &[Status]) {
-        for (number, one) in plan.definitions.iter().enumerate() {
-            let (kind, source, name) = describe(one);
+        for (number, definition) in plan.definitions.iter().enumerate() {
+            let (kind, source, name) = describe(definition);
             let status = statuses.get(number).copied().unwrap_or(ABSENT);
             self.add(kind, status, Some(vhost), || {
                 let name = text_of(name.as_bytes());
@@ -140,7 +141,7 @@ impl ImportPreview {
         vhost: Option<&str>,
         name: impl FnOnce() -> String,
     ) {
-        let Some(found) = self.kinds.iter_mut().find(|one| one.kind == kind) else {
+        let Some(found) = self.kinds.iter_mut().find(|entry| entry.kind == kind) else {
             self.kinds.push(ImportKind {
                 kind,
                 ..ImportKind::default()
@@ -162,12 +163,14 @@ impl ImportPreview {
     }
 }
 
-/// Of each definition of the plan, in order.
+/// Returns the status of each definition of the plan, in order.
 pub(super) fn statuses(shard: &ShardDriver, plan: &Plan) -> Vec<Status> {
-    let all: Vec<_> = plan.definitions.iter().collect();
+    let definitions: Vec<_> = plan.definitions.iter().collect();
     let mut found = Vec::new();
-    for some in all.chunks(OBJECTS_AT_ONCE) {
-        shard.inspect(|shard| found.extend(some.iter().map(|one| status(shard, *one))));
+    for chunk in definitions.chunks(OBJECTS_PER_BATCH) {
+        shard.inspect(|shard| {
+            found.extend(chunk.iter().map(|definition| status(shard, *definition)));
+        });
     }
     found
 }
@@ -176,22 +179,24 @@ pub(super) fn statuses(shard: &ShardDriver, plan: &Plan) -> Vec<Status> {
 fn status(shard: &Shard, definition: Definition<'_>) -> Status {
     let exists = matches!(definition, Definition::Policy(policy) if shard
         .policies()
-        .any(|one| one.name == policy.name && one.is_operator == policy.is_operator));
+        .any(|existing| existing.name == policy.name && existing.is_operator == policy.is_operator));
     Status {
         exists,
         differs: !shard.is_defined(definition),
     }
 }
 
-/// Its kind, the source if it is a binding, and its name or destination.
+/// Returns a definition's kind, its source if it is a binding, and its name or destination.
 fn describe(definition: Definition<'_>) -> (&'static str, Option<&Name>, &Name) {
     match definition {
-        Definition::Policy(one) if one.is_operator => ("operator_policies", None, &one.name),
-        Definition::Policy(one) => ("policies", None, &one.name),
-        Definition::Exchange(one) => ("exchanges", None, &one.exchange),
-        Definition::Queue(one) => ("queues", None, &one.queue),
-        Definition::ExchangeBinding(one) => ("bindings", Some(&one.source), &one.destination),
-        Definition::QueueBinding(one) => ("bindings", Some(&one.exchange), &one.queue),
+        Definition::Policy(policy) if policy.is_operator => {
+            ("operator_policies", None, &policy.name)
+        }
+        Definition::Policy(policy) => ("policies", None, &policy.name),
+        Definition::Exchange(declare) => ("exchanges", None, &declare.exchange),
+        Definition::Queue(declare) => ("queues", None, &declare.queue),
+        Definition::ExchangeBinding(bind) => ("bindings", Some(&bind.source), &bind.destination),
+        Definition::QueueBinding(bind) => ("bindings", Some(&bind.exchange), &bind.queue),
     }
 }
 

@@ -81,7 +81,7 @@ impl Trial<'_> {
         };
         match self.enter(section, entry) {
             Ok(ignored) => {
-                let reasons = ignored.into_iter().map(|one| one.why);
+                let reasons = ignored.into_iter().map(|entry| entry.why);
                 self.result.ignored.extend(reasons.map(objection));
                 true
             }
@@ -121,7 +121,7 @@ impl Trial<'_> {
         let mut terms = self.draft.catalog.vhost(vhost.as_bytes()).terms();
         // The limit is the file's own, so it does not apply to the file's queues.
         terms.queues_max = None;
-        plan.give_types(terms);
+        plan.apply_options(terms);
         let name = Name::cut(vhost.as_bytes());
         let log = &mut self.log;
         let shard = self.result.shards.entry(vhost.to_owned());

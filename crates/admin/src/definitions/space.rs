@@ -6,7 +6,7 @@ use menzil_core::{Shard, ShardSettings};
 use menzil_journal::Reservation;
 use menzil_node::driver::Node;
 
-use super::import::OBJECTS_AT_ONCE;
+use super::import::OBJECTS_PER_BATCH;
 use super::{ImportError, Parsed};
 
 /// Room in the journal and in the checkpoints' reserves, until it is dropped.
@@ -16,25 +16,27 @@ pub(super) struct ImportSpace<'a> {
 }
 
 impl<'a> ImportSpace<'a> {
-    /// For the objects that do not exist yet; `None` if there are none. The caller has the
-    /// catalog's turn, so there is one reservation at a time.
+    /// Reserves space for the objects that do not exist yet, or returns `None` if there are none.
+    /// The caller holds the catalog lock, so there is one reservation at a time.
     pub(super) fn reserve(node: &'a Node, parsed: &Parsed) -> Result<Option<Self>, ImportError> {
         let mut record_bytes = 0;
         let mut checkpoint_bytes = 0;
         let empty = Shard::new(ShardSettings::default());
         for (vhost, plan) in &parsed.plans {
-            let of = |shard: &Shard| shard.durable_additions(&plan.definitions);
-            let shard = node.shards.get(vhost.as_bytes());
-            let additions = shard.map_or_else(|| of(&empty), |shard| shard.inspect(of));
+            let additions = match node.shards.get(vhost.as_bytes()) {
+                Some(shard) => shard.inspect(|shard| shard.durable_additions(&plan.definitions)),
+                None => empty.durable_additions(&plan.definitions),
+            };
             let count = additions.len();
             let bytes = additions.iter().sum::<u64>();
             record_bytes += bytes + count as u64 * RECORD_BYTES;
-            record_bytes += count.div_ceil(OBJECTS_AT_ONCE) as u64 * COMMIT_BYTES;
+            record_bytes += count.div_ceil(OBJECTS_PER_BATCH) as u64 * COMMIT_BYTES;
             checkpoint_bytes += bytes + count as u64 * CHECKPOINT_OBJECT_BYTES;
         }
         if record_bytes == 0 {
             return Ok(None);
         }
+
         checkpoint_bytes += parsed.objects.as_ref().map_or(0, String::len) as u64;
         let journal = &node.journal;
         let needed = record_bytes + RESERVE_COPIES * checkpoint_bytes;
@@ -42,9 +44,14 @@ impl<'a> ImportSpace<'a> {
         let has_reserves = journal.admit_checkpoint_bytes(checkpoint_bytes)
             || journal.free_bytes().is_none_or(|free| needed <= free)
                 && journal.grow_checkpoint_reserve(checkpoint_bytes);
-        let records = has_reserves.then(|| journal.reserve_room(record_bytes)).flatten().ok_or_else(|| {
+        let reservation = if has_reserves {
+            journal.reserve_room(record_bytes)
+        } else {
+            None
+        };
+        let records = reservation.ok_or_else(|| {
             let mib = needed.div_ceil(1 << 20);
-            ImportError::not_now(format!(
+            ImportError::temporary(format!(
                 "the disk is full: the import needs about {mib} MiB; free some space and try again"
             ))
         })?;

@@ -13,36 +13,36 @@ use super::file::File;
 pub(super) fn read(bytes: &[u8]) -> Result<File, ImportError> {
     let text = Text::decode(bytes)
         .strict()
-        .map_err(|bad| ImportError::new(format!("line {}", bad.line), bad.to_string()))?;
+        .map_err(|error| ImportError::new(format!("line {}", error.line), error.to_string()))?;
     if text.trim_ascii_start().starts_with('[') {
-        let what = "expected a JSON object, as exported by RabbitMQ";
-        return Err(ImportError::new("line 1, column 1", what));
+        let reason = "expected a JSON object, as exported by RabbitMQ";
+        return Err(ImportError::new("line 1, column 1", reason));
     }
     serde_json::from_str(&text).map_err(|error| {
         let place = format!("line {}, column {}", error.line(), error.column());
         let message = error.to_string();
-        let what = message.split(" at line ").next().unwrap_or_default();
-        // Only now, because tracking the path slows reading down.
+        let reason = message.split(" at line ").next().unwrap_or_default();
+        // Parse again to find the path of the error. Tracking it would slow down the first pass.
         let mut again = serde_json::Deserializer::from_str(&text);
-        let what = match serde_path_to_error::deserialize::<_, File>(&mut again) {
-            Err(found) if error.is_data() => format!("{what} (in {})", found.path()),
-            Ok(_) | Err(_) => format!("{what}; {}", fix(&text, &error, what)),
+        let reason = match serde_path_to_error::deserialize::<_, File>(&mut again) {
+            Err(found) if error.is_data() => format!("{reason} (in {})", found.path()),
+            Ok(_) | Err(_) => format!("{reason}; {}", fix(&text, &error, reason)),
         };
-        ImportError::new(place, what)
+        ImportError::new(place, reason)
     })
 }
 
 /// How to correct a syntax error.
-fn fix(text: &str, error: &serde_json::Error, what: &str) -> &'static str {
+fn fix(text: &str, error: &serde_json::Error, reason: &str) -> &'static str {
     let line = text.lines().nth(error.line().saturating_sub(1));
     let found = line.and_then(|line| line.as_bytes().get(error.column().checked_sub(1)?));
     match found {
         _ if text.trim_ascii().is_empty() => "the file is empty: write {} for no definitions",
         _ if error.is_eof() => "the file is incomplete: add the missing end, or export it again",
-        _ if what == "trailing comma" => "remove the comma before this bracket",
-        _ if what == "invalid escape" => r"write a backslash as \\",
+        _ if reason == "trailing comma" => "remove the comma before this bracket",
+        _ if reason == "invalid escape" => r"write a backslash as \\",
         Some(b'/' | b'#') => "JSON has no comments: remove this one",
-        _ if what == "trailing characters" => {
+        _ if reason == "trailing characters" => {
             "a file holds one JSON object: remove what follows it"
         }
         _ => "check the commas, brackets and double quotes here",

@@ -56,37 +56,46 @@ impl Holders {
         );
     }
 
-    /// A sentence after a space, or nothing.
+    /// Returns a sentence that lists the largest holders, with a leading space; empty without any.
     fn describe(&self, node: &Node, is_memory: bool) -> String {
-        let mut all = if is_memory {
-            &self.by_memory
+        let largest = if is_memory {
+            self.largest_in_memory(node)
         } else {
-            &self.by_disk
+            self.by_disk.clone()
+        };
+        if largest.is_empty() {
+            return String::new();
         }
-        .clone();
-        for connection in views::connections(node).filter(|_| is_memory) {
-            let link = &connection.link;
-            let bytes = link.assembling_bytes.load(Ordering::Relaxed)
-                + link.pending_bytes.load(Ordering::Relaxed);
+        let holders: Vec<_> = largest
+            .iter()
+            .map(|(bytes, name)| format!("{name} ({})", size(*bytes)))
+            .collect();
+        format!(" The largest: {}.", holders.join(", "))
+    }
+
+    /// Returns the queues and connections that use the most memory.
+    fn largest_in_memory(&self, node: &Node) -> Vec<(u64, String)> {
+        let mut largest = self.by_memory.clone();
+        for connection in views::connections(node) {
+            let handle = &connection.link;
+            let bytes = handle.assembling_bytes.load(Ordering::Relaxed)
+                + handle.pending_bytes.load(Ordering::Relaxed);
             if bytes >= CONNECTION_BYTES_MIN {
                 let name = || {
                     connection
                         .client_name()
                         .unwrap_or_else(|| connection.name())
                 };
-                rank(&mut all, bytes, || format!("connection {}", quoted(name())));
+                rank(&mut largest, bytes, || {
+                    format!("connection {}", quoted(name()))
+                });
             }
         }
-        let all = all
-            .iter()
-            .map(|(bytes, name)| format!("{name} ({})", size(*bytes)));
-        match all.collect::<Vec<_>>().join(", ") {
-            list if list.is_empty() => list,
-            list => format!(" The largest: {list}."),
-        }
+        largest
     }
 }
 
+/// Adds a holder to the sorted list if it is among the [`HOLDERS_MAX`] largest.
 fn rank(largest: &mut Vec<(u64, String)>, bytes: u64, name: impl FnOnce() -> String) {
     if largest
         .get(HOLDERS_MAX - 1)
@@ -115,9 +124,14 @@ impl Alarms {
             if alarm == Alarm::DiskStalled && since == now {
                 continue;
             }
-            let (object, cause, fix) = describe(alarm, &reading);
-            let links = views::connections(node);
-            let blocked = links.filter(|one| one.link.flow.is_blocked.load(Ordering::Relaxed));
+            let Shortage {
+                setting,
+                cause,
+                fix,
+            } = describe(alarm, &reading);
+            let connections = views::connections(node);
+            let blocked = connections
+                .filter(|connection| connection.link.flow.is_blocked.load(Ordering::Relaxed));
             let time = duration(now - since);
             let blocked = blocked.count() as u64;
             let text = format!(
@@ -125,7 +139,7 @@ impl Alarms {
                 count(blocked, "connection"),
                 holders.describe(node, alarm == Alarm::Memory),
             );
-            let finding = Finding::new(Kind::Alarm, object, text, fix.to_owned());
+            let finding = Finding::new(Kind::Alarm, setting, text, fix.to_owned());
             report.add(Audience::Monitors, finding.serious_if(true));
 
             let text = format!(
@@ -133,7 +147,7 @@ impl Alarms {
                 alarm.resource()
             );
             let fix = "Consume the queues that have a backlog, and tell an administrator.";
-            let finding = Finding::new(Kind::Alarm, object, text, fix.to_owned());
+            let finding = Finding::new(Kind::Alarm, setting, text, fix.to_owned());
             report.add(Audience::Others, finding.serious_if(true));
         }
         if node.alarms.is_near_limit() && !node.alarms.needs_consumers() {
@@ -151,49 +165,64 @@ const DISK_FIX: &str = "Consume the largest queues, or free space outside the da
                         deletes its messages. If the limit is too high, lower it: `menzil ctl \
                         set_disk_free_limit 50MB` (`disk_free_limit` in the configuration).";
 
-/// The setting, the cause and the fix.
-fn describe(alarm: Alarm, reading: &Reading) -> (&'static str, String, &'static str) {
+/// The parts of a finding about a resource.
+struct Shortage {
+    setting: &'static str,
+    cause: String,
+    fix: &'static str,
+}
+
+fn describe(alarm: Alarm, reading: &Reading) -> Shortage {
     match alarm {
-        Alarm::Memory => (
-            "memory_high_watermark",
-            memory(reading, "above"),
-            MEMORY_FIX,
-        ),
-        Alarm::DiskLow => ("disk_free_limit", disk(reading, "below"), DISK_FIX),
-        Alarm::DiskFull => (
-            "data_dir",
-            "the disk is full".to_owned(),
-            "Consume the largest queues, or free space outside the data directory; deleting its files \
-             loses messages. Purging a queue frees space too, and deletes its messages.",
-        ),
-        Alarm::DiskStalled => (
-            "data_dir",
-            "writes to the disk take longer than a second".to_owned(),
-            "Check the disk's health, and its load from other processes.",
-        ),
+        Alarm::Memory => memory(reading, "above"),
+        Alarm::DiskLow => disk(reading, "below"),
+        Alarm::DiskFull => Shortage {
+            setting: "data_dir",
+            cause: "the disk is full".to_owned(),
+            fix: "Consume the largest queues, or free space outside the data directory; deleting \
+                  its files loses messages. Purging a queue frees space too, and deletes its \
+                  messages.",
+        },
+        Alarm::DiskStalled => Shortage {
+            setting: "data_dir",
+            cause: "writes to the disk take longer than a second".to_owned(),
+            fix: "Check the disk's health, and its load from other processes.",
+        },
     }
 }
 
 fn near_watermark(node: &Node, reading: &Reading, holders: &Holders) -> Finding {
     let is_memory = reading.memory_used >= reading.memory_limit / 4 * 3;
-    let (object, cause, fix) = if is_memory {
-        ("memory_high_watermark", memory(reading, "near"), MEMORY_FIX)
+    let Shortage {
+        setting,
+        cause,
+        fix,
+    } = if is_memory {
+        memory(reading, "near")
     } else {
-        ("disk_free_limit", disk(reading, "near"), DISK_FIX)
+        disk(reading, "near")
     };
     let largest = holders.describe(node, is_memory);
     let text = format!("Publishers to growing queues are throttled, because {cause}.{largest}");
-    Finding::new(Kind::LowLimit, object, text, fix.to_owned())
+    Finding::new(Kind::LowLimit, setting, text, fix.to_owned())
 }
 
-fn memory(reading: &Reading, relation: &str) -> String {
+fn memory(reading: &Reading, relation: &str) -> Shortage {
     let used = size(reading.memory_used);
     let limit = size(reading.memory_limit);
-    format!("memory use ({used}) is {relation} the high watermark ({limit})")
+    Shortage {
+        setting: "memory_high_watermark",
+        cause: format!("memory use ({used}) is {relation} the high watermark ({limit})"),
+        fix: MEMORY_FIX,
+    }
 }
 
-fn disk(reading: &Reading, relation: &str) -> String {
+fn disk(reading: &Reading, relation: &str) -> Shortage {
     let free = size(reading.disk_free);
     let limit = size(reading.disk_free_limit);
-    format!("free disk space ({free}) is {relation} the limit ({limit})")
+    Shortage {
+        setting: "disk_free_limit",
+        cause: format!("free disk space ({free}) is {relation} the limit ({limit})"),
+        fix: DISK_FIX,
+    }
 }

@@ -39,7 +39,8 @@ impl BackupSample {
     }
 
     pub(super) fn examine(&self, node: &Node, now: u64, report: &mut Report) {
-        let (status, Some(url)) = (&self.status, &self.status.url) else {
+        let status = &self.status;
+        let Some(url) = &status.url else {
             return;
         };
         let backup = match node.cluster {
@@ -115,7 +116,7 @@ fn started_empty(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Fin
         String::new()
     };
     let list = format!("`menzil restore {} --list{key}`", argument(url));
-    let (setting, why, fix) = if status.started_empty {
+    let (setting, cause, fix) = if status.started_empty {
         (
             "restore_if_empty",
             format!(
@@ -141,7 +142,7 @@ fn started_empty(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Fin
         )
     };
     let text = format!(
-        "The server started without data {} ago, {why}.",
+        "The server started without data {} ago, {cause}.",
         duration(now)
     );
     let fix = format!(
@@ -151,9 +152,11 @@ fn started_empty(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Fin
     Finding::new(Kind::StartedEmpty, setting, text, fix)
 }
 
-/// The text is the same on every node, so that a cluster lists it once.
+/// Reports nodes with different URLs. The text is the same on every node, so it is listed once.
 fn mismatch(url: &str, others: &Reports) -> Option<Finding> {
-    let others = others.values().map(|one| (&*one.name, &*one.backup_url));
+    let others = others
+        .values()
+        .map(|report| (&*report.name, &*report.backup_url));
     let urls: BTreeMap<&str, &str> = others.chain([(host::node_name(), url)]).collect();
     if urls.values().all(|other| *other == url) {
         return None;

@@ -10,7 +10,7 @@ use super::words::{count, quoted};
 
 pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
     let unused = Bridges::of(host.node, host.shard).unused();
-    for session in unused.iter().filter(|one| one.ready > 0) {
+    for session in unused.iter().filter(|session| session.ready > 0) {
         let text = format!(
             "MQTT session {} holds {} for a bridge, but no bridge of the settings uses it.",
             quoted(&session.client_id),

@@ -24,13 +24,13 @@ struct Expiry {
 
 pub(super) fn examine(node: &Node, report: &mut Report) {
     let now = menzil_base::clock::system_ms() / 1000;
-    let mut all: Vec<_> = of_listeners(node)
+    let mut expiries: Vec<_> = of_listeners(node)
         .chain(of_outgoing_connections())
         .collect();
-    all.retain(|one| one.not_after <= now + WARNING_SECONDS);
-    all.sort_by(|a, b| (a.not_after, &a.name).cmp(&(b.not_after, &b.name)));
-    all.dedup_by(|a, b| (a.not_after, &a.name) == (b.not_after, &b.name));
-    for expiry in all {
+    expiries.retain(|expiry| expiry.not_after <= now + WARNING_SECONDS);
+    expiries.sort_by(|a, b| (a.not_after, &a.name).cmp(&(b.not_after, &b.name)));
+    expiries.dedup_by(|a, b| (a.not_after, &a.name) == (b.not_after, &b.name));
+    for expiry in expiries {
         report.add(Audience::Monitors, expiry.finding(now));
     }
     for subject in node.tls.unusable_cas() {
@@ -51,14 +51,17 @@ fn unusable_ca(subject: &str) -> Finding {
 }
 
 fn of_listeners(node: &Node) -> impl Iterator<Item = Expiry> {
-    node.tls.certificates().into_iter().map(|one| Expiry {
-        title: format!("Certificate {}", quoted(&one.subject)),
-        not_after: one.not_after,
-        is_allowed: node.tls.allows_expiry_of(&one),
-        name: one.subject,
-        fix: "Replace the certificate's file. The server loads it within 10 seconds, and \
+    node.tls
+        .certificates()
+        .into_iter()
+        .map(|certificate| Expiry {
+            title: format!("Certificate {}", quoted(&certificate.subject)),
+            not_after: certificate.not_after,
+            is_allowed: node.tls.allows_expiry_of(&certificate),
+            name: certificate.subject,
+            fix: "Replace the certificate's file. The server loads it within 10 seconds, and \
               open connections stay open.",
-    })
+        })
 }
 
 fn of_outgoing_connections() -> impl Iterator<Item = Expiry> {

@@ -27,14 +27,22 @@ impl TopologyChurn {
         let (counters, routing) = host
             .shard
             .inspect(|shard| (shard.counters(), shard.routing_changes()));
-        let queues = (counters.queues_created, counters.queues_deleted);
-        let of_queues = self.queues.observe(queues, OBJECTS_PER_SAMPLE, host.now);
-        let of_routing = self.routing.observe(routing, OBJECTS_PER_SAMPLE, host.now);
-        let (episode, object, what, fix) = if of_queues {
+        let (created, deleted) = routing;
+        let has_queue_churn = self.queues.observe(
+            counters.queues_created,
+            counters.queues_deleted,
+            OBJECTS_PER_SAMPLE,
+            host.now,
+        );
+        let has_routing_churn =
+            self.routing
+                .observe(created, deleted, OBJECTS_PER_SAMPLE, host.now);
+
+        let (episode, object, noun, fix) = if has_queue_churn {
             let fix = "Use long-lived queues, use `amq.rabbitmq.reply-to` for RPC replies, and \
                        reconnect with exponential backoff and jitter.";
             (self.queues.episode, "queues", "queues", fix)
-        } else if of_routing {
+        } else if has_routing_churn {
             let fix = "Declare exchanges and bindings once, at startup or in a definitions file.";
             (
                 self.routing.episode,
@@ -46,7 +54,7 @@ impl TopologyChurn {
             return;
         };
         let text = format!(
-            "Clients created and deleted {} {what} in virtual host {} {}. They probably declare \
+            "Clients created and deleted {} {noun} in virtual host {} {}. They probably declare \
              them for each request, or reconnect in a loop.",
             number(episode.count),
             quoted(&host.shard.name),
@@ -63,21 +71,28 @@ pub(super) struct Churn {
     removed: u64,
     /// Objects that the previous sample only created, or only removed. Clients that reconnect
     /// together may lose their queues in one sample and declare them in the next.
-    unmatched: (u64, u64),
+    unmatched_created: u64,
+    unmatched_removed: u64,
     episode: Episode,
 }
 
 impl Churn {
     /// Returns whether there is churn: three samples at the threshold, or a burst of ten times that.
-    fn observe(&mut self, (created, removed): (u64, u64), threshold: u64, now: u64) -> bool {
-        let created = increase(&mut self.created, created);
-        let removed = increase(&mut self.removed, removed);
-        let available = (created + self.unmatched.0, removed + self.unmatched.1);
-        let replaced = available.0.min(available.1);
-        self.unmatched = (
-            created.min(available.0 - replaced),
-            removed.min(available.1 - replaced),
-        );
+    fn observe(
+        &mut self,
+        created_total: u64,
+        removed_total: u64,
+        threshold: u64,
+        now: u64,
+    ) -> bool {
+        let created = increase(&mut self.created, created_total);
+        let removed = increase(&mut self.removed, removed_total);
+        let recently_created = created + self.unmatched_created;
+        let recently_removed = removed + self.unmatched_removed;
+        let replaced = recently_created.min(recently_removed);
+        self.unmatched_created = created.min(recently_created - replaced);
+        self.unmatched_removed = removed.min(recently_removed - replaced);
+
         let counted = if replaced >= threshold { replaced } else { 0 };
         self.episode.observe(counted, now, PAUSE_SECONDS);
         self.episode.samples >= 3 || self.episode.count >= 10 * threshold
@@ -86,7 +101,7 @@ impl Churn {
     pub(super) fn examine_connections(&mut self, node: &Node, now: u64, report: &mut Report) {
         let opened = node.metrics.opened.load(Ordering::Relaxed);
         let closed = node.metrics.closed.load(Ordering::Relaxed);
-        if !self.observe((opened, closed), CONNECTIONS_PER_SAMPLE, now) {
+        if !self.observe(opened, closed, CONNECTIONS_PER_SAMPLE, now) {
             return;
         }
         let text = format!(
@@ -110,7 +125,10 @@ mod tests {
         let mut churn = Churn::default();
         (5..300)
             .step_by(5)
-            .filter(|now| churn.observe(totals_at(*now), OBJECTS_PER_SAMPLE, *now))
+            .filter(|now| {
+                let (created, removed) = totals_at(*now);
+                churn.observe(created, removed, OBJECTS_PER_SAMPLE, *now)
+            })
             .collect()
     }
 

@@ -27,13 +27,14 @@ pub(super) struct Seen(BTreeSet<(Kind, String)>);
 impl Seen {
     pub(super) fn examine(&mut self, node: &Node, report: &mut Report) {
         let Some(cluster) = &node.cluster else { return };
-        let own = cluster_status::Report::of(node);
-        let reports = Reports::from([(cluster.me(), own.into())]);
+        let local_report = cluster_status::Report::of(node);
+        let reports = Reports::from([(cluster.me(), local_report.into())]);
         let before = std::mem::take(&mut self.0);
         for finding in findings(&ClusterStatus::of(node, cluster, &reports)) {
             let key = (finding.kind, finding.object.clone());
             // The doctor says more about this node's own alarms.
-            let is_own_alarm = key.0 == Kind::Alarm && key.1 == menzil_base::host::node_name();
+            let is_own_alarm =
+                finding.kind == Kind::Alarm && finding.object == menzil_base::host::node_name();
             if before.contains(&key) && !is_own_alarm {
                 if finding.kind == Kind::NoQuorum {
                     report.add(Audience::Others, finding.clone());
@@ -48,26 +49,31 @@ impl Seen {
     }
 }
 
-/// The most severe first. There is at most one of a kind for each node.
+/// Returns the findings, the most severe first. There is at most one of a kind for each node.
 pub(crate) fn findings(status: &ClusterStatus) -> Vec<Finding> {
-    let mut all = Vec::from_iter(no_quorum(status).or_else(|| no_leader(status)));
-    all.extend(status.nodes.iter().filter_map(|one| stalled(status, one)));
-    all.extend(status.nodes.iter().filter_map(node_down));
-    all.extend(status.nodes.iter().filter_map(node_alarm));
-    all.extend(status.nodes.iter().filter_map(needs_space));
-    all.extend(quorum_critical(status));
-    all.extend(under_replicated(status));
-    all.extend(status.nodes.iter().filter_map(|one| lagging(status, one)));
-    all.extend(
+    let mut findings = Vec::from_iter(no_quorum(status).or_else(|| no_leader(status)));
+    findings.extend(status.nodes.iter().filter_map(|node| stalled(status, node)));
+    findings.extend(status.nodes.iter().filter_map(node_down));
+    findings.extend(status.nodes.iter().filter_map(node_alarm));
+    findings.extend(status.nodes.iter().filter_map(needs_space));
+    findings.extend(quorum_critical(status));
+    findings.extend(under_replicated(status));
+    findings.extend(status.nodes.iter().filter_map(|node| lagging(status, node)));
+    findings.extend(
         status
             .nodes
             .iter()
-            .filter_map(|one| clock_skew(status, one)),
+            .filter_map(|node| clock_skew(status, node)),
     );
-    all.extend(few_voters(status));
-    all.extend(mixed_versions(status));
-    all.extend(status.nodes.iter().find_map(|one| unbalanced(status, one)));
-    all
+    findings.extend(few_voters(status));
+    findings.extend(mixed_versions(status));
+    findings.extend(
+        status
+            .nodes
+            .iter()
+            .find_map(|node| unbalanced(status, node)),
+    );
+    findings
 }
 
 fn finding(kind: Kind, object: &str, text: String, fix: &str) -> Finding {
@@ -103,64 +109,68 @@ fn stalled(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let name = &node.name;
     let groups: Vec<_> = status
         .groups()
-        .filter(|one| one.is_stalled && one.is_led_by(name))
+        .filter(|group| group.is_stalled && group.is_led_by(name))
         .collect();
-    (!groups.is_empty()).then(|| {
-        let text = format!(
-            "Node {name} leads {} but cannot commit, so clients are refused there.",
-            group_names(&groups)
-        );
-        let fix = "A commit needs more than half of the replicas. Start the nodes that are down, \
-                   and add disk space on those that have a disk alarm.";
-        finding(Kind::NoLeader, name, text, fix).serious_if(true)
-    })
+    if groups.is_empty() {
+        return None;
+    }
+    let text = format!(
+        "Node {name} leads {} but cannot commit, so clients are refused there.",
+        group_names(&groups)
+    );
+    let fix = "A commit needs more than half of the replicas. Start the nodes that are down, \
+               and add disk space on those that have a disk alarm.";
+    Some(finding(Kind::NoLeader, name, text, fix).serious_if(true))
 }
 
 fn node_down(node: &NodeStatus) -> Option<Finding> {
     let name = &node.name;
-    (!node.running).then(|| {
-        let text = format!("Node {name} is down or unreachable.");
-        let fix = format!(
-            "Start it, or check the network path to {}. If it is lost for good, add a new node and \
-             run `menzil ctl forget_cluster_node {}`.",
-            node.address,
-            argument(name)
-        );
-        finding(Kind::NodeDown, name, text, &fix)
-    })
+    if node.running {
+        return None;
+    }
+    let text = format!("Node {name} is down or unreachable.");
+    let fix = format!(
+        "Start it, or check the network path to {}. If it is lost for good, add a new node and \
+         run `menzil ctl forget_cluster_node {}`.",
+        node.address,
+        argument(name)
+    );
+    Some(finding(Kind::NodeDown, name, text, &fix))
 }
 
 fn node_alarm(node: &NodeStatus) -> Option<Finding> {
     let name = &node.name;
     let resources = node.alarms.join(" and a ");
-    (!resources.is_empty()).then(|| {
-        let effect = match node.leaders {
-            0 => "so it leads no virtual host".to_owned(),
-            led => format!(
-                "and blocks the publishers of {} that it still leads",
-                count(led as u64, "virtual host")
-            ),
-        };
-        let text = format!("Node {name} has a {resources} alarm, {effect}.");
-        let fix = "Give it more of what it lacks, or correct its limit. `menzil doctor` on that \
-                   node shows the figures. Leaders do not move back until you run \
-                   `menzil ctl rebalance`.";
-        finding(Kind::Alarm, name, text, fix)
-    })
+    if resources.is_empty() {
+        return None;
+    }
+    let effect = match node.leaders {
+        0 => "so it leads no virtual host".to_owned(),
+        led => format!(
+            "and blocks the publishers of {} that it still leads",
+            count(led as u64, "virtual host")
+        ),
+    };
+    let text = format!("Node {name} has a {resources} alarm, {effect}.");
+    let fix = "Give it more of what it lacks, or correct its limit. `menzil doctor` on that \
+               node shows the figures. Leaders do not move back until you run \
+               `menzil ctl rebalance`.";
+    Some(finding(Kind::Alarm, name, text, fix))
 }
 
 fn needs_space(node: &NodeStatus) -> Option<Finding> {
     let name = &node.name;
     let megabytes = node.disk_bytes_needed.div_ceil(1_000_000);
-    (megabytes > 0).then(|| {
-        let text =
-            format!("Node {name} cannot catch up, because its disk is too small for the backlog.");
-        let fix = format!(
-            "Add at least {megabytes} MB to its disk, or let consumers reduce the backlog. It then \
-             catches up by itself, once the other replicas are online."
-        );
-        finding(Kind::LaggingFollower, name, text, &fix)
-    })
+    if megabytes == 0 {
+        return None;
+    }
+    let text =
+        format!("Node {name} cannot catch up, because its disk is too small for the backlog.");
+    let fix = format!(
+        "Add at least {megabytes} MB to its disk, or let consumers reduce the backlog. It then \
+         catches up by itself, once the other replicas are online."
+    );
+    Some(finding(Kind::LaggingFollower, name, text, &fix))
 }
 
 fn quorum_critical(status: &ClusterStatus) -> Option<Finding> {
@@ -181,31 +191,33 @@ fn under_replicated(status: &ClusterStatus) -> Option<Finding> {
 fn lagging(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let behind: Vec<_> = status
         .groups()
-        .filter(|one| one.is_behind_on(&node.name))
+        .filter(|group| group.is_behind_on(&node.name))
         .collect();
-    (node.running && node.disk_bytes_needed == 0 && !behind.is_empty()).then(|| {
-        let name = &node.name;
-        let groups = group_names(&behind);
-        let text = format!("Node {name} is running, but is behind the leader of {groups}.");
-        let fix = "After a restart, wait for it to catch up. Otherwise check its disk, its alarms, \
-                   and the network between it and the leader.";
-        finding(Kind::LaggingFollower, name, text, fix)
-    })
+    if !node.running || node.disk_bytes_needed > 0 || behind.is_empty() {
+        return None;
+    }
+    let name = &node.name;
+    let groups = group_names(&behind);
+    let text = format!("Node {name} is running, but is behind the leader of {groups}.");
+    let fix = "After a restart, wait for it to catch up. Otherwise check its disk, its alarms, \
+               and the network between it and the leader.";
+    Some(finding(Kind::LaggingFollower, name, text, fix))
 }
 
 fn clock_skew(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let offset_ms = node.clock_offset_ms?;
-    (offset_ms.unsigned_abs() >= CLOCK_OFFSET_MS_MAX).then(|| {
-        let text = format!(
-            "The clock of {} is {} {} that of {}, so expiry times and delays can shift at a failover.",
-            node.name,
-            duration(offset_ms.unsigned_abs() / 1000),
-            if offset_ms > 0 { "ahead of" } else { "behind" },
-            status.node
-        );
-        let fix = "Synchronise the clocks of all nodes, for example with NTP.";
-        finding(Kind::ClockSkew, &node.name, text, fix)
-    })
+    if offset_ms.unsigned_abs() < CLOCK_OFFSET_MS_MAX {
+        return None;
+    }
+    let text = format!(
+        "The clock of {} is {} {} that of {}, so expiry times and delays can shift at a failover.",
+        node.name,
+        duration(offset_ms.unsigned_abs() / 1000),
+        if offset_ms > 0 { "ahead of" } else { "behind" },
+        status.node
+    );
+    let fix = "Synchronise the clocks of all nodes, for example with NTP.";
+    Some(finding(Kind::ClockSkew, &node.name, text, fix))
 }
 
 fn few_voters(status: &ClusterStatus) -> Option<Finding> {
@@ -235,32 +247,33 @@ fn mixed_versions(status: &ClusterStatus) -> Option<Finding> {
     let versions: BTreeSet<_> = status
         .nodes
         .iter()
-        .filter(|one| one.running)
-        .filter_map(|one| one.version.as_deref())
+        .filter(|node| node.running)
+        .filter_map(|node| node.version.as_deref())
         .collect();
-    (versions.len() > 1).then(|| {
-        let versions = Vec::from_iter(versions).join(", ");
-        let text = format!("The nodes run different versions: {versions}.");
-        let fix =
-            "Finish the rolling upgrade. `menzil ctl cluster_status` shows each node's version.";
-        finding(Kind::MixedVersions, "cluster", text, fix)
-    })
+    if versions.len() <= 1 {
+        return None;
+    }
+    let versions = Vec::from_iter(versions).join(", ");
+    let text = format!("The nodes run different versions: {versions}.");
+    let fix = "Finish the rolling upgrade. `menzil ctl cluster_status` shows each node's version.";
+    Some(finding(Kind::MixedVersions, "cluster", text, fix))
 }
 
 fn unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
-    let could_lead = |one: &NodeStatus| {
-        one.name != node.name && one.running && !one.being_drained && one.replicas > 0
+    let could_lead = |other: &NodeStatus| {
+        other.name != node.name && other.running && !other.being_drained && other.replicas > 0
     };
     let leads_all = node.leaders >= BALANCED_VHOSTS_MIN && node.leaders == status.vhosts.len();
-    (leads_all && status.nodes.iter().any(could_lead)).then(|| {
-        let all = count(node.leaders as u64, "virtual host");
-        let text = format!("Node {} leads all {all}.", node.name);
-        let fix = "Run `menzil ctl rebalance` at a quiet time. When a leader moves, its AMQP 1.0, \
-                   STOMP, stream and Redis clients have to reconnect. If cluster_keep_connections \
-                   is off or a node runs 0.2.0, all clients do, and exclusive and transient queues \
-                   and transient messages are lost.";
-        finding(Kind::UnbalancedLeaders, &node.name, text, fix)
-    })
+    if !leads_all || !status.nodes.iter().any(could_lead) {
+        return None;
+    }
+    let vhosts = count(node.leaders as u64, "virtual host");
+    let text = format!("Node {} leads all {vhosts}.", node.name);
+    let fix = "Run `menzil ctl rebalance` at a quiet time. When a leader moves, its AMQP 1.0, \
+               STOMP, stream and Redis clients have to reconnect. If cluster_keep_connections \
+               is off or a node runs 0.2.0, all clients do, and exclusive and transient queues \
+               and transient messages are lost.";
+    Some(finding(Kind::UnbalancedLeaders, &node.name, text, fix))
 }
 
 fn partial_link(link: &PartialLink) -> Finding {
@@ -284,12 +297,12 @@ fn partial_link(link: &PartialLink) -> Finding {
 fn names_in_state(status: &ClusterStatus, state: GroupState) -> Option<String> {
     let groups: Vec<_> = status
         .groups()
-        .filter(|one| one.state == state && !one.is_stalled)
+        .filter(|group| group.state == state && !group.is_stalled)
         .collect();
     (!groups.is_empty()).then(|| group_names(&groups))
 }
 
-/// `the catalog, vhost '/', vhost 'a' and 12 more virtual hosts`
+/// Lists groups, as in `the catalog, vhost '/', vhost 'a' and 12 more virtual hosts`.
 pub(crate) fn group_names(groups: &[&GroupStatus]) -> String {
     let name = |group: &&GroupStatus| match &group.name {
         Some(name) => format!("vhost {}", quoted(name)),

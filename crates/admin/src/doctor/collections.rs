@@ -18,10 +18,10 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     let mut errors = BTreeSet::new();
     backlogs.sort_by_key(|backlog| Reverse(backlog.messages));
     for backlog in backlogs {
-        let is_new_error = backlog
-            .error
-            .clone()
-            .is_some_and(|error| errors.insert(error));
+        let is_new_error = match &backlog.error {
+            Some(error) => errors.insert(error.clone()),
+            None => false,
+        };
         let is_half_full = backlog
             .messages_max
             .is_some_and(|max| 2 * backlog.messages > max);
@@ -37,7 +37,7 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     }
 }
 
-/// The SQLite files of this node, whether or not it leads their virtual hosts.
+/// Examines the SQLite files of this node, whether or not it leads their virtual hosts.
 pub(super) fn examine_files(node: &Node, ingest: &Ingest, report: &mut Report) {
     let repair = "`menzil journal repair` on its data directory";
     for (vhost, file) in ingest.files() {

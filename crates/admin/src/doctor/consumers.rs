@@ -15,7 +15,7 @@ use super::words::{argument, count, duration, quoted};
 /// A consumer that holds one message and delays no other may be working on a long job.
 const SINGLE_MESSAGE_SECONDS: u64 = 300;
 
-/// By [`ConsumerProgress::id`].
+/// The tracks of a virtual host's consumers, by [`ConsumerProgress::id`].
 pub(super) type Tracks = Map<u64, Track>;
 
 struct Stuck {
@@ -41,20 +41,21 @@ pub(super) fn examine(
         if let Some(seconds) = track.stuck_seconds(host.now)
             && (holds_up_others || seconds >= SINGLE_MESSAGE_SECONDS)
         {
-            let all = by_queue.entry(consumer.queue.clone()).or_default();
-            all.push(Stuck {
+            let consumers = by_queue.entry(consumer.queue.clone()).or_default();
+            consumers.push(Stuck {
                 consumer,
                 progress,
                 seconds,
             });
         }
     }
-    let rank = |one: &Stuck| (Reverse(one.seconds), one.progress.id);
+
+    let rank = |stuck: &Stuck| (Reverse(stuck.seconds), stuck.progress.id);
     let mut queues: Vec<_> = by_queue
         .into_values()
-        .filter_map(|all| {
-            let others = all.len() as u64 - 1;
-            Some((all.into_iter().min_by_key(rank)?, others))
+        .filter_map(|consumers| {
+            let others = consumers.len() as u64 - 1;
+            Some((consumers.into_iter().min_by_key(rank)?, others))
         })
         .collect();
     queues.sort_unstable_by_key(|(worst, _)| rank(worst));

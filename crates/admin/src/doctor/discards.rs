@@ -33,9 +33,9 @@ impl Discards {
             episode.observe(0, now, REPORTED_SECONDS);
             !episode.is_over() && node.shards.get(key.virtual_host.as_bytes()).is_some()
         });
-        let mut all: Vec<_> = self.0.iter().collect();
-        all.sort_by_key(|(key, episode)| (!is_serious(key.reason), Reverse(episode.count)));
-        for (key, episode) in all {
+        let mut episodes: Vec<_> = self.0.iter().collect();
+        episodes.sort_by_key(|(key, episode)| (!is_serious(key.reason), Reverse(episode.count)));
+        for (key, episode) in episodes {
             let audience = Audience::VirtualHost(key.virtual_host.clone());
             let describe = || Some(describe(node, key, episode, now));
             report.add_with(kind_of(key.reason), audience, describe);
@@ -69,7 +69,7 @@ fn is_serious(reason: Reason) -> bool {
 }
 
 fn describe(node: &Node, key: &Key, episode: &Episode, now: u64) -> Finding {
-    let (why, setting) = key.reason.describe();
+    let (cause, setting) = key.reason.describe();
     let (noun, object_type, name): (_, _, &[u8]) = match &key.source {
         Source::Session(client_id) => ("MQTT session", ObjectType::MqttSession, client_id),
         Source::Queue(queue) => ("Queue", ObjectType::Queue, queue.as_bytes()),
@@ -83,7 +83,7 @@ fn describe(node: &Node, key: &Key, episode: &Episode, now: u64) -> Finding {
         ),
     };
     let text = format!(
-        "{noun} {} dropped {} {}: {why}.",
+        "{noun} {} dropped {} {}: {cause}.",
         quoted(name.get(..NAME_BYTES_MAX).unwrap_or(name)),
         count(episode.count, "message"),
         episode.period(now),

@@ -14,6 +14,8 @@ use super::{Host, paths};
 
 /// Routing is expensive from this many steps per message. Indexed routing takes about 5.
 const STEPS_PER_MESSAGE: u64 = 100;
+/// The routing cost is judged only after this many recent messages.
+const RECENT_MESSAGES_MIN: u64 = 100;
 /// An exchange counts as fanning out for this long, which is longer than refusals are reported.
 const FAN_OUT_SECONDS: u64 = 130;
 
@@ -95,7 +97,7 @@ impl Exchanges {
         let atomic = exchange.arguments.find(b"atomic-routing");
         let track = self.0.get(&exchange.id);
         !matches!(atomic, Some(Value::Bool(true)))
-            && track.is_some_and(|one| !one.fan_out.is_over())
+            && track.is_some_and(|track| !track.fan_out.is_over())
     }
 }
 
@@ -113,7 +115,7 @@ impl Track {
         // Steps that find a queue are not wasted. A finding ends at half of its thresholds.
         let wasted = self.steps.sum.saturating_sub(2 * self.copies.sum);
         let scale = if self.is_expensive { 2 } else { 1 };
-        self.is_expensive = self.published.sum * scale >= 100
+        self.is_expensive = self.published.sum * scale >= RECENT_MESSAGES_MIN
             && wasted * scale >= STEPS_PER_MESSAGE * self.published.sum;
     }
 }
@@ -198,9 +200,9 @@ fn skewed(exchange: &ExchangeDefinition, hot: &Share, shares: &[Share]) -> Findi
 /// Reports the capture queues that hold messages, and returns them.
 fn captures(host: &Host<'_>, exchanges: &[ExchangeId], report: &mut Report) -> Set<QueueId> {
     let mut alternates = Vec::new();
-    for some in exchanges.chunks(menzil_core::VIEW_PAGE_SLOTS) {
+    for chunk in exchanges.chunks(menzil_core::VIEW_PAGE_SLOTS) {
         host.shard.inspect(|shard| {
-            let found = some.iter().map(|id| shard.topology().alternate_of(*id));
+            let found = chunk.iter().map(|id| shard.topology().alternate_of(*id));
             alternates.extend(found.flatten().cloned());
         });
     }

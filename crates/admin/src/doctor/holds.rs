@@ -1,4 +1,4 @@
-//! Queues and MQTT sessions that nobody reads, and that a hold or refusals keep.
+//! Finds unused queues and MQTT sessions that are kept because of a hold or of refused clients.
 
 use menzil_core::Shard;
 use menzil_model::{Name, QueueId, text_of};

@@ -4,7 +4,7 @@ use menzil_core::Shard;
 use menzil_model::{Map, Name, Set};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::metadata::catalog::Limits as Named;
+use menzil_node::metadata::catalog::Limits as CatalogLimits;
 use menzil_node::monitoring::views;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
@@ -28,7 +28,7 @@ struct Usage {
     owner: String,
     name: &'static str,
     /// What is counted.
-    things: &'static str,
+    unit: &'static str,
     used: u64,
     limit: u64,
     fix: String,
@@ -37,7 +37,7 @@ struct Usage {
 impl Limits {
     pub(super) fn examine(&mut self, node: &Node, report: &mut Report) {
         let before = std::mem::take(&mut self.0);
-        let mut all = of_node(node);
+        let mut usages = of_node(node);
         let mut by_vhost: Map<Name, u64> = Map::default();
         let mut by_user: Map<Name, u64> = Map::default();
         for connection in views::connections(node) {
@@ -46,16 +46,16 @@ impl Limits {
         }
         for shard in node.shards.all() {
             let connections = by_vhost.get(&shard.name).copied().unwrap_or(0);
-            all.extend(of_virtual_host(node, &shard, connections));
+            usages.extend(of_virtual_host(node, &shard, connections));
         }
-        all.extend(
+        usages.extend(
             by_user
                 .iter()
                 .filter_map(|(user, used)| of_user(node, user, *used)),
         );
-        for usage in all {
+        for usage in usages {
             let key = (usage.owner.clone(), usage.name);
-            if is_low(usage.used, usage.limit, before.contains(&key)) {
+            if is_nearly_reached(usage.used, usage.limit, before.contains(&key)) {
                 self.0.insert(key);
                 report.add(usage.audience.clone(), usage.finding());
             }
@@ -63,8 +63,9 @@ impl Limits {
     }
 }
 
-/// From 80 %, and then down to 70 %. A limit of 0 forbids something on purpose.
-fn is_low(used: u64, limit: u64, is_reported: bool) -> bool {
+/// Whether a limit is reported: from 80 % of it, until the usage falls below 70 %. A limit of 0
+/// is a deliberate prohibition, and is never reported.
+fn is_nearly_reached(used: u64, limit: u64, is_reported: bool) -> bool {
     let tenths = if is_reported { 7 } else { 8 };
     limit > 0 && used * 10 >= limit.saturating_mul(tenths)
 }
@@ -81,7 +82,7 @@ impl Usage {
         let limit = number(self.limit);
         let text = format!(
             "{} uses {used} of {limit} {}. {outcome}.",
-            self.owner, self.things
+            self.owner, self.unit
         );
         let is_of_node = self.owner == NODE;
         Finding::new(Kind::LowLimit, self.name, text, self.fix).serious_if(is_reached && is_of_node)
@@ -92,32 +93,39 @@ const NODE: &str = "The node";
 
 fn of_node(node: &Node) -> Vec<Usage> {
     let connections = node.connections.lock().len() as u64;
-    let usage = |name, things, (used, limit), fix: &str| Usage {
+    let usage = |name, unit, used, limit, fix: &str| Usage {
         audience: Audience::Monitors,
         owner: NODE.to_owned(),
         name,
-        things,
+        unit,
         used,
         limit,
         fix: format!("Look for clients that leak connections, or raise {fix}. {RESTART}"),
     };
-    let counts = (connections, node.settings.connections_max as u64);
-    let mut all = vec![usage(
+    let mut usages = vec![usage(
         "connections_max",
         "connections",
-        counts,
+        connections,
+        node.settings.connections_max as u64,
         "`connections_max`",
     )];
-    let files = open_files(connections);
-    let fix = "`ulimit -n` (`LimitNOFILE` in systemd)";
-    all.extend(files.map(|counts| usage("file_descriptors", "file descriptors", counts, fix)));
-    all
+    if let Some((used, limit)) = open_files(connections) {
+        let fix = "`ulimit -n` (`LimitNOFILE` in systemd)";
+        usages.push(usage(
+            "file_descriptors",
+            "file descriptors",
+            used,
+            limit,
+            fix,
+        ));
+    }
+    usages
 }
 
 /// The open files and their limit. Counting takes time, so it is skipped far from the limit.
 fn open_files(connections: u64) -> Option<(u64, u64)> {
     let limit = getrlimit(Resource::Nofile).current?;
-    if !is_low(connections + OTHER_FILES_MAX, limit, true) {
+    if !is_nearly_reached(connections + OTHER_FILES_MAX, limit, true) {
         return None;
     }
     match std::fs::read_dir("/proc/self/fd") {
@@ -130,11 +138,11 @@ fn open_files(connections: u64) -> Option<(u64, u64)> {
 fn of_virtual_host(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Usage> {
     let catalog = node.catalog.read();
     let limits = &catalog.vhost(shard.name.as_bytes()).limits;
-    let usage = |name, things, (used, limit), fix| Usage {
+    let usage = |name, unit, used, limit, fix| Usage {
         audience: Audience::VirtualHost(shard.name.clone()),
         owner: format!("Virtual host {}", quoted(&shard.name)),
         name,
-        things,
+        unit,
         used,
         limit,
         fix,
@@ -146,18 +154,19 @@ fn of_virtual_host(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Us
              vhost_limit{vhost} name={name} value=N`."
         )
     };
-    let mut all = Vec::new();
-    if let Some(limit) = limits.of(Named::CONNECTIONS) {
-        let name = Named::CONNECTIONS;
-        all.push(usage(name, "connections", (connections, limit), fix(name)));
+    let mut usages = Vec::new();
+    if let Some(limit) = limits.of(CatalogLimits::CONNECTIONS) {
+        let name = CatalogLimits::CONNECTIONS;
+        usages.push(usage(name, "connections", connections, limit, fix(name)));
     }
-    if let Some(limit) = limits.of(Named::QUEUES) {
+    if let Some(limit) = limits.of(CatalogLimits::QUEUES) {
         let used = shard.inspect(|shard| shard.topology().queue_count()) as u64;
-        all.push(usage(
-            Named::QUEUES,
+        usages.push(usage(
+            CatalogLimits::QUEUES,
             "queues",
-            (used, limit),
-            fix(Named::QUEUES),
+            used,
+            limit,
+            fix(CatalogLimits::QUEUES),
         ));
     }
     if let limit @ 1.. = node.settings.mqtt_sessions_max {
@@ -166,14 +175,15 @@ fn of_virtual_host(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Us
              `mqtt_sessions_max`. {RESTART}"
         );
         let used = shard.inspect(Shard::session_count);
-        all.push(usage(
+        usages.push(usage(
             "mqtt_sessions_max",
             "MQTT sessions",
-            (used, limit),
+            used,
+            limit,
             fix,
         ));
     }
-    all
+    usages
 }
 
 fn of_user(node: &Node, user: &Name, used: u64) -> Option<Usage> {
@@ -182,12 +192,12 @@ fn of_user(node: &Node, user: &Name, used: u64) -> Option<Usage> {
         .read()
         .user_limits
         .get([user])?
-        .of(Named::CONNECTIONS)?;
+        .of(CatalogLimits::CONNECTIONS)?;
     Some(Usage {
         audience: Audience::Monitors,
         owner: format!("User {}", quoted(user)),
-        name: Named::CONNECTIONS,
-        things: "connections",
+        name: CatalogLimits::CONNECTIONS,
+        unit: "connections",
         used,
         limit,
         fix: format!(

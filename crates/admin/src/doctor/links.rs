@@ -54,25 +54,25 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
                      deletes the messages in its own queue, if it has one."
                 ),
             ),
-            (State::Failed, Some((why, _)), _) if why.starts_with(SUSPENDED) => (
+            (State::Failed, Some((reason, _)), _) if reason.starts_with(SUSPENDED) => (
                 Kind::Suspended,
-                format!("{subject} moves no messages, because {why}."),
+                format!("{subject} moves no messages, because {reason}."),
                 "Restore the creator's rights, or adopt the definition: as an administrator, set it again with `menzil ctl set_parameter`. Its messages wait at the source.".to_owned(),
             ),
-            (State::Failed, Some((why, _)), _)
-                if why.contains("refused for user") || why.contains("has no access to vhost") => (
+            (State::Failed, Some((reason, _)), _)
+                if reason.contains("refused for user") || reason.contains("has no access to vhost") => (
                 Kind::LinkFailing,
-                format!("{subject} moves no messages: {}.", why.trim_end_matches('.')),
+                format!("{subject} moves no messages: {}.", reason.trim_end_matches('.')),
                 "Grant that user the permission with `menzil ctl set_permissions` or `set_topic_permissions`, on the broker that refuses it. Its messages wait at the source.".to_owned(),
             ),
-            (State::Running, _, Some(why)) if why.starts_with(REFUSED_SUBSCRIPTION) => (
+            (State::Running, _, Some(reason)) if reason.starts_with(REFUSED_SUBSCRIPTION) => (
                 Kind::LinkFailing,
-                format!("{subject} runs without a subscription: {why}."),
+                format!("{subject} runs without a subscription: {reason}."),
                 "Allow the subscription on the other broker, or correct its topic line. Until then, messages that match only that line are not kept for the bridge.".to_owned(),
             ),
-            (State::Failed, Some((why, _)), _) | (State::Running, _, Some(why)) => (
+            (State::Failed, Some((reason, _)), _) | (State::Running, _, Some(reason)) => (
                 Kind::LinkFailing,
-                format!("{subject} moves no messages: {}.", why.trim_end_matches('.')),
+                format!("{subject} moves no messages: {}.", reason.trim_end_matches('.')),
                 "Correct what the error names: a setting, its definition or the other broker. Its messages wait at the source.".to_owned(),
             ),
             (State::Running, ..) if status.is_limited_to_one_hop => (
@@ -95,7 +95,7 @@ pub(super) fn examine_names(host: &Host<'_>, report: &mut Report) {
         .shard
         .inspect(|shard| shard.policies().cloned().collect());
     let catalog = host.node.catalog.read();
-    let mut check = |(kind, name): (&str, &Name), component: &str, wanted: &[u8]| {
+    let mut check = |kind: &str, name: &Name, component: &str, wanted: &[u8]| {
         let key = [vhost.as_bytes(), component.as_bytes(), wanted];
         if (component, wanted) == (UPSTREAM_SET, b"all") || catalog.parameters.get(key).is_some() {
             return;
@@ -116,20 +116,18 @@ pub(super) fn examine_names(host: &Host<'_>, report: &mut Report) {
         // A policy's keys are the names of the components.
         for component in [UPSTREAM, UPSTREAM_SET] {
             if let Some(Value::LongString(wanted)) = policy.definition.find(component.as_bytes()) {
-                check(("Policy", &policy.name), component, wanted);
+                check("Policy", &policy.name, component, wanted);
             }
         }
     }
     for ([_, component, name], value) in catalog.parameters.under(vhost.as_bytes()) {
-        let members = value
-            .as_array()
-            .filter(|_| component.as_bytes() == UPSTREAM_SET.as_bytes());
-        for wanted in members
-            .into_iter()
-            .flatten()
-            .filter_map(|one| one.get("upstream")?.as_str())
-        {
-            check((SET, name), UPSTREAM, wanted.as_bytes());
+        if component.as_bytes() != UPSTREAM_SET.as_bytes() {
+            continue;
+        }
+        for member in value.as_array().into_iter().flatten() {
+            if let Some(upstream) = member.get("upstream").and_then(serde_json::Value::as_str) {
+                check(SET, name, UPSTREAM, upstream.as_bytes());
+            }
         }
     }
 }

@@ -10,10 +10,10 @@ use super::words::quoted;
 
 pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
     let vhost = &host.shard.name;
-    for (rule, why) in rule_checker(host.node).suspended(vhost) {
+    for (rule, reason) in rule_checker(host.node).suspended(vhost) {
         let name = text_of(rule.as_bytes());
         let text = format!(
-            "Ingest rule {} is suspended and stores no messages: {why}.",
+            "Ingest rule {} is suspended and stores no messages: {reason}.",
             quoted(&name)
         );
         let fix = "Restore the creator's rights, or adopt the rule: as an administrator, save it again \
@@ -22,13 +22,13 @@ pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
         let finding = Finding::new(Kind::Suspended, &name, text, fix.to_owned());
         report.add(host.audience(), finding.serious_if(true));
     }
-    for (exchange, why) in denied_captures(host.node, vhost) {
+    for (exchange, reason) in denied_captures(host.node, vhost) {
         let queue = capture_name(&exchange);
         if host.shard.queue_stats(queue.as_bytes()).is_none() {
             continue;
         }
         let text = format!(
-            "The capture of exchange {} was stopped: {why}.",
+            "The capture of exchange {} was stopped: {reason}.",
             quoted(&exchange)
         );
         let fix = format!(

@@ -8,6 +8,8 @@ use menzil_model::{Name, Properties};
 
 /// Queues that the search for a dead-letter cycle visits.
 const CYCLE_QUEUES_MAX: usize = 32;
+/// Binding keys that the search tries as routing keys.
+const CYCLE_KEYS_MAX: usize = 4;
 
 /// Where a message without headers would go.
 pub(super) fn targets(topology: &Topology, exchange: &Name, key: &Name) -> Targets {
@@ -21,8 +23,8 @@ pub(super) fn targets(topology: &Topology, exchange: &Name, key: &Name) -> Targe
 
 /// The first 1000 bindings to a queue.
 pub(super) fn bindings_to(topology: &Topology, queue: &Name) -> Vec<BindingView> {
-    let which = Bindings::To(Object::Queue(queue.clone()));
-    topology.view_bindings(&which, 0).unwrap_or_default()
+    let selection = Bindings::To(Object::Queue(queue.clone()));
+    topology.view_bindings(&selection, 0).unwrap_or_default()
 }
 
 /// The queues among the first 1000 bindings of an exchange, each with its binding key.
@@ -66,30 +68,32 @@ pub(super) fn wide_binding(topology: &Topology, queue: &Name) -> Option<BindingV
 /// If the queue's dead letters can return to it without a consumer: the queue that returns them.
 pub(super) fn dead_letter_cycle(shard: &Shard, queue: &Name) -> Option<Name> {
     let topology = shard.topology();
-    let own = topology.queue(queue.as_bytes())?;
+    let start = topology.queue(queue.as_bytes())?;
     // Without a dead-letter routing key a message keeps its own, which probably matched a binding.
-    let keys = bindings_to(topology, queue).into_iter().map(|one| one.key);
-    let mut ahead: Vec<_> = [queue.clone()]
+    let keys = bindings_to(topology, queue)
         .into_iter()
-        .chain(keys.take(4))
-        .map(|key| (own, key))
+        .map(|binding| binding.key);
+    let mut to_visit: Vec<_> = [queue.clone()]
+        .into_iter()
+        .chain(keys.take(CYCLE_KEYS_MAX))
+        .map(|key| (start, key))
         .collect();
     for next in 0..CYCLE_QUEUES_MAX {
-        let (id, key) = ahead.get(next)?.clone();
+        let (id, key) = to_visit.get(next)?.clone();
         let from = shard.view_queue_by_id(id)?;
         let Some((exchange, new_key)) = from.dead_letter_route() else {
             continue;
         };
-        if id != own && from.consumers > 0 {
+        if id != start && from.consumers > 0 {
             continue;
         }
         let key = new_key.unwrap_or(&key);
         let targets = targets(topology, exchange, key);
-        if targets.queues().contains(&own) {
+        if targets.queues().contains(&start) {
             return Some(from.definition.name);
         }
         let reached = targets.queues().iter().take(CYCLE_QUEUES_MAX);
-        ahead.extend(reached.map(|id| (*id, key.clone())));
+        to_visit.extend(reached.map(|id| (*id, key.clone())));
     }
     None
 }

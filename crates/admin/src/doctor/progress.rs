@@ -51,6 +51,7 @@ pub(super) struct Track {
 }
 
 impl Track {
+    /// Returns the track after a new sample. `track` is `None` for a consumer's first sample.
     pub(super) fn after(track: Option<&Self>, sample: &ConsumerProgress, now: u64) -> Self {
         let mut track = track.copied().unwrap_or_else(|| Self::new(sample));
         let last = std::mem::replace(&mut track.last, *sample);
@@ -74,6 +75,7 @@ impl Track {
                 0
             };
         }
+
         let has_work = if sample.no_ack {
             sample.is_blocked && sample.queue_ready > 0 && !sample.is_standby
         } else {

@@ -64,7 +64,7 @@ struct Track {
 struct Symptoms {
     trend: Option<Trend>,
     refused: Episode,
-    /// Those of them that other queues may have accepted.
+    /// The refused messages of clients, which other queues may have accepted.
     refused_of_clients: Episode,
     overflowed: Episode,
     /// These two count only in samples in which most deliveries failed.
@@ -73,7 +73,7 @@ struct Symptoms {
 }
 
 impl Queues {
-    /// `now_ms` is the time of the virtual host.
+    /// Starts an examination. `now_ms` is the time of the virtual host.
     pub(super) fn begin(&mut self, now_ms: u64) {
         self.old = old_messages::OldMessages::at(now_ms);
         self.suspects = Vec::new();
@@ -178,9 +178,10 @@ impl Track {
             episode.observe(failed, now, RETRY_PAUSE_SECONDS);
         }
 
-        match &mut self.symptoms {
-            stored if symptoms.is_empty() => *stored = None,
-            stored => **stored.get_or_insert_default() = symptoms,
+        if symptoms.is_empty() {
+            self.symptoms = None;
+        } else {
+            **self.symptoms.get_or_insert_default() = symptoms;
         }
         symptoms
     }
@@ -201,7 +202,7 @@ impl Symptoms {
     }
 }
 
-/// A consumer that restarts, or a single burst, affects at most two samples.
+/// Whether an episode outlasts a consumer's restart or a burst, which affect at most two samples.
 fn is_sustained(episode: &Episode) -> bool {
     episode.samples >= 3 && episode.count >= 10
 }

@@ -22,47 +22,62 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
 }
 
 fn payloads(name: &str, flaws: &Flaws) -> Option<Finding> {
-    let kinds = [
-        (
-            Some(&flaws.not_json).filter(|_| flaws.expects_json),
-            ("payload", "that could not be read as JSON"),
-            "Correct the publishers, or narrow the rule so that other payloads get a collection of \
-             their own. They are in the documents' field `payload`.",
-        ),
-        (
-            Some(&flaws.times),
-            ("reading", "with a missing, unreadable or implausible time"),
-            "Correct the devices' clocks or the rule's `time_field`. These documents have their \
-             arrival time, and the reason in `_time_error`.",
-        ),
-        (
-            Some(&flaws.not_split),
-            ("array", "too long to be split"),
-            "Send at most 10,000 elements in one message.",
-        ),
-    ];
-    let found = kinds.into_iter().filter_map(|(tally, (noun, what), fix)| {
-        let tally = tally.filter(|tally| tally.recent() > 0)?;
-        Some((
-            format!(
-                "{} {what}, {}",
+    let mut texts = Vec::new();
+    let mut fixes = Vec::new();
+    let mut add = |tally: &Tally, noun: &str, problem: &str, fix: &'static str| {
+        if tally.recent() > 0 {
+            texts.push(format!(
+                "{} {problem}, {}",
                 count(tally.recent(), noun),
                 examples(tally)
-            ),
-            fix,
-        ))
-    });
-    let (texts, fixes): (Vec<_>, Vec<_>) = found.unzip();
+            ));
+            fixes.push(fix);
+        }
+    };
+    if flaws.expects_json {
+        add(
+            &flaws.not_json,
+            "payload",
+            "that could not be read as JSON",
+            "Correct the publishers, or narrow the rule so that other payloads get a collection of \
+             their own. They are in the documents' field `payload`.",
+        );
+    }
+    add(
+        &flaws.times,
+        "reading",
+        "with a missing, unreadable or implausible time",
+        "Correct the devices' clocks or the rule's `time_field`. These documents have their \
+             arrival time, and the reason in `_time_error`.",
+    );
+    add(
+        &flaws.not_split,
+        "array",
+        "too long to be split",
+        "Send at most 10,000 elements in one message.",
+    );
+    if texts.is_empty() {
+        return None;
+    }
+
     let text = format!(
         "Collection {} has recently stored {}.",
         quoted(name),
         texts.join("; and ")
     );
-    (!texts.is_empty()).then(|| Finding::new(Kind::UnreadablePayloads, name, text, fixes.join(" ")))
+    Some(Finding::new(
+        Kind::UnreadablePayloads,
+        name,
+        text,
+        fixes.join(" "),
+    ))
 }
 
 fn series_limit(name: &str, flaws: &Flaws) -> Option<Finding> {
-    let skipped = Some(&flaws.skipped).filter(|tally| tally.recent() > 0)?;
+    let skipped = &flaws.skipped;
+    if skipped.recent() == 0 {
+        return None;
+    }
     let rules: Vec<_> = flaws.rules.iter().map(|rule| quoted(rule.name())).collect();
     let text = format!(
         "Collection {} (ingest rule {}) has recently left {} out of its series, {}. Their \

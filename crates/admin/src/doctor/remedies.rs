@@ -21,8 +21,8 @@ pub(super) fn policy(shard: &ShardDriver, queue: &Name, purpose: &str, keys: &st
     let highest = shard.inspect(|shard| {
         shard
             .policies()
-            .filter(|one| !one.is_operator)
-            .map(|one| one.priority)
+            .filter(|policy| !policy.is_operator)
+            .map(|policy| policy.priority)
             .max()
     });
     format!(
@@ -56,7 +56,9 @@ fn exact_pattern(name: &Name) -> String {
     for byte in name.as_bytes() {
         match char::from(*byte) {
             '.' => pattern.push_str("[.]"),
-            one if one.is_ascii_alphanumeric() || "_-:/".contains(one) => pattern.push(one),
+            character if character.is_ascii_alphanumeric() || "_-:/".contains(character) => {
+                pattern.push(character);
+            }
             _ => {
                 let _ = write!(pattern, "\\x{byte:02x}");
             }

@@ -85,18 +85,21 @@ impl Report {
                 Audience::VirtualHost(name) => sees(name),
             };
             if is_visible {
-                let (all, omitted) = kinds.entry(*kind).or_default();
-                all.extend(&group.findings);
+                let (visible, omitted) = kinds.entry(*kind).or_default();
+                visible.extend(&group.findings);
                 *omitted += group.omitted;
             }
         }
+
         let mut findings = Vec::<Finding>::new();
         let mut total = 0;
-        for (mut all, omitted) in kinds.into_values() {
-            all.sort_by_key(|finding| finding.severity);
-            let omitted = omitted + all.len().saturating_sub(PER_KIND_MAX) as u64;
-            findings.extend(all.into_iter().take(PER_KIND_MAX).cloned());
-            if let Some(last) = findings.last_mut().filter(|_| omitted > 0) {
+        for (mut visible, omitted) in kinds.into_values() {
+            visible.sort_by_key(|finding| finding.severity);
+            let omitted = omitted + visible.len().saturating_sub(PER_KIND_MAX) as u64;
+            findings.extend(visible.into_iter().take(PER_KIND_MAX).cloned());
+            if omitted > 0
+                && let Some(last) = findings.last_mut()
+            {
                 let more = count(omitted, "more finding");
                 let _ = write!(last.text, " Not listed: {more} of this kind.");
             }

@@ -8,6 +8,8 @@ const LENGTH_MIN: u64 = 100;
 /// The least time between two rises, and their least height.
 const RISE_SECONDS: u64 = 9;
 const RISE_MIN: u64 = 10;
+/// After this many rises a backlog is growing, even if none of them is steep.
+const GRADUAL_RISES: u64 = 12;
 /// A trend ends after this long without a rise.
 const PAUSE_SECONDS: u64 = 30;
 
@@ -68,11 +70,15 @@ impl Trend {
         }
         self.before = std::mem::replace(&mut self.high, level);
         self.rises += 1;
-        self.steep_rises += u64::from(rise >= entered / 10);
+        if rise >= entered / 10 {
+            self.steep_rises += 1;
+        }
         // Only a queue that also loses messages has jitter, which takes one more rise to rule out.
         let needed = if rise >= entered { 3 } else { 4 };
-        self.is_growing |=
-            level.length >= LENGTH_MIN && (self.steep_rises >= needed || self.rises >= 12);
+        if level.length >= LENGTH_MIN && (self.steep_rises >= needed || self.rises >= GRADUAL_RISES)
+        {
+            self.is_growing = true;
+        }
     }
 
     pub(super) fn is_growing(&self) -> bool {

@@ -32,7 +32,8 @@ struct Key {
     first_at: u64,
     dropped: u64,
     lost: Episode,
-    /// Searching for it is expensive, so it is kept with the number of bindings at that time.
+    /// The number of bindings at the last search for the nearest one, and its result. The search
+    /// is expensive, so it is repeated only when that number changes.
     nearest: Option<(usize, Option<Nearest>)>,
 }
 
@@ -47,7 +48,7 @@ impl Unroutable {
     pub(super) fn examine(&mut self, host: &Host<'_>, report: &mut Report) {
         let now_ms = host.shard.now_ms(host.node);
         let mut exchanges = host.shard.inspect(|shard| shard.unroutable(now_ms));
-        exchanges.sort_by_key(|one| (Reverse(one.counts.dropped), one.first_at));
+        exchanges.sort_by_key(|exchange| (Reverse(exchange.counts.dropped), exchange.first_at));
         let mut before = std::mem::take(&mut self.0);
         for exchange in exchanges {
             let known = before.remove(&exchange.exchange).unwrap_or_default();
@@ -123,9 +124,10 @@ fn describe(
     })?;
     key.nearest.take_if(|(searched, _)| *searched != bindings);
     let search = || (bindings, nearest_key(host, exchange, name));
-    let nearest = key.nearest.get_or_insert_with(search).1.clone();
-    let meant = nearest.as_ref().and_then(|near| near.routing_key.clone());
-    let cause = match nearest.map(|near| near.binding_key) {
+    let (_, nearest) = key.nearest.get_or_insert_with(search);
+    let intended = nearest.as_ref().and_then(|near| near.routing_key.clone());
+
+    let cause = match nearest.as_ref().map(|near| &near.binding_key) {
         Some(near) if exchange.is_empty() => {
             format!("No queue has that name; the nearest is {}", quoted(near))
         }
@@ -158,7 +160,7 @@ fn describe(
             Kind::SilentLoss,
             exchange,
             text,
-            fix(host, exchange, kind, name, meant.as_ref()),
+            fix(host, exchange, kind, name, intended.as_ref()),
         )
     };
     // A broadcast may have no subscribers for a while.
@@ -180,7 +182,7 @@ fn fix(
     exchange: &Name,
     kind: ExchangeKind,
     key: &Name,
-    meant: Option<&Name>,
+    intended: Option<&Name>,
 ) -> String {
     let vhost = vhost_option(&host.shard.name);
     let key = argument(key);
@@ -195,7 +197,7 @@ fn fix(
         format!(
             "Correct the publisher's routing key, or bind it to {}: `menzil ctl declare \
              binding{vhost} source={} destination=QUEUE routing_key={key}`",
-            destinations(host, exchange, meant),
+            destinations(host, exchange, intended),
             argument(exchange)
         )
     } else {
@@ -208,14 +210,15 @@ fn fix(
 }
 
 /// What a renamed key must be bound to, so that no queue of the old key misses its messages.
-fn destinations(host: &Host<'_>, exchange: &Name, meant: Option<&Name>) -> String {
+fn destinations(host: &Host<'_>, exchange: &Name, intended: Option<&Name>) -> String {
     let reached = |key| {
         host.shard
             .inspect(|shard| paths::reached_queues(shard, exchange, key))
     };
-    let queues = meant.map(reached).unwrap_or_default();
-    let Some(meant) = meant.filter(|_| !queues.is_empty()) else {
-        return "every queue that needs it".to_owned();
+    let queues = intended.map(reached).unwrap_or_default();
+    let intended = match intended {
+        Some(key) if !queues.is_empty() => key,
+        _ => return "every queue that needs it".to_owned(),
     };
     let mut names: Vec<_> = queues.iter().take(QUEUES_MAX).map(quoted).collect();
     if queues.len() > QUEUES_MAX {
@@ -223,7 +226,7 @@ fn destinations(host: &Host<'_>, exchange: &Name, meant: Option<&Name>) -> Strin
     }
     format!(
         "every queue that {} reaches ({})",
-        quoted(meant),
+        quoted(intended),
         names.join(", ")
     )
 }

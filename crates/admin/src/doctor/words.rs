@@ -45,17 +45,22 @@ pub(super) fn quoted(name: impl AsRef<[u8]>) -> String {
 /// One argument of a shell command. Clients choose names, so pasting it must not run anything.
 pub(super) fn argument(name: impl AsRef<[u8]>) -> String {
     let bytes = name.as_ref();
-    let is_plain = |one: char| one.is_alphanumeric() || "_-./:@".contains(one);
+    let is_plain = |character: char| character.is_alphanumeric() || "_-./:@".contains(character);
     // A backtick would end the command where it stands in a sentence.
-    let is_quotable = |one: char| matches!(one, ' '..='~') && !"'`\\".contains(one);
+    let is_quotable =
+        |character: char| matches!(character, ' '..='~') && !"'`\\".contains(character);
     match str::from_utf8(bytes) {
         Ok(text) if !text.is_empty() && text.chars().all(is_plain) => text.to_owned(),
-        Ok(text) if text.chars().all(|one| is_plain(one) || is_quotable(one)) => {
+        Ok(text)
+            if text
+                .chars()
+                .all(|character| is_plain(character) || is_quotable(character)) =>
+        {
             format!("'{text}'")
         }
         _ => {
             let escape = |byte: &u8| match char::from(*byte) {
-                one if is_quotable(one) => one.to_string(),
+                character if is_quotable(character) => character.to_string(),
                 _ => format!("\\x{byte:02x}"),
             };
             format!("$'{}'", bytes.iter().map(escape).collect::<String>())

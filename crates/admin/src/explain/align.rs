@@ -16,66 +16,135 @@ pub(crate) struct AlignedWord {
     pub(super) matches: bool,
 }
 
-/// The alignment with the fewest differences.
+/// Returns the alignment with the fewest differences, or an empty list if the keys are too long.
 pub(super) fn align(pattern: &str, key: &str, is_topic: bool) -> Vec<AlignedWord> {
-    let pattern = words(pattern);
-    let key = words(key);
-    if pattern.len() * key.len() > PAIRS_MAX {
+    let keys = Keys {
+        pattern: words(pattern),
+        key: words(key),
+        is_topic,
+    };
+    if keys.pattern.len() * keys.key.len() > PAIRS_MAX {
         return Vec::new();
     }
-    // For each pair of suffixes: its differences, and the words of each that its first step takes.
-    let width = key.len() + 1;
-    let mut best = vec![(0_usize, 0, 0); (pattern.len() + 1) * width];
-    let step = |p: usize, k: usize, (words, keys): (usize, usize)| {
-        let word = pattern.get(p).copied().filter(|_| words == 1);
-        let taken = key.get(k..k + keys).unwrap_or_default();
-        let matches = match word {
-            Some("#") if is_topic => true,
-            Some("*") if is_topic => keys == 1,
-            word => word.is_some() && word == taken.first().copied(),
-        };
-        (word, taken, matches)
-    };
-    for p in (0..=pattern.len()).rev() {
-        for k in (0..=key.len()).rev() {
-            let is_many = is_topic && pattern.get(p) == Some(&"#");
-            let most = if is_many { key.len() } else { 1 };
-            let possible = (0..=most)
-                .rev()
-                .map(|keys| (1, keys))
-                .chain([(0, 1)])
-                .filter(|(words, keys)| p + words <= pattern.len() && k + keys < width);
-            let cheapest = possible
-                .filter_map(|(words, keys)| {
-                    let (rest, ..) = best.get((p + words) * width + k + keys)?;
-                    let (.., matches) = step(p, k, (words, keys));
-                    Some((rest + usize::from(!matches), words, keys))
-                })
-                .min_by_key(|(cost, ..)| *cost);
-            if let Some(cell) = best.get_mut(p * width + k) {
-                *cell = cheapest.unwrap_or_default();
-            }
-        }
-    }
+
+    let steps = keys.best_steps();
     let mut aligned = Vec::new();
-    let mut p = 0;
-    let mut k = 0;
-    while let Some(&(_, words, keys)) = best
-        .get(p * width + k)
-        .filter(|(_, words, keys)| words + keys > 0)
-    {
-        let (word, taken, matches) = step(p, k, (words, keys));
+    let mut at = WordCounts::default();
+    while let Some(Some(step)) = steps.get(keys.index(at)) {
+        let (pattern_word, key_words) = keys.words_at(at, step.taken);
         aligned.push(AlignedWord {
-            pattern: word.map(str::to_owned),
-            key: (keys > 0).then(|| taken.join(".")),
-            matches,
+            pattern: pattern_word.map(str::to_owned),
+            key: (!key_words.is_empty()).then(|| key_words.join(".")),
+            matches: keys.matches(at, step.taken),
         });
-        p = p + words;
-        k = k + keys;
+        at = at.plus(step.taken);
     }
     aligned
 }
 
+/// The words of a binding key and of a routing key.
+struct Keys<'a> {
+    pattern: Vec<&'a str>,
+    key: Vec<&'a str>,
+    is_topic: bool,
+}
+
+/// A number of words in each key: a position, or the length of a step.
+#[derive(Clone, Copy, Default)]
+struct WordCounts {
+    pattern: usize,
+    key: usize,
+}
+
+/// The first step of the best alignment from some position.
+#[derive(Clone, Copy)]
+struct Step {
+    taken: WordCounts,
+    /// The differences in this step and all later ones.
+    differences: usize,
+}
+
+impl WordCounts {
+    fn plus(self, other: Self) -> Self {
+        Self {
+            pattern: self.pattern + other.pattern,
+            key: self.key + other.key,
+        }
+    }
+}
+
+impl Keys<'_> {
+    /// Computes the best step from every position, backwards from the end, which has no step.
+    fn best_steps(&self) -> Vec<Option<Step>> {
+        let mut steps = vec![None; (self.pattern.len() + 1) * (self.key.len() + 1)];
+        for pattern in (0..=self.pattern.len()).rev() {
+            for key in (0..=self.key.len()).rev() {
+                let at = WordCounts { pattern, key };
+                let best = self.best_step(at, &steps);
+                if let Some(cell) = steps.get_mut(self.index(at)) {
+                    *cell = best;
+                }
+            }
+        }
+        steps
+    }
+
+    /// Chooses between taking a word of the pattern, with as many words of the key as it can
+    /// match or fewer, and taking an extra word of the key. `steps` has all later positions.
+    fn best_step(&self, at: WordCounts, steps: &[Option<Step>]) -> Option<Step> {
+        let is_hash = self.is_topic && self.pattern.get(at.pattern) == Some(&"#");
+        let key_words_max = if is_hash { self.key.len() } else { 1 };
+        (0..=key_words_max)
+            .rev()
+            .map(|key| WordCounts { pattern: 1, key })
+            .chain([WordCounts { pattern: 0, key: 1 }])
+            .filter_map(|taken| self.step(at, taken, steps))
+            .min_by_key(|step| step.differences)
+    }
+
+    /// Evaluates a step, or returns `None` if it would pass the end of a key.
+    fn step(&self, at: WordCounts, taken: WordCounts, steps: &[Option<Step>]) -> Option<Step> {
+        let next = at.plus(taken);
+        if next.pattern > self.pattern.len() || next.key > self.key.len() {
+            return None;
+        }
+        let mut differences = steps
+            .get(self.index(next))?
+            .map_or(0, |step| step.differences);
+        if !self.matches(at, taken) {
+            differences += 1;
+        }
+        Some(Step { taken, differences })
+    }
+
+    fn matches(&self, at: WordCounts, taken: WordCounts) -> bool {
+        let (pattern_word, key_words) = self.words_at(at, taken);
+        match pattern_word {
+            Some("#") if self.is_topic => true,
+            Some("*") if self.is_topic => taken.key == 1,
+            Some(word) => key_words.first() == Some(&word),
+            None => false,
+        }
+    }
+
+    /// Returns the word of the pattern and the words of the key that a step takes.
+    fn words_at(&self, at: WordCounts, taken: WordCounts) -> (Option<&str>, &[&str]) {
+        let key_words = self.key.get(at.key..at.key + taken.key).unwrap_or_default();
+        if taken.pattern == 0 {
+            return (None, key_words);
+        }
+        (self.pattern.get(at.pattern).copied(), key_words)
+    }
+
+    /// Returns the index of a position in the table of steps.
+    fn index(&self, at: WordCounts) -> usize {
+        at.pattern * (self.key.len() + 1) + at.key
+    }
+}
+
 fn words(key: &str) -> Vec<&str> {
-    key.split('.').filter(|_| !key.is_empty()).collect()
+    if key.is_empty() {
+        return Vec::new();
+    }
+    key.split('.').collect()
 }

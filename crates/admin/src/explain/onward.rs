@@ -1,4 +1,4 @@
-//! What a running server adds to a route: the links that forward the message.
+//! Finds the links of a running server that would forward a message.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub(crate) struct Forwarding {
 }
 
 impl Surroundings<'_> {
-    /// `keys` are the message's routing keys.
+    /// Returns the links that would forward a message with the routing keys `keys`.
     pub(super) fn forwardings(
         &self,
         vhost: &Name,
@@ -39,7 +39,9 @@ impl Surroundings<'_> {
         let topics = self.topics(explanation, keys);
         let is_reached = |queue: &Name| {
             let queues = &explanation.queues;
-            queues.binary_search_by(|one| one.queue.cmp(queue)).is_ok()
+            queues
+                .binary_search_by(|reached| reached.queue.cmp(queue))
+                .is_ok()
         };
         let forwardings = self.links.iter().filter_map(|link| {
             let ends = link.endpoints();

@@ -1,4 +1,4 @@
-//! The message that is asked about.
+//! The input of an explanation: a message's exchange, routing keys, headers and properties.
 
 use menzil_core::explain::{Explanation, TopologyReader, explain_in_slices};
 use menzil_core::{RoutingKeys, Shard};
@@ -38,7 +38,7 @@ pub struct Question {
 }
 
 impl Question {
-    /// What is wrong with the message itself, if something is.
+    /// Validates the routing key, the headers and the properties.
     pub fn check(&self) -> Result<(), String> {
         let message = self.message()?;
         RoutingKeys::new(name_of(&self.key)?.as_bytes(), &message.properties())
@@ -68,8 +68,8 @@ impl Question {
         if !self.cc.is_empty() {
             fields.push(("CC", &cc));
         }
-        let headers =
-            table_of_fields(fields.iter().copied()).map_err(|why| format!("--header: {why}"))?;
+        let headers = table_of_fields(fields.iter().copied())
+            .map_err(|error| format!("--header: {error}"))?;
         Ok(Message {
             headers: (!fields.is_empty()).then_some(headers),
             message_id: self.message_id.clone(),
@@ -79,7 +79,7 @@ impl Question {
     }
 }
 
-/// Headers and properties, as routing looks at them.
+/// The headers and properties that can affect routing.
 #[derive(Debug)]
 pub(super) struct Message {
     headers: Option<Table>,
@@ -113,7 +113,8 @@ impl Message {
         Ok(explain_in_slices(topology, &exchange, &keys, &properties))
     }
 
-    /// The collections that would store it. [`Message::explain`] reports invalid names and headers.
+    /// Returns the collections that would store the message. Invalid names and headers are
+    /// reported by [`Message::explain`].
     pub(super) fn collections(&self, shard: &Shard, exchange: &str, key: &str) -> Vec<String> {
         let exchange = Name::cut(exchange.as_bytes());
         let properties = self.properties();

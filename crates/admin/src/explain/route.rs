@@ -1,4 +1,4 @@
-//! Everything that would keep a message: queues, streams, collections and bridges.
+//! The destinations of a message: queues, streams, collections and bridges.
 
 use menzil_core::Shard;
 use menzil_core::explain::{Explanation, Miss, Reach};
@@ -10,15 +10,15 @@ pub(super) struct Route {
     pub(super) explanation: Explanation,
     /// The collections that store the message, by name.
     pub(super) collections: Vec<String>,
-    /// How many more there are, which the caller may not read.
+    /// The number of further collections, which the caller may not read.
     pub(super) hidden_collections: usize,
-    /// Those of the queues that are streams, in order.
+    /// The reached queues that are streams, sorted by name.
     pub(super) streams: Vec<Name>,
     pub(super) forwardings: Vec<Forwarding>,
 }
 
 impl Route {
-    /// A refused message is not stored.
+    /// Creates a route. If the message is refused, no collection stores it.
     pub(super) fn new(explanation: Explanation, mut collections: Vec<String>) -> Self {
         if explanation.refusal.is_some() {
             collections.clear();
@@ -53,7 +53,7 @@ pub(super) fn streams(shard: &Shard, queues: &[Reach]) -> Vec<Name> {
         .collect()
 }
 
-/// The routing key after the one change that makes it match a binding that it nearly matches.
+/// Returns the routing key that would match a binding, if `misses` is a difference of one word.
 pub(crate) fn corrected_key(key: &[u8], misses: &[Miss]) -> Option<Name> {
     let (place, removed, added) = match misses {
         [Miss::Word { place, wanted, .. }] => (place, 1, Some(wanted)),
@@ -61,9 +61,14 @@ pub(crate) fn corrected_key(key: &[u8], misses: &[Miss]) -> Option<Name> {
         [Miss::WordLess { place, wanted }] => (place, 0, Some(wanted)),
         _ => return None,
     };
-    let words = key.split(|byte| *byte == b'.').filter(|_| !key.is_empty());
-    let before = words.clone().take(place.checked_sub(1)?);
-    let after = words.skip(place - 1 + removed);
+    let mut original = Vec::new();
+    if !key.is_empty() {
+        original.extend(key.split(|byte| *byte == b'.'));
+    }
+    // `place` counts from 1.
+    let index = place.checked_sub(1)?;
+    let before = original.iter().copied().take(index);
+    let after = original.iter().copied().skip(index + removed);
     let words: Vec<_> = before
         .chain(added.map(Name::as_bytes))
         .chain(after)

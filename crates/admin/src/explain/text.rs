@@ -1,4 +1,4 @@
-//! Explanations as people read them.
+//! Formats explanations as text.
 
 use std::fmt::Write as _;
 
@@ -12,19 +12,19 @@ use menzil_model::{Escaped, Name, Value};
 use super::onward::Forwarding;
 use super::route::Route;
 
-/// The whole way of one message.
-pub(super) fn whole(route: &Route) -> String {
+/// Describes every exchange that a message passes, and then its destinations.
+pub(super) fn full_route(route: &Route) -> String {
     let explanation = &route.explanation;
     let mut out = String::new();
     for visit in &explanation.visits {
-        put_visit(&mut out, visit);
+        write_visit(&mut out, visit);
         out.push('\n');
     }
-    // Why it ends with a failure is told apart, once.
+    // The caller reports a failure separately.
     if explanation.refusal.is_none() && !explanation.is_unroutable() {
         let _ = writeln!(out, "{}", outcome(explanation));
     } else if route.is_lost() && !explanation.is_cut {
-        // Nothing follows the last exchange.
+        // Remove the blank line after the last exchange, since nothing follows it.
         out.pop();
     }
     for stream in &route.streams {
@@ -33,8 +33,8 @@ pub(super) fn whole(route: &Route) -> String {
     for collection in collections(route) {
         let _ = writeln!(out, "The message is stored in {collection}");
     }
-    for one in &route.forwardings {
-        let _ = writeln!(out, "{}", forwarding(one));
+    for forwarded in &route.forwardings {
+        let _ = writeln!(out, "{}", forwarding(forwarded));
     }
     if explanation.is_cut {
         out.push_str("There is more than is listed here.\n");
@@ -65,13 +65,13 @@ fn forwarding(Forwarding { link, topic }: &Forwarding) -> String {
     format!("The {link} ({state}) forwards it {path}")
 }
 
-/// One key of many: what becomes of it, and where nothing does, what may have been meant.
+/// Describes one key of a list in one line: its destinations, or else a binding that nearly matches.
 pub(super) fn line(route: &Route, key: &str, vhost: &str) -> String {
     let explanation = &route.explanation;
     let key = Escaped(key.as_bytes());
-    if let Some(why) = &explanation.refusal {
-        let why = refusal(why, &explanation.similar, vhost);
-        return format!("LOST  {key}: {why}\n");
+    if let Some(reason) = &explanation.refusal {
+        let reason = refusal(reason, &explanation.similar, vhost);
+        return format!("LOST  {key}: {reason}\n");
     }
     if route.is_lost() {
         let near = explanation
@@ -89,8 +89,11 @@ pub(super) fn line(route: &Route, key: &str, vhost: &str) -> String {
             Arrival::AlternateOf(exchange) => Some(format!(", by the alternate of '{exchange}'")),
             Arrival::Publisher | Arrival::Exchange(_) => None,
         });
-    let queues = Some(queues(explanation, QUEUES_OF_LINE)).filter(|names| !names.is_empty());
-    let links = route.forwardings.iter().map(|one| one.link.to_string());
+    let queues = Some(queues(explanation, QUEUES_PER_LINE_MAX)).filter(|names| !names.is_empty());
+    let links = route
+        .forwardings
+        .iter()
+        .map(|forwarded| forwarded.link.to_string());
     let others = collections(route).chain(links);
     let destinations: Vec<_> = queues.into_iter().chain(others).collect();
     format!(
@@ -106,7 +109,7 @@ pub(super) fn refusal(refusal: &Refusal, similar: &[Name], vhost: &str) -> Strin
         let similar: Vec<String> = similar.iter().map(|name| format!("'{name}'")).collect();
         let similar = match similar.as_slice() {
             [] => String::new(),
-            [one] => format!("; did you mean {one}?"),
+            [name] => format!("; did you mean {name}?"),
             more => format!("; did you mean one of {}?", more.join(", ")),
         };
         return format!("there is no exchange '{name}' in virtual host '{vhost}'{similar}");
@@ -132,31 +135,42 @@ fn outcome(explanation: &Explanation) -> String {
     }
 }
 
-fn queues(explanation: &Explanation, most: usize) -> String {
-    let names = explanation.queues.iter().take(most).map(|reach| {
+fn queues(explanation: &Explanation, names_max: usize) -> String {
+    let names = explanation.queues.iter().take(names_max).map(|reach| {
         let perhaps = if reach.by_chance { " (by chance)" } else { "" };
         format!("{}{perhaps}", reach.queue)
     });
     let mut text = names.collect::<Vec<_>>().join(", ");
-    let left = explanation.queues.len().saturating_sub(most);
-    if left > 0 {
-        let _ = write!(text, " and {left} more");
+    let omitted = explanation.queues.len().saturating_sub(names_max);
+    if omitted > 0 {
+        let _ = write!(text, " and {omitted} more");
     }
     text
 }
 
-fn put_visit(out: &mut String, visit: &Visit) {
+fn write_visit(out: &mut String, visit: &Visit) {
+    write_heading(out, visit);
+    write_notes(out, visit);
+    write_bindings(out, visit);
+    write_alternate(out, visit);
+}
+
+fn write_heading(out: &mut String, visit: &Visit) {
     let name = if visit.exchange.is_empty() {
         "the default exchange".to_owned()
     } else {
         format!("exchange '{}'", visit.exchange)
     };
-    let (one, many) = if visit.exchange.is_empty() {
+    let (singular, plural) = if visit.exchange.is_empty() {
         ("queue", "queues")
     } else {
         ("binding", "bindings")
     };
-    let counted = if visit.bindings == 1 { one } else { many };
+    let noun = if visit.bindings == 1 {
+        singular
+    } else {
+        plural
+    };
     let kind = if visit.kind == visit.routes_as {
         visit.kind.name().to_owned()
     } else {
@@ -167,7 +181,11 @@ fn put_visit(out: &mut String, visit: &Visit) {
         Arrival::Exchange(from) => format!(", bound to '{from}'"),
         Arrival::AlternateOf(from) => format!(", the alternate of '{from}'"),
     };
-    let _ = writeln!(out, "{name} ({kind}, {} {counted}){from}", visit.bindings);
+    let _ = writeln!(out, "{name} ({kind}, {} {noun}){from}", visit.bindings);
+}
+
+/// Writes how the exchange delays the message or chooses a binding, and why nothing matches.
+fn write_notes(out: &mut String, visit: &Visit) {
     if let Some(wait) = visit.wait {
         let _ = writeln!(out, "  {}", wait_text(wait));
     }
@@ -187,37 +205,46 @@ fn put_visit(out: &mut String, visit: &Visit) {
     } else if visit.matched.is_empty() {
         out.push_str("  no binding takes the message\n");
     }
-    let of_kind = |taken: &Taken| condition(visit.routes_as, taken);
-    let rows = visit.matched.iter().map(of_kind);
-    let near_rows = visit.near.iter().map(|near| of_kind(&near.binding));
+}
+
+/// Writes the bindings that match, and those that nearly match.
+fn write_bindings(out: &mut String, visit: &Visit) {
+    let condition_of = |taken: &Taken| condition(visit.routes_as, taken);
+    let rows = visit.matched.iter().map(condition_of);
+    let near_rows = visit.near.iter().map(|near| condition_of(&near.binding));
     let width = rows
         .chain(near_rows)
         .map(|row| row.chars().count())
         .max()
         .unwrap_or_default()
         .min(WIDTH_MAX);
+
     for taken in &visit.matched {
         let _ = writeln!(
             out,
             "  ✓ {:width$}  → {}",
-            of_kind(taken),
+            condition_of(taken),
             object(&taken.to)
         );
     }
-    let left = visit.matched_count - visit.matched.len();
-    if left > 0 {
-        let _ = writeln!(out, "  ✓ and {left} more");
+    let omitted = visit.matched_count - visit.matched.len();
+    if omitted > 0 {
+        let _ = writeln!(out, "  ✓ and {omitted} more");
     }
+
     if !visit.near.is_empty() {
         out.push_str("  nearly:\n");
     }
     for near in &visit.near {
         let to = object(&near.binding.to);
-        let _ = writeln!(out, "  ✗ {:width$}  → {to}", of_kind(&near.binding));
+        let _ = writeln!(out, "  ✗ {:width$}  → {to}", condition_of(&near.binding));
         for miss in &near.misses {
             let _ = writeln!(out, "      {}", miss_text(miss));
         }
     }
+}
+
+fn write_alternate(out: &mut String, visit: &Visit) {
     if let Some(alternate) = &visit.alternate {
         let name = &alternate.exchange;
         let text = match (alternate.is_taken, alternate.is_missing) {
@@ -268,7 +295,7 @@ fn chosen_by(by: &ChosenBy) -> String {
     }
 }
 
-/// What a binding asks for, in the terms of its exchange.
+/// Describes what a binding requires: its headers for a headers exchange, and otherwise its key.
 pub(super) fn condition(kind: ExchangeKind, taken: &Taken) -> String {
     if kind != ExchangeKind::Headers {
         return if taken.key.is_empty() {
@@ -356,7 +383,7 @@ fn object(object: &Object) -> String {
     }
 }
 
-/// Of the columns of conditions.
+/// The width up to which the column of conditions is padded.
 const WIDTH_MAX: usize = 48;
-/// Queues that are named behind one key of many.
-const QUEUES_OF_LINE: usize = 8;
+/// The number of queues that the line for one key names.
+const QUEUES_PER_LINE_MAX: usize = 8;

@@ -122,7 +122,8 @@ pub(crate) struct ExplainedBinding {
 
 impl ExplainedBinding {
     pub(crate) fn new(
-        (source, kind): (&Name, ExchangeKind),
+        source: &Name,
+        kind: ExchangeKind,
         binding: &Taken,
         key: &str,
         misses: &[Miss],
@@ -136,7 +137,7 @@ impl ExplainedBinding {
         if matches!(kind, ExchangeKind::Direct | ExchangeKind::Topic) {
             words = align(&routing_key, key, kind == ExchangeKind::Topic);
         }
-        // A `CC` key matched.
+        // If the binding matched a `CC` key, its alignment with the routing key would mislead.
         if misses.is_empty() && words.iter().any(|word| !word.matches) {
             words.clear();
         }
@@ -184,7 +185,7 @@ impl RouteExplanation {
         let visits = explanation.visits.iter();
         let mut tree = Tree {
             key,
-            left: visits
+            remaining: visits
                 .skip(1)
                 .map(|visit| (&visit.exchange, visit))
                 .collect(),
@@ -197,26 +198,26 @@ impl RouteExplanation {
             links: route.forwardings.clone(),
             similar_exchanges: explanation.similar.iter().map(name_text).collect(),
             path: explanation.visits.first().map(|first| tree.step(first, 1)),
-            truncated: explanation.is_cut || !tree.left.is_empty(),
+            truncated: explanation.is_cut || !tree.remaining.is_empty(),
         }
     }
 }
 
-/// Exchanges on one branch. Deeper JSON exceeds the nesting limit of common parsers.
+/// The most exchanges on one branch. Deeper JSON exceeds the nesting limit of common parsers.
 const DEPTH_MAX: usize = 32;
 
 struct Tree<'a> {
     key: &'a str,
     /// The visits that are not in the tree yet.
-    left: Map<&'a Name, &'a Visit>,
+    remaining: Map<&'a Name, &'a Visit>,
 }
 
 impl Tree<'_> {
     fn step(&mut self, visit: &Visit, depth: usize) -> RouteStep {
-        let source = (&visit.exchange, visit.routes_as);
+        let source = &visit.exchange;
         let key = self.key;
         let matched = visit.matched.iter().map(|taken| RouteBranch {
-            binding: ExplainedBinding::new(source, taken, key, &[]),
+            binding: ExplainedBinding::new(source, visit.routes_as, taken, key, &[]),
             next: match &taken.to {
                 Object::Exchange(to) => {
                     self.next(to, &Arrival::Exchange(visit.exchange.clone()), depth)
@@ -225,7 +226,6 @@ impl Tree<'_> {
             },
         });
         let matched = matched.collect();
-        let near = visit.near.iter();
         let from = Arrival::AlternateOf(visit.exchange.clone());
         RouteStep {
             exchange: name_text(&visit.exchange),
@@ -233,8 +233,12 @@ impl Tree<'_> {
             binding_count: visit.bindings,
             matched_count: visit.matched_count,
             matched,
-            near_misses: near
-                .map(|near| ExplainedBinding::new(source, &near.binding, key, &near.misses))
+            near_misses: visit
+                .near
+                .iter()
+                .map(|near| {
+                    ExplainedBinding::new(source, visit.routes_as, &near.binding, key, &near.misses)
+                })
                 .collect(),
             delay_ms: match visit.wait {
                 Some(Wait::For(delay_ms)) => Some(delay_ms),
@@ -252,11 +256,12 @@ impl Tree<'_> {
 
     /// The step of an exchange, if the message first reaches it in that way.
     fn next(&mut self, exchange: &Name, from: &Arrival, depth: usize) -> Option<Box<RouteStep>> {
-        let visit = *self.left.get(exchange)?;
-        (visit.from == *from && depth < DEPTH_MAX).then(|| {
-            self.left.remove(exchange);
-            Box::new(self.step(visit, depth + 1))
-        })
+        let visit = *self.remaining.get(exchange)?;
+        if visit.from != *from || depth >= DEPTH_MAX {
+            return None;
+        }
+        self.remaining.remove(exchange);
+        Some(Box::new(self.step(visit, depth + 1)))
     }
 }
 

@@ -12,7 +12,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use crate::ages::OldestEntry;
 use Group::{Churn, Data, Length, Messages, Resources};
 
-/// An object. One that is deleted and declared again is another.
+/// Identifies an object. An object that is deleted and declared again gets a new key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Key {
     Node,
@@ -41,15 +41,16 @@ pub(crate) enum Group {
     Resources,
 }
 
-/// The figures of an object now. Those of objects of one kind are in the same order.
+/// The current figures of an object. All objects of one kind have them in the same order.
 pub(crate) struct Reading {
     pub(crate) key: Key,
     pub(crate) figures: Vec<Figure>,
 }
 
+/// A figure's group, its name in the API, and its value.
 type Figure = (Group, &'static str, u64);
 
-/// Of some queues together.
+/// The total lengths of several queues.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Lengths {
     pub(crate) queues: u64,
@@ -62,17 +63,22 @@ pub(crate) struct Lengths {
 
 impl Lengths {
     pub(crate) fn of(queues: impl Iterator<Item = impl Borrow<QueueView>>) -> Self {
-        queues.fold(Self::default(), |sum, queue| Self {
-            queues: sum.queues + 1,
-            ready: sum.ready + queue.borrow().ready,
-            unsettled: sum.unsettled + queue.borrow().unsettled,
-            in_streams: sum.in_streams + queue.borrow().stream.map_or(0, |_| queue.borrow().ready),
-            oldest: sum
-                .oldest
-                .into_iter()
-                .chain(OldestEntry::of(queue.borrow()))
-                .min(),
-        })
+        let mut sum = Self::default();
+        for queue in queues {
+            let queue: &QueueView = queue.borrow();
+            sum.queues += 1;
+            sum.ready += queue.ready;
+            sum.unsettled += queue.unsettled;
+            if queue.stream.is_some() {
+                sum.in_streams += queue.ready;
+            }
+            if let Some(entry) = OldestEntry::of(queue)
+                && sum.oldest.is_none_or(|oldest| entry < oldest)
+            {
+                sum.oldest = Some(entry);
+            }
+        }
+        sum
     }
 }
 
@@ -97,60 +103,63 @@ impl Reading {
     }
 
     pub(crate) fn of_queue(shard: ShardId, queue: &QueueView) -> Self {
-        let own = [(Messages, "publish", queue.counters.entered)];
-        let held = held(queue.ready, queue.unsettled);
-        let taken = taken(&queue.consumed);
+        let figures = [(Messages, "publish", queue.counters.entered)];
+        let backlog = backlog(queue.ready, queue.unsettled);
+        let deliveries = deliveries(&queue.consumed);
         Self::new(
             Key::Queue(shard, queue.definition.id),
-            &[&own, &held, &taken],
+            &[&figures, &backlog, &deliveries],
         )
     }
 
     pub(crate) fn of_exchange(shard: ShardId, exchange: &ExchangeView) -> Self {
         let publishes = exchange.publishes;
-        let own = [
+        let figures = [
             (Messages, "publish_in", publishes.published),
             (Messages, "publish_out", publishes.copies),
         ];
         let lost = unroutable(publishes.dropped, publishes.returned);
-        Self::new(Key::Exchange(shard, exchange.definition.id), &[&own, &lost])
+        Self::new(
+            Key::Exchange(shard, exchange.definition.id),
+            &[&figures, &lost],
+        )
     }
 
     pub(crate) fn of_link(link: &menzil_links::Link) -> Self {
         let status = link.status();
         let lag = crate::links::lag(link, &status);
-        let own = [
+        let figures = [
             (Messages, "forwarded", status.forwarded),
             (Length, "lag", lag.unwrap_or(0)),
             (Length, "lag_known", lag.is_some().into()),
         ];
-        Self::new(Key::Link(link.key.number()), &[&own])
+        Self::new(Key::Link(link.key.number()), &[&figures])
     }
 
     pub(crate) fn of_channel(channel: &ChannelView) -> Self {
         let publishes = channel.publishes;
-        let own = [
+        let figures = [
             (Messages, "publish", publishes.published),
             (Messages, "confirm", channel.confirms.unwrap_or(0)),
         ];
         let lost = unroutable(publishes.dropped, publishes.returned);
         Self::new(
             Key::Channel(channel.key),
-            &[&own, &lost, &taken(&channel.consumed)],
+            &[&figures, &lost, &deliveries(&channel.consumed)],
         )
     }
 
     pub(crate) fn of_connection(ConnectionView { link, .. }: &ConnectionView) -> Self {
-        let own = [
+        let figures = [
             (Data, "recv_oct", link.bytes_in.load(Ordering::Relaxed)),
             (Data, "send_oct", link.bytes_out.load(Ordering::Relaxed)),
         ];
-        Self::new(Key::Connection(link.id), &[&own])
+        Self::new(Key::Connection(link.id), &[&figures])
     }
 
     pub(crate) fn of_virtual_host(shard: &ShardDriver, lengths: Lengths) -> Self {
         let counters = shard.inspect(Shard::counters);
-        let own = [
+        let figures = [
             (Messages, "publish", counters.published),
             (Messages, "confirm", counters.confirmed),
             (Messages, "disk_reads", counters.fetched),
@@ -162,9 +171,12 @@ impl Reading {
             (Length, "messages_in_streams", lengths.in_streams),
         ];
         let lost = unroutable(counters.unroutable_dropped, counters.unroutable_returned);
-        let held = held(lengths.ready, lengths.unsettled);
-        let taken = taken(&counters.consumed());
-        Self::new(Key::VirtualHost(shard.id), &[&own, &lost, &held, &taken])
+        let backlog = backlog(lengths.ready, lengths.unsettled);
+        let deliveries = deliveries(&counters.consumed());
+        Self::new(
+            Key::VirtualHost(shard.id),
+            &[&figures, &lost, &backlog, &deliveries],
+        )
     }
 
     pub(crate) fn of_node(node: &Node) -> Self {
@@ -176,7 +188,7 @@ impl Reading {
             .saturating_sub(refused);
         let journal = node.journal.counters();
         let resources = node.alarms.reading();
-        let own = [
+        let figures = [
             (Churn, "connection_created", created),
             (Churn, "connection_closed", created.saturating_sub(open)),
             (Resources, "sockets_used", open),
@@ -186,11 +198,11 @@ impl Reading {
             (Resources, "io_write_bytes", journal.bytes),
             (Resources, "io_sync_count", journal.syncs),
         ];
-        Self::new(Key::Node, &[&own])
+        Self::new(Key::Node, &[&figures])
     }
 }
 
-fn held(ready: u64, unsettled: u64) -> [Figure; 3] {
+fn backlog(ready: u64, unsettled: u64) -> [Figure; 3] {
     [
         (Length, "messages", ready + unsettled),
         (Length, "messages_ready", ready),
@@ -205,7 +217,7 @@ fn unroutable(dropped: u64, returned: u64) -> [Figure; 2] {
     ]
 }
 
-fn taken(consumed: &Consumed) -> [Figure; 8] {
+fn deliveries(consumed: &Consumed) -> [Figure; 8] {
     [
         (Messages, "deliver_get", consumed.deliver_get()),
         (Messages, "deliver", consumed.deliver),

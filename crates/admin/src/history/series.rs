@@ -1,18 +1,21 @@
 //! The samples of one object, with fewer kept as they get older.
 
-/// Its values at the seconds when they had changed, the oldest first.
+/// An object's values at the times when they changed, the oldest first.
 pub(super) struct Series {
     samples: Vec<Sample>,
-    /// Before the first sample all was 0; else that is not known.
+    /// Whether all values were 0 before the first sample. Otherwise they are unknown.
     began_at_zero: bool,
-    /// The last second at which the object was there.
+    /// The last second at which the object was sampled.
     pub(super) recorded: u64,
-    /// The second of the last sample, and its size: most looks need no more than these.
+    /// The time and the size of the last sample. They are cached, since most readers need no more.
     pub(super) changed: u64,
     sample_bytes: usize,
 }
 
-type Sample = (u64, Box<[u64]>);
+struct Sample {
+    second: u64,
+    values: Box<[u64]>,
+}
 
 impl Series {
     pub(super) fn new(began_at_zero: bool) -> Self {
@@ -26,11 +29,11 @@ impl Series {
     }
 
     pub(super) fn record(&mut self, second: u64, values: Box<[u64]>) {
-        if self.samples.last().is_none_or(|(_, last)| *last != values) {
+        if self.samples.last().is_none_or(|last| last.values != values) {
             self.changed = second;
             self.sample_bytes = size_of::<Sample>() + size_of_val(&*values);
             self.samples.reserve_exact(1);
-            self.samples.push((second, values));
+            self.samples.push(Sample { second, values });
         }
         if self.recorded / MINUTE != second / MINUTE && self.len() > 1 {
             self.thin_out(second);
@@ -38,10 +41,10 @@ impl Series {
         self.recorded = second;
     }
 
-    /// One of the values as it was then, if that is known.
+    /// Returns the value of a figure at that time, if it is known.
     pub(super) fn at(&self, second: u64, figure: usize) -> Option<u64> {
         match self.last_until(second) {
-            Some(place) => self.samples.get(place)?.1.get(figure).copied(),
+            Some(index) => self.samples.get(index)?.values.get(figure).copied(),
             None => self.began_at_zero.then_some(0),
         }
     }
@@ -55,28 +58,31 @@ impl Series {
     }
 
     pub(super) fn keep_last(&mut self, count: usize) {
-        let over = self.len().saturating_sub(count);
-        self.began_at_zero &= over == 0;
-        self.samples.drain(..over);
+        let excess = self.len().saturating_sub(count);
+        if excess > 0 {
+            self.began_at_zero = false;
+        }
+        self.samples.drain(..excess);
         self.samples.shrink_to_fit();
     }
 
     fn last_until(&self, second: u64) -> Option<usize> {
         self.samples
-            .partition_point(|(at, _)| *at <= second)
+            .partition_point(|sample| sample.second <= second)
             .checked_sub(1)
     }
 
-    /// Of the samples within one step, only the last says what held at its end.
+    /// Keeps only the last sample of each step, and drops those older than a day.
     fn thin_out(&mut self, now: u64) {
         self.samples.dedup_by(|later, earlier| {
-            let step = match now.saturating_sub(later.0) {
+            let step = match now.saturating_sub(later.second) {
                 ..MINUTE => 1,
                 MINUTE..HOUR => MINUTE,
                 HOUR.. => 5 * MINUTE,
             };
-            let is_same_step = later.0.div_ceil(step) == earlier.0.div_ceil(step);
+            let is_same_step = later.second.div_ceil(step) == earlier.second.div_ceil(step);
             if is_same_step {
+                // `dedup_by` removes `later`, but its values are the ones to keep.
                 std::mem::swap(later, earlier);
             }
             is_same_step

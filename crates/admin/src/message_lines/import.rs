@@ -57,7 +57,8 @@ impl ParsedLine {
         if exchange.len().max(routing_key.len()) > Name::BYTES_MAX {
             return Err(EncodeError::LongName);
         }
-        if !Properties::split(&mark.amqp1).1.is_empty() {
+        let (_, after_extension) = Properties::split(&mark.amqp1);
+        if !after_extension.is_empty() {
             return Err(EncodeError::Extension);
         }
         let mut properties = mark.amqp1.clone();

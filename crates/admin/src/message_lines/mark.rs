@@ -33,9 +33,10 @@ impl Mark {
     };
 
     pub(crate) fn of(message: &Message, is_durable: bool) -> Self {
+        let (extension, _) = Properties::split(message.properties());
         Self {
             durable: is_durable,
-            amqp1: Properties::split(message.properties()).0.to_vec(),
+            amqp1: extension.to_vec(),
             notes: message.notes().to_vec(),
         }
     }

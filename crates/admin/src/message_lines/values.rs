@@ -18,7 +18,7 @@ pub(super) struct Object<'a>(Vec<(String, &'a RawValue)>);
 
 impl Object<'_> {
     pub(super) fn has(&self, name: &str) -> bool {
-        self.0.iter().any(|(own, _)| own == name)
+        self.0.iter().any(|(member, _)| member == name)
     }
 
     /// Calls `read` for each member, and puts the member's name before an error.

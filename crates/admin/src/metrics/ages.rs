@@ -26,7 +26,10 @@ pub(super) fn write(page: &mut Page<'_>, queues: &[(Labels, QueueView)], times: 
     for (name, arrival, help) in AGES {
         page.family(name, help);
         let ages = backlogs.iter().map(|(labels, oldest, now_ms)| {
-            (*labels, arrival(oldest).map_or(0, |one| one.age(*now_ms)))
+            (
+                *labels,
+                arrival(oldest).map_or(0, |arrival| arrival.age(*now_ms)),
+            )
         });
         if page.scope.has_objects() {
             for (labels, age) in ages {

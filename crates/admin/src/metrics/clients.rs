@@ -73,10 +73,19 @@ pub(super) fn write(
         &total.channel_deliveries,
     );
 
-    let links = || clients.iter().map(|(_, client)| &client.view.link);
+    write_totals(page, node, &clients, &channels);
+}
+
+fn write_totals(
+    page: &mut Page<'_>,
+    node: &Node,
+    clients: &[(Labels, Client)],
+    channels: &[(Labels, ChannelView)],
+) {
+    let connections = || clients.iter().map(|(_, client)| &client.view.link);
     let in_state = |state| {
-        links()
-            .filter(|link| node.alarms.state_of(&link.flow) == state)
+        connections()
+            .filter(|connection| node.alarms.state_of(&connection.flow) == state)
             .count()
     };
     page.group(&[]).single(
@@ -98,8 +107,9 @@ pub(super) fn write(
     let of_amqp = channels
         .iter()
         .filter(|(_, channel)| channel.publishes.published > 0);
-    let of_mqtt = links()
-        .filter(|link| link.protocol.is_mqtt() && link.flow.publisher.load(Ordering::Relaxed));
+    let of_mqtt = connections().filter(|connection| {
+        connection.protocol.is_mqtt() && connection.flow.publisher.load(Ordering::Relaxed)
+    });
     page.family(
         "rabbitmq_global_publishers",
         "AMQP channels and MQTT connections that have published.",
@@ -110,10 +120,10 @@ pub(super) fn write(
 
 impl Client {
     fn bytes(&self) -> (u64, u64) {
-        let link = &self.view.link;
+        let connection = &self.view.link;
         (
-            link.bytes_in.load(Ordering::Relaxed),
-            link.bytes_out.load(Ordering::Relaxed),
+            connection.bytes_in.load(Ordering::Relaxed),
+            connection.bytes_out.load(Ordering::Relaxed),
         )
     }
 
@@ -160,9 +170,9 @@ const STATES: &[Family<ChannelView>] = &[
         "Consumers."),
     ("rabbitmq_channel_messages_unacked", |channel| channel.unsettled,
         "Messages delivered but not yet acknowledged."),
-    ("rabbitmq_channel_messages_uncommitted", |channel| channel.uncommitted.unwrap_or_default().0,
+    ("rabbitmq_channel_messages_uncommitted", |channel| channel.uncommitted.map_or(0, |(messages, _)| messages),
         "Messages published in an uncommitted transaction."),
-    ("rabbitmq_channel_acks_uncommitted", |channel| channel.uncommitted.unwrap_or_default().1,
+    ("rabbitmq_channel_acks_uncommitted", |channel| channel.uncommitted.map_or(0, |(_, acks)| acks),
         "Acknowledgements and rejections in an uncommitted transaction."),
     ("rabbitmq_consumer_prefetch", |channel| channel.prefetch,
         "Prefetch limit for each new consumer."),

@@ -1,4 +1,4 @@
-//! Metrics of a cluster's member. Only those for each object grow with the virtual hosts.
+//! Metrics of a cluster member. Only the per-object metrics have a series for each virtual host.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,11 +14,14 @@ use crate::cluster_status::{ClusterStatus, GroupState, GroupStatus, Report, Repo
 const GROUPS: &[&str] = &["menzil_cluster"];
 
 pub(super) fn write(page: &mut Page<'_>, node: &Node) {
-    let Some(cluster) = node.cluster.as_ref().filter(|_| page.scope.has_any(GROUPS)) else {
+    if !page.scope.has_any(GROUPS) {
+        return;
+    }
+    let Some(cluster) = &node.cluster else {
         return;
     };
-    let own = Reports::from([(cluster.me(), Arc::new(Report::with_lags(node, cluster)))]);
-    let status = ClusterStatus::of(node, cluster, &own);
+    let reports = Reports::from([(cluster.me(), Arc::new(Report::with_lags(node, cluster)))]);
+    let status = ClusterStatus::of(node, cluster, &reports);
     let counters = cluster.engine().counters();
     let uncommitted = cluster.engine().uncommitted();
     page.group(GROUPS).singles(GAUGES, &status);
@@ -57,8 +60,8 @@ fn write_peers(page: &mut Page<'_>, status: &ClusterStatus) {
     let peers: Vec<_> = status
         .nodes
         .iter()
-        .filter(|one| one.name != status.node)
-        .map(|one| (Labels::of("peer", &one.name), one))
+        .filter(|peer| peer.name != status.node)
+        .map(|peer| (Labels::of("peer", &peer.name), peer))
         .collect();
     page.family(
         "menzil_cluster_peer_reachable",
@@ -80,7 +83,7 @@ fn write_peers(page: &mut Page<'_>, status: &ClusterStatus) {
     );
     for (labels, peer) in &peers {
         let is_behind =
-            |one: &GroupStatus| one.is_led_by(&status.node) && one.is_behind_on(&peer.name);
+            |group: &GroupStatus| group.is_led_by(&status.node) && group.is_behind_on(&peer.name);
         page.sample(labels, count(status, &is_behind));
     }
     page.family(
@@ -96,7 +99,7 @@ fn write_peers(page: &mut Page<'_>, status: &ClusterStatus) {
 }
 
 fn count(status: &ClusterStatus, condition: &dyn Fn(&GroupStatus) -> bool) -> u64 {
-    status.groups().filter(|one| condition(one)).count() as u64
+    status.groups().filter(|group| condition(group)).count() as u64
 }
 
 #[rustfmt::skip]
@@ -104,56 +107,56 @@ const GAUGES: &[Family<ClusterStatus>] = &[
     ("menzil_cluster_nodes", |status| status.nodes.len() as u64,
         "Members of the cluster."),
     ("menzil_cluster_nodes_reachable",
-        |status| status.nodes.iter().filter(|one| one.running).count() as u64,
+        |status| status.nodes.iter().filter(|node| node.running).count() as u64,
         "Members that this node has heard from in the last second, including itself."),
     ("menzil_cluster_has_quorum", |status| status.unavailable.is_none().into(),
         "1 if this node has a quorum and the current catalog."),
     ("menzil_cluster_groups", |status| status.groups().count() as u64,
         "Replication groups: one for each virtual host, and one for the catalog."),
-    ("menzil_cluster_groups_led", |status| count(status, &|one| one.is_led_by(&status.node)),
+    ("menzil_cluster_groups_led", |status| count(status, &|group| group.is_led_by(&status.node)),
         "Groups that this node leads."),
-    ("menzil_cluster_groups_without_leader", |status| count(status, &|one| one.leader.is_none()),
+    ("menzil_cluster_groups_without_leader", |status| count(status, &|group| group.leader.is_none()),
         "Groups of which this node reaches no leader."),
     ("menzil_cluster_groups_under_replicated",
-        |status| count(status, &|one| one.leader.is_some() && one.state != GroupState::Healthy),
+        |status| count(status, &|group| group.leader.is_some() && group.state != GroupState::Healthy),
         "Groups with a leader in which a replica is offline or still to be added."),
     ("menzil_cluster_groups_quorum_critical",
-        |status| count(status, &|one| one.state == GroupState::QuorumCritical),
+        |status| count(status, &|group| group.state == GroupState::QuorumCritical),
         "Under-replicated groups that would stop if one more replica failed."),
 ];
 
 #[rustfmt::skip]
 const COUNTERS: &[Family<Counters>] = &[
-    ("menzil_cluster_elections_total", |all| all.elections,
+    ("menzil_cluster_elections_total", |counters| counters.elections,
         "Elections in which this node was a candidate."),
-    ("menzil_cluster_leader_changes_total", |all| all.promotions,
+    ("menzil_cluster_leader_changes_total", |counters| counters.promotions,
         "Times that this node became the leader of a group."),
-    ("menzil_cluster_snapshots_sent_total", |all| all.snapshots_sent,
+    ("menzil_cluster_snapshots_sent_total", |counters| counters.snapshots_sent,
         "Snapshots sent to replicas that could not catch up from the log."),
-    ("menzil_cluster_snapshots_installed_total", |all| all.snapshots_installed,
+    ("menzil_cluster_snapshots_installed_total", |counters| counters.snapshots_installed,
         "Snapshots received and installed."),
 ];
 
 #[rustfmt::skip]
 const MOVES: &[Family<MoveCounters>] = &[
-    ("menzil_cluster_moves_total", |all| all.moves,
+    ("menzil_cluster_moves_total", |counters| counters.moves,
         "Virtual hosts that this node handed over with their connections and transient messages."),
-    ("menzil_cluster_move_failures_total", |all| all.failures,
+    ("menzil_cluster_move_failures_total", |counters| counters.failures,
         "Planned changes of leader that were cancelled, or made without the transient messages."),
-    ("menzil_cluster_moved_connections_total", |all| all.connections,
+    ("menzil_cluster_moved_connections_total", |counters| counters.connections,
         "Connections that this node handed over."),
-    ("menzil_cluster_moved_bytes_total", |all| all.bytes,
+    ("menzil_cluster_moved_bytes_total", |counters| counters.bytes,
         "Transient messages and client state that this node handed over."),
 ];
 
 #[rustfmt::skip]
 const RELAYS: &[Family<Relays>] = &[
-    ("menzil_cluster_connections_waiting", |all| all.waiting.load(Ordering::Relaxed),
+    ("menzil_cluster_connections_waiting", |relays| relays.waiting.load(Ordering::Relaxed),
         "Clients of this node that wait for the next leader of their virtual host."),
-    ("menzil_cluster_connections_resumed_total", |all| all.resumed.load(Ordering::Relaxed),
+    ("menzil_cluster_connections_resumed_total", |relays| relays.resumed.load(Ordering::Relaxed),
         "Times that a client of this node continued after a leader change."),
-    ("menzil_cluster_connections_not_resumed_total", |all| all.not_resumed.load(Ordering::Relaxed),
+    ("menzil_cluster_connections_not_resumed_total", |relays| relays.not_resumed.load(Ordering::Relaxed),
         "Forwarded AMQP 0-9-1 and MQTT clients that this node closed because no leader resumed them."),
-    ("menzil_cluster_relay_bytes", |all| all.bytes.load(Ordering::Relaxed),
+    ("menzil_cluster_relay_bytes", |relays| relays.bytes.load(Ordering::Relaxed),
         "Memory for forwarded clients: uncommitted input, and output that is incomplete or unread."),
 ];

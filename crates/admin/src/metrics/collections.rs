@@ -12,13 +12,13 @@ pub(super) fn write(page: &mut Page<'_>, ingest: &Ingest, shards: &[Arc<ShardDri
     let mut backlogs = Vec::new();
     let mut flaws = Vec::new();
     for shard in shards {
-        let mut own = ingest.flaws(shard);
+        let mut shard_flaws = ingest.flaws(shard);
         for backlog in ingest.backlogs(shard) {
             let labels = Labels::of("vhost", shard.name.as_bytes());
             let labels = labels.and("collection", backlog.collection.as_str());
             flaws.push((
                 labels.clone(),
-                own.remove(&backlog.collection).unwrap_or_default(),
+                shard_flaws.remove(&backlog.collection).unwrap_or_default(),
             ));
             backlogs.push((labels, backlog));
         }

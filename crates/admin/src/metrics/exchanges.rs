@@ -61,7 +61,12 @@ pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], total: &Tr
         }
         let typed: Vec<_> = exchanges
             .into_iter()
-            .map(|(labels, one)| (labels.and("type", one.definition.kind.name()), one))
+            .map(|(labels, exchange)| {
+                (
+                    labels.and("type", exchange.definition.kind.name()),
+                    exchange,
+                )
+            })
             .collect();
         page.group(&["exchange_bindings"]).table(BINDINGS, &typed);
         page.group(&["exchange_names"]).table(NAMES, &typed);
@@ -81,13 +86,10 @@ fn write_routing(page: &mut Page<'_>, exchanges: &[(Labels, Exchange)]) {
         "menzil_hash_binding_info",
         "1 for each queue bound to a hash exchange.",
     );
-    for (
-        labels,
-        Exchange {
+    for (labels, exchange) in exchanges {
+        let Exchange {
             shard, definition, ..
-        },
-    ) in exchanges
-    {
+        } = exchange;
         if !matches!(
             definition.routes_as(),
             ExchangeKind::ConsistentHash | ExchangeKind::ModulusHash

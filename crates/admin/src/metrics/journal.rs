@@ -41,7 +41,7 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
     );
 }
 
-/// Bytes by what they were for.
+/// Returns the bytes that the journal has written, by purpose.
 pub(super) fn written(counters: &Counters) -> [(&'static str, u64); 4] {
     [
         ("log", counters.bytes),

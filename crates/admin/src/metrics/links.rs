@@ -10,7 +10,7 @@ pub(super) fn write(page: &mut Page<'_>, links: &Links) {
     if links.is_empty() {
         return;
     }
-    let all: Vec<_> = links
+    let statuses: Vec<_> = links
         .iter()
         .map(|link| (&link.key, link.status()))
         .collect();
@@ -18,15 +18,14 @@ pub(super) fn write(page: &mut Page<'_>, links: &Links) {
     for (name, kinds, states, help) in COUNTS {
         page.family(name, help);
         for (state, label) in STATES.iter().zip(states) {
-            let is_counted = |kind, own| kinds.contains(kind) && own == *state;
-            let count = all
+            let count = statuses
                 .iter()
-                .filter(|(key, status)| is_counted(&key.kind, status.state))
+                .filter(|(key, status)| kinds.contains(&key.kind) && status.state == *state)
                 .count();
             page.sample(&Labels::of("status", label), count);
         }
     }
-    let labelled: Vec<_> = all
+    let labelled: Vec<_> = statuses
         .into_iter()
         .map(|(key, status)| {
             let labels = Labels::of("vhost", &key.vhost)
@@ -38,7 +37,7 @@ pub(super) fn write(page: &mut Page<'_>, links: &Links) {
             )
         })
         .collect();
-    page.table(EACH, &labelled);
+    page.table(PER_LINK, &labelled);
     if page.scope.has_objects() {
         page.table(LAST_ERROR, &labelled);
     }
@@ -50,18 +49,19 @@ const STATES: [State; 4] = [
     State::Failed,
     State::Paused,
 ];
-const OF_SHOVEL: [&str; 4] = ["starting", "running", "terminated", "paused"];
+const SHOVEL_STATES: [&str; 4] = ["starting", "running", "terminated", "paused"];
 
+/// Each row has a name, the kinds of link that it counts, labels for [`STATES`], and a help text.
 #[rustfmt::skip]
 const COUNTS: [(&str, &[Kind], [&str; 4], &str); 3] = [
-    ("rabbitmq_shovel_dynamic", &[Kind::DynamicShovel], OF_SHOVEL, "Dynamic shovels."),
-    ("rabbitmq_shovel_static", &[Kind::StaticShovel], OF_SHOVEL, "Shovels of the settings."),
+    ("rabbitmq_shovel_dynamic", &[Kind::DynamicShovel], SHOVEL_STATES, "Dynamic shovels."),
+    ("rabbitmq_shovel_static", &[Kind::StaticShovel], SHOVEL_STATES, "Shovels of the settings."),
     ("rabbitmq_federation_links", &[Kind::Exchange, Kind::Queue], ["starting", "running", "error", "paused"],
         "Federation links."),
 ];
 
 #[rustfmt::skip]
-const EACH: &[Family<Status>] = &[
+const PER_LINK: &[Family<Status>] = &[
     ("menzil_link_up", |link| (link.state == State::Running).into(),
         "Links that are running."),
     ("menzil_link_forwarded_total", |link| link.forwarded,

@@ -6,23 +6,23 @@ use std::fmt::{Display, Write as _};
 use menzil_model::{Name, text_of};
 use menzil_node::monitoring::meters::histogram::Scale;
 
-/// What is asked for.
+/// The metrics that a scrape requests.
 pub(crate) enum Scope {
-    /// Sums, as many series however many objects there are.
+    /// Totals only, so the number of series does not depend on the number of objects.
     Aggregated,
     /// A series for each object.
     PerObject,
-    /// Some of these.
+    /// A series for each of the selected objects, in the selected groups.
     Detailed(Detail),
 }
 
-/// Which.
+/// The selection of a detailed scrape.
 pub(crate) struct Detail {
     /// Groups of families, such as `queue_coarse_metrics`.
     pub(crate) groups: Vec<String>,
-    /// None means all.
+    /// The selected virtual hosts; empty for all.
     pub(crate) virtual_hosts: Vec<String>,
-    /// Likewise.
+    /// The selected queues; empty for all.
     pub(crate) queues: Vec<String>,
 }
 
@@ -37,12 +37,12 @@ impl Scope {
 
     pub(super) fn has_host(&self, name: &Name) -> bool {
         self.detail()
-            .is_none_or(|detail| is_among(name, &detail.virtual_hosts))
+            .is_none_or(|detail| is_selected(name, &detail.virtual_hosts))
     }
 
     pub(super) fn has_queue(&self, name: &Name) -> bool {
         self.detail()
-            .is_none_or(|detail| is_among(name, &detail.queues))
+            .is_none_or(|detail| is_selected(name, &detail.queues))
     }
 
     pub(super) fn has_objects(&self) -> bool {
@@ -62,19 +62,22 @@ impl Scope {
             detail
                 .groups
                 .iter()
-                .any(|asked| groups.contains(&asked.as_str()))
+                .any(|requested| groups.contains(&requested.as_str()))
         })
     }
 }
 
-fn is_among(name: &Name, names: &[String]) -> bool {
-    names.is_empty() || names.iter().any(|one| one.as_bytes() == name.as_bytes())
+fn is_selected(name: &Name, names: &[String]) -> bool {
+    names.is_empty()
+        || names
+            .iter()
+            .any(|selected| selected.as_bytes() == name.as_bytes())
 }
 
 /// Name, value and help. It is a counter if the name ends with `_total`, else a gauge.
 pub(super) type Family<T> = (&'static str, fn(&T) -> u64, &'static str);
 
-/// What stands between the braces.
+/// The labels of a series, formatted as `name="value",…`.
 #[derive(Clone, Default)]
 pub(crate) struct Labels(String);
 
@@ -92,7 +95,7 @@ impl Labels {
             match letter {
                 '\\' | '"' => self.0.extend(['\\', letter]),
                 '\n' => self.0.push_str("\\n"),
-                // The format has no way to write it, and Prometheus takes it for the end.
+                // The format has no escape for NUL, which Prometheus reads as the end of the input.
                 '\0' => self.0.push_str("\\\\0"),
                 _ => self.0.push(letter),
             }
@@ -112,11 +115,12 @@ impl Display for Labels {
 pub(super) struct Page<'a> {
     pub(super) scope: &'a Scope,
     text: String,
-    /// Of the family that is being written.
+    /// The name of the family that is being written.
     name: String,
-    /// What stands for `rabbitmq_`.
+    /// The replacement for the prefix `rabbitmq_` in names.
     prefix: &'static str,
-    is_asked: bool,
+    /// Whether the scrape requests the current group.
+    is_requested: bool,
 }
 
 impl<'a> Page<'a> {
@@ -126,7 +130,7 @@ impl<'a> Page<'a> {
             text: String::new(),
             name: String::new(),
             prefix: "rabbitmq_",
-            is_asked: true,
+            is_requested: true,
         }
     }
 
@@ -134,9 +138,9 @@ impl<'a> Page<'a> {
         self.text
     }
 
-    /// What follows belongs to these groups, and is left out where none of them is asked for.
+    /// Starts a section that is written only if the scrape requests one of `groups`.
     pub(super) fn group(&mut self, groups: &[&str]) -> &mut Self {
-        self.is_asked = self.scope.has_any(groups);
+        self.is_requested = self.scope.has_any(groups);
         if self.scope.detail().is_some() {
             self.prefix = "rabbitmq_detailed_";
         }
@@ -155,10 +159,10 @@ impl<'a> Page<'a> {
 
     fn begin(&mut self, name: &str, kind: &str, help: &str) -> &mut Self {
         self.name = match name.strip_prefix("rabbitmq_") {
-            Some(rest) if !rest.starts_with("cluster_") => [self.prefix, rest].concat(),
+            Some(rest) if !rest.starts_with("cluster_") => format!("{}{rest}", self.prefix),
             _ => name.to_owned(),
         };
-        if self.is_asked {
+        if self.is_requested {
             let _ = writeln!(self.text, "# HELP {0} {help}\n# TYPE {0} {kind}", self.name);
         }
         self
@@ -169,22 +173,22 @@ impl<'a> Page<'a> {
         self
     }
 
-    /// A family of one series.
+    /// Writes a family with one unlabelled series.
     pub(super) fn single(&mut self, name: &str, value: impl Display, help: &str) {
         self.family(name, help).sample(UNLABELLED, value);
     }
 
-    /// Such families, all of one thing.
-    pub(super) fn singles<T>(&mut self, families: &[Family<T>], of: &T) {
+    /// Writes families with one unlabelled series each, whose values come from `source`.
+    pub(super) fn singles<T>(&mut self, families: &[Family<T>], source: &T) {
         for (name, value, help) in families {
-            self.single(name, value(of), help);
+            self.single(name, value(source), help);
         }
     }
 
     /// Families with a series for each object, or with their sum. Only for gauges and for counters
     /// that are never summed; see [`Page::counters`].
     pub(super) fn table<T>(&mut self, families: &[Family<T>], objects: &[(Labels, T)]) {
-        if !self.is_asked {
+        if !self.is_requested {
             return;
         }
         for (name, value, help) in families {
@@ -211,10 +215,10 @@ impl<'a> Page<'a> {
         total: &C,
     ) {
         for (name, value, help) in families {
-            self.family(&[prefix, name].concat(), help);
+            self.family(&format!("{prefix}{name}"), help);
             if !self.scope.has_objects() {
                 self.sample(UNLABELLED, value(total));
-            } else if self.is_asked {
+            } else if self.is_requested {
                 for (labels, object) in objects {
                     self.sample(labels, value(&counters_of(object)));
                 }
@@ -222,23 +226,23 @@ impl<'a> Page<'a> {
         }
     }
 
-    /// One histogram of the family; `counts` are those of each place alone.
+    /// Writes one histogram of the current family. `counts` are not cumulative.
     pub(super) fn buckets(&mut self, labels: &Labels, scale: &Scale, counts: &[u64], sum: u64) {
         let bounds = scale
             .bounds
             .iter()
             .map(|bound| bound_text(ratio(*bound, scale.per_unit)));
-        let mut all = 0;
+        let mut cumulative = 0;
         for (bound, count) in bounds.chain(["+Inf".to_owned()]).zip(counts) {
-            all += count;
-            self.line("_bucket", &labels.clone().and("le", bound), all);
+            cumulative += count;
+            self.line("_bucket", &labels.clone().and("le", bound), cumulative);
         }
         self.line("_sum", labels, ratio(sum, scale.per_unit));
-        self.line("_count", labels, all);
+        self.line("_count", labels, cumulative);
     }
 
     fn line(&mut self, suffix: &str, labels: &Labels, value: impl Display) {
-        if !self.is_asked {
+        if !self.is_requested {
             return;
         }
         self.text.push_str(&self.name);
@@ -257,7 +261,7 @@ pub(super) fn ratio(count: u64, per: u64) -> f64 {
     count as f64 / per as f64
 }
 
-/// As Prometheus 3 rewrites it and dashboards ask for it, so that version 2 has the same.
+/// Formats a bucket's bound as Prometheus 3 normalizes it, so that dashboards also work with version 2.
 fn bound_text(bound: f64) -> String {
     if bound < 1e6 {
         format!("{bound:?}")

@@ -11,6 +11,13 @@ use rustix::process::{Resource, getrlimit};
 use super::page::{Family, Labels, Page, ratio};
 
 pub(super) fn write(page: &mut Page<'_>, node: &Node) {
+    write_identity(page, node);
+    write_resources(page, node);
+    write_logins(page, node);
+    write_problems(page, node);
+}
+
+fn write_identity(page: &mut Page<'_>, node: &Node) {
     let identity = Labels::of("rabbitmq_node", host::node_name())
         .and("rabbitmq_cluster", node.catalog.read().cluster_name())
         .and("rabbitmq_endpoint", page.scope.name());
@@ -26,8 +33,10 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
         "Menzil version, and the RabbitMQ version that it reports.",
     )
     .sample(&build, 1);
+}
 
-    page.group(&["node_coarse_metrics"]).singles(USE, node);
+fn write_resources(page: &mut Page<'_>, node: &Node) {
+    page.group(&["node_coarse_metrics"]).singles(USAGE, node);
     if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
         page.single(
             "rabbitmq_process_open_fds",
@@ -36,10 +45,10 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
         );
     }
     page.group(&["node_metrics"]).singles(LIMITS, node);
-    if let Some(most) = getrlimit(Resource::Nofile).current {
+    if let Some(limit) = getrlimit(Resource::Nofile).current {
         page.single(
             "rabbitmq_process_max_fds",
-            most,
+            limit,
             "Limit on open file descriptors.",
         );
     }
@@ -49,6 +58,9 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
         uptime,
         "Node uptime; named for compatibility with RabbitMQ dashboards.",
     );
+}
+
+fn write_logins(page: &mut Page<'_>, node: &Node) {
     page.group(&["auth_attempt_metrics"]);
     for (name, value, help) in LOGINS {
         page.family(name, help);
@@ -59,18 +71,20 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
             );
         }
     }
+}
 
-    page.group(&[]).singles(TROUBLES, node);
-    if let Some(first) = node
+fn write_problems(page: &mut Page<'_>, node: &Node) {
+    page.group(&[]).singles(PROBLEMS, node);
+    if let Some(earliest) = node
         .tls
         .certificates()
         .iter()
-        .map(|one| one.not_after)
+        .map(|certificate| certificate.not_after)
         .min()
     {
         page.single(
             "menzil_certificate_expiry_timestamp_seconds",
-            first,
+            earliest,
             "Earliest expiry time in the server's certificate chain and the client CA certificates.",
         );
     }
@@ -109,7 +123,7 @@ fn reason_of(packet: PacketType, code: u8) -> &'static str {
 }
 
 #[rustfmt::skip]
-const USE: &[Family<Node>] = &[
+const USAGE: &[Family<Node>] = &[
     ("rabbitmq_process_resident_memory_bytes", |node| node.alarms.reading().memory_used,
         "Resident memory."),
     ("rabbitmq_disk_space_available_bytes", |node| node.alarms.reading().disk_free,
@@ -126,16 +140,16 @@ const LIMITS: &[Family<Node>] = &[
 
 #[rustfmt::skip]
 const LOGINS: &[Family<(u64, u64)>] = &[
-    ("rabbitmq_auth_attempts_total", |logins| logins.0 + logins.1,
+    ("rabbitmq_auth_attempts_total", |(succeeded, failed)| succeeded + failed,
         "Authentication attempts."),
-    ("rabbitmq_auth_attempts_succeeded_total", |logins| logins.0,
+    ("rabbitmq_auth_attempts_succeeded_total", |(succeeded, _)| *succeeded,
         "Successful authentication attempts."),
-    ("rabbitmq_auth_attempts_failed_total", |logins| logins.1,
+    ("rabbitmq_auth_attempts_failed_total", |(_, failed)| *failed,
         "Failed authentication attempts."),
 ];
 
 #[rustfmt::skip]
-const TROUBLES: &[Family<Node>] = &[
+const PROBLEMS: &[Family<Node>] = &[
     ("rabbitmq_alarms_memory_used_watermark", |node| node.alarms.is_raised(Alarm::Memory).into(),
         "1 if memory use is above the high watermark."),
     ("rabbitmq_alarms_free_disk_space_watermark", |node| node.alarms.is_disk_raised().into(),

@@ -20,9 +20,9 @@ pub(super) fn write(
     let mut times = Vec::new();
     let mut hosts = Vec::new();
     for shard in shards {
-        let asked =
+        let selected =
             views::queues(shard).filter(|queue| page.scope.has_queue(&queue.definition.name));
-        queues.extend(asked.map(|queue| {
+        queues.extend(selected.map(|queue| {
             let name = queue.definition.name.as_bytes();
             (
                 Labels::of("vhost", shard.name.as_bytes()).and("queue", name),
@@ -32,6 +32,7 @@ pub(super) fn write(
         times.resize(queues.len(), shard.now_ms(node));
         hosts.resize(queues.len(), shard);
     }
+
     super::streams::write(page, hosts.into_iter().zip(&queues));
     super::ages::write(page, &queues, &times);
     page.group(&[])
@@ -55,9 +56,13 @@ pub(super) fn write(
         |queue| queue.counters.entered,
         &total.enqueued,
     );
-    if !page.scope.has_objects() {
-        return;
+    if page.scope.has_objects() {
+        write_per_queue(page, &queues, &times);
     }
+}
+
+/// Writes the families that have no total. `times` has the time of each queue's virtual host.
+fn write_per_queue(page: &mut Page<'_>, queues: &[(Labels, QueueView)], times: &[u64]) {
     page.group(&["queue_metrics"]);
     for name in [
         "rabbitmq_queue_consumer_capacity",
@@ -67,7 +72,7 @@ pub(super) fn write(
             name,
             "Fraction of recent time in which no message waited for a consumer.",
         );
-        for ((labels, queue), now_ms) in queues.iter().zip(&times) {
+        for ((labels, queue), now_ms) in queues.iter().zip(times) {
             page.sample(labels, queue.consumer_capacity(*now_ms));
         }
     }
@@ -77,18 +82,18 @@ pub(super) fn write(
         "queue_metrics",
     ]);
     page.family("rabbitmq_queue_info", "The declared type of each queue.");
-    for (labels, queue) in &queues {
+    for (labels, queue) in queues {
         let labels = labels
             .clone()
             .and("queue_type", format!("rabbit_{}_queue", queue.kind));
         page.sample(&labels.and("membership", "leader"), 1);
     }
-    page.group(&["menzil_queues"]).table(GROWTH, &queues);
+    page.group(&["menzil_queues"]).table(GROWTH, queues);
     page.family(
         "menzil_queue_nacks_total",
         "Messages refused by the queue, by reason.",
     );
-    for (labels, QueueView { counters, .. }) in &queues {
+    for (labels, QueueView { counters, .. }) in queues {
         let for_length = counters.refused - counters.refused_for_disk;
         page.sample(&labels.clone().and("reason", "max_length"), for_length);
         page.sample(

@@ -10,10 +10,8 @@ use crate::stream_lag::{self, ConsumerLag};
 
 const GROUP: &str = "stream_consumer_metrics";
 
-const LAG: (&str, &str) = (
-    "rabbitmq_stream_consumer_max_offset_lag",
-    "Messages that the slowest connected reader has not been sent yet.",
-);
+const LAG_NAME: &str = "rabbitmq_stream_consumer_max_offset_lag";
+const LAG_HELP: &str = "Messages that the slowest connected reader has not been sent yet.";
 
 /// `queues` are those that the page covers, each with its virtual host.
 pub(super) fn write<'a>(
@@ -31,7 +29,7 @@ pub(super) fn write<'a>(
     page.group(&[GROUP]);
     if !page.scope.has_objects() {
         let lags = streams.iter().map(|(_, stream)| stream.lag_max);
-        return page.single(LAG.0, lags.max().unwrap_or(0), LAG.1);
+        return page.single(LAG_NAME, lags.max().unwrap_or(0), LAG_HELP);
     }
     page.table(FAMILIES, &streams);
     if !page.scope.has_any(&[GROUP]) {
@@ -67,7 +65,7 @@ const CONSUMER_FAMILIES: &[Family<ConsumerLag>] = &[
 
 #[rustfmt::skip]
 const FAMILIES: &[Family<StreamSummary>] = &[
-    (LAG.0, |stream| stream.lag_max, LAG.1),
+    (LAG_NAME, |stream| stream.lag_max, LAG_HELP),
     ("menzil_stream_first_offset", |stream| stream.first_offset,
         "Offset of the oldest retained message."),
     ("menzil_stream_next_offset", |stream| stream.next_offset,

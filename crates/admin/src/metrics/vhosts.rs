@@ -25,6 +25,7 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
         ratio(totals.routing.nanoseconds, 1_000_000_000),
         "Time spent computing routes, estimated from a sample.",
     );
+
     let sizes = &totals.meters;
     let times = &totals.latencies;
     let published =
@@ -45,10 +46,11 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
         amplification,
         "Bytes written to disk per byte published, since the node started.",
     );
+
     let [amqp, mqtt] = &protocols();
     let [amqp1, stomp, stream] = &[Protocol::Amqp1, Protocol::Stomp, Protocol::Stream]
-        .map(|one| Labels::of("protocol", one.names().label));
-    for (name, value, help) in FATES {
+        .map(|protocol| Labels::of("protocol", protocol.names().label));
+    for (name, value, help) in PUBLISHES {
         page.family(name, help)
             .sample(amqp, value(&totals.amqp()))
             .sample(amqp1, value(&totals.meters.amqp1))
@@ -67,6 +69,8 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
     )
     .sample(amqp, gauge(|host| host.consumers))
     .sample(mqtt, gauge(|host| host.subscriptions));
+
+    // The series of each histogram, in the order of `HISTOGRAMS`.
     let series: [&[_]; 4] = [
         &[
             (amqp, &sizes.amqp_sizes),
@@ -93,7 +97,7 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
 }
 
 pub(super) fn protocols() -> [Labels; 2] {
-    [Protocol::Amqp, Protocol::Mqtt].map(|one| Labels::of("protocol", one.names().label))
+    [Protocol::Amqp, Protocol::Mqtt].map(|protocol| Labels::of("protocol", protocol.names().label))
 }
 
 #[rustfmt::skip]
@@ -109,84 +113,84 @@ const HISTOGRAMS: [(&str, Scale, &str); 4] = [
 ];
 
 #[rustfmt::skip]
-const FATES: &[Family<PublishCounters>] = &[
-    ("rabbitmq_global_messages_received_total", |fates| fates.published,
+const PUBLISHES: &[Family<PublishCounters>] = &[
+    ("rabbitmq_global_messages_received_total", |counters| counters.published,
         "Messages received from publishers."),
-    ("rabbitmq_global_messages_received_confirm_total", |fates| fates.verdicts(),
+    ("rabbitmq_global_messages_received_confirm_total", |counters| counters.verdicts(),
         "Messages received from publishers that expect a confirm."),
-    ("rabbitmq_global_messages_routed_total", |fates| fates.routed,
+    ("rabbitmq_global_messages_routed_total", |counters| counters.routed,
         "Messages routed to at least one queue or MQTT session."),
-    ("rabbitmq_global_messages_unroutable_dropped_total", |fates| fates.dropped,
+    ("rabbitmq_global_messages_unroutable_dropped_total", |counters| counters.dropped,
         "Unroutable messages that were dropped."),
-    ("rabbitmq_global_messages_confirmed_total", |fates| fates.confirmed,
+    ("rabbitmq_global_messages_confirmed_total", |counters| counters.confirmed,
         "Messages confirmed to publishers, including confirms that wait for the disk."),
-    ("menzil_messages_nacked_total", |fates| fates.nacked,
+    ("menzil_messages_nacked_total", |counters| counters.nacked,
         "Messages negatively acknowledged to publishers."),
 ];
 
 #[rustfmt::skip]
 const CHURN: &[Family<Totals>] = &[
-    ("rabbitmq_channels_opened_total", |all| all.counters.channels_opened,
+    ("rabbitmq_channels_opened_total", |totals| totals.counters.channels_opened,
         "Channels opened."),
-    ("rabbitmq_channels_closed_total", |all| all.counters.channels_closed,
+    ("rabbitmq_channels_closed_total", |totals| totals.counters.channels_closed,
         "Channels closed."),
-    ("rabbitmq_queues_declared_total", |all| all.counters.queues_declared,
+    ("rabbitmq_queues_declared_total", |totals| totals.counters.queues_declared,
         "Queue declarations, including those of existing queues."),
-    ("rabbitmq_queues_created_total", |all| all.counters.queues_created,
+    ("rabbitmq_queues_created_total", |totals| totals.counters.queues_created,
         "Queues created."),
-    ("rabbitmq_queues_deleted_total", |all| all.counters.queues_deleted,
+    ("rabbitmq_queues_deleted_total", |totals| totals.counters.queues_deleted,
         "Queues deleted."),
 ];
 
 #[rustfmt::skip]
 const COUNTERS: &[Family<Totals>] = &[
-    ("rabbitmq_global_messages_delivered_total", |all| all.counters.delivered,
+    ("rabbitmq_global_messages_delivered_total", |totals| totals.counters.delivered,
         "Messages delivered to consumers or fetched by basic.get."),
     ("rabbitmq_global_messages_delivered_consume_manual_ack_total",
-        |all| all.counters.consumed().deliver,
+        |totals| totals.counters.consumed().deliver,
         "Messages delivered to consumers with manual acknowledgement."),
     ("rabbitmq_global_messages_delivered_consume_auto_ack_total",
-        |all| all.counters.consumed().deliver_no_ack,
+        |totals| totals.counters.consumed().deliver_no_ack,
         "Messages delivered to consumers with automatic acknowledgement."),
-    ("rabbitmq_global_messages_delivered_get_manual_ack_total", |all| all.counters.consumed().get,
+    ("rabbitmq_global_messages_delivered_get_manual_ack_total", |totals| totals.counters.consumed().get,
         "Messages fetched by basic.get with manual acknowledgement."),
     ("rabbitmq_global_messages_delivered_get_auto_ack_total",
-        |all| all.counters.consumed().get_no_ack,
+        |totals| totals.counters.consumed().get_no_ack,
         "Messages fetched by basic.get with automatic acknowledgement."),
-    ("rabbitmq_global_messages_get_empty_total", |all| all.counters.consumed().get_empty,
+    ("rabbitmq_global_messages_get_empty_total", |totals| totals.counters.consumed().get_empty,
         "Calls of basic.get that returned no message."),
-    ("rabbitmq_global_messages_redelivered_total", |all| all.counters.redelivered,
+    ("rabbitmq_global_messages_redelivered_total", |totals| totals.counters.redelivered,
         "Messages redelivered."),
-    ("rabbitmq_global_messages_acknowledged_total", |all| all.counters.consumed().ack,
+    ("rabbitmq_global_messages_acknowledged_total", |totals| totals.counters.consumed().ack,
         "Messages acknowledged by consumers."),
-    ("rabbitmq_global_messages_dead_lettered_expired_total", |all| all.counters.expired,
+    ("rabbitmq_global_messages_dead_lettered_expired_total", |totals| totals.counters.expired,
         "Messages dead-lettered or dropped because they expired."),
-    ("rabbitmq_global_messages_dead_lettered_maxlen_total", |all| all.counters.overflowed,
+    ("rabbitmq_global_messages_dead_lettered_maxlen_total", |totals| totals.counters.overflowed,
         "Messages dead-lettered or dropped because of a queue length limit."),
-    ("rabbitmq_global_messages_dead_lettered_rejected_total", |all| all.counters.rejected,
+    ("rabbitmq_global_messages_dead_lettered_rejected_total", |totals| totals.counters.rejected,
         "Messages dead-lettered or dropped because a consumer rejected them."),
-    ("rabbitmq_global_messages_dead_lettered_delivery_limit_total", |all| all.counters.limited,
+    ("rabbitmq_global_messages_dead_lettered_delivery_limit_total", |totals| totals.counters.limited,
         "Messages dead-lettered or dropped because they exceeded the delivery limit."),
-    ("rabbitmq_global_messages_dead_lettered_confirmed_total", |all| all.counters.dead_lettered,
+    ("rabbitmq_global_messages_dead_lettered_confirmed_total", |totals| totals.counters.dead_lettered,
         "Dead-lettered messages that reached a queue."),
     ("menzil_dead_letters_lost_total",
-        |all| all.counters.dead_letters_dropped + all.counters.dead_letters_refused,
+        |totals| totals.counters.dead_letters_dropped + totals.counters.dead_letters_refused,
         "Dead-lettered messages that were unroutable or refused by the target queue."),
-    ("menzil_delayed_unroutable_total", |all| all.counters.unroutable_delayed,
+    ("menzil_delayed_unroutable_total", |totals| totals.counters.unroutable_delayed,
         "Delayed messages that were unroutable when they became due."),
-    ("menzil_messages_deduplicated_total", |all| all.counters.deduplicated,
+    ("menzil_messages_deduplicated_total", |totals| totals.counters.deduplicated,
         "Messages dropped as duplicates, by a queue or at the end of a link."),
-    ("menzil_messages_damaged_total", |all| all.counters.damaged,
+    ("menzil_messages_damaged_total", |totals| totals.counters.damaged,
         "Messages dropped because their journal record could not be read."),
-    ("menzil_mqtt_session_overflows_total", |all| all.counters.session_limit_dropped,
+    ("menzil_mqtt_session_overflows_total", |totals| totals.counters.session_limit_dropped,
         "Messages dropped because an MQTT session reached its limit."),
-    ("menzil_routing_walks_total", |all| all.routing.walks,
+    ("menzil_routing_walks_total", |totals| totals.routing.walks,
         "Publishes whose route was not cached and had to be computed."),
-    ("menzil_routing_bindings_visited_total", |all| all.routing.visits,
+    ("menzil_routing_bindings_visited_total", |totals| totals.routing.visits,
         "Bindings and index nodes of topic and headers exchanges examined during routing."),
-    ("menzil_index_pages_out_total", |all| all.pages_out,
+    ("menzil_index_pages_out_total", |totals| totals.pages_out,
         "Queue index pages written to the scratch file."),
-    ("menzil_index_pages_in_total", |all| all.pages_in,
+    ("menzil_index_pages_in_total", |totals| totals.pages_in,
         "Queue index pages read from the scratch file."),
 ];
 

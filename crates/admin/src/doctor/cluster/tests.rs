@@ -31,7 +31,10 @@ fn healthy(vhosts: usize) -> ClusterStatus {
 }
 
 fn texts(status: &ClusterStatus) -> Vec<String> {
-    findings(status).into_iter().map(|one| one.text).collect()
+    findings(status)
+        .into_iter()
+        .map(|finding| finding.text)
+        .collect()
 }
 
 #[test]
@@ -75,7 +78,10 @@ fn fewer_than_three_nodes_are_reported() {
     for (nodes, kind) in [(1, Kind::OneVoter), (2, Kind::TwoVoters)] {
         let mut status = healthy(0);
         status.nodes.truncate(nodes);
-        let kinds: Vec<_> = findings(&status).iter().map(|one| one.kind).collect();
+        let kinds: Vec<_> = findings(&status)
+            .iter()
+            .map(|finding| finding.kind)
+            .collect();
         assert_eq!(kinds, [kind]);
     }
 }

@@ -43,12 +43,15 @@ pub(super) fn only_delays(queue: &QueueView) -> bool {
     queue.consumers == 0 && queue.has_message_ttl() && queue.dead_letter_route().is_some()
 }
 
-/// `queue 'a' (12 rejected by consumers, 3 expired), queue 'b' (1 expired)`
+/// Lists the sources, as in `queue 'a' (12 rejected by consumers), queue 'b' (1 expired)`.
 pub(super) fn describe(sources: &[&QueueView]) -> String {
-    let named = sources
-        .iter()
-        .take(NAMED_MAX)
-        .map(|one| format!("queue {} ({})", quoted(&one.definition.name), reasons(one)));
+    let named = sources.iter().take(NAMED_MAX).map(|source| {
+        format!(
+            "queue {} ({})",
+            quoted(&source.definition.name),
+            reasons(source)
+        )
+    });
     let mut parts: Vec<_> = named.collect();
     if sources.len() > NAMED_MAX {
         let others = (sources.len() - NAMED_MAX) as u64;

@@ -69,7 +69,11 @@ impl Suspect<'_> {
             let text = format!("{text}.{}", self.origin());
             self.finding(Kind::DeadLetterBacklog, text, self.replay())
         } else {
-            let limit = until_full.map_or_else(|| self.limit(), |_| String::new());
+            let limit = if until_full.is_some() {
+                String::new()
+            } else {
+                self.limit()
+            };
             self.growth(&text, remedy, &limit)
         };
         Some(finding.serious_if(until_full.is_some_and(|seconds| seconds <= LIMIT_SOON_SECONDS)))
@@ -113,13 +117,16 @@ impl Suspect<'_> {
     /// Whether nobody consumes the queue, and most of its messages have failed in other queues.
     fn holds_failures(&self) -> bool {
         let mut sources = self.sources.iter();
-        let dead: u64 = sources.clone().map(|one| one.counters.dead_lettered).sum();
+        let dead: u64 = sources
+            .clone()
+            .map(|source| source.counters.dead_lettered)
+            .sum();
         self.queue.consumers == 0
             && 2 * dead >= self.queue.counters.entered
             && sources.any(|source| !dead_letters::only_delays(source))
     }
 
-    /// A sentence after a space, or nothing.
+    /// Returns a sentence on the sources of dead letters, with a leading space; empty without any.
     fn origin(&self) -> String {
         if self.sources.is_empty() {
             return String::new();
@@ -146,7 +153,7 @@ impl Suspect<'_> {
         };
         let is_imposed = self.host.shard.inspect(|shard| {
             let mut policies = shard.policies();
-            policies.any(|one| one.is_operator && drops(&one.definition, b"overflow"))
+            policies.any(|policy| policy.is_operator && drops(&policy.definition, b"overflow"))
         });
         let definition = &self.queue.definition;
         if is_imposed || drops(&definition.arguments, b"x-overflow") || !self.sources.is_empty() {
@@ -213,8 +220,10 @@ impl Suspect<'_> {
     }
 
     pub(super) fn partial_routing(&self) -> Option<Finding> {
-        let refused =
-            Some(self.symptoms.refused_of_clients).filter(|refused| !refused.is_over())?;
+        let refused = self.symptoms.refused_of_clients;
+        if refused.is_over() {
+            return None;
+        }
         let source = self.inspect(|shard| {
             let topology = shard.topology();
             let bindings = paths::bindings_to(topology, &self.queue.definition.name);
@@ -229,7 +238,10 @@ impl Suspect<'_> {
                                 > 1)
                 })
             };
-            bindings.into_iter().find(is_shared).map(|one| one.source)
+            bindings
+                .into_iter()
+                .find(is_shared)
+                .map(|binding| binding.source)
         })?;
         let name = self.name();
         let source = quoted(source);
@@ -251,10 +263,8 @@ impl Suspect<'_> {
     pub(super) fn full(&self) -> Option<Finding> {
         let queue = self.queue;
         let symptoms = self.symptoms;
-        let is_short = queue
-            .length_limits()
-            .0
-            .is_some_and(|max| max < FULL_LENGTH_MIN);
+        let (length_max, _) = queue.length_limits();
+        let is_short = length_max.is_some_and(|max| max < FULL_LENGTH_MIN);
         let drops = !is_short && queue.dead_letter_route().is_none();
         let (verb, episode) = if is_sustained(&symptoms.refused) {
             ("refused", symptoms.refused)
@@ -299,15 +309,15 @@ impl Suspect<'_> {
         if !is_sustained(rejected) {
             return None;
         }
-        let own = &self.queue.definition.name;
-        let last = self.inspect(|shard| paths::dead_letter_cycle(shard, own))?;
-        let way = if last == *own {
+        let queue = &self.queue.definition.name;
+        let last = self.inspect(|shard| paths::dead_letter_cycle(shard, queue))?;
+        let route = if last == *queue {
             "Its dead-letter exchange routes them back to it".to_owned()
         } else {
             format!("They return to it through queue {}", quoted(last))
         };
         let text = format!(
-            "Consumers of queue {name} rejected messages {} {}, and acknowledged few or none. {way}.",
+            "Consumers of queue {name} rejected messages {} {}, and acknowledged few or none. {route}.",
             count(rejected.count, "time"),
             rejected.period(now),
         );
@@ -318,7 +328,10 @@ impl Suspect<'_> {
     }
 
     fn inspect<T>(&self, look: impl FnOnce(&Shard) -> Option<T>) -> Option<T> {
-        self.is_inspected.then(|| self.host.shard.inspect(look))?
+        if !self.is_inspected {
+            return None;
+        }
+        self.host.shard.inspect(look)
     }
 
     fn name(&self) -> String {

@@ -61,8 +61,8 @@ impl OldMessages {
         }
     }
 
-    /// Leaves out queues that another finding explains, and dead-letter queues without consumers,
-    /// which exist to keep messages.
+    /// Reports the queues with old messages, except those that another finding explains, and
+    /// dead-letter queues without consumers, which exist to keep messages.
     pub(super) fn examine(mut self, host: &Host<'_>, causes: &Causes<'_>, report: &mut Report) {
         self.queues.retain(|queue| {
             !causes.captures.contains(&queue.id) && !causes.stuck.contains(&queue.name)

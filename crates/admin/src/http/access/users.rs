@@ -20,7 +20,7 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
         query.list(node.users.look(|directory| {
             directory
                 .accounts()
-                .map(|account| export::user(directory, account))
+                .map(|(name, account)| export::user(directory, name, account))
                 .collect()
         }))
     })
@@ -38,7 +38,7 @@ pub(crate) async fn without_permissions(State(node): State<Arc<Node>>, query: Qu
                 .filter(|(name, _)| export::permissions(&node, directory, name).is_empty());
             query.list(
                 accounts
-                    .map(|account| export::user(directory, account))
+                    .map(|(name, account)| export::user(directory, name, account))
                     .collect(),
             )
         })
@@ -57,7 +57,7 @@ pub(crate) async fn show(
     let name = user.as_bytes();
     let found = node
         .users
-        .look(|directory| Some(export::user(directory, (name, directory.account(name)?))));
+        .look(|directory| Some(export::user(directory, name, directory.account(name)?)));
     query.object(found.ok_or_else(ApiError::not_found)?)
 }
 

@@ -145,14 +145,14 @@ impl<'a> Rates<'a> {
         let history = self.history;
         let left = self.samples_left.get();
         let rate = history.rate(keys, index);
-        let Some((_, range)) = self
+        let Some((_, (age, step))) = self
             .ranges
             .iter()
             .find(|(requested, _)| *requested == group && left > 0)
         else {
             return json!({ "rate": rate });
         };
-        let samples = history.samples(keys, index, *range);
+        let samples = history.samples(keys, index, *age, *step);
         self.samples_left.set(left.saturating_sub(samples.len()));
 
         let average_rate = match (samples.last(), samples.first()) {

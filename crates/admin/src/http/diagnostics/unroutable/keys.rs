@@ -57,7 +57,8 @@ pub(super) fn of(
             let patterns = bindings.iter().map(|binding| &binding.key);
             let (index, miss) = search.find(&entry.key, patterns, *kind == ExchangeKind::Topic)?;
             Some(ExplainedBinding::new(
-                (source, *kind),
+                source,
+                *kind,
                 bindings.get(index)?,
                 &routing_key,
                 &[miss],

@@ -351,7 +351,7 @@ fn samples(
         .map(|(link, _)| Key::Link(link.key.number()))
         .collect();
     let [forwarded, lags, known] = [Reading::MESSAGES_IN, Reading::LAG, Reading::LAG_KNOWN]
-        .map(|figure| history.samples(&keys, figure, (age, step)));
+        .map(|figure| history.samples(&keys, figure, age, step));
     // The history has the newest sample first. Each rate needs a sample and its predecessor.
     let mut samples = Vec::new();
     for (index, pair) in forwarded.windows(2).enumerate().rev() {
