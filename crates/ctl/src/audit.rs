@@ -79,7 +79,10 @@ impl Audit {
             print(&indented_table(&rows, &[0, 1, 2, 3, 4, 5, 6, 7]));
         }
         let [page, pages] = ["page", "page_count"].map(|name| field(&answer, name).as_u64());
-        if let Some((page, pages)) = page.zip(pages).filter(|(page, pages)| page < pages) {
+        if let Some(page) = page
+            && let Some(pages) = pages
+            && page < pages
+        {
             let next = page + 1;
             warning(&format!(
                 "Page {page} of {pages}; use --page {next} or --all for more."
@@ -111,15 +114,21 @@ impl Audit {
 }
 
 fn row(record: &Value) -> Vec<String> {
-    let cell = |name: &&str| {
-        let value = field(record, name);
-        let pair = |(name, value): (&String, &Value)| format!("{name}={}", text(value));
-        let details = value
-            .as_object()
-            .map(|all| joined(all.iter().map(pair), " "));
-        safe(&details.unwrap_or_else(|| text(value)))
+    COLUMNS
+        .iter()
+        .map(|name| cell(field(record, name)))
+        .collect()
+}
+
+/// Formats a value for a table. An object becomes a list of `NAME=VALUE`.
+fn cell(value: &Value) -> String {
+    let Some(details) = value.as_object() else {
+        return safe(&text(value));
     };
-    COLUMNS.iter().map(cell).collect()
+    let pairs = details
+        .iter()
+        .map(|(name, value)| format!("{name}={}", text(value)));
+    safe(&joined(pairs, " "))
 }
 
 fn print_csv(records: &[Value]) -> csv::Result<()> {

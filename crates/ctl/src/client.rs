@@ -1,4 +1,4 @@
-//! Requests to the management API, and its refusals as errors.
+//! The client of the management API.
 
 mod amqp;
 mod listeners;
@@ -24,24 +24,24 @@ pub use target::{Target, of_folder};
 use crate::error::{Error, Exit};
 use crate::output::{escaped, field, items, joined, text, warning};
 
-/// One server, and who asks it.
+/// A client for one server, with the credentials for its requests.
 #[derive(Clone)]
 pub struct Client {
     agent: Agent,
-    /// What stands before `/api`.
+    /// The URL up to `/api`.
     base: String,
-    /// The server as people know it; without a password.
+    /// The server's URL or socket path for messages, without a password.
     place: String,
     authorization: Option<String>,
-    /// Its data folder, where it is reached through that.
+    /// The server's data directory, if the client uses its control socket.
     pub(crate) folder: Option<PathBuf>,
 }
 
-/// The path of these names, each of which may have any characters.
+/// Percent-encodes the names, and joins them into a path.
 pub(crate) fn path(names: &[&str]) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
     let encoded = names.iter().map(|name| match *name {
-        // Spelled plainly, these are paths of their own beside the names of users and virtual hosts.
+        // Without an escape, these names of users or virtual hosts would select other routes.
         "detailed" => "%64etailed".to_owned(),
         "bulk-delete" | "without-permissions" => name.replace('-', "%2D"),
         _ => utf8_percent_encode(name, RESERVED).to_string(),
@@ -66,23 +66,25 @@ fn missing_parts(headers: &HeaderMap) -> Option<String> {
 }
 
 impl Client {
-    /// The server's data folder, where it is reached through that.
+    /// Returns the server's data directory, if the client uses its control socket.
     pub fn folder(&self) -> Option<&Path> {
         self.folder.as_deref()
     }
 
     /// The host in the API's URL, with the brackets of an IPv6 address. `None` for a socket.
     fn host(&self) -> Option<&str> {
-        let (_, rest) = self
-            .base
-            .split_once("://")
-            .filter(|_| self.folder.is_none())?;
+        if self.folder.is_some() {
+            return None;
+        }
+        let (_, rest) = self.base.split_once("://")?;
         let address = rest.split('/').next()?;
-        let host = address.rsplit_once(':').filter(|_| !address.ends_with(']'));
-        Some(host.map_or(address, |(host, _)| host))
+        match address.rsplit_once(':') {
+            Some((host, _port)) if !address.ends_with(']') => Some(host),
+            _ => Some(address),
+        }
     }
 
-    /// The body of an answer of any length, as it comes. `path` is what follows `/api/`.
+    /// Sends a `GET` request, and returns a reader of the body. `path` is what follows `/api/`.
     pub fn stream(&self, path: &str) -> Result<impl Read + use<>, Error> {
         self.answer(self.request("GET", path), &[])
     }
@@ -90,11 +92,11 @@ impl Client {
     /// Calls an operation of `/api/control`. `vhost` is the default virtual host of an import.
     pub fn control(
         &self,
-        question: &str,
+        operation: &str,
         vhost: Option<&str>,
         content: &[u8],
     ) -> Result<Value, Error> {
-        let target = format!("control/{question}?vhost={}", path(vhost.as_slice()));
+        let target = format!("control/{operation}?vhost={}", path(vhost.as_slice()));
         self.send(self.request("POST", &target), content)
     }
 
@@ -112,7 +114,7 @@ impl Client {
         .map(drop)
     }
 
-    /// Creates an object. False, and nothing is changed, if it exists.
+    /// Creates an object. Returns false, and changes nothing, if the object exists.
     pub(crate) fn create(&self, names: &[&str], body: &Value) -> Result<bool, Error> {
         let request = self
             .request("PUT", &path(names))
@@ -138,10 +140,10 @@ impl Client {
             Err(error) if error.status == Some(405) => {}
             other => return other.map(drop),
         }
-        let mut whole = self.get(names)?.as_object().cloned().unwrap_or_default();
-        whole.retain(|key, _| kept.contains(&key.as_str()));
-        whole.extend(changes.as_object().cloned().unwrap_or_default());
-        self.put(names, &whole.into())
+        let mut object = self.get(names)?.as_object().cloned().unwrap_or_default();
+        object.retain(|key, _| kept.contains(&key.as_str()));
+        object.extend(changes.as_object().cloned().unwrap_or_default());
+        self.put(names, &object.into())
     }
 
     /// Posts JSON to the path made of `names`, and returns the response.
@@ -189,7 +191,8 @@ impl Client {
         }
     }
 
-    /// An empty answer is null; of one that tells its progress, the last line counts.
+    /// Sends a request and parses the response. An empty response is null. Of a response with
+    /// progress reports, only the last value is returned.
     pub(crate) fn send(&self, request: Builder, body: &[u8]) -> Result<Value, Error> {
         self.json(self.answer(request, body)?)
     }
@@ -237,10 +240,11 @@ impl Client {
             .body(body)
             .map_err(|error| Exit::Usage.because(error))?;
         let path = request.uri().path().to_owned();
-        // Without its last name a path means something else, and mostly more.
+        // An empty name would select another route, usually one that affects more objects.
         if path.ends_with('/') || path.contains("//") {
             return Err(Exit::Usage.because("a name must not be empty"));
         }
+
         let mut response = self
             .agent
             .run(request)
@@ -248,14 +252,14 @@ impl Client {
         if response.status().is_success() {
             return Ok(response);
         }
-        let said = response.body_mut().read_to_vec().unwrap_or_default();
-        let said = serde_json::from_slice(&said).unwrap_or_default();
-        let mut error = self.refused(response.status(), &path, &said);
+        let bytes = response.body_mut().read_to_vec().unwrap_or_default();
+        let error_body = serde_json::from_slice(&bytes).unwrap_or_default();
+        let mut error = self.refused(response.status(), &path, &error_body);
         error.status = Some(response.status().as_u16());
         Err(error)
     }
 
-    /// Warns once.
+    /// Warns if a cluster's response is incomplete, at most once in a process.
     fn warn_if_incomplete(&self, headers: &HeaderMap) {
         static WARNED: Once = Once::new();
         if let Some(missing) = missing_parts(headers) {
@@ -269,12 +273,12 @@ impl Client {
         }
     }
 
-    fn refused(&self, status: StatusCode, path: &str, said: &Value) -> Error {
-        let reason = field(said, "reason");
+    fn refused(&self, status: StatusCode, path: &str, error_body: &Value) -> Error {
+        let reason = field(error_body, "reason");
         let reason = if reason.is_null() {
             status.to_string()
         } else {
-            // RabbitMQ's have a heading, and an empty line below it.
+            // RabbitMQ's reasons have a heading, followed by an empty line.
             escaped(
                 &text(reason)
                     .trim_end()
@@ -282,7 +286,7 @@ impl Client {
                     .replace('\n', "; "),
             )
         };
-        let alarms = items(field(said, "alarms"));
+        let alarms = items(field(error_body, "alarms"));
         match status.as_u16() {
             503 if reason.starts_with("no quorum") => Exit::Unavailable.because(format!(
                 "{reason}; start the stopped nodes, or see `menzil ctl cluster_status`"
@@ -292,14 +296,14 @@ impl Client {
                 self.place
             )),
             401 | 403 | 429 => Exit::Denied.because(format!("{}: {reason}", self.place)),
-            404 if field(said, "error") == "not_found" && reason.contains(' ') => {
+            404 if field(error_body, "error") == "not_found" && reason.contains(' ') => {
                 Exit::Data.because(reason)
             }
             404 => Exit::Data.because(format!("{path}: {reason}")),
             503 if !alarms.is_empty() => {
                 let names = alarms
                     .iter()
-                    .map(|one| escaped(&text(field(one, "resource"))));
+                    .map(|alarm| escaped(&text(field(alarm, "resource"))));
                 Exit::Unavailable.because(format!("{reason}: {}", joined(names, ", ")))
             }
             _ => Exit::Unavailable.because(reason),
@@ -314,25 +318,25 @@ impl Client {
             ));
         }
         if let ureq::Error::Io(error) = error
-            && let Some(why) = menzil_tls::CaValidityError::of_io(error)
+            && let Some(reason) = menzil_tls::CaValidityError::of_io(error)
         {
-            return Error::unanswered(format!("the certificate of {place} is refused: {why}"));
+            return Error::unanswered(format!("the certificate of {place} is refused: {reason}"));
         }
-        let why = error.to_string();
-        let why = why.trim_start_matches("io: ");
-        let fix = if why.contains("UnknownIssuer") {
+        let reason = error.to_string();
+        let reason = reason.trim_start_matches("io: ");
+        let fix = if reason.contains("UnknownIssuer") {
             "; pass the CA certificate with --ca-file"
-        } else if why.contains("InvalidContentType") {
+        } else if reason.contains("InvalidContentType") {
             "; this port does not use TLS: try http://, or the port of http_tls"
-        } else if why.contains("http parse fail") {
+        } else if reason.contains("http parse fail") {
             "; this is not a plain HTTP port: try https://, or the port of http (default 15672)"
-        } else if self.folder.is_some() && why.contains("Permission denied") {
+        } else if self.folder.is_some() && reason.contains("Permission denied") {
             "; run this command as root or as the owner of the data directory"
         } else if self.folder.is_some() {
             "; is a server running on this data directory?"
         } else {
             ""
         };
-        Error::unanswered(format!("cannot reach {place}: {why}{fix}"))
+        Error::unanswered(format!("cannot reach {place}: {reason}{fix}"))
     }
 }

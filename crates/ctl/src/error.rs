@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-/// What the process ends with.
+/// The exit code of a failed command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
     /// Wrong arguments.
     Usage = 64,
-    /// What was named is not there, or a file does not read.
+    /// A named object does not exist, or a file cannot be read.
     Data = 65,
     /// There is no such user.
     NoUser = 67,
@@ -15,18 +15,18 @@ pub enum Exit {
     Unavailable = 69,
     /// The user already exists, or the command cannot be carried out.
     Exists = 70,
-    /// It took too long.
+    /// The command timed out.
     Timeout = 75,
-    /// The login failed, or lacks a right.
+    /// The login failed, or the user lacks a permission.
     Denied = 77,
 }
 
-/// A text for people, and a code for scripts.
+/// A failure, with its message and exit code.
 #[derive(Debug)]
 pub struct Error {
-    /// The code.
+    /// The exit code.
     pub exit: Exit,
-    /// No server was reached, so this is not its refusal.
+    /// Whether the request failed without a response from the server.
     pub is_unanswered: bool,
     /// The HTTP status, if this is the server's refusal.
     pub status: Option<u16>,
@@ -79,15 +79,15 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// Of the outcome of a request.
+/// Handles a request's failure to find an object.
 pub(crate) trait Found<T>: Sized {
-    /// `None` where the server has no such thing.
+    /// Turns the error for a missing object into `None`.
     fn found(self) -> Result<Option<T>, Error>;
 
-    /// Says what is missing, which the server does not.
-    fn or_missing(self, exit: Exit, what: &str) -> Result<T, Error> {
+    /// Replaces the error for a missing object with one that names the object.
+    fn or_missing(self, exit: Exit, object: &str) -> Result<T, Error> {
         self.found()?
-            .ok_or_else(|| exit.because(format!("there is no {what}")))
+            .ok_or_else(|| exit.because(format!("there is no {object}")))
     }
 }
 

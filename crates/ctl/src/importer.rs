@@ -44,12 +44,12 @@ pub struct Importer {
 #[doc(hidden)]
 #[derive(Default)]
 pub struct ImportBatch {
-    /// Consecutive.
+    /// The line numbers, which are consecutive.
     numbers: Vec<u64>,
     text: Vec<u8>,
 }
 
-/// What became of a batch.
+/// The result of sending a batch.
 #[doc(hidden)]
 #[derive(Default)]
 pub struct ImportOutcome {
@@ -145,20 +145,23 @@ impl Importer {
                         progress_at = Instant::now();
                     }
                     let stop = field(&response, "stopped").as_str().unwrap_or_default();
-                    // The server looks for room only for a line that it does not have.
-                    may_be_stored &=
-                        !matches!(stop, "destination_full" | "disk_full" | "stream_full");
+                    // The server checks for room only for a line that it has not stored yet.
+                    if matches!(stop, "destination_full" | "disk_full" | "stream_full") {
+                        may_be_stored = false;
+                    }
                     let error = Exit::Data.because(reason_of(&response));
                     (error, matches!(stop, "destination_full" | "unavailable"))
                 }
                 Err(error) => {
                     // Other refusals, such as a revoked permission, can follow stored lines.
-                    may_be_stored |= error.status != Some(404);
+                    if error.status != Some(404) {
+                        may_be_stored = true;
+                    }
                     let is_temporary = error.is_temporary();
                     (error, is_temporary)
                 }
             };
-            let Some((first, last)) = batch.numbers.first().zip(batch.numbers.last()) else {
+            let (Some(first), Some(last)) = (batch.numbers.first(), batch.numbers.last()) else {
                 return Ok(());
             };
             if is_temporary && self.wait_to_retry(progress_at.elapsed(), &error) {
@@ -176,12 +179,13 @@ impl Importer {
         }
     }
 
-    /// Returns false at the timeout, or after an interrupt.
+    /// Pauses before a retry. Returns false at the timeout, or after an interrupt.
     fn wait_to_retry(&mut self, waited: Duration, cause: &Error) -> bool {
         if waited >= self.timeout {
             return false;
         }
-        if waited >= NOTICE_DELAY && !std::mem::replace(&mut self.is_wait_explained, true) {
+        if waited >= NOTICE_DELAY && !self.is_wait_explained {
+            self.is_wait_explained = true;
             warning(&format!("menzil: retrying until --timeout: {cause}"));
         }
         std::thread::sleep(RETRY_DELAY);

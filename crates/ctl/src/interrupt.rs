@@ -13,7 +13,8 @@ use crate::output::warning;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// SIGINT and SIGTERM end the process only after the work. If it fails, its error is returned instead.
+/// Runs `work`, and delays SIGINT and SIGTERM until it has finished. If it fails, its error is
+/// returned instead of ending the process.
 pub(crate) fn defer(work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let is_finished = Arc::new(AtomicBool::new(false));
     let mut signals = Signals::new([SIGINT, SIGTERM])?;

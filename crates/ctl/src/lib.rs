@@ -39,7 +39,7 @@ pub use top::Top;
 pub use verbs::read_file;
 use verbs::{Context, Verb};
 
-/// Asks who is at the terminal, or standard input, for a password.
+/// Reads a password from the terminal or from standard input.
 pub type AskPassword = fn() -> Result<String, String>;
 
 /// The words behind `menzil ctl`.
@@ -105,7 +105,7 @@ impl Arguments {
     }
 }
 
-/// Carries a verb out, and prints what it has to say.
+/// Runs a command of `menzil ctl`, and prints its result.
 pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error> {
     let Arguments {
         verb,
@@ -119,7 +119,9 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         rabbitmq_version,
         ..
     } = arguments;
-    if let Some(version) = rabbitmq_version.filter(|_| verb.is_version()) {
+    if let Some(version) = rabbitmq_version
+        && verb.is_version()
+    {
         output.version(version);
         return Ok(());
     }
@@ -131,6 +133,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         output.important_remark("Dry run: nothing was done");
         return Ok(());
     }
+
     match verb {
         Verb::Absent(verb) => return verb.run(&output),
         Verb::Offline(verb) => return verb.run(&output, ask_password),
@@ -158,18 +161,22 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         | Verb::Links(_)
         | Verb::Checks(_) => vhost = vhost.or(p),
     }
+
     let timeout = Duration::from_secs(
         timeout
-            .unwrap_or_else(|| verb.usual_timeout_seconds())
+            .unwrap_or_else(|| verb.default_timeout_seconds())
             .into(),
     );
     if verb.is_idempotent_stop() {
-        let answer = target.client(timeout).and_then(|one| one.get(&["whoami"]));
+        let answer = target
+            .client(timeout)
+            .and_then(|client| client.get(&["whoami"]));
         if answer.is_err_and(|error| error.is_server_absent()) {
             output.remark("The server is not running");
             return Ok(());
         }
     }
+
     let client = verb.connect(&target, timeout)?;
     if matches!(verb, Verb::Admin(_)) && target.password.is_some() && client.folder().is_some() {
         return Err(unused_password("the local socket needs no password"));
@@ -188,10 +195,11 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
     verb.run(&context)
 }
 
-/// Who meant a virtual host by `-p` is not to change `/`.
-fn unused_password(why: &str) -> Error {
+/// The error for a `-p` that cannot be a password. The user probably means a virtual host, so the
+/// command must not act on `/`.
+fn unused_password(reason: &str) -> Error {
     Exit::Usage.because(format!(
-        "for this command -p sets the password, but {why}; use -V to select a virtual host"
+        "for this command -p sets the password, but {reason}; use -V to select a virtual host"
     ))
 }
 

@@ -1,4 +1,4 @@
-//! What is printed, in rabbitmqctl's shapes.
+//! Prints results in the formats of rabbitmqctl.
 
 use std::io::{self, Write as _};
 
@@ -57,12 +57,12 @@ impl Output {
         self.formatter == Formatter::Csv
     }
 
-    /// What is about to be done.
+    /// Announces an action before it starts.
     pub(crate) fn banner(&self, text: &str) {
         self.remark(&format!("{text} ..."));
     }
 
-    /// A line that only people want.
+    /// Prints an informational line, unless the output is quiet, JSON or CSV.
     pub(crate) fn remark(&self, text: &str) {
         if self.has_remarks() {
             line(&escaped(text));
@@ -82,7 +82,7 @@ impl Output {
         !(self.quiet || self.silent || self.is_json() || self.is_csv())
     }
 
-    /// One outcome, for programs and for people.
+    /// Prints `value` if the format is JSON, and otherwise `lines`.
     pub(crate) fn result(&self, value: &Value, lines: &[String]) {
         if self.is_json() {
             return line(&value.to_string());
@@ -127,10 +127,10 @@ impl Output {
         if self.is_json() {
             return line(&serde_json::json!({"result": "ok", key: objects}).to_string());
         }
-        let row = |one| {
+        let row = |object| {
             columns
                 .iter()
-                .map(|name| field(one, name).clone())
+                .map(|name| field(object, name).clone())
                 .collect()
         };
         self.table(columns, &objects.iter().map(row).collect::<Vec<_>>());
@@ -141,7 +141,7 @@ impl Output {
         self.result(&value, &[version.to_owned()]);
     }
 
-    /// Without rows there is no header either.
+    /// Prints a table. A table without rows has no header either.
     pub(crate) fn table(&self, columns: &[&str], rows: &[Vec<Value>]) {
         let has_header = !(self.silent || self.no_table_headers || rows.is_empty());
         let header = has_header.then(|| columns.iter().map(|name| escaped(name)).collect());
@@ -210,7 +210,7 @@ fn aligned(rows: &[Vec<String>], is_left: impl Fn(usize) -> bool, width_max: usi
     rows.iter().map(line).collect()
 }
 
-/// A table of `menzil stats` and its like. The `left` columns are left-aligned, the others right.
+/// Formats a table as in `menzil stats`. The `left` columns are left-aligned, the others right.
 pub(crate) fn indented_table(rows: &[Vec<String>], left: &[usize]) -> String {
     let safe = |row: &Vec<String>| row.iter().map(|cell| shown(cell)).collect();
     let rows: Vec<_> = rows.iter().map(safe).collect();
@@ -238,24 +238,24 @@ pub(crate) fn json_lines(values: &[Value]) {
     }
 }
 
-/// On standard error, whatever the flags are.
+/// Prints a line to standard error, regardless of the output flags.
 pub(crate) fn warning(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{}", escaped(text));
 }
 
-/// What lies at a path such as `queue.name`; null where nothing does.
+/// Returns the value at a path such as `queue.name`, or null if there is none.
 pub(crate) fn field<'v>(value: &'v Value, path: &str) -> &'v Value {
     path.split('.')
         .try_fold(value, |value, name| value.get(name))
         .unwrap_or(&Value::Null)
 }
 
-/// None of what is no list.
+/// Returns the elements of an array, or an empty slice for any other value.
 pub(crate) fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// A text without its quotes, nothing for null, else JSON.
+/// Formats a string without its quotes, null as an empty string, and other values as JSON.
 pub(crate) fn text(value: &Value) -> String {
     match value.as_str() {
         Some(text) => text.to_owned(),
@@ -264,7 +264,8 @@ pub(crate) fn text(value: &Value) -> String {
     }
 }
 
-/// Clients choose names: none of them is to make a column or a row, or to steer a terminal.
+/// Escapes control characters, so that a name from a client cannot add a column or a row, or
+/// control the terminal.
 pub(crate) fn escaped(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {

@@ -14,7 +14,7 @@ use crate::interrupt;
 /// The mode of a new file that only the umask restricts.
 pub(crate) const DEFAULT_MODE: u32 = 0o666;
 
-/// The file is synced, because what it holds may be deleted from the server next.
+/// Writes a file with `write` and syncs it, because its content may be deleted from the server next.
 pub(crate) fn write_file<T, E: From<io::Error>>(
     name: &Path,
     mode: u32,
@@ -63,7 +63,8 @@ pub(crate) fn is_descriptor(name: &Path) -> bool {
         || (directory.starts_with("/proc") && directory.ends_with("fd"))
 }
 
-/// A duplicate shares its offset with the standard stream, so later output follows the export.
+/// Opens a path that names a descriptor. A standard stream is duplicated, which shares its offset,
+/// so that later output follows the export.
 fn open_descriptor(name: &Path) -> io::Result<File> {
     let duplicate = match name.to_str() {
         Some("/dev/stdout" | "/dev/fd/1" | "/proc/self/fd/1") => {
@@ -81,6 +82,8 @@ fn open_descriptor(name: &Path) -> io::Result<File> {
     Ok(file)
 }
 
+/// Replaces the content of `file` with `content`.
+///
 /// `file` must be open for appending. It first grows to its new size, so that a full disk or quota is
 /// found while its content is intact. It is then emptied, so that a kill cannot mix two exports.
 fn overwrite(mut file: File, mut content: File) -> io::Result<()> {

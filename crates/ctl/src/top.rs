@@ -82,7 +82,7 @@ fn show(client: Client, selection: Selection, interval: u64, once: bool) -> Resu
         let lines = screen::snapshot(&view);
         let plain = lines
             .iter()
-            .map(|one| one.to_string().trim_end().to_owned());
+            .map(|line| line.to_string().trim_end().to_owned());
         line(&joined(plain, "\n"));
         return Ok(());
     }

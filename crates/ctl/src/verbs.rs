@@ -1,4 +1,4 @@
-//! The verbs, a file for each family, and what they all have at hand.
+//! The commands of `menzil ctl`, with one module for each family, and their shared context.
 
 mod absent;
 mod admin;
@@ -142,7 +142,7 @@ impl Verb {
         Self::augment_subcommands(clap::Command::new("ctl"))
     }
 
-    /// Some commands first wait for the server to start.
+    /// Returns the client for this command. Some commands first wait for the server to start.
     pub(crate) fn connect(&self, target: &Target, timeout: Duration) -> Result<Client, Error> {
         if let Self::Node(node::Verb::Wait { pid, .. }) = self {
             wait::wait(target, *pid, timeout)?;
@@ -157,13 +157,14 @@ impl Verb {
         target.client(timeout)
     }
 
-    /// These answer after their last message, of however many millions.
-    pub(crate) fn usual_timeout_seconds(&self) -> u32 {
+    /// Returns the timeout that applies without `--timeout`.
+    pub(crate) fn default_timeout_seconds(&self) -> u32 {
         if matches!(
             self,
             Self::Objects(objects::Verb::ReplayQueue { .. })
                 | Self::Mqtt(mqtt::Verb::DeleteRetained { .. })
         ) {
+            // The server responds only after the last of possibly millions of messages.
             24 * 3600
         } else if matches!(self, Self::Operations(_)) {
             // They wait for replicas to be copied.
@@ -213,46 +214,50 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// A script that means another machine is not to change this one.
+    /// Fails unless the server is the node `wanted`, so that a script for another machine cannot
+    /// change this one.
     pub(crate) fn require_node(&self, wanted: &str) -> Result<(), Error> {
         fn host(node: &str) -> Option<&str> {
-            let host = node.split_once('@')?.1;
-            let is_address = host.parse::<IpAddr>().is_ok();
-            host.split(|letter| letter == '.' && !is_address).next()
+            let (_, host) = node.split_once('@')?;
+            if host.parse::<IpAddr>().is_ok() {
+                return Some(host);
+            }
+            host.split('.').next()
         }
+
         let status = match cluster_status::cluster(self) {
             Ok(Some(cluster)) => cluster,
             Ok(None) | Err(_) => self.client.get(&["overview"])?,
         };
-        let own = text(field(&status, "node"));
-        let is_member = |one: &Value| field(one, "name") == wanted;
+        let connected = text(field(&status, "node"));
+        let is_member = |node: &Value| field(node, "name") == wanted;
         // Members can share a host. Scripts for RabbitMQ call every node `rabbit`.
         let is_name_wrong = field(&status, "enabled") == true
-            && ![own.split('@').next(), Some("rabbit")].contains(&wanted.split('@').next());
-        let is_other = wanted != own && items(field(&status, "nodes")).iter().any(is_member);
+            && ![connected.split('@').next(), Some("rabbit")].contains(&wanted.split('@').next());
+        let is_other = wanted != connected && items(field(&status, "nodes")).iter().any(is_member);
         let fix = if is_other || is_name_wrong {
             "select that member with --url or --data-dir"
-        } else if [None, Some("localhost"), host(&own)].contains(&host(wanted))
+        } else if [None, Some("localhost"), host(&connected)].contains(&host(wanted))
             || self.client.folder().is_some() && has_local_address(wanted)
         {
             return Ok(());
         } else {
             "use --url to reach another host"
         };
-        Err(Exit::Unavailable.because(format!("connected to node {own:?}, not {wanted:?}; {fix}")))
+        Err(Exit::Unavailable.because(format!(
+            "connected to node {connected:?}, not {wanted:?}; {fix}"
+        )))
     }
 
     /// Such as ` on node menzil@host1` in a cluster, and empty otherwise.
     fn on_member(&self) -> String {
-        cluster_status::cluster(self)
-            .ok()
-            .flatten()
-            .map_or_else(String::new, |one| {
-                format!(" on node {}", text(field(&one, "node")))
-            })
+        match cluster_status::cluster(self) {
+            Ok(Some(cluster)) => format!(" on node {}", text(field(&cluster, "node"))),
+            Ok(None) | Err(_) => String::new(),
+        }
     }
 
-    /// With the node and its listeners, which the server leaves out for who may not see them.
+    /// Returns the overview with the node and its listeners, which requires the monitoring tag.
     fn whole_overview(&self) -> Result<Value, Error> {
         let overview = self.client.get(&["overview"])?;
         if field(&overview, "node").is_null() {
@@ -296,22 +301,22 @@ fn has_local_address(node: &str) -> bool {
     address.is_some_and(|address: IpAddr| UdpSocket::bind((address, 0)).is_ok())
 }
 
-/// Asks until the answer is yes, or for that long. The last answer.
+/// Calls `is_done` until it returns true. Returns false if the timeout passes first.
 pub(crate) fn poll(
-    patience: Duration,
+    timeout: Duration,
     is_done: impl FnMut() -> Result<bool, Error>,
 ) -> Result<bool, Error> {
-    poll_every(Duration::from_millis(100), patience, is_done)
+    poll_every(Duration::from_millis(100), timeout, is_done)
 }
 
 fn poll_every(
     interval: Duration,
-    patience: Duration,
+    timeout: Duration,
     mut is_done: impl FnMut() -> Result<bool, Error>,
 ) -> Result<bool, Error> {
     let began = Instant::now();
     while !is_done()? {
-        if began.elapsed() >= patience {
+        if began.elapsed() >= timeout {
             return Ok(false);
         }
         std::thread::sleep(interval);

@@ -72,7 +72,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Takes a result of [`AmqpTarget::with_flags`].
+    /// Parses a URL that [`AmqpTarget::with_flags`] has returned.
     fn of(url: &str) -> Option<Self> {
         let (scheme @ ("amqp" | "amqps"), _) = url.split_once("://")? else {
             return None;
@@ -82,7 +82,7 @@ impl Endpoint {
         let (rest, query) = rest.split_once('?')?;
         let (address, vhost) = rest.split_once('/')?;
         let mut parameters = query.rsplit('&');
-        let ca_file = parameters.find_map(|one| one.strip_prefix("cacertfile="));
+        let ca_file = parameters.find_map(|parameter| parameter.strip_prefix("cacertfile="));
         Some(Self {
             address: address.to_owned(),
             is_tls: scheme == "amqps",
@@ -114,18 +114,7 @@ impl AmqpTarget {
         connect: impl Fn(&str, &str) -> Result<C, String>,
     ) -> Result<Option<Endpoint>, Error> {
         let is_amqp = protocol == "amqp";
-        let first = |list: String| list.split_whitespace().next().map(str::to_owned);
-        let url = self
-            .urls
-            .first()
-            .cloned()
-            .or_else(|| {
-                variable("MENZIL_AMQP_URL")
-                    .filter(|_| is_amqp)
-                    .and_then(first)
-            })
-            .or_else(|| variable("MENZIL_URL"));
-        let Some(url) = url else {
+        let Some(url) = self.first_named_url(is_amqp) else {
             return Ok(None);
         };
         let malformed = || {
@@ -135,23 +124,26 @@ impl AmqpTarget {
             let endpoint = Endpoint::of(&self.with_flags(&url));
             return endpoint.map(Some).ok_or_else(malformed);
         }
-        // With plain HTTP, the CA is for the other protocol's listener alone.
-        self.ca_file
-            .take_if(|_| !is_amqp && url.starts_with("http:"));
+        if !is_amqp && url.starts_with("http:") {
+            // With plain HTTP, the CA is for the other protocol's listener alone.
+            self.ca_file = None;
+        }
         let client = self.api(Some(&url)).client(TIMEOUT)?;
-        let amqp = self.ask(&client, split_login(&url).0, &connect)?;
+        let (login, _) = split_login(&url);
+        let amqp = self.verified_url(&client, login, &connect)?;
         let mut endpoint = Endpoint::of(&amqp).ok_or_else(malformed)?;
         let (host, port) = endpoint.address.rsplit_once(':').ok_or_else(malformed)?;
         let host = host.to_owned();
         let mut port = port.to_owned();
+
         if !is_amqp {
             let plain = protocol.trim_end_matches("/ssl");
             endpoint.is_tls = plain != protocol || url.starts_with("https:");
             let name = format!("{plain}{}", if endpoint.is_tls { "/ssl" } else { "" });
-            let all = listeners::addresses(&client.get(&["overview"])?, &name, client.host());
-            let found = all
+            let addresses = listeners::addresses(&client.get(&["overview"])?, &name, client.host());
+            let found = addresses
                 .iter()
-                .find_map(|one| one.strip_prefix(&host)?.strip_prefix(':'));
+                .find_map(|address| address.strip_prefix(&host)?.strip_prefix(':'));
             let found = found.ok_or_else(|| {
                 Exit::Unavailable.because(format!(
                     "{}: the server shows no {name} listener at {host}; log in with the monitoring \
@@ -162,9 +154,25 @@ impl AmqpTarget {
             found.clone_into(&mut port);
         }
         // The certificate is issued for the name that the user knows.
-        let host = client.host().filter(|_| endpoint.is_tls).unwrap_or(&host);
+        let host = match client.host() {
+            Some(name) if endpoint.is_tls => name,
+            _ => &host,
+        };
         endpoint.address = format!("{host}:{port}");
         Ok(Some(endpoint))
+    }
+
+    fn first_named_url(&self, is_amqp: bool) -> Option<String> {
+        if let Some(url) = self.urls.first() {
+            return Some(url.clone());
+        }
+        if is_amqp
+            && let Some(list) = variable("MENZIL_AMQP_URL")
+            && let Some(url) = list.split_whitespace().next()
+        {
+            return Some(url.to_owned());
+        }
+        variable("MENZIL_URL")
     }
 
     /// The AMQP URLs to connect to. `connect` takes a URL and a connection name, and returns a
@@ -174,12 +182,16 @@ impl AmqpTarget {
         connect: impl Fn(&str, &str) -> Result<C, String>,
     ) -> Result<Vec<String>, Error> {
         if let Some(dir) = &self.data_dir {
-            return Ok(vec![self.ask(&of_folder(dir, TIMEOUT), None, &connect)?]);
+            return Ok(vec![self.verified_url(
+                &of_folder(dir, TIMEOUT),
+                None,
+                &connect,
+            )?]);
         }
         let named = self.named_urls();
         if named.is_empty() {
             let client = self.api(None).local(TIMEOUT)?;
-            return Ok(vec![self.ask(&client, None, &connect)?]);
+            return Ok(vec![self.verified_url(&client, None, &connect)?]);
         }
         let mut urls = Vec::new();
         let mut unreachable = None;
@@ -189,15 +201,17 @@ impl AmqpTarget {
                 continue;
             }
             let client = self.api(Some(url)).client(TIMEOUT)?;
-            match self.ask(&client, split_login(url).0, &connect) {
+            let (login, _) = split_login(url);
+            match self.verified_url(&client, login, &connect) {
                 Ok(url) => urls.push(url),
                 Err(error) if error.is_unanswered => unreachable = unreachable.or(Some(error)),
                 Err(error) => return Err(error),
             }
         }
-        unreachable
-            .filter(|_| urls.is_empty())
-            .map_or(Ok(urls), Err)
+        match unreachable {
+            Some(error) if urls.is_empty() => Err(error),
+            _ => Ok(urls),
+        }
     }
 
     /// Imports through the control socket, if the flags select a local server and name no user.
@@ -238,7 +252,7 @@ impl AmqpTarget {
     }
 
     /// The verified AMQP URL of the server behind `client`. `login` is that of the API's URL.
-    fn ask<C>(
+    fn verified_url<C>(
         &self,
         client: &Client,
         login: Option<&str>,
@@ -258,31 +272,34 @@ impl AmqpTarget {
         let user = escaped_again(user);
         let password = escaped_again(password);
         // The certificate is issued for the name that the user knows.
-        let query = client
-            .host()
-            .filter(|_| scheme == "amqps")
-            .map(|host| format!("?server_name_indication={}", host.trim_matches(['[', ']'])))
-            .unwrap_or_default();
+        let query = match client.host() {
+            Some(host) if scheme == "amqps" => {
+                format!("?server_name_indication={}", host.trim_matches(['[', ']']))
+            }
+            _ => String::new(),
+        };
+
         let mut failure = None;
         for address in addresses {
             let url = self.with_flags(&format!("{scheme}://{user}:{password}@{address}/{query}"));
             let name = format!("menzil probe {:016x}", RandomState::new().hash_one(()));
-            let why = match connect(&url, &name) {
+            let reason = match connect(&url, &name) {
                 Ok(_connection) if lists_connection(client, &overview, &name)? => return Ok(url),
                 Ok(_) => format!("{address} belongs to another broker, so it is not used"),
-                Err(why) => format!("cannot connect to {address}: {why}"),
+                Err(reason) => format!("cannot connect to {address}: {reason}"),
             };
-            failure.get_or_insert(why);
+            failure.get_or_insert(reason);
         }
-        let why = failure.unwrap_or_else(|| format!("the server has no {scheme} listener"));
-        let fix = if why.contains("ACCESS_REFUSED") {
+
+        let reason = failure.unwrap_or_else(|| format!("the server has no {scheme} listener"));
+        let fix = if reason.contains("ACCESS_REFUSED") {
             "log in with --username and --password, or set MENZIL_URL"
-        } else if why.contains("NOT_ALLOWED") {
+        } else if reason.contains("NOT_ALLOWED") {
             "select with --vhost a virtual host in which the user has permissions"
         } else {
             FIX
         };
-        Err(Exit::Unavailable.because(format!("{}: {why}; {fix}", client.place)))
+        Err(Exit::Unavailable.because(format!("{}: {reason}; {fix}", client.place)))
     }
 
     /// The scheme, and the addresses to try. TLS is never replaced by plain text.
@@ -317,8 +334,8 @@ impl AmqpTarget {
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (address, vhost) = rest.split_once('/').unwrap_or((rest, ""));
-        let part = |flag: &Option<String>, own: &str| {
-            flag.as_deref().map_or_else(|| own.to_owned(), escaped)
+        let part = |flag: &Option<String>, from_url: &str| {
+            flag.as_deref().map_or_else(|| from_url.to_owned(), escaped)
         };
         let mut url = format!(
             "{scheme}://{}:{}@{address}/{}?{query}",
@@ -348,8 +365,10 @@ fn lists_connection(client: &Client, overview: &Value, name: &str) -> Result<boo
         RABBITMQ_LISTING_DELAY
     };
     poll(delay, || {
-        let (all, _) = client.get_partial(&format!("connections?columns={COLUMN}"))?;
-        Ok(items(&all).iter().any(|one| field(one, COLUMN) == name))
+        let (connections, _) = client.get_partial(&format!("connections?columns={COLUMN}"))?;
+        Ok(items(&connections)
+            .iter()
+            .any(|connection| field(connection, COLUMN) == name))
     })
 }
 
@@ -364,7 +383,7 @@ fn escaped(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
-/// The API's URL may contain characters that an AMQP URL must escape.
+/// Escapes a part of the API's URL, which may contain characters that an AMQP URL forbids.
 fn escaped_again(part: &str) -> String {
     escaped(&decoded(part))
 }

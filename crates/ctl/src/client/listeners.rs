@@ -24,8 +24,12 @@ pub(super) fn addresses(overview: &Value, protocol: &str, api_host: Option<&str>
         {
             continue;
         }
-        let named = api_host.filter(|_| ip.is_unspecified() || !is_local);
-        let own = match ip {
+        let named = if ip.is_unspecified() || !is_local {
+            api_host
+        } else {
+            None
+        };
+        let ip_hosts = match ip {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED) if api_host.is_none() => vec!["127.0.0.1".to_owned()],
             IpAddr::V6(Ipv6Addr::UNSPECIFIED) if api_host.is_none() => {
                 vec!["[::1]".to_owned(), "127.0.0.1".to_owned()]
@@ -34,7 +38,7 @@ pub(super) fn addresses(overview: &Value, protocol: &str, api_host: Option<&str>
             IpAddr::V4(ip) => vec![ip.to_string()],
             IpAddr::V6(ip) => vec![format!("[{ip}]")],
         };
-        for host in named.into_iter().chain(own.iter().map(String::as_str)) {
+        for host in named.into_iter().chain(ip_hosts.iter().map(String::as_str)) {
             let address = format!("{host}:{port}");
             if !found.contains(&address) {
                 found.push(address);

@@ -1,5 +1,4 @@
-//! The data directories of the servers on this machine: those that variables name, and those in
-//! which to search.
+//! Finds the data directories of local servers, by environment variables or in the usual places.
 
 use std::env;
 use std::io::ErrorKind;
@@ -46,7 +45,7 @@ pub fn usual_folder() -> PathBuf {
         .unwrap_or_else(|| DEFAULT_FOLDER.into())
 }
 
-/// As for the server, an empty variable counts as unset.
+/// Reads an environment variable. As in the server, an empty one counts as unset.
 pub(super) fn variable(name: &str) -> Option<String> {
     let value = env::var_os(name).filter(|value| !value.is_empty())?;
     Some(value.to_string_lossy().into_owned())
@@ -66,10 +65,12 @@ pub(super) fn named_folder() -> Result<Option<PathBuf>, Error> {
     }
     let has_data = |dir: &Path| dir.join("format").exists();
     let default = Path::new(DEFAULT_FOLDER);
-    if let Some(read) = variable("MENZIL_CONFIG").and_then(|_| SETTINGS_READER.get()) {
-        let dir = read().map_err(|why| {
+    if variable("MENZIL_CONFIG").is_some()
+        && let Some(read) = SETTINGS_READER.get()
+    {
+        let dir = read().map_err(|reason| {
             Exit::Unavailable.because(format!(
-                "MENZIL_CONFIG: {why}\nCorrect it, or select the server with --url or --data-dir."
+                "MENZIL_CONFIG: {reason}\nCorrect it, or select the server with --url or --data-dir."
             ))
         })?;
         return Ok((dir != default || has_data(&dir)).then_some(dir));
@@ -114,7 +115,7 @@ pub(super) fn demo_folder() -> Result<Option<PathBuf>, Error> {
         .filter(|entry| {
             entry
                 .metadata()
-                .is_ok_and(|one| one.is_dir() && one.uid() == user)
+                .is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == user)
         })
         .map(|entry| entry.path().join("data"))
         .filter(|dir| connect(&dir.join(SOCKET)).is_ok())

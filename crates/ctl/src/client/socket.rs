@@ -1,4 +1,4 @@
-//! HTTP over the Unix socket of a data folder.
+//! HTTP over the Unix socket in a data directory.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -11,7 +11,7 @@ use ureq::unversioned::transport::{
     Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport,
 };
 
-/// Connects there, whatever a request names.
+/// A connector that uses the socket at this path, whichever host a request names.
 #[derive(Debug)]
 pub(super) struct Socket(pub(super) PathBuf);
 
@@ -48,7 +48,7 @@ impl Transport for Connected {
             .set_write_timeout(timeout.not_zero().map(|after| *after))?;
         let output = self.buffers.output().get(..amount).unwrap_or_default();
         match self.stream.write_all(output) {
-            // A server that needs no body may have answered and closed: reading will tell.
+            // The server may have responded without reading the body. The next read shows that.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
             written => written.map_err(|error| failed(error, timeout)),
         }
@@ -69,17 +69,19 @@ impl Transport for Connected {
         Ok(amount > 0)
     }
 
-    /// Asked before it would be used again; a new one costs nothing.
+    /// Returns false, so that ureq does not reuse the connection. A new one is cheap.
     fn is_open(&mut self) -> bool {
         false
     }
 }
 
-/// A socket address holds about 100 bytes. Linux reaches a longer path through its open directory.
+/// Connects to a Unix socket. A socket address holds about 100 bytes, so on Linux a longer path
+/// is reached through its open directory.
 pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
     if cfg!(target_os = "linux")
         && SocketAddr::from_pathname(path).is_err()
-        && let Some((directory, name)) = path.parent().zip(path.file_name())
+        && let Some(directory) = path.parent()
+        && let Some(name) = path.file_name()
     {
         let directory = File::open(directory)?;
         let short = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));

@@ -58,9 +58,10 @@ impl Target {
     /// `--key-file`, unless it is the key of `--cert-file`.
     #[doc(hidden)]
     pub fn other_key_file(&self) -> Option<&Path> {
-        self.key_file
-            .as_deref()
-            .filter(|_| self.cert_file.is_none())
+        if self.cert_file.is_some() {
+            return None;
+        }
+        self.key_file.as_deref()
     }
 
     /// The server at a URL, which may contain a login and a path prefix.
@@ -72,18 +73,19 @@ impl Target {
         }
     }
 
-    /// The server that flags or variables name, or the one of this machine. It may be silent
-    /// for `timeout`.
+    /// Returns a client for the server that flags or variables name, or else for a local one.
+    /// `timeout` applies to connecting, and to each read and write.
     pub fn client(&self, timeout: Duration) -> Result<Client, Error> {
         if let Some(dir) = &self.data_dir {
             return Ok(of_folder(dir, timeout));
         }
-        let has_address = self.host.is_some() || self.port.is_some();
-        let url = self
-            .url
-            .clone()
-            .or_else(|| has_address.then(|| self.address()));
-        if let Some(url) = url.or_else(|| local::variable("MENZIL_URL")) {
+        if let Some(url) = &self.url {
+            return self.of_url(url, timeout);
+        }
+        if self.host.is_some() || self.port.is_some() {
+            return self.of_url(&self.address(), timeout);
+        }
+        if let Some(url) = local::variable("MENZIL_URL") {
             return self.of_url(&url, timeout);
         }
         if self.username.is_none() {
@@ -124,10 +126,10 @@ impl Target {
         Ok(format!("{scheme}://{address}"))
     }
 
-    /// As [`client`](Self::client), once it answers.
+    /// As [`client`](Self::client), but first waits until the server responds.
     pub(crate) fn await_server(&self, timeout: Duration) -> Result<Client, Error> {
         poll(timeout, || {
-            // One that is only found and refuses may be another than the one that starts.
+            // A refusal during the search may come from another server than the starting one.
             Ok(match self.client(timeout) {
                 Ok(client) => !client
                     .get(&["whoami"])
@@ -148,8 +150,9 @@ impl Target {
                 Err(error) => tried.push(format!("cannot reach {}: {error}", socket.display())),
             }
         }
+
         let client = self.of_url(&self.address(), timeout)?;
-        // The port is RabbitMQ's too, which is not to be changed by mistake; it lacks this path.
+        // RabbitMQ uses the same port, and must not be changed by mistake. It lacks this route.
         let answer = client.get(&["maintenance"]).found();
         if matches!(answer, Ok(Some(_))) {
             // If the port is a demo's, its socket is better: `stop` works only there.
@@ -219,7 +222,8 @@ pub(super) fn decoded(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
-/// The server that runs on that data folder. It may be silent for `timeout`.
+/// Returns a client for the control socket in a data directory. `timeout` applies to each read
+/// and write.
 pub fn of_folder(dir: &Path, timeout: Duration) -> Client {
     let socket = dir.join(SOCKET);
     Client {
@@ -235,7 +239,7 @@ pub fn of_folder(dir: &Path, timeout: Duration) -> Client {
     }
 }
 
-/// The password goes to the server that was named, by no proxy and no redirection.
+/// Configures an agent without proxies and redirects, so that only the named server gets the password.
 fn config(timeout: Duration) -> ConfigBuilder<AgentScope> {
     Agent::config_builder()
         .http_status_as_error(false)

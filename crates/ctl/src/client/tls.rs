@@ -30,10 +30,10 @@ pub(super) fn config(target: &Target) -> Result<ClientConfig, Error> {
 }
 
 fn certified_key(file: &Path, key_file: &Path) -> Result<CertifiedKey, Error> {
-    let unusable = |why: &dyn Display| {
+    let unusable = |reason: &dyn Display| {
         let path = key_file.display();
         Exit::Data.because(format!(
-            "{path}: {why}; pass the private key with --key-file"
+            "{path}: {reason}; pass the private key with --key-file"
         ))
     };
     let chain = certificates(file)?;

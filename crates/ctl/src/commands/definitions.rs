@@ -38,7 +38,7 @@ impl Action {
         if !result.is_null() {
             line(&format!("{new} new, {kept} kept"));
         }
-        ignored(&result).for_each(|one| line(&escaped(&one)));
+        ignored(&result).for_each(|entry| line(&escaped(&entry)));
         Ok(())
     }
 }
@@ -58,8 +58,8 @@ pub fn import(client: &Client, route: &str, options: &str, content: &[u8]) -> Re
 
 /// One line for each kind of entry that an import ignored.
 pub(crate) fn ignored(result: &Value) -> impl Iterator<Item = String> {
-    items(field(result, "passed_over")).iter().map(|one| {
-        let [what, count, why] = ["what", "count", "why"].map(|key| text(field(one, key)));
+    items(field(result, "passed_over")).iter().map(|entry| {
+        let [what, count, why] = ["what", "count", "why"].map(|key| text(field(entry, key)));
         format!("ignored: {what} ({count}): {why}")
     })
 }

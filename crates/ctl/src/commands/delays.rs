@@ -93,8 +93,8 @@ impl Action {
     }
 }
 
-fn number(of: &Value, name: &str) -> u64 {
-    of.get(name).and_then(Value::as_u64).unwrap_or_default()
+fn number(object: &Value, name: &str) -> u64 {
+    object.get(name).and_then(Value::as_u64).unwrap_or_default()
 }
 
 fn table(answer: &Value) -> String {
@@ -103,7 +103,7 @@ fn table(answer: &Value) -> String {
     if !delays.is_empty() {
         let titles = ["id", "due (UTC)", "bytes", "exchange", "routing key"];
         let mut rows = vec![titles.map(str::to_owned).to_vec()];
-        rows.extend(delays.iter().map(|one| row(one).to_vec()));
+        rows.extend(delays.iter().map(|delay| row(delay).to_vec()));
         text = indented_table(&rows, &[3, 4]);
     }
     let waiting = number(answer, "waiting");
@@ -125,35 +125,35 @@ fn table(answer: &Value) -> String {
     text
 }
 
-fn row(one: &Value) -> [String; 5] {
+fn row(delay: &Value) -> [String; 5] {
     let text = |name| {
-        let text = one.get(name).and_then(Value::as_str);
+        let text = delay.get(name).and_then(Value::as_str);
         text.unwrap_or("-").to_owned()
     };
     [
         text("id"),
-        if field(one, "refused") == true {
+        if field(delay, "refused") == true {
             "refused".to_owned()
         } else {
-            due(number(one, "due_in_ms"), &text("due_at"))
+            due(number(delay, "due_in_ms"), &text("due_at"))
         },
-        number(one, "body_bytes").to_string(),
+        number(delay, "body_bytes").to_string(),
         text("exchange"),
         text("routing_key"),
     ]
 }
 
-/// In how long, or when (UTC) if it is a day or more.
+/// Formats the time until a message is due, or its due time (UTC) if that is a day or more away.
 fn due(milliseconds: u64, at: &str) -> String {
     match at.get(.."2026-11-30T16:10".len()) {
-        Some(at) if milliseconds >= DAY => at.replace('T', " "),
+        Some(at) if milliseconds >= DAY_MS => at.replace('T', " "),
         _ => format!("in {}", duration(milliseconds)),
     }
 }
 
-const DAY: u64 = 86_400_000;
+const DAY_MS: u64 = 86_400_000;
 
-/// The two largest units of less than a day.
+/// Formats a duration of less than a day in its two largest units.
 fn duration(milliseconds: u64) -> String {
     let seconds = milliseconds / 1000;
     let hours = seconds / 3600;
@@ -189,12 +189,12 @@ mod tests {
 
     #[test]
     fn a_key_of_twenty_letters_fits_into_a_terminal() {
-        let one = json!({
+        let delay = json!({
             "id": u64::MAX.to_string(), "due_at": "2026-12-31T15:25:27.744Z",
             "due_in_ms": 86_400_000_u64, "body_bytes": 12_345, "exchange": "exchange",
             "routing_key": "order.created.eu.mail",
         });
-        let table = table(&json!({"delays": [one], "waiting": 1, "waiting_bytes": 12_345}));
+        let table = table(&json!({"delays": [delay], "waiting": 1, "waiting_bytes": 12_345}));
         assert_eq!(
             table,
             "                    id         due (UTC)  bytes  exchange  routing key\n  \

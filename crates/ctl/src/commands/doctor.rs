@@ -45,10 +45,13 @@ impl Arguments {
         } else if !findings.is_empty() {
             let is_terminal = std::io::stdout().is_terminal();
             let width = if is_terminal { WIDTH } else { usize::MAX };
-            let all: Vec<_> = findings.iter().map(|one| paragraph(one, width)).collect();
-            print(&all.join("\n"));
+            let paragraphs: Vec<_> = findings
+                .iter()
+                .map(|finding| paragraph(finding, width))
+                .collect();
+            print(&paragraphs.join("\n"));
         }
-        let is_serious = |one: &&Value| field(one, "severity") == "serious";
+        let is_serious = |finding: &&Value| field(finding, "severity") == "serious";
         match findings.iter().filter(is_serious).count() {
             0 => {
                 // No node examines a virtual host that has no leader.
@@ -89,7 +92,9 @@ fn paragraph(finding: &Value, width: usize) -> String {
 fn wrapped(text: &str, width: usize) -> String {
     let mut is_code = false;
     let words = text.split(|character| {
-        is_code ^= character == '`';
+        if character == '`' {
+            is_code = !is_code;
+        }
         character == ' ' && !is_code
     });
     let mut lines = " ".to_owned();

@@ -35,20 +35,20 @@ impl Arguments {
         if self.json {
             json_lines(settings);
         } else {
-            let what = format!("{kind} '{name}' in virtual host '{vhost}'");
-            print(&table(&what, settings));
+            let title = format!("{kind} '{name}' in virtual host '{vhost}'");
+            print(&table(&title, settings));
         }
         Ok(())
     }
 }
 
-fn table(what: &str, settings: &[Value]) -> String {
+fn table(title: &str, settings: &[Value]) -> String {
     if settings.is_empty() {
-        return format!("{what}: it has no arguments, and no policy applies\n");
+        return format!("{title}: it has no arguments, and no policy applies\n");
     }
     let mut rows = vec![["setting", "value", "from"].map(str::to_owned).to_vec()];
     rows.extend(settings.iter().map(row));
-    format!("{what}\n{}", indented_table(&rows, &[0, 1, 2]))
+    format!("{title}\n{}", indented_table(&rows, &[0, 1, 2]))
 }
 
 fn row(setting: &Value) -> Vec<String> {

@@ -117,7 +117,7 @@ impl Action {
 impl Policy {
     fn body(&self) -> Result<Value, Error> {
         let definition = parse_json(&self.definition)
-            .map_err(|why| Exit::Unavailable.because(format!("definition: {why}")))?;
+            .map_err(|reason| Exit::Unavailable.because(format!("definition: {reason}")))?;
         Ok(json!({
             "pattern": self.pattern,
             "definition": definition,
@@ -153,7 +153,7 @@ impl Scope {
             )
     }
 
-    /// A policy's name may be empty, which a path cannot express. `/api/control` takes it in the body.
+    /// Sets or clears the policy with an empty name through `/api/control`, since no path can name it.
     fn unnamed(&self, client: &Client, operation: &str, body: Value) -> Result<Value, Error> {
         let scope = json!({"vhost": self.vhost, "operator": self.operator, "name": ""});
         let body = merged(body, &scope).to_string();
@@ -161,23 +161,23 @@ impl Scope {
     }
 }
 
-/// By virtual host; within each, policies before operator policies, in order of precedence.
+/// Lists all policies by virtual host, with operator policies last, in order of precedence.
 fn list(client: &Client) -> Result<Vec<Value>, Error> {
-    let mut all = Vec::new();
+    let mut policies = Vec::new();
     for is_operator in [false, true] {
-        let marked = |one: &Value| merged(one.clone(), &json!({"operator": is_operator}));
-        all.extend(
+        let marked = |policy: &Value| merged(policy.clone(), &json!({"operator": is_operator}));
+        policies.extend(
             items(&client.get(&[resource(is_operator)])?)
                 .iter()
                 .map(marked),
         );
     }
-    all.sort_by_cached_key(|one| {
-        let [vhost, name] = ["vhost", "name"].map(|key| text(one, key).to_owned());
-        let priority = Reverse(field(one, "priority").as_i64());
-        (vhost, is(one, "operator"), priority, name)
+    policies.sort_by_cached_key(|policy| {
+        let [vhost, name] = ["vhost", "name"].map(|key| text(policy, key).to_owned());
+        let priority = Reverse(field(policy, "priority").as_i64());
+        (vhost, is_true(policy, "operator"), priority, name)
     });
-    Ok(all)
+    Ok(policies)
 }
 
 fn merged(mut object: Value, more: &Value) -> Value {
@@ -207,30 +207,30 @@ pub(crate) fn kind(is_operator: bool) -> &'static str {
 fn line(policy: &Value) -> String {
     let set = format!(
         "{} '{}' (priority {}) in virtual host '{}'",
-        kind(is(policy, "operator")),
+        kind(is_true(policy, "operator")),
         shown(text(policy, "name")),
         field(policy, "priority"),
         shown(text(policy, "vhost")),
     );
     let pairs = pairs(policy);
-    let of_queues = match text(policy, "apply-to") {
+    let queues = match text(policy, "apply-to") {
         narrow @ ("classic_queues" | "quorum_queues" | "streams") => narrow.replace('_', " "),
         _ => "queues".to_owned(),
     };
-    let of_what = match (is(policy, "exchanges"), is(policy, "queues")) {
-        (true, true) => format!("exchanges and {of_queues}"),
+    let targets = match (is_true(policy, "exchanges"), is_true(policy, "queues")) {
+        (true, true) => format!("exchanges and {queues}"),
         (true, false) => "exchanges".to_owned(),
-        (false, true) => of_queues,
+        (false, true) => queues,
         (false, false) => {
-            let whom = match text(policy, "apply-to") {
+            let reason = match text(policy, "apply-to") {
                 "all" => "no exchange and no queue acts on that".to_owned(),
                 other => format!("no {} act on that", other.replace('_', " ")),
             };
-            return format!("{set} is set, and applies to nothing: {pairs}, and {whom}\n");
+            return format!("{set} is set, and applies to nothing: {pairs}, and {reason}\n");
         }
     };
     let pattern = shown(text(policy, "pattern"));
-    format!("{set} gives {pairs} to {of_what} that match '{pattern}'\n")
+    format!("{set} gives {pairs} to {targets} that match '{pattern}'\n")
 }
 
 fn table(policies: &[Value]) -> String {
@@ -246,7 +246,7 @@ fn table(policies: &[Value]) -> String {
         "gives",
     ];
     let row = |policy: &Value| {
-        let operator = if is(policy, "operator") {
+        let operator = if is_true(policy, "operator") {
             " (operator)"
         } else {
             ""
@@ -271,11 +271,11 @@ fn text<'a>(policy: &'a Value, key: &str) -> &'a str {
     policy.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
-fn is(policy: &Value, key: &str) -> bool {
+fn is_true(policy: &Value, key: &str) -> bool {
     field(policy, key) == true
 }
 
-/// Keys and values.
+/// Formats the definition as `KEY=VALUE, …`.
 fn pairs(policy: &Value) -> String {
     let definition = policy.get("definition").and_then(Value::as_object);
     let pairs = definition.into_iter().flatten().map(|(key, value)| {
@@ -302,7 +302,7 @@ mod tests {
         let length = json!({"max-length": 5});
         let age = json!({"max-age": "7D"});
         let set = r"policy 'p' (priority 3) in virtual host '/'";
-        for (apply_to, definition, acts, told) in [
+        for (apply_to, definition, acts, expected) in [
             (
                 "all",
                 &length,
@@ -342,16 +342,16 @@ mod tests {
             ),
         ] {
             let line = line(&policy(apply_to, definition, acts));
-            assert_eq!(line, format!("{set} {told}\n"));
+            assert_eq!(line, format!("{set} {expected}\n"));
         }
     }
 
     #[test]
     fn the_list_has_a_line_for_each() {
-        let one = policy("all", &json!({"max-length": 5}), [false, true]);
+        let first = policy("all", &json!({"max-length": 5}), [false, true]);
         let mut other = policy("queues", &json!({"expires": 7}), [false, true]);
         other["operator"] = json!(true);
-        let list = vec![one, other];
+        let list = vec![first, other];
         assert_eq!(
             table(&list),
             r"  virtual host  policy          priority  for     pattern  gives

@@ -47,18 +47,18 @@ impl Arguments {
     }
 }
 
-/// The whole answer; the lines of its tables have so many columns at most.
+/// Formats the whole response, with tables of at most `width` columns.
 fn tables(answer: &Value, width: usize) -> String {
-    let none = Fields::new();
-    let all = answer.as_object().unwrap_or(&none);
-    let mut text = heading(all);
+    let empty = Fields::new();
+    let stats = answer.as_object().unwrap_or(&empty);
+    let mut text = heading(stats);
     for section in ["connections", "journal"] {
-        if let Some(fields) = all.get(section).and_then(Value::as_object) {
+        if let Some(fields) = stats.get(section).and_then(Value::as_object) {
             let _ = writeln!(text, "\n{section}");
             text.push_str(&pairs(fields, JOURNAL));
         }
     }
-    let mut hosts: Vec<&Fields> = all
+    let mut hosts: Vec<&Fields> = stats
         .get("virtual_hosts")
         .and_then(Value::as_array)
         .into_iter()
@@ -72,16 +72,16 @@ fn tables(answer: &Value, width: usize) -> String {
     text
 }
 
-fn heading(all: &Fields) -> String {
-    let version = all.get("version").and_then(Value::as_str).unwrap_or("?");
-    let uptime = all.get("uptime_ms").and_then(Value::as_u64).unwrap_or(0) / 1000;
+fn heading(stats: &Fields) -> String {
+    let version = stats.get("version").and_then(Value::as_str).unwrap_or("?");
+    let uptime = stats.get("uptime_ms").and_then(Value::as_u64).unwrap_or(0) / 1000;
     let hours = uptime / 3600;
     let minutes = uptime / 60 % 60;
     let seconds = uptime % 60;
-    let is = |field| all.get(field).and_then(Value::as_bool) == Some(true);
-    let disk = if is("disk_full") {
+    let is_true = |field| stats.get(field).and_then(Value::as_bool) == Some(true);
+    let disk = if is_true("disk_full") {
         "the disk is FULL: publishers wait"
-    } else if is("disk_stalled") {
+    } else if is_true("disk_stalled") {
         "the disk STALLS: publishers wait"
     } else {
         "the disk has room"
@@ -109,10 +109,10 @@ fn virtual_host(host: &Fields, width: usize) -> String {
     text
 }
 
-/// One queue alone: every number of it.
+/// Formats all counters of one queue.
 fn queue(answer: &Value, vhost: &str) -> String {
-    let none = Fields::new();
-    let fields = answer.as_object().unwrap_or(&none);
+    let empty = Fields::new();
+    let fields = answer.as_object().unwrap_or(&empty);
     let name = fields.get("name").map(cell).unwrap_or_default();
     let name = shown(&name);
     let vhost = shown(vhost);
@@ -120,7 +120,7 @@ fn queue(answer: &Value, vhost: &str) -> String {
     format!("queue '{name}' in virtual host '{vhost}'\n{numbers}")
 }
 
-/// `name number` after each other, as many on a line as fit.
+/// Formats fields as `NAME VALUE`, with as many on each line as fit.
 fn pairs(fields: &Fields, order: &[&str]) -> String {
     let mut lines = Vec::new();
     let mut line = String::new();
@@ -142,7 +142,7 @@ fn pairs(fields: &Fields, order: &[&str]) -> String {
     lines.join("\n") + "\n"
 }
 
-/// The keys that are there: the known ones in their order, then the others.
+/// Returns the keys of `fields`: first those in `order`, then the others.
 fn ordered<'a>(fields: &'a Fields, order: &[&'a str]) -> Vec<&'a str> {
     let known = order
         .iter()
@@ -154,17 +154,17 @@ fn ordered<'a>(fields: &'a Fields, order: &[&'a str]) -> Vec<&'a str> {
         .collect()
 }
 
-/// A line for each queue. A column of what rarely happens is there once it did. Where lines end
-/// somewhere, a long name has one of its own, before that of its numbers.
+/// Formats a table with one row for each queue. A [`RARE`] counter is omitted if it is zero for all
+/// queues. If the width is limited, a long name gets its own line above its counters.
 fn queue_table(queues: &[&Fields], width: usize) -> String {
     let Some(first) = queues.first() else {
         return String::new();
     };
-    let happened = |key: &&str| {
+    let is_shown = |key: &&str| {
         let is_zero = |queue: &&Fields| queue.get(*key).and_then(Value::as_u64) == Some(0);
         !RARE.contains(key) || !queues.iter().all(is_zero)
     };
-    let keys: Vec<&str> = ordered(first, QUEUE).into_iter().filter(happened).collect();
+    let keys: Vec<&str> = ordered(first, QUEUE).into_iter().filter(is_shown).collect();
     let title = |key: &str| if key == "name" { "queue" } else { key }.to_owned();
     let column = |key: &str| {
         let cells = queues
@@ -177,6 +177,7 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
     if columns.is_empty() {
         return String::new();
     }
+
     let all_names = columns.remove(0);
     let is_long = |name: &String| width < usize::MAX && shown(name).chars().count() > NAME_MAX;
     let names: Vec<String> = all_names
@@ -193,38 +194,36 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
                 .collect()
         };
         let table = indented_table(&rows.map(row).collect::<Vec<_>>(), &[0]);
-        all_names
-            .iter()
-            .zip(table.lines())
-            .fold(String::new(), |mut text, (name, line)| {
-                if is_long(name) {
-                    let _ = writeln!(text, "  {}", shown(name));
-                }
-                let _ = writeln!(text, "{line}");
-                text
-            })
+        let mut text = String::new();
+        for (name, line) in all_names.iter().zip(table.lines()) {
+            if is_long(name) {
+                let _ = writeln!(text, "  {}", shown(name));
+            }
+            let _ = writeln!(text, "{line}");
+        }
+        text
     });
     tables.collect::<Vec<_>>().join("\n")
 }
 
-/// The columns in as many blocks as it takes for each to fit, the names in front of each.
+/// Splits the columns into blocks that fit the width. Each block starts with the names.
 fn blocks(names: &[String], columns: Vec<Vec<String>>, width: usize) -> Vec<Vec<Vec<String>>> {
-    let wide = |column: &[String]| {
+    let width_of = |column: &[String]| {
         let cells = column.iter().map(|cell| shown(cell).chars().count());
         cells.max().unwrap_or(0) + 2
     };
     let mut blocks: Vec<Vec<Vec<String>>> = Vec::new();
     let mut used = 0;
     for column in columns {
-        let wanted = wide(&column);
+        let needed = width_of(&column);
         match blocks.last_mut() {
-            Some(block) if used + wanted <= width => block.push(column),
+            Some(block) if used + needed <= width => block.push(column),
             Some(_) | None => {
-                used = wide(names);
+                used = width_of(names);
                 blocks.push(vec![names.to_vec(), column]);
             }
         }
-        used += wanted;
+        used += needed;
     }
     if blocks.is_empty() {
         blocks.push(vec![names.to_vec()]);
@@ -245,7 +244,7 @@ fn is_nested(value: &Value) -> bool {
     value.is_array() || value.is_object()
 }
 
-/// Of a terminal, whatever it has.
+/// The line width on a terminal, regardless of its size.
 const WIDTH: usize = 80;
 /// A queue's name that is longer has a line of its own.
 const NAME_MAX: usize = 28;
@@ -370,9 +369,9 @@ mod tests {
             fields.insert("name".to_owned(), json!(name));
             fields
         };
-        let one = queue("orders");
+        let first = queue("orders");
         let other = queue("orders.in.the.north.west");
-        let text = queue_table(&[&one, &other], WIDTH);
+        let text = queue_table(&[&first, &other], WIDTH);
         assert!(
             text.lines().all(|line| line.chars().count() <= WIDTH),
             "{text}"
@@ -385,8 +384,8 @@ mod tests {
         for key in QUEUE.iter().skip(1) {
             assert!(text.contains(key), "{key}: {text}");
         }
-        // Where no line ends, each queue has one.
-        let text = queue_table(&[&one, &other], usize::MAX);
+        // Without a width limit, each queue has one line.
+        let text = queue_table(&[&first, &other], usize::MAX);
         assert_eq!(text.lines().count(), 3);
     }
 
@@ -397,17 +396,17 @@ mod tests {
             fields.as_object().cloned().unwrap()
         };
         let long = "w".repeat(100);
-        let one = queue("orders");
+        let first = queue("orders");
         let other = queue(&long);
         assert_eq!(
-            queue_table(&[&one, &other], WIDTH),
+            queue_table(&[&first, &other], WIDTH),
             format!(
                 "  queue   ready  consumers  acknowledged\n  \
                  orders      5          1             7\n  \
                  {long}\n              5          1             7\n"
             )
         );
-        let wide = queue_table(&[&one, &other], usize::MAX);
+        let wide = queue_table(&[&first, &other], usize::MAX);
         assert_eq!(wide.lines().count(), 3);
         assert!(wide.contains(&format!("  {long}      5  ")), "{wide}");
     }

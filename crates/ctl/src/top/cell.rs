@@ -103,6 +103,9 @@ pub(crate) fn size(number: f64) -> String {
             unit = larger;
         }
     }
-    let decimals = usize::from(unit != "B");
-    format!("{scaled:.decimals$} {unit}")
+    let precision = match unit {
+        "B" => 0,
+        _ => 1,
+    };
+    format!("{scaled:.precision$} {unit}")
 }

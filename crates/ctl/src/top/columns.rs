@@ -30,7 +30,7 @@ pub(super) struct Column {
 impl Tab {
     pub(super) const ALL: [Self; 3] = [Self::Queues, Self::Connections, Self::Exchanges];
 
-    /// Also the route, in lower case.
+    /// Returns the title. In lower case, it is also the list's route in the API.
     pub(super) fn title(self) -> &'static str {
         match self {
             Self::Queues => "Queues",

@@ -15,7 +15,7 @@ const FINDINGS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The responses of one update.
 pub(super) struct Snapshot {
-    /// What the rows are.
+    /// The list and page that the rows belong to.
     pub(super) selection: Selection,
     pub(super) overview: Value,
     /// The virtual hosts and nodes of a cluster that the totals and rows leave out.
@@ -43,7 +43,7 @@ impl Source {
         }
     }
 
-    /// If the selected page no longer exists, the result has the first page.
+    /// Requests one update. If the selected page no longer exists, the result has the first page.
     pub(super) fn fetch(&mut self, mut selection: Selection) -> Result<Snapshot, Error> {
         let (mut overview, missing) = self.client.get_partial("overview")?;
         subtract_streams(&mut overview);
@@ -79,7 +79,7 @@ impl Source {
             .tab
             .columns()
             .iter()
-            .map(|one| one.field)
+            .map(|column| column.field)
             .collect();
         // A server that has findings also has `search`, which matches a connection's application
         // and user as well as its name.

@@ -12,18 +12,21 @@ pub(super) type Span = StyledContent<String>;
 pub(super) struct Line(pub(super) Vec<Span>);
 
 impl Line {
-    /// With escape sequences, and cut or padded to that many cells.
+    /// Renders the line with its escape sequences, cut or padded to that many cells.
     pub(super) fn render(&self, mut cells: usize) -> String {
         let mut rendered = String::new();
         let mut is_full = false;
         for span in &self.0 {
-            let fits = |character: &char| {
-                let left = cells.checked_sub(width(character.encode_utf8(&mut [0; 4])));
-                is_full |= left.is_none();
-                cells = left.filter(|_| !is_full).unwrap_or(cells);
-                !is_full
-            };
-            let text: String = span.content().chars().take_while(fits).collect();
+            let mut text = String::new();
+            for character in span.content().chars() {
+                let needed = width(character.encode_utf8(&mut [0; 4]));
+                if is_full || needed > cells {
+                    is_full = true;
+                    break;
+                }
+                cells -= needed;
+                text.push(character);
+            }
             rendered += &span.style().apply(text).to_string();
         }
         rendered + &" ".repeat(cells)

@@ -124,9 +124,9 @@ fn summary(view: &View) -> [Line; 3] {
         let mut line = Line::from(format!("{title:<10}"));
         for (label, path, format) in figures {
             let value = field(&view.snapshot.overview, path);
-            // The parts that did not answer may have what the others do not.
-            let is_unknown =
-                view.snapshot.missing.is_some() && value.as_f64().is_none_or(|one| one == 0.0);
+            // A zero is unreliable if part of the cluster has not responded.
+            let is_unknown = view.snapshot.missing.is_some()
+                && value.as_f64().is_none_or(|number| number == 0.0);
             let value = if is_unknown {
                 "?".to_owned()
             } else {
@@ -142,16 +142,16 @@ fn summary(view: &View) -> [Line; 3] {
 /// The first of the most severe findings.
 fn findings(view: &View, cells: usize) -> Option<Line> {
     const TITLE: &str = "Findings  ";
-    let all = view.snapshot.findings.as_ref()?;
+    let findings = view.snapshot.findings.as_ref()?;
     let is_serious = |finding: &Value| field(finding, "severity") == "serious";
-    let Some(first) = all.iter().min_by_key(|finding| !is_serious(finding)) else {
+    let Some(first) = findings.iter().min_by_key(|finding| !is_serious(finding)) else {
         let state = match view.snapshot.missing {
             None => "none".to_owned().dark_green(),
             Some(_) => "unknown".to_owned().dark_yellow(),
         };
         return Some(Line(vec![TITLE.to_owned().stylize(), state]));
     };
-    let count = all.len();
+    let count = findings.len();
     let severity = text(field(first, "severity"));
     let message = format!("1 of {count}, {severity}: {}", text(field(first, "text")));
     let message = clipped(&safe(&message), cells.saturating_sub(TITLE.len()));
@@ -189,8 +189,8 @@ fn range(view: &View) -> String {
         0 if snapshot.missing.is_some() => "unknown".to_owned(),
         0 => "none".to_owned(),
         rows => {
-            let [first, last, all] = [before + 1, before + rows, snapshot.count].map(count);
-            format!("{first}-{last} of {all}")
+            let [first, last, total] = [before + 1, before + rows, snapshot.count].map(count);
+            format!("{first}-{last} of {total}")
         }
     };
     let in_streams = field(&snapshot.overview, "queue_totals.messages_in_streams");
@@ -204,21 +204,25 @@ fn range(view: &View) -> String {
 
 /// The columns that fit, with their widths. The first and the sorted one are always among them.
 fn fitting_columns(view: &View, cells: usize) -> Vec<(&'static Column, usize)> {
-    let all = view.selection.tab.columns();
-    let mut kept: Vec<_> = all.iter().map(|column| (column, column.width)).collect();
-    let others = |kept: &[(&Column, usize)]| -> usize {
+    let columns = view.selection.tab.columns();
+    let mut kept: Vec<_> = columns
+        .iter()
+        .map(|column| (column, column.width))
+        .collect();
+    let other_columns_width = |kept: &[(&Column, usize)]| -> usize {
         kept.iter().skip(1).map(|(_, width)| width + 1).sum()
     };
     let is_optional = |column: &&Column| column.rank > 0 && *column != view.selection.sort;
-    let mut optional: Vec<_> = all.iter().rev().filter(is_optional).collect();
+    let mut optional: Vec<_> = columns.iter().rev().filter(is_optional).collect();
     optional.sort_by_key(|column| Reverse(column.rank));
-    let name_min = all.first().map_or(0, |name| name.width);
+
+    let name_min = columns.first().map_or(0, |name| name.width);
     for column in optional {
-        if name_min + others(&kept) > cells {
+        if name_min + other_columns_width(&kept) > cells {
             kept.retain(|(other, _)| *other != column);
         }
     }
-    let left = cells.saturating_sub(others(&kept));
+    let left = cells.saturating_sub(other_columns_width(&kept));
     if let Some((_, name_width)) = kept.first_mut() {
         *name_width = left.max(1);
     }

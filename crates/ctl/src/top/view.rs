@@ -40,7 +40,7 @@ impl Selection {
         is_by_length && self.filter.is_empty()
     }
 
-    /// Numbers start with the largest, and text with the first.
+    /// Sorts by a column: numbers in descending order, and text in ascending order.
     pub(super) fn sort_by(&mut self, column: &'static Column) {
         self.sort = column;
         self.is_descending = column.format.is_number();
@@ -98,7 +98,7 @@ impl View {
         selection.page_size = page_size;
     }
 
-    /// Returns false if the key ends the program.
+    /// Handles a key. Returns false if the key ends the program.
     pub(super) fn press(&mut self, key: KeyCode) -> bool {
         if self.is_editing_filter {
             self.edit_filter(key);
@@ -155,7 +155,9 @@ impl View {
         #[expect(clippy::wildcard_enum_match_arm, reason = "other keys do nothing")]
         match key {
             KeyCode::Char(character) if filter.len() < FILTER_BYTES_MAX => filter.push(character),
-            KeyCode::Backspace => drop(filter.pop()),
+            KeyCode::Backspace => {
+                filter.pop();
+            }
             KeyCode::Esc => filter.clear(),
             _ => {}
         }

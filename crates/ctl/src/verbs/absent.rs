@@ -87,7 +87,7 @@ pub(crate) struct Verb {
 
 impl Verb {
     fn all() -> impl Iterator<Item = Self> {
-        let of = |groups: &'static [Group], is_refused: bool| {
+        let verbs_of = |groups: &'static [Group], is_refused: bool| {
             groups.iter().flat_map(move |&(names, reason)| {
                 names.split_whitespace().map(move |name| Self {
                     name,
@@ -96,12 +96,12 @@ impl Verb {
                 })
             })
         };
-        of(REFUSED, true).chain(of(WITHOUT_EFFECT, false))
+        verbs_of(REFUSED, true).chain(verbs_of(WITHOUT_EFFECT, false))
     }
 
     /// Whether the command is refused.
     pub(super) fn refuses(name: &str) -> bool {
-        Self::all().any(|one| one.is_refused && one.name == name)
+        Self::all().any(|verb| verb.is_refused && verb.name == name)
     }
 
     pub(super) fn refuse(self) -> Result<(), Error> {
@@ -123,7 +123,7 @@ impl Verb {
 impl FromArgMatches for Verb {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         Self::all()
-            .find(|one| Some(one.name) == matches.subcommand_name())
+            .find(|verb| Some(verb.name) == matches.subcommand_name())
             .ok_or_else(|| clap::Error::new(ErrorKind::InvalidSubcommand))
     }
 
@@ -136,13 +136,13 @@ impl FromArgMatches for Verb {
 impl Subcommand for Verb {
     fn augment_subcommands(parent: Command) -> Command {
         let words = Arg::new("words").num_args(0..).allow_hyphen_values(true);
-        parent.subcommands(Self::all().map(|one| {
-            let outcome = if one.is_refused {
+        parent.subcommands(Self::all().map(|verb| {
+            let outcome = if verb.is_refused {
                 "Not supported"
             } else {
                 "No effect"
             };
-            let command = Command::new(one.name).about(format!("{outcome}: {}", one.reason));
+            let command = Command::new(verb.name).about(format!("{outcome}: {}", verb.reason));
             command.hide(true).arg(words.clone())
         }))
     }
@@ -152,6 +152,6 @@ impl Subcommand for Verb {
     }
 
     fn has_subcommand(name: &str) -> bool {
-        Self::all().any(|one| one.name == name)
+        Self::all().any(|verb| verb.name == name)
     }
 }

@@ -1,4 +1,4 @@
-//! The verbs of rabbitmqadmin, whose words are the API's own fields: `declare queue name=orders`.
+//! The commands of rabbitmqadmin, whose arguments are API fields: `declare queue name=orders`.
 
 use std::path::{Path, PathBuf};
 
@@ -81,11 +81,13 @@ impl Verb {
             Self::Export { file } => return objects::export(context, &file),
             Self::Import { file } => return objects::import(context, &file),
             Self::Get(fields) => {
-                let usual = json!({"count": 1, "ackmode": "ack_requeue_true", "encoding": "auto"});
-                let got = fields.send(context, "POST", "queues/:vhost/:queue/get", &usual)?;
+                let defaults =
+                    json!({"count": 1, "ackmode": "ack_requeue_true", "encoding": "auto"});
+                let messages =
+                    fields.send(context, "POST", "queues/:vhost/:queue/get", &defaults)?;
                 show(
                     context,
-                    &got,
+                    &messages,
                     &[],
                     "routing_key exchange message_count payload payload_encoding redelivered",
                 );
@@ -115,25 +117,24 @@ impl Verb {
 
 impl Object {
     fn declare(&self, context: &Context) -> Result<String, Error> {
-        let (method, usual) = match self.kind.as_str() {
+        let (method, defaults) = match self.kind.as_str() {
             "binding" => ("POST", json!({"destination_type": "q"})),
             "queue" | "exchange" => ("PUT", json!({"durable": true})),
             _ => ("PUT", Value::Null),
         };
         let template = self.template().trim_end_matches("/:properties_key");
-        self.fields.send(context, method, template, &usual)?;
+        self.fields.send(context, method, template, &defaults)?;
         Ok(format!("{} declared", self.kind))
     }
 
     fn delete(&self, context: &Context) -> Result<String, Error> {
-        let usual = (self.kind == "binding")
-            .then(|| json!({"destination_type": "q", "properties_key": "~"}));
-        self.fields.send(
-            context,
-            "DELETE",
-            self.template(),
-            &usual.unwrap_or_default(),
-        )?;
+        let defaults = if self.kind == "binding" {
+            json!({"destination_type": "q", "properties_key": "~"})
+        } else {
+            Value::Null
+        };
+        self.fields
+            .send(context, "DELETE", self.template(), &defaults)?;
         Ok(format!("{} deleted", self.kind))
     }
 
@@ -146,15 +147,16 @@ impl Object {
 }
 
 impl Fields {
-    /// Fields that the template names, as `:field`, go into the path; the others are the body.
+    /// Sends a request. The fields that the template names as `:field` go into the path, and the
+    /// others into the body.
     fn send(
         &self,
         context: &Context,
         method: &str,
         template: &str,
-        usual: &Value,
+        defaults: &Value,
     ) -> Result<Value, Error> {
-        let mut fields = usual.as_object().cloned().unwrap_or_default();
+        let mut fields = defaults.as_object().cloned().unwrap_or_default();
         fields.extend(self.pairs.iter().cloned());
         if let Some(kind) = fields.remove("queue_type")
             && let Value::Object(arguments) = fields
@@ -163,20 +165,23 @@ impl Fields {
         {
             arguments.insert("x-queue-type".to_owned(), kind);
         }
+
         let mut parts = Vec::new();
         for part in template.split('/') {
-            parts.push(
-                match part.strip_prefix(':').map(|key| (key, fields.remove(key))) {
-                    None => part.to_owned(),
-                    Some((_, Some(name))) => path(&[&text(&name)]),
-                    Some(("vhost", None)) => path(&[context.vhost()]),
-                    Some((key, None)) => {
-                        return Err(Exit::Usage
-                            .because(format!("the field {key} is required: add {key}=VALUE")));
-                    }
-                },
-            );
+            let Some(key) = part.strip_prefix(':') else {
+                parts.push(part.to_owned());
+                continue;
+            };
+            match fields.remove(key) {
+                Some(name) => parts.push(path(&[&text(&name)])),
+                None if key == "vhost" => parts.push(path(&[context.vhost()])),
+                None => {
+                    return Err(Exit::Usage
+                        .because(format!("the field {key} is required: add {key}=VALUE")));
+                }
+            }
         }
+
         let body = match (method, fields.keys().next()) {
             ("DELETE", Some(key)) => {
                 return Err(
@@ -219,20 +224,20 @@ fn publish(context: &Context, fields: &Fields) -> Result<(), Error> {
     } else {
         (Base64::encode_string(&read_file(Path::new("-"))?), "base64")
     };
-    let usual = json!({
+    let defaults = json!({
         "exchange": "amq.default",
         "properties": {},
         "payload": payload,
         "payload_encoding": encoding,
     });
-    let said = fields.send(
+    let response = fields.send(
         context,
         "POST",
         "exchanges/:vhost/:exchange/publish",
-        &usual,
+        &defaults,
     )?;
     let output = &context.output;
-    if field(&said, "routed") == true {
+    if field(&response, "routed") == true {
         output.remark("Message published");
     } else {
         output.important_remark("Message published but NOT routed");
@@ -241,26 +246,27 @@ fn publish(context: &Context, fields: &Fields) -> Result<(), Error> {
 }
 
 fn list(context: &Context, kind: &str, columns: &[String]) -> Result<(), Error> {
-    let usual = LISTS
+    let defaults = LISTS
         .iter()
-        .find(|(own, _)| *own == kind)
-        .map_or("", |(_, usual)| usual);
+        .find(|(name, _)| *name == kind)
+        .map_or("", |(_, defaults)| defaults);
     let mut found = context.client.get(&[&kind.replace('_', "-")])?;
-    if let (Some(vhost), Some(all)) = (&context.vhost, found.as_array_mut()) {
-        all.retain(|one| {
-            one.get("vhost")
-                .or_else(|| one.pointer("/queue/vhost"))
-                .is_none_or(|own| own == vhost)
+    if let (Some(vhost), Some(objects)) = (&context.vhost, found.as_array_mut()) {
+        objects.retain(|object| {
+            object
+                .get("vhost")
+                .or_else(|| object.pointer("/queue/vhost"))
+                .is_none_or(|name| name == vhost)
         });
     }
-    show(context, &found, columns, usual);
+    show(context, &found, columns, defaults);
     Ok(())
 }
 
-fn show(context: &Context, found: &Value, chosen: &[String], usual: &str) {
+fn show(context: &Context, found: &Value, chosen: &[String], defaults: &str) {
     let columns: Vec<&str> = match chosen {
         [] if context.output.is_json() => return line(&found.to_string()),
-        [] => usual.split(' ').collect(),
+        [] => defaults.split(' ').collect(),
         chosen => chosen.iter().map(String::as_str).collect(),
     };
     let objects = if found.is_array() {
@@ -295,7 +301,7 @@ const OBJECTS: [(&str, &str); 10] = [
     ("vhost_limit", "vhost-limits/:vhost/:name"),
 ];
 
-/// With their usual columns.
+/// The kinds of list, each with its default columns.
 const LISTS: [(&str, &str); 15] = [
     ("queues", "name messages"),
     ("exchanges", "name type"),

@@ -36,7 +36,7 @@ impl Selection {
         for queue in &queues {
             let name = field(queue, "name");
             let count = field(queue, change.destroyed());
-            let result = if let Some(reason) = change.obstacle(queue) {
+            let result = if let Some(reason) = change.reason_to_skip(queue) {
                 format!("skipped: {reason}")
             } else {
                 chosen += 1;
@@ -56,6 +56,7 @@ impl Selection {
             };
             rows.push(vec![name.clone(), count.clone(), json!(result)]);
         }
+
         context.output.table(&["name", "messages", "result"], &rows);
         let done = change.done();
         match (chosen, failed) {
@@ -82,10 +83,11 @@ impl Selection {
         let vhost = context.vhost();
         let query = "sort=name&columns=name,type,exclusive,consumers,messages,messages_ready";
         let route = format!("{}?{query}", path(&["queues", vhost]));
-        let all = client.send(client.request("GET", &route), &[]);
-        let all = all.or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
-        let matches = |one: &&Value| self.pattern.is_match(&text(field(one, "name")));
-        Ok(items(&all).iter().filter(matches).cloned().collect())
+        let queues = client
+            .send(client.request("GET", &route), &[])
+            .or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
+        let matches = |queue: &&Value| self.pattern.is_match(&text(field(queue, "name")));
+        Ok(items(&queues).iter().filter(matches).cloned().collect())
     }
 }
 
@@ -105,7 +107,7 @@ impl Change {
         }
     }
 
-    fn obstacle(self, queue: &Value) -> Option<&'static str> {
+    fn reason_to_skip(self, queue: &Value) -> Option<&'static str> {
         let has = |key| field(queue, key).as_u64() > Some(0);
         match self {
             _ if field(queue, "exclusive") == true => Some("it is exclusive"),
@@ -118,7 +120,7 @@ impl Change {
         }
     }
 
-    /// The server checks the conditions again, because the list may be out of date.
+    /// Applies the change to a queue. The server checks the conditions again, since the list may be old.
     fn send(self, context: &Context, name: &str) -> Result<(), Error> {
         let queue = path(&["queues", context.vhost(), name]);
         let route = match self {

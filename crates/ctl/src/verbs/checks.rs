@@ -1,4 +1,4 @@
-//! The checks of rabbitmq-diagnostics: exit code 0, or 69 and why.
+//! The checks of rabbitmq-diagnostics. A failed check prints its reason and exits with code 69.
 
 use std::io;
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -113,9 +113,13 @@ impl Verb {
                 across_all_vhosts, ..
             } => {
                 let check = "quorum-queues-without-elected-leaders";
-                let all = [check, "all-vhosts"];
-                let one = [check, "vhost", context.vhost()];
-                let path: &[&str] = if across_all_vhosts { &all } else { &one };
+                let all_vhosts = [check, "all-vhosts"];
+                let one_vhost = [check, "vhost", context.vhost()];
+                let path: &[&str] = if across_all_vhosts {
+                    &all_vhosts
+                } else {
+                    &one_vhost
+                };
                 health(path, "All queues have a leader")
             }
             Self::CheckIfMetadataStoreIsInitialized => health(
@@ -138,9 +142,9 @@ impl Verb {
                 )
             }
             Self::CheckIfClusterHasClassicQueueMirroringPolicy => {
-                let mut all = lists::mirrored(context, "policies")?;
-                all.extend(lists::mirrored(context, "operator-policies")?);
-                none_of("policies mirror classic queues", &names(&all))?;
+                let mut policies = lists::mirrored(context, "policies")?;
+                policies.extend(lists::mirrored(context, "operator-policies")?);
+                none_of("policies mirror classic queues", &names(&policies))?;
                 unless_menzil(
                     context,
                     "No policy mirrors classic queues",
@@ -189,7 +193,10 @@ fn unless_menzil(
 }
 
 fn names(objects: &[serde_json::Value]) -> Vec<String> {
-    objects.iter().map(|one| text(field(one, "name"))).collect()
+    objects
+        .iter()
+        .map(|object| text(field(object, "name")))
+        .collect()
 }
 
 fn none_of(problem: &str, names: &[String]) -> Result<(), Error> {

@@ -57,11 +57,12 @@ impl Verb {
                 .or_missing(Exit::Data, &format!("vhost {:?}", context.vhost())),
             Self::AwaitOnlineQuorumPlusOne => {
                 output.banner("Waiting until the node is not critical for any quorum");
-                poll(context.timeout, || {
+                if !poll(context.timeout, || {
                     passes(context, "node-is-quorum-critical")
-                })?
-                .then_some(())
-                .ok_or_else(|| Exit::Timeout.because("the node is still critical for a quorum"))
+                })? {
+                    return Err(Exit::Timeout.because("the node is still critical for a quorum"));
+                }
+                Ok(())
             }
             Self::Eval { expression } => {
                 let passed = passes(context, health_check(&expression)?)?;
@@ -95,9 +96,10 @@ fn move_leader(context: &Context, node: &str) -> Result<(), Error> {
             other => other.map(|answer| field(&answer, "moved") == true),
         }
     })?;
-    is_moved
-        .then_some(())
-        .ok_or_else(|| Exit::Timeout.because("the leader has not moved yet"))
+    if !is_moved {
+        return Err(Exit::Timeout.because("the leader has not moved yet"));
+    }
+    Ok(())
 }
 
 /// The health check that answers an Erlang expression.

@@ -17,6 +17,7 @@ const REPLICA_COLUMNS: [&str; 7] = [
     "Term",
 ];
 
+/// A heading and its lines.
 type Section = (&'static str, Vec<String>);
 
 pub(super) fn show(context: &Context) -> Result<(), Error> {
@@ -24,25 +25,25 @@ pub(super) fn show(context: &Context) -> Result<(), Error> {
         Some(cluster) => of_member(context, cluster)?,
         None => of_single_node(context)?,
     };
-    let name = format!("Cluster name: {}", word(&status, "cluster_name"));
+    let name = format!("Cluster name: {}", text_field(&status, "cluster_name"));
     let mut sections = vec![
         ("Basics", vec![name]),
-        ("Disk Nodes", words(&status, "disk_nodes")),
-        ("Running Nodes", words(&status, "running_nodes")),
+        ("Disk Nodes", text_list(&status, "disk_nodes")),
+        ("Running Nodes", text_list(&status, "running_nodes")),
     ];
     sections.extend(more);
-    let banner = format!("Cluster status of node {}", word(&status, "node"));
+    let banner = format!("Cluster status of node {}", text_field(&status, "node"));
     context.output.banner(&banner);
     context.output.result(&status, &lines(sections));
     Ok(())
 }
 
-/// Uses only routes that answer without a quorum.
+/// Builds the status of a cluster member, from routes that respond without a quorum.
 fn of_member(context: &Context, cluster: Value) -> Result<(Value, Vec<Section>), Error> {
     let nodes = context.client.get(&["nodes"])?;
     let listeners = items(field(&cluster, "nodes"))
         .iter()
-        .flat_map(|one| items(field(one, "listeners")));
+        .flat_map(|node| items(field(node, "listeners")));
     let overview = json!({
         "cluster_name": field(&cluster, "cluster_name"),
         "listeners": listeners.cloned().collect::<Value>(),
@@ -61,16 +62,16 @@ fn of_member(context: &Context, cluster: Value) -> Result<(Value, Vec<Section>),
     Ok((status, sections))
 }
 
-/// The fields of `status` take precedence.
+/// Builds the status of a single node. The fields of the `status` command take precedence.
 fn of_single_node(context: &Context) -> Result<(Value, Vec<Section>), Error> {
-    let (own, details) = node::status(context, None)?;
+    let (node_status, details) = node::status(context, None)?;
     let client = &context.client;
     let mut status = summary(&client.get(&["overview"])?, items(&client.get(&["nodes"])?));
-    extend(&mut status, own);
+    extend(&mut status, node_status);
     Ok((status, vec![("Status", details)]))
 }
 
-/// `None` for a single node, and for a server without that route.
+/// Requests the cluster's status. Returns `None` for a single node or a server without that route.
 pub(super) fn cluster(context: &Context) -> Result<Option<Value>, Error> {
     let cluster = context.client.get(&["cluster"]).found()?;
     Ok(cluster.filter(|cluster| field(cluster, "enabled") == true))
@@ -78,66 +79,68 @@ pub(super) fn cluster(context: &Context) -> Result<Option<Value>, Error> {
 
 /// The fields of `rabbitmqctl cluster_status --formatter json`.
 fn summary(overview: &Value, nodes: &[Value]) -> Value {
-    let running: Vec<_> = nodes.iter().filter(|one| is_running(one)).collect();
+    let running: Vec<_> = nodes.iter().filter(|node| is_running(node)).collect();
     let by_node = |value: &dyn Fn(&Value) -> Value| -> Value {
-        let pairs = running.iter().map(|one| (word(one, "name"), value(one)));
+        let pairs = running
+            .iter()
+            .map(|node| (text_field(node, "name"), value(node)));
         pairs.collect()
     };
-    let alarms = running.iter().flat_map(|one| {
-        node::alarms(one).into_iter().map(|mut alarm| {
-            extend(&mut alarm, json!({"node": field(one, "name")}));
+    let alarms = running.iter().flat_map(|node| {
+        node::alarms(node).into_iter().map(|mut alarm| {
+            extend(&mut alarm, json!({"node": field(node, "name")}));
             alarm
         })
     });
     let partitions = nodes
         .iter()
-        .filter(|one| !items(field(one, "partitions")).is_empty())
-        .map(|one| (word(one, "name"), field(one, "partitions").clone()));
-    let listeners = by_node(&|one| {
-        let view = json!({"node": field(one, "name"), "listeners": field(overview, "listeners")});
+        .filter(|node| !items(field(node, "partitions")).is_empty())
+        .map(|node| (text_field(node, "name"), field(node, "partitions").clone()));
+    let listeners = by_node(&|node| {
+        let view = json!({"node": field(node, "name"), "listeners": field(overview, "listeners")});
         node::listeners(&view).into()
     });
-    let versions = by_node(&|one| {
+    let versions = by_node(&|node| {
         json!({
-            "rabbitmq_name": field(one, "product_name"),
-            "rabbitmq_version": field(one, "rabbitmq_version"),
-            "product_version": field(one, "product_version"),
+            "rabbitmq_name": field(node, "product_name"),
+            "rabbitmq_version": field(node, "rabbitmq_version"),
+            "product_version": field(node, "product_version"),
             "erlang_version": "",
         })
     });
-    let maintenance = by_node(&|one| match field(one, "being_drained").as_bool() {
+    let maintenance = by_node(&|node| match field(node, "being_drained").as_bool() {
         Some(true) => "marked for maintenance".into(),
         Some(false) => "not under maintenance".into(),
         None => "unknown".into(),
     });
     json!({
         "cluster_name": field(overview, "cluster_name"),
-        "disk_nodes": nodes.iter().map(|one| word(one, "name")).collect::<Value>(),
+        "disk_nodes": nodes.iter().map(|node| text_field(node, "name")).collect::<Value>(),
         "ram_nodes": [],
-        "running_nodes": running.iter().map(|one| word(one, "name")).collect::<Value>(),
+        "running_nodes": running.iter().map(|node| text_field(node, "name")).collect::<Value>(),
         "partitions": partitions.collect::<Value>(),
         "alarms": alarms.collect::<Value>(),
         "listeners": listeners,
         "versions": versions,
-        "cpu_cores": by_node(&|one| field(one, "processors").clone()),
+        "cpu_cores": by_node(&|node| field(node, "processors").clone()),
         "maintenance_status": maintenance,
     })
 }
 
-fn node_sections(all: &Value) -> [Section; 4] {
-    let by_node = |name| field(all, name).as_object().into_iter().flatten();
-    let versions = by_node("versions").map(|(node, one)| {
-        let product = word(one, "rabbitmq_name");
-        let version = word(one, "product_version");
+fn node_sections(summary: &Value) -> [Section; 4] {
+    let by_node = |name| field(summary, name).as_object().into_iter().flatten();
+    let versions = by_node("versions").map(|(node, versions)| {
+        let product = text_field(versions, "rabbitmq_name");
+        let version = text_field(versions, "product_version");
         format!("{node}: {product} {version}")
     });
     let maintenance = by_node("maintenance_status")
         .map(|(node, status)| format!("Node: {node}, status: {}", text(status)));
-    let alarms = items(field(all, "alarms")).iter().map(|one| {
+    let alarms = items(field(summary, "alarms")).iter().map(|alarm| {
         format!(
             "Node: {}, {} alarm",
-            word(one, "node"),
-            word(one, "resource")
+            text_field(alarm, "node"),
+            text_field(alarm, "resource")
         )
     });
     let listeners = by_node("listeners").flat_map(|(node, listeners)| {
@@ -154,33 +157,36 @@ fn node_sections(all: &Value) -> [Section; 4] {
 
 fn resources(node: &Value) -> String {
     let size = |name| field(field(node, "usage"), name).as_f64().map(size);
-    let usage = |name, limit| {
-        size(name).zip(size(limit)).map_or_else(
-            || "unknown".to_owned(),
-            |(now, limit)| format!("{now} (limit {limit})"),
-        )
+    let usage = |name, limit| match (size(name), size(limit)) {
+        (Some(current), Some(limit)) => format!("{current} (limit {limit})"),
+        _ => "unknown".to_owned(),
     };
     format!(
         "Node: {}, memory: {}, free disk space: {}, virtual hosts led: {}",
-        word(node, "name"),
+        text_field(node, "name"),
         usage("mem_used", "mem_limit"),
         usage("disk_free", "disk_free_limit"),
-        word(node, "leaders"),
+        text_field(node, "leaders"),
     )
 }
 
 fn group_sections(cluster: &Value) -> [Section; 2] {
     let catalog = group_line("Catalog", field(cluster, "catalog"));
-    let vhosts = items(field(cluster, "vhosts"))
-        .iter()
-        .map(|one| group_line(&format!("Virtual host {}", word(one, "name")), one));
-    let problems = items(field(cluster, "findings")).iter().flat_map(|one| {
-        let severity = word(one, "severity").to_uppercase();
-        [
-            format!("{severity}: {}", word(one, "text")),
-            format!("  Fix: {}", word(one, "fix")),
-        ]
+    let vhosts = items(field(cluster, "vhosts")).iter().map(|vhost| {
+        group_line(
+            &format!("Virtual host {}", text_field(vhost, "name")),
+            vhost,
+        )
     });
+    let problems = items(field(cluster, "findings"))
+        .iter()
+        .flat_map(|finding| {
+            let severity = text_field(finding, "severity").to_uppercase();
+            [
+                format!("{severity}: {}", text_field(finding, "text")),
+                format!("  Fix: {}", text_field(finding, "fix")),
+            ]
+        });
     [
         ("Leaders", std::iter::once(catalog).chain(vhosts).collect()),
         ("Problems", problems.collect()),
@@ -188,9 +194,9 @@ fn group_sections(cluster: &Value) -> [Section; 2] {
 }
 
 fn group_line(title: &str, group: &Value) -> String {
-    let members = words(group, "members");
-    let online = words(group, "online");
-    let offline = members.iter().filter(|one| !online.contains(one));
+    let members = text_list(group, "members");
+    let online = text_list(group, "online");
+    let offline = members.iter().filter(|node| !online.contains(node));
     let offline = joined(offline.cloned(), ", ");
     format!(
         "{title}: {}, {} of {} replicas online{}{offline}",
@@ -209,7 +215,9 @@ fn lines(sections: Vec<Section>) -> Vec<String> {
     let mut lines = Vec::new();
     for (heading, section) in sections {
         lines.extend([heading.to_owned(), String::new()]);
-        lines.extend(section.is_empty().then(|| "(none)".to_owned()));
+        if section.is_empty() {
+            lines.push("(none)".to_owned());
+        }
         lines.extend(section);
         lines.push(String::new());
     }
@@ -223,10 +231,14 @@ pub(super) fn await_nodes(context: &Context, count: usize) -> Result<(), Error> 
         .banner(&format!("Waiting for {count} running nodes"));
     let is_member = cluster(context)?.is_some();
     let mut running = 0;
-    let patience = context.timeout * u32::from(is_member);
-    let is_reached = poll(patience, || {
+    let timeout = if is_member {
+        context.timeout
+    } else {
+        std::time::Duration::ZERO
+    };
+    let is_reached = poll(timeout, || {
         let nodes = context.client.get(&["nodes"])?;
-        running = items(&nodes).iter().filter(|one| is_running(one)).count();
+        running = items(&nodes).iter().filter(|node| is_running(node)).count();
         Ok(running >= count)
     })?;
     let found = format!("{running} of {count} nodes are running");
@@ -253,7 +265,7 @@ pub(super) fn replicas(context: &Context, queue: Option<&str>) -> Result<(), Err
     let has_leader = items(&rows)
         .iter()
         .any(|row| field(row, "Raft State") == "leader");
-    if let Some(queue) = queue.filter(|_| has_leader) {
+    if has_leader && let Some(queue) = queue {
         let found = client.get(&["queues", vhost, queue]);
         found.or_missing(Exit::Data, &context.named("queue", queue))?;
     }
@@ -270,18 +282,18 @@ pub(super) fn replicas(context: &Context, queue: Option<&str>) -> Result<(), Err
     Ok(())
 }
 
-/// The catalog holds what RabbitMQ's metadata store and stream coordinator do.
+/// Prints the replicas of the catalog, which replaces RabbitMQ's metadata store and stream coordinator.
 pub(super) fn catalog(context: &Context) -> Result<(), Error> {
     let group = if let Some(cluster) = cluster(context)? {
         field(&cluster, "catalog").clone()
     } else {
-        let own = context.node_name()?;
-        json!({"leader": own, "members": [own], "online": [own]})
+        let name = context.node_name()?;
+        json!({"leader": name, "members": [name], "online": [name]})
     };
-    let online = words(&group, "online");
+    let online = text_list(&group, "online");
     let mut rows = Vec::new();
     for (key, membership) in [("members", "voter"), ("learners", "non_voter")] {
-        for name in words(&group, key) {
+        for name in text_list(&group, key) {
             let state = if *field(&group, "leader") == name {
                 "leader"
             } else if online.contains(&name) || key == "learners" {
@@ -306,19 +318,21 @@ pub(super) fn with_new_replicas(context: &Context) -> Result<Option<Vec<String>>
     };
     let vhosts = items(field(&cluster, "vhosts"))
         .iter()
-        .filter(|one| !items(field(one, "learners")).is_empty());
-    Ok(Some(vhosts.map(|one| word(one, "name")).collect()))
+        .filter(|vhost| !items(field(vhost, "learners")).is_empty());
+    Ok(Some(
+        vhosts.map(|vhost| text_field(vhost, "name")).collect(),
+    ))
 }
 
 fn is_running(node: &Value) -> bool {
     field(node, "running") == true
 }
 
-fn word(object: &Value, name: &str) -> String {
+fn text_field(object: &Value, name: &str) -> String {
     text(field(object, name))
 }
 
-fn words(object: &Value, name: &str) -> Vec<String> {
+fn text_list(object: &Value, name: &str) -> Vec<String> {
     items(field(object, name)).iter().map(text).collect()
 }
 

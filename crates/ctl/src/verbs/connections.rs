@@ -58,26 +58,29 @@ fn of_protocols(
     let banner = format!("Listing {} connections", protocols.join(" and "));
     context.output.banner(&banner);
     let more = ["protocol", "vhost", CLIENT_ID];
-    let mut all = fetch(context, &["connections"], &columns, &more)?;
-    all.retain(|one| {
-        let protocol = text(field(one, "protocol"));
+    let mut connections = fetch(context, &["connections"], &columns, &more)?;
+    connections.retain(|connection| {
+        let protocol = text(field(connection, "protocol"));
         protocols.iter().any(|name| protocol.starts_with(name))
     });
-    if columns.iter().any(|one| one.path.starts_with("session.")) {
-        add_sessions(context, &mut all)?;
+    if columns
+        .iter()
+        .any(|column| column.path.starts_with("session."))
+    {
+        add_sessions(context, &mut connections)?;
     }
-    show(context, &columns, all.iter());
+    show(context, &columns, connections.iter());
     Ok(())
 }
 
 const CLIENT_ID: &str = "client_properties.client_id";
 
 fn add_sessions(context: &Context, connections: &mut [Value]) -> Result<(), Error> {
-    let key = |one: &Value, id| (text(field(one, "vhost")), text(field(one, id)));
+    let key = |object: &Value, id| (text(field(object, "vhost")), text(field(object, id)));
     let sessions = context.client.get(&["mqtt", "sessions"])?;
     let sessions: BTreeMap<_, _> = items(&sessions)
         .iter()
-        .map(|one| (key(one, "client_id"), one))
+        .map(|object| (key(object, "client_id"), object))
         .collect();
     for connection in connections {
         if let Some(session) = sessions.get(&key(connection, CLIENT_ID)) {
@@ -87,7 +90,7 @@ fn add_sessions(context: &Context, connections: &mut [Value]) -> Result<(), Erro
     Ok(())
 }
 
-/// RabbitMQ's tools have other default columns, and list all virtual hosts.
+/// Lists stream connections. RabbitMQ's tools have other default columns, and list all virtual hosts.
 fn of_streams(context: &Context, chosen: &Chosen) -> Result<(), Error> {
     let columns: Vec<Column> = if context.is_rabbitmq_tool && chosen.is_default() {
         Columns::only("node conn_name=name").all()
@@ -102,18 +105,18 @@ fn of_streams(context: &Context, chosen: &Chosen) -> Result<(), Error> {
         let names: Vec<_> = ["stream", kind].into_iter().chain(vhost).collect();
         fetch(context, &names, columns, &[more])
     };
-    let mut all = list("connections", &columns, "name")?;
-    if columns.iter().any(|one| one.name == "subscriptions") {
+    let mut connections = list("connections", &columns, "name")?;
+    if columns.iter().any(|column| column.name == "subscriptions") {
         let owner = "connection_details.name";
         let mut counts = BTreeMap::<_, u64>::new();
         for consumer in list("consumers", &[], owner)? {
             *counts.entry(text(field(&consumer, owner))).or_default() += 1;
         }
-        for connection in &mut all {
+        for connection in &mut connections {
             let count = counts.get(&text(field(connection, "name"))).copied();
             add_field(connection, "subscriptions", count.unwrap_or(0).into());
         }
     }
-    show(context, &columns, all.iter());
+    show(context, &columns, connections.iter());
     Ok(())
 }

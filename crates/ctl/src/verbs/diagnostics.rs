@@ -82,7 +82,9 @@ impl Verb {
                 let environment = client.get(&["environment"])?;
                 let peers = field(&environment, "settings.cluster_peers");
                 let mut lines: Vec<_> = items(peers).iter().map(text).collect();
-                lines.extend(lines.is_empty().then(|| "No peers discovered".to_owned()));
+                if lines.is_empty() {
+                    lines.push("No peers discovered".to_owned());
+                }
                 output.result(peers, &lines);
             }
             Self::MemoryBreakdown { unit } => memory(context, unit)?,
@@ -91,8 +93,12 @@ impl Verb {
                 let node = context.node_name()?;
                 output.banner(&format!("Certificates of node {node}"));
                 let node = client.get(&["nodes", &node])?;
-                let all = items(field(&node, "certificates"));
-                output.keyed_table("certificates", &["subject", "issuer", "expires_at"], all);
+                let certificates = items(field(&node, "certificates"));
+                output.keyed_table(
+                    "certificates",
+                    &["subject", "issuer", "expires_at"],
+                    certificates,
+                );
             }
             Self::IsBooting => {
                 let is_booting = !super::cluster::passes(context, "metadata-store/initialized")?;
@@ -120,7 +126,8 @@ impl Verb {
     }
 }
 
-/// Leaves out parameters, whose URIs have passwords. A part that fails does not stop the others.
+/// Runs the commands of a report, and continues if one fails. The parameters of virtual hosts are
+/// omitted, because their URIs have passwords.
 fn report(context: &Context) -> Result<(), Error> {
     let run = |context: &Context, line: &str| {
         let words = ["ctl"].into_iter().chain(line.split_whitespace());
@@ -160,13 +167,13 @@ fn environment(
         .output
         .banner(&format!("Listing the server's {part}"));
     let environment = context.client.get(&["environment"])?;
-    let all = field(&environment, part);
-    let lines = all
+    let entries = field(&environment, part);
+    let lines = entries
         .as_object()
         .into_iter()
         .flatten()
         .map(|(name, value)| format!("{name}{separator}{}", format(value)));
-    let value = json!({"result": "ok", part: all});
+    let value = json!({"result": "ok", part: entries});
     context.output.result(&value, &lines.collect::<Vec<_>>());
     Ok(())
 }
@@ -229,12 +236,12 @@ fn message_sizes(context: &Context) -> Result<(), Error> {
     Ok(())
 }
 
-/// With two decimals.
+/// Returns a percentage with two decimals, or 0 if `whole` is 0.
 fn percentage(part: u64, whole: u64) -> f64 {
     let hundredths = (u128::from(part) * 10_000).checked_div(whole.into());
     f64::from(
         hundredths
-            .and_then(|one| u32::try_from(one).ok())
+            .and_then(|hundredths| u32::try_from(hundredths).ok())
             .unwrap_or(0),
     ) / 100.0
 }

@@ -84,15 +84,15 @@ impl Group {
 
 fn groups(context: &Context) -> Result<BTreeMap<Group, Vec<Value>>, Error> {
     let vhost = context.vhost();
-    let all = context.client.get(&["stream", "consumers", vhost]);
+    let consumers = context.client.get(&["stream", "consumers", vhost]);
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for one in items(&all.or_missing(Exit::Data, &format!("vhost {vhost:?}"))?) {
-        if field(one, "activity_status") != "up" {
+    for consumer in items(&consumers.or_missing(Exit::Data, &format!("vhost {vhost:?}"))?) {
+        if field(consumer, "activity_status") != "up" {
             let group = Group {
-                stream: text(field(one, "queue.name")),
-                reference: text(field(one, "properties.name")),
+                stream: text(field(consumer, "queue.name")),
+                reference: text(field(consumer, "properties.name")),
             };
-            groups.entry(group).or_default().push(one.clone());
+            groups.entry(group).or_default().push(consumer.clone());
         }
     }
     Ok(groups)
@@ -110,7 +110,8 @@ fn member_row(consumer: &Value) -> Value {
 /// The stream's position in the group's super stream, or -1.
 fn partition_index(context: &Context, stream: &str, members: &[Value]) -> Result<i64, Error> {
     let first = members.first();
-    let Some(name) = first.and_then(|one| field(one, "properties.super-stream").as_str()) else {
+    let Some(name) = first.and_then(|consumer| field(consumer, "properties.super-stream").as_str())
+    else {
         return Ok(-1);
     };
     let route = ["bindings", context.vhost(), "e", name, "q", stream];

@@ -80,12 +80,9 @@ impl Verb {
         let client = &context.client;
         let vhost = context.vhost();
         let list = |route| {
-            client.get(
-                &[route]
-                    .into_iter()
-                    .chain(context.vhost.as_deref())
-                    .collect::<Vec<_>>(),
-            )
+            let mut names = vec![route];
+            names.extend(context.vhost.as_deref());
+            client.get(&names)
         };
         let change = |action: &str, kind, name: &str, request: &dyn Fn() -> Result<(), Error>| {
             let named = context.named(kind, name);

@@ -1,4 +1,4 @@
-//! `list_queues` and its like.
+//! The `list_*` commands of rabbitmqctl, and the code that all lists share.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -119,77 +119,82 @@ impl Chosen {
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let vhost = context.vhost();
-        let usual = Chosen::default();
-        let all = |kind: &str, columns: &Columns, chosen: &Chosen| {
+        let defaults = Chosen::default();
+        let list_global = |kind: &str, columns: &Columns, chosen: &Chosen| {
             list(context, &kind.replace('-', " "), &[kind], columns, chosen)
         };
-        let of_vhost = |kind: &str, columns: &Columns, chosen: &Chosen| {
-            let what = format!("{} for vhost {vhost}", kind.replace('-', " "));
-            list(context, &what, &[kind, vhost], columns, chosen)
+        let list_in_vhost = |kind: &str, columns: &Columns, chosen: &Chosen| {
+            let title = format!("{} for vhost {vhost}", kind.replace('-', " "));
+            list(context, &title, &[kind, vhost], columns, chosen)
                 .or_missing(Exit::Data, &format!("vhost {vhost:?}"))
         };
-        let rights = |owner: &str, name: &str, kind: &str, columns| {
-            let whose = format!("{owner} {name:?}");
-            let what = format!("{} for {whose}", kind.replace('-', " "));
+        let list_permissions = |owner: &str, name: &str, kind: &str, columns| {
+            let subject = format!("{owner} {name:?}");
+            let title = format!("{} for {subject}", kind.replace('-', " "));
             list(
                 context,
-                &what,
+                &title,
                 &[&format!("{owner}s"), name, kind],
                 &Columns::only(columns),
-                &usual,
+                &defaults,
             )
-            .or_missing(Exit::Unavailable, &whose)
+            .or_missing(Exit::Unavailable, &subject)
         };
+
         match self {
-            Self::ListExchanges(chosen) => of_vhost("exchanges", &EXCHANGES, &chosen),
-            Self::ListBindings(chosen) => of_vhost("bindings", &BINDINGS, &chosen),
-            Self::ListConsumers(chosen) => of_vhost("consumers", &CONSUMERS, &chosen),
-            Self::ListConnections(chosen) => all("connections", &CONNECTIONS, &chosen),
-            Self::ListChannels(chosen) => all("channels", &CHANNELS, &chosen),
-            Self::ListVhosts(chosen) => all("vhosts", &VHOSTS, &chosen),
-            Self::ListUsers => all("users", &Columns::only("user=name tags"), &usual),
+            Self::ListExchanges(chosen) => list_in_vhost("exchanges", &EXCHANGES, &chosen),
+            Self::ListBindings(chosen) => list_in_vhost("bindings", &BINDINGS, &chosen),
+            Self::ListConsumers(chosen) => list_in_vhost("consumers", &CONSUMERS, &chosen),
+            Self::ListConnections(chosen) => list_global("connections", &CONNECTIONS, &chosen),
+            Self::ListChannels(chosen) => list_global("channels", &CHANNELS, &chosen),
+            Self::ListVhosts(chosen) => list_global("vhosts", &VHOSTS, &chosen),
+            Self::ListUsers => list_global("users", &Columns::only("user=name tags"), &defaults),
             Self::ListPermissions => {
-                rights("vhost", vhost, "permissions", "user configure write read")
+                list_permissions("vhost", vhost, "permissions", "user configure write read")
             }
-            Self::ListTopicPermissions => rights(
+            Self::ListTopicPermissions => list_permissions(
                 "vhost",
                 vhost,
                 "topic-permissions",
                 "user exchange write read",
             ),
             Self::ListUserPermissions { user } => {
-                rights("user", &user, "permissions", "vhost configure write read")
+                list_permissions("user", &user, "permissions", "vhost configure write read")
             }
-            Self::ListUserTopicPermissions { user } => rights(
+            Self::ListUserTopicPermissions { user } => list_permissions(
                 "user",
                 &user,
                 "topic-permissions",
                 "vhost exchange write read",
             ),
-            Self::ListPolicies => of_vhost("policies", &POLICIES, &usual),
-            Self::ListOperatorPolicies => of_vhost("operator-policies", &POLICIES, &usual),
+            Self::ListPolicies => list_in_vhost("policies", &POLICIES, &defaults),
+            Self::ListOperatorPolicies => list_in_vhost("operator-policies", &POLICIES, &defaults),
             Self::ListParameters => parameters(context),
             Self::ListGlobalParameters => {
-                all("global-parameters", &Columns::only("name value"), &usual)
+                list_global("global-parameters", &Columns::only("name value"), &defaults)
             }
-            Self::ListVhostLimits { global: true } => {
-                all("vhost-limits", &Columns::only("vhost limits=value"), &usual)
-            }
+            Self::ListVhostLimits { global: true } => list_global(
+                "vhost-limits",
+                &Columns::only("vhost limits=value"),
+                &defaults,
+            ),
             Self::ListVhostLimits { global: false } => limits(context, "vhost", vhost),
-            Self::ListUserLimits { user: None, .. } => {
-                all("user-limits", &Columns::only("user limits=value"), &usual)
-            }
+            Self::ListUserLimits { user: None, .. } => list_global(
+                "user-limits",
+                &Columns::only("user limits=value"),
+                &defaults,
+            ),
             Self::ListUserLimits {
                 user: Some(user), ..
             } => limits(context, "user", &user),
-            Self::ListFeatureFlags(chosen) => all("feature-flags", &FEATURE_FLAGS, &chosen),
+            Self::ListFeatureFlags(chosen) => list_global("feature-flags", &FEATURE_FLAGS, &chosen),
             Self::ListDeprecatedFeatures { used, chosen } => {
-                let names: Vec<_> = ["deprecated-features"]
-                    .into_iter()
-                    .chain(used.then_some("used"))
-                    .collect();
-                let what = "deprecated features";
-                list(context, what, &names, &DEPRECATED_FEATURES, &chosen)
+                let mut names = vec!["deprecated-features"];
+                if used {
+                    names.push("used");
+                }
+                let title = "deprecated features";
+                list(context, title, &names, &DEPRECATED_FEATURES, &chosen)
             }
             Self::ListPoliciesWithClassicQueueMirroring => list_mirrored(context, "policies"),
             Self::ListOperatorPoliciesWithClassicQueueMirroring => {
@@ -201,13 +206,13 @@ impl Verb {
 
 pub(super) fn list(
     context: &Context,
-    what: &str,
+    title: &str,
     names: &[&str],
     columns: &Columns,
     chosen: &Chosen,
 ) -> Result<(), Error> {
     let columns = chosen.among(columns)?;
-    context.output.banner(&format!("Listing {what}"));
+    context.output.banner(&format!("Listing {title}"));
     show(
         context,
         &columns,
@@ -227,8 +232,11 @@ pub(super) fn fetch(
     let fields = joined(paths.chain(more.iter().copied()).map(str::to_owned), ",");
     let target = format!("{}?columns={fields}", path(names));
     let client = &context.client;
-    let mut all = client.send(client.request("GET", &target), &[])?;
-    Ok(all.as_array_mut().map(std::mem::take).unwrap_or_default())
+    let mut objects = client.send(client.request("GET", &target), &[])?;
+    Ok(objects
+        .as_array_mut()
+        .map(std::mem::take)
+        .unwrap_or_default())
 }
 
 /// Adds a field that the API's list lacks.
@@ -240,9 +248,9 @@ pub(super) fn add_field(object: &mut Value, name: &str, value: Value) {
 
 /// The `policies` or `operator-policies` that mirror classic queues.
 pub(super) fn mirrored(context: &Context, kind: &str) -> Result<Vec<Value>, Error> {
-    let mut all = items(&context.client.get(&[kind])?).to_vec();
-    all.retain(|one| !field(one, "definition.ha-mode").is_null());
-    Ok(all)
+    let mut policies = items(&context.client.get(&[kind])?).to_vec();
+    policies.retain(|policy| !field(policy, "definition.ha-mode").is_null());
+    Ok(policies)
 }
 
 fn list_mirrored(context: &Context, kind: &str) -> Result<(), Error> {
@@ -275,14 +283,14 @@ fn parameters(context: &Context) -> Result<(), Error> {
     context
         .output
         .banner(&format!("Listing runtime parameters for vhost {vhost:?}"));
-    let all = context.client.get(&["parameters"])?;
-    let own = items(&all)
+    let parameters = context.client.get(&["parameters"])?;
+    let in_vhost = items(&parameters)
         .iter()
-        .filter(|one| field(one, "vhost") == vhost);
+        .filter(|parameter| field(parameter, "vhost") == vhost);
     show(
         context,
         &Columns::only("component name value").choose(&[])?,
-        own,
+        in_vhost,
     );
     Ok(())
 }
@@ -301,7 +309,7 @@ fn limits(context: &Context, owner: &str, name: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Of a `user` or a `vhost`, as an object.
+/// Returns the limits of a user or virtual host as an object. `owner` is `user` or `vhost`.
 pub(super) fn limits_of(context: &Context, owner: &str, name: &str) -> Result<Value, Error> {
     let found = context.client.get(&[&format!("{owner}-limits"), name]);
     let found = found.or_missing(Exit::Data, &format!("{owner} {name:?}"))?;

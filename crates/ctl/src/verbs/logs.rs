@@ -134,7 +134,7 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
     let exchanges = fetch(context, &["exchanges"], &[], &["name", "vhost"])?;
     let exchange = exchanges
         .iter()
-        .find(|one| field(one, "name") == EVENT_EXCHANGE)
+        .find(|exchange| field(exchange, "name") == EVENT_EXCHANGE)
         .ok_or_else(|| {
             Exit::Unavailable.because("the server publishes no events; set event_virtual_host")
         })?;
@@ -142,6 +142,7 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
     let Some(mut page) = client.get(&["events", vhost]).found()? else {
         return follow_event_queue(context, period, pattern, vhost);
     };
+
     let route = path(&["events", vhost]);
     let began = Instant::now();
     let outcome = period.follow(context, || {
@@ -158,6 +159,7 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
     if outcome.found()?.is_some() {
         return Ok(());
     }
+
     warning(
         "menzil: warning: events may have been skipped, because the leader has no route for them",
     );

@@ -47,12 +47,12 @@ impl Verb {
         let client = &context.client;
         let vhost = context.vhost();
         let mut named = format!("vhost {vhost:?}");
-        let done = match self {
+        let result = match self {
             Self::ListMqttSessions(chosen) => {
-                let what = format!("MQTT sessions for vhost {vhost}");
+                let title = format!("MQTT sessions for vhost {vhost}");
                 list(
                     context,
-                    &what,
+                    &title,
                     &["mqtt", "sessions", vhost],
                     &MQTT_SESSIONS,
                     &chosen,
@@ -78,7 +78,7 @@ impl Verb {
                 delete(context, "retained", &format!("filter={}", path(&[&filter])))
             }
         };
-        done.or_missing(Exit::Data, &named)
+        result.or_missing(Exit::Data, &named)
     }
 }
 
@@ -128,7 +128,10 @@ fn retained(context: &Context, filter: &str, chosen: &Chosen) -> Result<(), Erro
 fn delete(context: &Context, kind: &str, query: &str) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let target = format!("{}?{query}", path(&["mqtt", kind, context.vhost()]));
-    let done = client.send(client.request("DELETE", &target), &[])?;
-    output.result(&done, &[format!("Deleted: {}", field(&done, "deleted"))]);
+    let result = client.send(client.request("DELETE", &target), &[])?;
+    output.result(
+        &result,
+        &[format!("Deleted: {}", field(&result, "deleted"))],
+    );
     Ok(())
 }

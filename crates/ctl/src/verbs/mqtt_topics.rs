@@ -107,13 +107,13 @@ impl Publish {
             "retain": self.retain,
             "user_properties": self.property,
         });
-        let done = context
+        let response = context
             .client
-            .post(&["mqtt", "publish", context.vhost()], &message);
-        let done = done.or_missing(Exit::Data, &vhost(context))?;
+            .post(&["mqtt", "publish", context.vhost()], &message)
+            .or_missing(Exit::Data, &vhost(context))?;
         if context.output.is_json() {
-            line(&done.to_string());
-        } else if field(&done, "routed") == false {
+            line(&response.to_string());
+        } else if field(&response, "routed") == false {
             context
                 .output
                 .remark("Published, but no subscription or binding matches the topic.");
@@ -148,7 +148,7 @@ impl Subscribe {
     fn print(&self, context: &Context, id: &str) -> Result<(), Error> {
         let began = Instant::now();
         let is_stopped = stop_flag();
-        let mut left = self.count.unwrap_or(usize::MAX);
+        let mut remaining = self.count.unwrap_or(usize::MAX);
         let mut dropped = 0;
         let target = ["mqtt", "subscriptions", context.vhost(), id, "get"];
         loop {
@@ -164,14 +164,14 @@ impl Subscribe {
                 ));
                 dropped = total;
             }
-            for message in items(field(&batch, "messages")).iter().take(left) {
+            for message in items(field(&batch, "messages")).iter().take(remaining) {
                 let cells = vec![field(message, "topic").clone(), payload(message).into()];
                 if context.output.record(message, cells).is_err() {
                     return Ok(());
                 }
-                left -= 1;
+                remaining -= 1;
             }
-            if left == 0 || is_over || is_stopped.load(Ordering::Relaxed) {
+            if remaining == 0 || is_over || is_stopped.load(Ordering::Relaxed) {
                 return Ok(());
             }
             std::thread::sleep(POLL_INTERVAL);

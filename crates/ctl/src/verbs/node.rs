@@ -1,4 +1,4 @@
-//! The server as a whole: how it is, its watermarks, and maintenance.
+//! Commands for the whole server: status, watermarks and maintenance.
 
 use std::fs::File;
 use std::sync::mpsc;
@@ -157,7 +157,8 @@ impl Verb {
                 output.result(&json!({"result": "ok", "listeners": listeners}), &lines);
             }
             Self::Alarms => {
-                let alarms = alarms(&overview_and_node(context)?.1);
+                let (_, node) = overview_and_node(context)?;
+                let alarms = alarms(&node);
                 output.result(
                     &json!({"result": "ok", "alarms": alarms}),
                     &[alarms_line(&alarms)],
@@ -185,7 +186,7 @@ impl Verb {
                     "warning" => "warn",
                     "notice" => "info",
                     "critical" | "alert" | "emergency" | "none" => "error",
-                    ours => ours,
+                    other => other,
                 };
                 output.banner(&format!("Setting log level to {level}"));
                 client.put(&["log-level"], &json!({"level": level}))?;
@@ -238,17 +239,17 @@ fn enable_feature_flag(context: &Context, name: &str) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner(&format!("Enabling feature flag {name:?}"));
     let flags = client.get(&["feature-flags"])?;
-    let is_meant = |flag: &&Value| match name {
+    let is_selected = |flag: &&Value| match name {
         "all" => field(flag, "stability") != "experimental",
         _ => field(flag, "name") == name,
     };
-    let meant: Vec<_> = items(&flags).iter().filter(is_meant).collect();
-    if meant.is_empty() && name != "all" {
+    let selected: Vec<_> = items(&flags).iter().filter(is_selected).collect();
+    if selected.is_empty() && name != "all" {
         return Err(Exit::Usage.because(format!(
             "the server does not support the feature flag {name:?}; see `list_feature_flags`"
         )));
     }
-    for flag in meant {
+    for flag in selected {
         if field(flag, "state") != "enabled" {
             let name = text(field(flag, "name"));
             client.put(&["feature-flags", &name, "enable"], &json!({}))?;
@@ -278,13 +279,13 @@ fn refuse_connections(context: &Context, force: bool) -> Result<(), Error> {
 
 fn drain(context: &Context, Drain { grace, force }: Drain) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    let are_gone = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
+    let has_no_connections = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
     let has_handed_over = || Ok(field(&client.get(&["maintenance"])?, "handing_over") != true);
     refuse_connections(context, force)?;
-    poll(Duration::from_secs(grace), are_gone)?;
+    poll(Duration::from_secs(grace), has_no_connections)?;
     output.banner("Closing connections");
     client.put(&["maintenance"], &json!({"close_connections": true}))?;
-    if !poll(context.timeout, are_gone)? {
+    if !poll(context.timeout, has_no_connections)? {
         return Err(Exit::Timeout
             .because("timed out waiting for connections to close; the server is still draining"));
     }
@@ -316,13 +317,17 @@ fn reset(context: &Context, target: &str) -> Result<(), Error> {
     }
 }
 
-/// The server holds the folder's lock until its last checkpoint is written.
+/// Stops the server. With `waits`, it then waits for the lock of the data directory, which the
+/// server holds until its last checkpoint is written.
 fn stop(context: &Context, waits: bool, force: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner(&format!("Stopping the server{}", context.on_member()));
     let target = if force { "stop?force=true" } else { "stop" };
     client.send(client.request("POST", target), b"{}")?;
-    let Some(folder) = client.folder.as_ref().filter(|_| waits) else {
+    if !waits {
+        return Ok(());
+    }
+    let Some(folder) = &client.folder else {
         return Ok(());
     };
     let lock = folder.join("lock");
@@ -346,7 +351,7 @@ fn overview_and_node(context: &Context) -> Result<(Value, Value), Error> {
     Ok((overview, node))
 }
 
-/// The status for programs, and as lines for people.
+/// Returns the status as JSON and as lines of text.
 pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Vec<String>), Error> {
     let (overview, node) = overview_and_node(context)?;
     let alarms = alarms(&node);
@@ -371,6 +376,7 @@ pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Ve
         "alarms": alarms,
         "listeners": listeners,
     });
+
     let word = |path| text(field(&status, path));
     let size = |path| match (field(&status, path).as_u64(), unit) {
         (None, _) => "?".to_owned(),
@@ -408,14 +414,14 @@ pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Ve
 }
 
 pub(super) fn listeners(overview: &Value) -> Vec<Value> {
-    let listener = |one| {
+    let listener = |listener| {
         let [interface, port, protocol] =
-            ["ip_address", "port", "protocol"].map(|key| field(one, key));
+            ["ip_address", "port", "protocol"].map(|key| field(listener, key));
         json!({"interface": interface, "port": port, "protocol": protocol})
     };
     items(field(overview, "listeners"))
         .iter()
-        .filter(|one| field(one, "node") == field(overview, "node"))
+        .filter(|listener| field(listener, "node") == field(overview, "node"))
         .map(listener)
         .collect()
 }

@@ -123,11 +123,11 @@ impl Verb {
         let vhost = context.vhost();
         match self {
             Self::PurgeQueue { queue } => {
-                let what = context.named("queue", &queue);
-                output.banner(&format!("Purging {what}"));
+                let subject = context.named("queue", &queue);
+                output.banner(&format!("Purging {subject}"));
                 client
                     .delete(&["queues", vhost, &queue, "contents"])
-                    .or_missing(Exit::Data, &what)
+                    .or_missing(Exit::Data, &subject)
             }
             Self::DeleteQueue {
                 queue,
@@ -135,14 +135,14 @@ impl Verb {
                 if_unused,
                 ..
             } => {
-                let what = context.named("queue", &queue);
+                let subject = context.named("queue", &queue);
                 let path = path(&["queues", vhost, &queue]);
-                output.banner(&format!("Deleting {what}"));
+                output.banner(&format!("Deleting {subject}"));
                 let path = format!("{path}?if-empty={if_empty}&if-unused={if_unused}");
                 client
                     .send(client.request("DELETE", &path), &[])
                     .map(drop)
-                    .or_missing(Exit::Usage, &what)
+                    .or_missing(Exit::Usage, &subject)
             }
             Self::PurgeQueues(selection) => selection.apply(context, Change::Purge),
             Self::DeleteQueues {
@@ -229,9 +229,9 @@ fn replay(
     to: Option<String>,
     options: &[(&str, bool)],
 ) -> Result<(), Error> {
-    let what = context.named("queue", queue);
+    let subject = context.named("queue", queue);
     context.client.warn_if_not_upgraded();
-    context.output.banner(&format!("Replaying {what}"));
+    context.output.banner(&format!("Replaying {subject}"));
     let count = count.map(|count| ("count", Value::from(count)));
     let to = to.map(|to| ("to", Value::from(to)));
     let options = options
@@ -241,13 +241,19 @@ fn replay(
     let body: Value = count.into_iter().chain(to).chain(options).collect();
     let route = ["queues", context.vhost(), queue, "replay"];
     let notice = "menzil: interrupted, but the replay continues on the server";
-    let done = crate::interrupt::with_notice(notice, || context.client.post(&route, &body))
-        .or_missing(Exit::Data, &what)?;
-    let [replayed, remaining] = ["replayed", "remaining"].map(|key| field(&done, key));
-    context
-        .output
-        .result(&done, &[format!("{replayed} replayed, {remaining} remain")]);
-    warn_of_missed_targets(&done);
+    let response = crate::interrupt::with_notice(notice, || context.client.post(&route, &body))
+        .or_missing(Exit::Data, &subject)?;
+    let [replayed, remaining] = ["replayed", "remaining"].map(|key| field(&response, key));
+    context.output.result(
+        &response,
+        &[format!("{replayed} replayed, {remaining} remain")],
+    );
+    warn_of_missed_targets(&response);
+    check_replay_complete(&response)
+}
+
+/// Fails with the reasons if a replay has missed messages, or left some in the queue.
+fn check_replay_complete(response: &Value) -> Result<(), Error> {
     let reasons = [
         (
             "unroutable",
@@ -264,13 +270,13 @@ fn replay(
     ];
     let reasons = reasons
         .into_iter()
-        .filter(|(key, _)| field(&done, key).as_u64() > Some(0));
+        .filter(|(key, _)| field(response, key).as_u64() > Some(0));
     let staying = joined(
-        reasons.map(|(key, why)| format!("{} {why}", field(&done, key))),
+        reasons.map(|(key, reason)| format!("{} {reason}", field(response, key))),
         ", ",
     );
     let mut problems = Vec::new();
-    if let Some(missing @ 1..) = field(&done, "missing").as_u64() {
+    if let Some(missing @ 1..) = field(response, "missing").as_u64() {
         problems.push(format!(
             "{missing} were delivered or removed before the replay reached them"
         ));
@@ -278,7 +284,7 @@ fn replay(
     if !staying.is_empty() {
         problems.push(format!(
             "{staying}; they remain in the queue{}",
-            refusal_lines(&done)
+            refusal_lines(response)
         ));
     }
     if problems.is_empty() {
@@ -293,9 +299,9 @@ fn warn_of_missed_targets(response: &Value) {
             "{count} of the replayed messages may not have reached every target"
         ));
     }
-    for one in items(field(response, "left_out")) {
-        let target = escaped(&text(field(one, "target")));
-        warning(&format!("{target} missed up to {}", field(one, "missed")));
+    for entry in items(field(response, "left_out")) {
+        let target = escaped(&text(field(entry, "target")));
+        warning(&format!("{target} missed up to {}", field(entry, "missed")));
     }
 }
 
@@ -315,22 +321,23 @@ fn refusal_lines(response: &Value) -> String {
     lines
 }
 
-/// Of one virtual host only where one is named.
+/// Returns the route for the selected virtual host's definitions, or for all if none is selected.
 fn definitions_path(context: &Context) -> String {
     let mut names = vec!["definitions"];
     names.extend(context.vhost.as_deref());
     path(&names)
 }
 
-/// The server's very bytes. They have hashes of passwords, so a new file is its owner's alone.
+/// Writes the definitions as the server sends them. They contain password hashes, so only its
+/// owner can read a new file.
 pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
     if context.output.is_csv() && file == "-" {
         return Err(Exit::Usage.because("definitions are JSON: omit --formatter csv"));
     }
-    let whole = io::read_to_string(context.client.stream(&definitions_path(context))?)
+    let content = io::read_to_string(context.client.stream(&definitions_path(context))?)
         .map_err(|error| Exit::Unavailable.because(error))?;
     let written = if file == "-" {
-        writeln!(io::stdout(), "{whole}")
+        writeln!(io::stdout(), "{content}")
     } else {
         // The banner could become part of the export.
         if !is_descriptor(file) {
@@ -338,12 +345,12 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
                 .output
                 .banner(&format!("Exporting definitions to {}", file.display()));
         }
-        write_file(file, 0o600, |mut opened| writeln!(opened, "{whole}"))
+        write_file(file, 0o600, |mut opened| writeln!(opened, "{content}"))
     };
     written.map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))
 }
 
-/// Shares its global parameter with the setting `definitions_skip_unchanged`.
+/// Imports a file unless its hash is the stored one, which `definitions_skip_unchanged` also uses.
 fn import_if_changed(context: &Context, file: &Path) -> Result<(), Error> {
     let client = &context.client;
     let bytes = read_file(file)?;
@@ -352,7 +359,7 @@ fn import_if_changed(context: &Context, file: &Path) -> Result<(), Error> {
     let hash = Base64::encode_string(&hash.finalize());
     let parameter = ["global-parameters", "imported_definition_hash_value"];
     let stored = client.get(&parameter).found()?;
-    if stored.is_some_and(|one| *field(&one, "value") == hash) {
+    if stored.is_some_and(|parameter| *field(&parameter, "value") == hash) {
         context.output.remark("The definitions are unchanged");
         return Ok(());
     }
@@ -369,6 +376,6 @@ fn import_bytes(context: &Context, file: &Path, bytes: &[u8]) -> Result<(), Erro
     output.banner(&format!("Importing definitions from {}", file.display()));
     let result = definitions::import(client, &definitions_path(context), "", bytes)
         .map_err(|error| error.exit.because(format!("{}: {error}", file.display())))?;
-    definitions::ignored(&result).for_each(|one| warning(&one));
+    definitions::ignored(&result).for_each(|entry| warning(&entry));
     Ok(())
 }

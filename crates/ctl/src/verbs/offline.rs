@@ -77,7 +77,7 @@ impl Verb {
             Self::HashPassword { secret, algorithm } => {
                 let password = secret
                     .map_or_else(ask_password, Ok)
-                    .map_err(|why| Exit::Usage.because(why))?;
+                    .map_err(|reason| Exit::Usage.because(reason))?;
                 if password.is_empty() {
                     return Err(Exit::Usage.because("the password must not be empty"));
                 }
@@ -94,7 +94,7 @@ impl Verb {
                 let prefix = prefix.unwrap_or_default();
                 let names: BTreeSet<_> = parser
                     .get_subcommands()
-                    .flat_map(|one| one.get_all_aliases().chain([one.get_name()]))
+                    .flat_map(|command| command.get_all_aliases().chain([command.get_name()]))
                     .filter(|name| name.starts_with(&prefix))
                     .collect();
                 let lines: Vec<_> = names.into_iter().map(str::to_owned).collect();
@@ -127,21 +127,21 @@ impl Verb {
 /// Unlike `--help`, this lists hidden commands and aliases too. Refused commands are left out.
 fn list_commands(output: &Output) {
     let parser = super::Verb::parser();
-    let mut all = BTreeMap::new();
+    let mut commands = BTreeMap::new();
     for command in parser.get_subcommands() {
         let about = command.get_about().map(ToString::to_string);
         for name in command.get_all_aliases().chain([command.get_name()]) {
-            all.insert(name, about.clone().unwrap_or_default());
+            commands.insert(name, about.clone().unwrap_or_default());
         }
     }
-    all.retain(|name, _| !super::absent::Verb::refuses(name));
-    let lines = all
+    commands.retain(|name, _| !super::absent::Verb::refuses(name));
+    let lines = commands
         .iter()
         .map(|(name, about)| format!("   {name:<40} {about}"));
-    output.result(&json!(all), &lines.collect::<Vec<_>>());
+    output.result(&json!(commands), &lines.collect::<Vec<_>>());
 }
 
-/// Takes the name that rustls has for a cipher suite.
+/// Converts the name of a cipher suite from the spelling of rustls to that of OpenSSL.
 fn openssl_name(name: &str) -> String {
     let Some((key_exchange, cipher)) = name.split_once("_WITH_") else {
         return name.replace("TLS13_", "TLS_");
@@ -169,17 +169,17 @@ fn resolve(output: &Output, hostname: &str, is_ipv6: bool) -> Result<(), Error> 
 
 fn interfaces(output: &Output) -> Result<(), Error> {
     output.banner("Listing network interfaces");
-    let mut all = BTreeMap::<_, Vec<_>>::new();
-    for one in if_addrs::get_if_addrs().map_err(|error| Exit::Unavailable.because(error))? {
-        let address = one.ip().to_string();
-        all.entry(one.name).or_default().push(address);
+    let mut interfaces = BTreeMap::<_, Vec<_>>::new();
+    for interface in if_addrs::get_if_addrs().map_err(|error| Exit::Unavailable.because(error))? {
+        let address = interface.ip().to_string();
+        interfaces.entry(interface.name).or_default().push(address);
     }
     let mut lines = Vec::new();
-    for (name, addresses) in &all {
+    for (name, addresses) in &interfaces {
         lines.push(format!("Interface {name}"));
         lines.extend(addresses.iter().map(|address| format!("addr: {address}")));
     }
-    output.result(&json!({"result": "ok", "interfaces": all}), &lines);
+    output.result(&json!({"result": "ok", "interfaces": interfaces}), &lines);
     Ok(())
 }
 

@@ -13,8 +13,8 @@ use crate::output::{field, items, text, warning};
 
 /// Lets the transfers of one step finish before the next is planned.
 const STEP_PAUSE: Duration = Duration::from_millis(200);
-/// How long a command waits before it says for what.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// How long a command waits before it reports what it is waiting for.
+const NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -100,8 +100,9 @@ fn select(
     vhost_pattern: &Regex,
     queue_pattern: &Regex,
 ) -> Result<Option<Vec<String>>, Error> {
-    let is_all = |one: &Regex| matches!(one.as_str().trim_matches(['^', '$']), ".*" | ".+");
-    if is_all(vhost_pattern) && is_all(queue_pattern) {
+    let matches_all =
+        |pattern: &Regex| matches!(pattern.as_str().trim_matches(['^', '$']), ".*" | ".+");
+    if matches_all(vhost_pattern) && matches_all(queue_pattern) {
         return Ok(None);
     }
     let is_selected = |queue: &Value| {
@@ -113,7 +114,7 @@ fn select(
         let name = text(field(&vhost, "name"));
         let queues = || fetch(context, &["queues", &name], &[], &["name", "type"]);
         if vhost_pattern.is_match(&name)
-            && (is_all(queue_pattern) || queues()?.iter().any(is_selected))
+            && (matches_all(queue_pattern) || queues()?.iter().any(is_selected))
         {
             selected.push(name);
         }
@@ -125,17 +126,18 @@ fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner(&format!("Removing node {name} from the cluster"));
     let request = json!({"node": name, "force": force});
-    let begun = client.post(&["cluster", "removals"], &request)?;
+    let removal = client.post(&["cluster", "removals"], &request)?;
     if force {
-        output.remark(if field(&begun, "lacks_quorum") == true {
+        output.remark(if field(&removal, "lacks_quorum") == true {
             "The node is leaving. It is removed once the other nodes have a quorum."
         } else {
             "The node is leaving. `cluster_status` lists it until its replicas have moved."
         });
         return Ok(());
     }
-    let id = text(field(&begun, "id"));
-    let is_own = field(&begun, "is_this_node");
+
+    let id = text(field(&removal, "id"));
+    let is_this_node = field(&removal, "is_this_node");
     let mut progress = Value::Null;
     let mut has_stopped = false;
     let mut waiting = Waiting::new();
@@ -144,7 +146,7 @@ fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
         match client.get(&["cluster", "removals", &id]) {
             Ok(answer) => progress = answer,
             // A node exits when it is removed.
-            Err(error) if is_own == true && error.is_unanswered => has_stopped = true,
+            Err(error) if is_this_node == true && error.is_unanswered => has_stopped = true,
             Err(error) if error.status == Some(503) => {}
             Err(error) => return Err(error),
         }
@@ -197,6 +199,7 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
             .found()?
             .map_or_else(|| client.post(&["rebalance", "queues"], &json!({})), Ok),
     };
+
     let mut step = Value::Null;
     let mut waiting = Waiting::new();
     let is_done = poll(context.timeout, || {
@@ -216,6 +219,7 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
     if !is_done {
         return Err(timed_out(&step, "run the command again to continue"));
     }
+
     let rows: Vec<_> = field(&step, "leaders")
         .as_object()
         .into_iter()
@@ -225,10 +229,10 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
     if !rows.is_empty() {
         output.table(&["node", "vhosts_led"], &rows);
     }
-    for (vhost, why) in field(&step, "not_moved").as_object().into_iter().flatten() {
-        let why = why.as_str().unwrap_or_default();
+    for (vhost, reason) in field(&step, "not_moved").as_object().into_iter().flatten() {
+        let reason = reason.as_str().unwrap_or_default();
         warning(&format!(
-            "menzil: warning: vhost {vhost:?} was not moved: {why}"
+            "menzil: warning: vhost {vhost:?} was not moved: {reason}"
         ));
     }
     Ok(())
@@ -250,10 +254,10 @@ impl Waiting {
 
     fn report(&mut self, context: &Context, progress: &Value) {
         let cause = cause(progress);
-        if self.since.elapsed() >= SILENCE_MAX && cause != self.reported {
+        if self.since.elapsed() >= NOTICE_DELAY && cause != self.reported {
             context.output.remark(&format!("Waiting for {cause}"));
             self.since = Instant::now();
-            self.reported = cause.to_owned();
+            cause.clone_into(&mut self.reported);
         }
     }
 }

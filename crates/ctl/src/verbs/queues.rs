@@ -100,18 +100,19 @@ fn list(
         "consumers",
         "messages",
     ];
-    let all = fetch(context, &["queues", vhost], columns, &more);
-    let mut all = all.or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
+    let mut queues = fetch(context, &["queues", vhost], columns, &more)
+        .or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
     if chosen.local {
-        let own = context.node_name()?;
-        all.retain(|one| *field(one, "node") == own);
+        let node = context.node_name()?;
+        queues.retain(|queue| *field(queue, "node") == node);
     }
     if offline != chosen.online {
         let is_down = |state: &str| matches!(state, "down" | "stopped" | "crashed" | "minority");
-        all.retain(|one| is_down(&text(field(one, "state"))) == offline);
+        queues.retain(|queue| is_down(&text(field(queue, "state"))) == offline);
     }
-    let wants = |start: &str| columns.iter().any(|one| one.name.starts_with(start));
-    for queue in &mut all {
+
+    let wants = |start: &str| columns.iter().any(|column| column.name.starts_with(start));
+    for queue in &mut queues {
         let is_exclusive = field(queue, "exclusive") == true;
         if wants("owner_pid") && is_exclusive
             || wants("exclusive_consumer") && field(queue, "consumers") == 1
@@ -123,20 +124,23 @@ fn list(
             add_head_timestamp(context, queue)?;
         }
     }
-    show(context, columns, all.iter());
+    show(context, columns, queues.iter());
     Ok(())
 }
 
 /// Adds the owner and the exclusive consumer, which only the queue's own route has.
 fn add_clients(context: &Context, queue: &mut Value) -> Result<(), Error> {
     let name = text(field(queue, "name"));
-    let whole = context.client.get(&["queues", context.vhost(), &name]);
-    let whole = whole.found()?.unwrap_or_default();
+    let details = context
+        .client
+        .get(&["queues", context.vhost(), &name])
+        .found()?
+        .unwrap_or_default();
     for key in ["owner_pid_details", "exclusive_consumer_tag"] {
-        add_field(queue, key, field(&whole, key).clone());
+        add_field(queue, key, field(&details, key).clone());
     }
-    let mut consumers = items(field(&whole, "consumer_details")).iter();
-    if let Some(consumer) = consumers.find(|one| field(one, "exclusive") == true) {
+    let mut consumers = items(field(&details, "consumer_details")).iter();
+    if let Some(consumer) = consumers.find(|consumer| field(consumer, "exclusive") == true) {
         let channel = field(consumer, "channel_details.name");
         add_field(queue, "exclusive_consumer_pid", channel.clone());
     }
@@ -151,7 +155,7 @@ fn add_head_timestamp(context: &Context, queue: &mut Value) -> Result<(), Error>
         let page = scan(context, &name, &format!("count=1&state={state}")).found()?;
         let time = page
             .as_ref()
-            .and_then(|one| one.pointer("/messages/0/properties/timestamp"));
+            .and_then(|page| page.pointer("/messages/0/properties/timestamp"));
         times.extend(time.and_then(Value::as_u64));
     }
     if let Some(time) = times.into_iter().min() {
@@ -189,6 +193,7 @@ fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
             }
         }
     };
+
     let mut shown = json!({
         "payload (max 64 bytes)": field(&message, "payload"),
         "exchange": field(&message, "exchange"),
@@ -208,14 +213,14 @@ fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
             .as_object()
             .into_iter()
             .flatten()
-            .map(|(key, one)| vec![json!(key), one.clone()])
+            .map(|(key, value)| vec![json!(key), value.clone()])
             .collect();
         output.table(&["keys", "values"], &rows);
     }
     Ok(())
 }
 
-/// In the order of precedence, so the first is the one that applies.
+/// Prints the matching policies in order of precedence, so the first is the one that applies.
 fn matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
@@ -225,23 +230,28 @@ fn matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Er
     let mut targets = vec!["all", "exchanges"];
     if kind == "queue" {
         let queue = client.get(&["queues", vhost, name]);
-        let own = match field(&queue.or_missing(Exit::Data, &named)?, "type").as_str() {
+        let queue_type = match field(&queue.or_missing(Exit::Data, &named)?, "type").as_str() {
             Some("quorum") => "quorum_queues",
             Some("stream") => "streams",
             _ => "classic_queues",
         };
-        targets = vec!["all", "queues", own];
+        targets = vec!["all", "queues", queue_type];
     }
     let mut found = Vec::new();
     for policy in items(&client.get(&["policies", vhost])?) {
-        if targets.iter().any(|one| field(policy, "apply-to") == *one) {
+        if targets
+            .iter()
+            .any(|target| field(policy, "apply-to") == *target)
+        {
             let pattern = parse_pattern(&text(field(policy, "pattern")))
-                .map_err(|why| Exit::Data.because(why))?;
-            found.extend(pattern.is_match(name).then(|| policy.clone()));
+                .map_err(|reason| Exit::Data.because(reason))?;
+            if pattern.is_match(name) {
+                found.push(policy.clone());
+            }
         }
     }
-    found.sort_by_key(|one| Reverse(field(one, "priority").as_i64()));
-    let columns: Vec<_> = POLICIES.all().iter().map(|one| one.name).collect();
+    found.sort_by_key(|policy| Reverse(field(policy, "priority").as_i64()));
+    let columns: Vec<_> = POLICIES.all().iter().map(|column| column.name).collect();
     context.output.keyed_table("policies", &columns, &found);
     Ok(())
 }
@@ -252,7 +262,7 @@ fn ring(context: &Context, name: &str) -> Result<(), Error> {
     let named = context.named("consistent hash exchange", name);
     context.output.banner(&format!("Inspecting {named}"));
     let exchange = client.get(&["exchanges", vhost, name]).found()?;
-    if exchange.is_none_or(|one| field(&one, "type") != "x-consistent-hash") {
+    if exchange.is_none_or(|exchange| field(&exchange, "type") != "x-consistent-hash") {
         return Err(Exit::Data.because(format!("there is no {named}")));
     }
     let mut weights = BTreeMap::new();
@@ -261,17 +271,15 @@ fn ring(context: &Context, name: &str) -> Result<(), Error> {
         let destination = text(field(binding, "destination"));
         weights.entry(destination).or_insert(weight);
     }
-    let buckets = weights
-        .iter()
-        .flat_map(|(queue, weight)| std::iter::repeat_n(queue, (*weight).into()));
-    let (lines, buckets): (Vec<_>, Vec<_>) = buckets
-        .enumerate()
-        .map(|(at, queue)| {
-            let line = format!("Ring index: {at}, queue: '{queue}'");
-            (line, (at.to_string(), queue.as_str()))
-        })
-        .unzip();
-    let buckets: Value = buckets.into_iter().collect();
+    let mut lines = Vec::new();
+    let mut buckets = serde_json::Map::new();
+    for (queue, weight) in &weights {
+        for _ in 0..*weight {
+            let index = lines.len();
+            lines.push(format!("Ring index: {index}, queue: '{queue}'"));
+            buckets.insert(index.to_string(), queue.as_str().into());
+        }
+    }
     let value = json!({"result": "ok", "exchange": name, "buckets": buckets});
     context.output.result(&value, &lines);
     Ok(())

@@ -118,9 +118,9 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let Context { client, output, .. } = context;
         let vhost = context.vhost();
-        let clear = |what: String, names: &[&str]| {
-            output.banner(&format!("Clearing {what}"));
-            client.delete(names).or_missing(Exit::Unavailable, &what)
+        let clear = |subject: String, names: &[&str]| {
+            output.banner(&format!("Clearing {subject}"));
+            client.delete(names).or_missing(Exit::Unavailable, &subject)
         };
         match self {
             Self::AddVhost(metadata) => {
@@ -197,7 +197,7 @@ impl Verb {
 
 impl Metadata {
     fn given(&self) -> Value {
-        let all = [
+        let fields = [
             ("description", &self.description),
             ("tags", &self.tags),
             ("default_queue_type", &self.default_queue_type),
@@ -205,7 +205,8 @@ impl Metadata {
         let is_protected = self
             .is_protected
             .or_else(|| self.is_unprotected.then_some(false));
-        all.into_iter()
+        fields
+            .into_iter()
             .filter_map(|(key, text)| Some((key, json!(text.as_ref()?))))
             .chain(is_protected.map(|is_on| ("protected_from_deletion", json!(is_on))))
             .collect()
@@ -230,8 +231,8 @@ fn set_policy(context: &Context, policy: &Policy, operator: bool) -> Result<(), 
 }
 
 fn clear_policy(context: &Context, name: &str, operator: bool) -> Result<(), Error> {
-    let what = context.named(kind(operator), name);
-    context.output.banner(&format!("Clearing {what}"));
+    let subject = context.named(kind(operator), name);
+    context.output.banner(&format!("Clearing {subject}"));
     let vhost = context.vhost().to_owned();
     Scope { operator, vhost }.clear(&context.client, name)
 }
@@ -240,17 +241,18 @@ fn protect(context: &Context, vhost: &str, is_on: bool) -> Result<(), Error> {
     update(context, vhost, &json!({"protected_from_deletion": is_on}))
 }
 
-/// What is not among the changes stays as it is.
+/// Changes some fields of a virtual host, and keeps the others.
 fn update(context: &Context, vhost: &str, changes: &Value) -> Result<(), Error> {
     context
         .output
         .banner(&format!("Updating vhost {vhost:?} with {changes}"));
     let kept = ["description", "tags", "default_queue_type", "tracing"];
-    let done = context.client.update(&["vhosts", vhost], changes, &kept);
-    done.or_missing(Exit::Unavailable, &format!("vhost {vhost:?}"))
+    let result = context.client.update(&["vhosts", vhost], changes, &kept);
+    result.or_missing(Exit::Unavailable, &format!("vhost {vhost:?}"))
 }
 
-/// Sets the `new` ones; of the others the one named by `cleared` goes, or `all`.
+/// Sets the `new` limits. A virtual host loses all its other limits. A user loses the one that
+/// `cleared` names, which can also be `all` or `none`.
 fn change_limits(
     context: &Context,
     owner: &str,
@@ -270,7 +272,8 @@ fn change_limits(
             "max-queues"
         },
     ];
-    // Each of a user's is a request of its own, and a mistake is to leave none half done.
+    // Validate first: each of a user's limits takes its own request, so a late error would leave
+    // a partial change.
     if let Some(limit) = new.keys().find(|limit| !known.contains(&limit.as_str())) {
         return Err(Exit::Unavailable.because(format!(
             "unknown {owner} limit {limit:?}; the limits are {}",

@@ -60,15 +60,15 @@ fn status_lines(status: &Value) -> Vec<String> {
 fn promote(context: &Context) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner("Promoting the standby");
-    let patient = client.folder().map(|dir| of_folder(dir, PROMOTION_TIMEOUT));
-    let answer = patient
+    let promotion_client = client.folder().map(|dir| of_folder(dir, PROMOTION_TIMEOUT));
+    let answer = promotion_client
         .as_ref()
         .unwrap_or(client)
         .post(&["standby", "promote"], &json!({}))?;
     let until = text(field(&answer, "restored_until"));
     output.result(&answer, &[format!("Restored until: {until}")]);
-    for one in items(field(&answer, "warnings")) {
-        warning(&format!("menzil: warning: {}", text(one)));
+    for message in items(field(&answer, "warnings")) {
+        warning(&format!("menzil: warning: {}", text(message)));
     }
     let is_up = || match client.get(&["whoami"]) {
         Err(error) if matches!(error.exit, Exit::Unavailable | Exit::Timeout) => Ok(false),

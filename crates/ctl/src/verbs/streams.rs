@@ -106,9 +106,10 @@ pub(crate) struct SuperStream {
 
 impl SuperStream {
     fn request(&self) -> Value {
-        let age = self.max_age.as_deref();
-        let age =
-            age.map(|age| iso_seconds(age).map_or_else(|| age.to_owned(), |all| format!("{all}s")));
+        let age = self.max_age.as_deref().map(|age| match iso_seconds(age) {
+            Some(seconds) => format!("{seconds}s"),
+            None => age.to_owned(),
+        });
         let arguments = [
             ("max-age", json!(age)),
             ("max-length-bytes", json!(self.max_length_bytes)),
@@ -116,7 +117,7 @@ impl SuperStream {
             ("queue-leader-locator", json!(self.leader_locator)),
             ("initial-cluster-size", json!(self.initial_cluster_size)),
         ];
-        let arguments = arguments.into_iter().filter(|(_, one)| !one.is_null());
+        let arguments = arguments.into_iter().filter(|(_, value)| !value.is_null());
         json!({
             "partitions": self.partitions.or_else(|| self.binding_keys.is_none().then_some(3)),
             "binding-keys": self.binding_keys,
@@ -144,31 +145,35 @@ impl Verb {
         let client = &context.client;
         let vhost = context.vhost();
         let of_vhost = |kind: &str, columns: &Columns, chosen: &Chosen| {
-            let what = format!("stream {kind} for vhost {vhost}");
-            list(context, &what, &["stream", kind, vhost], columns, chosen)
+            let title = format!("stream {kind} for vhost {vhost}");
+            list(context, &title, &["stream", kind, vhost], columns, chosen)
         };
         let named = self.object(context);
         let announce = |action: &str| context.output.banner(&format!("{action} {named}"));
-        let done = match self {
+        let result = match self {
             Self::StreamStatus {
                 stream,
                 tracking: true,
             } => {
                 announce("Status of");
-                tracking(context, &stream, [true, true])
+                tracking(context, &stream, &["offset", "writer"])
             }
             Self::StreamStatus { stream, .. } => {
                 announce("Status of");
                 let status = client.get(&["queues", vhost, &stream, "stream"]);
-                status.and_then(|one| {
-                    table(context, "first_offset next_offset first_time bytes", &[one])
+                status.and_then(|status| {
+                    table(
+                        context,
+                        "first_offset next_offset first_time bytes",
+                        &[status],
+                    )
                 })
             }
             Self::ListStreamReaders { stream } => {
                 announce("Listing readers of");
                 let status = client.get(&["queues", vhost, &stream, "stream"]);
                 let columns = "connection consumer_tag name active next_offset lag";
-                status.and_then(|one| table(context, columns, items(field(&one, "readers"))))
+                status.and_then(|status| table(context, columns, items(field(&status, "readers"))))
             }
             Self::ListStreamTracking {
                 stream,
@@ -177,7 +182,14 @@ impl Verb {
                 ..
             } => {
                 announce("Listing tracking information of");
-                tracking(context, &stream, [!writer, !offset])
+                let mut kinds = Vec::new();
+                if !writer {
+                    kinds.push("offset");
+                }
+                if !offset {
+                    kinds.push("writer");
+                }
+                tracking(context, &stream, &kinds)
             }
             Self::ListStreamPublishers(chosen) => {
                 of_vhost("publishers", &STREAM_PUBLISHERS, &chosen)
@@ -185,14 +197,15 @@ impl Verb {
             Self::ListStreamConsumers(chosen) => of_vhost("consumers", &STREAM_CONSUMERS, &chosen),
             Self::TruncateStream { stream, before } => {
                 announce("Truncating");
-                let done = client.post(
+                let result = client.post(
                     &["queues", vhost, &stream, "stream", "truncate"],
                     &json!({"before": before}),
                 );
-                done.map(|done| {
-                    context
-                        .output
-                        .result(&done, &[format!("Removed: {}", field(&done, "removed"))]);
+                result.map(|result| {
+                    context.output.result(
+                        &result,
+                        &[format!("Removed: {}", field(&result, "removed"))],
+                    );
                 })
             }
             Self::ResetOffset(reset) => {
@@ -220,10 +233,10 @@ impl Verb {
                 client.delete(&["stream", "super-streams", vhost, &name])
             }
         };
-        done.or_missing(Exit::Data, &named)
+        result.or_missing(Exit::Data, &named)
     }
 
-    /// What the command is about.
+    /// Names the object that the command acts on, for its banner and errors.
     fn object(&self, context: &Context) -> String {
         match self {
             Self::StreamStatus { stream, .. }
@@ -255,17 +268,14 @@ impl Verb {
     }
 }
 
-fn tracking(context: &Context, stream: &str, is_wanted: [bool; 2]) -> Result<(), Error> {
-    let all = context
+/// Prints the stored offsets (`offset`) or publishing IDs (`writer`) of a stream, or both.
+fn tracking(context: &Context, stream: &str, kinds: &[&str]) -> Result<(), Error> {
+    let response = context
         .client
         .get(&["stream", context.vhost(), stream, "tracking"])?;
     let mut rows = Vec::new();
-    for (kind, _) in ["offset", "writer"]
-        .into_iter()
-        .zip(is_wanted)
-        .filter(|(_, is_wanted)| *is_wanted)
-    {
-        let values = field(&all, &format!("{kind}s"))
+    for kind in kinds {
+        let values = field(&response, &format!("{kind}s"))
             .as_object()
             .into_iter()
             .flatten();

@@ -28,7 +28,9 @@ pub(super) fn parse_unit(word: &str) -> Result<Unit, &'static str> {
 /// Parses a number of bytes, such as `500` or `20gb`.
 pub(super) fn parse_size(word: &str) -> Result<u64, &'static str> {
     let unit = word.trim_start_matches(|letter: char| letter.is_ascii_digit());
-    let number = word.strip_suffix(unit).and_then(|one| one.parse().ok());
+    let number = word
+        .strip_suffix(unit)
+        .and_then(|digits| digits.parse().ok());
     let Unit(_, size) = parse_unit(unit.trim())?;
     number
         .and_then(|number| size.checked_mul(number))

@@ -1,4 +1,4 @@
-//! Users, and what they may do.
+//! Commands for users and their permissions.
 
 use std::io::Write as _;
 
@@ -86,7 +86,7 @@ impl Verb {
             Self::DeleteUser { user } => {
                 output.banner(&format!("Deleting user {user:?}"));
                 if client.delete(&["users", &user]).found()?.is_none() {
-                    // No failure, as with rabbitmqctl; but it may be a slip of the hand.
+                    // As in rabbitmqctl this is not an error, but the name may be misspelled.
                     let _ = writeln!(std::io::stderr(), "menzil: note: there is no user {user:?}");
                 }
                 Ok(())
@@ -114,7 +114,7 @@ impl Verb {
                 items(&client.get(&["vhosts"])?).iter().try_for_each(set)
             }
             Self::ClearPermissions { user } => {
-                begin(context, "Clearing permissions", &user, vhost)?;
+                announce_and_check(context, "Clearing permissions", &user, vhost)?;
                 client
                     .delete(&["permissions", vhost, &user])
                     .found()
@@ -126,12 +126,12 @@ impl Verb {
                 write,
                 read,
             } => {
-                begin(context, "Setting topic permissions", &user, vhost)?;
+                announce_and_check(context, "Setting topic permissions", &user, vhost)?;
                 let body = json!({"exchange": exchange, "write": write, "read": read});
                 client.put(&["topic-permissions", vhost, &user], &body)
             }
             Self::ClearTopicPermissions { user, exchange } => {
-                begin(context, "Clearing topic permissions", &user, vhost)?;
+                announce_and_check(context, "Clearing topic permissions", &user, vhost)?;
                 let mut names = vec!["topic-permissions", vhost, &user];
                 names.extend(exchange.as_deref());
                 client.delete(&names).found().map(drop)
@@ -145,7 +145,7 @@ impl Login {
         self.secret
             .clone()
             .map_or_else(context.ask_password, Ok)
-            .map_err(|why| Exit::Usage.because(why))
+            .map_err(|reason| Exit::Usage.because(reason))
     }
 
     fn add(&self, context: &Context, is_hashed: bool) -> Result<(), Error> {
@@ -157,7 +157,7 @@ impl Login {
             "password"
         };
         let body = json!({key: self.password(context)?, "tags": ""});
-        // Asked first, because older servers ignore the condition of `create`.
+        // Look the user up first, because older servers ignore the condition of `create`.
         let client = &context.client;
         let names = ["users", user];
         if client.get(&names).found()?.is_some() || !client.create(&names, &body)? {
@@ -191,7 +191,7 @@ impl Login {
 
 impl Permissions {
     fn set(&self, context: &Context, vhost: &str) -> Result<(), Error> {
-        begin(context, "Setting permissions", &self.user, vhost)?;
+        announce_and_check(context, "Setting permissions", &self.user, vhost)?;
         let body = json!({"configure": self.configure, "write": self.write, "read": self.read});
         context
             .client
@@ -199,11 +199,17 @@ impl Permissions {
     }
 }
 
-/// The API does not say which of the two is missing.
-fn begin(context: &Context, doing: &str, user: &str, vhost: &str) -> Result<(), Error> {
+/// Prints the banner, and checks that the user and the virtual host exist. The API's own error
+/// would not say which of them is missing.
+fn announce_and_check(
+    context: &Context,
+    action: &str,
+    user: &str,
+    vhost: &str,
+) -> Result<(), Error> {
     context
         .output
-        .banner(&format!("{doing} for user {user:?} in vhost {vhost:?}"));
+        .banner(&format!("{action} for user {user:?} in vhost {vhost:?}"));
     context.user(user)?;
     context.virtual_host(vhost).map(drop)
 }
@@ -213,6 +219,6 @@ fn set_secret(context: &Context, user: &str, key: &str, secret: &str) -> Result<
 }
 
 fn update(context: &Context, user: &str, changes: &Value, kept: &[&str]) -> Result<(), Error> {
-    let done = context.client.update(&["users", user], changes, kept);
-    done.or_missing(Exit::NoUser, &format!("user {user:?}"))
+    let result = context.client.update(&["users", user], changes, kept);
+    result.or_missing(Exit::NoUser, &format!("user {user:?}"))
 }

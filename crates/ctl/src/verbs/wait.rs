@@ -20,20 +20,22 @@ pub(crate) fn wait(target: &Target, pid: Option<i32>, timeout: Duration) -> Resu
             return Err(Exit::Unavailable.because(format!("process {pid} is not running")));
         }
         match target.await_server(INTERVAL) {
-            Err(error) if may_pass(&error) => {
+            Err(error) if is_worth_retrying(&error) => {
                 reason = error.to_string();
                 Ok(false)
             }
             other => other.map(|_| true),
         }
     })?;
-    is_up
-        .then_some(())
-        .ok_or_else(|| Exit::Timeout.because(format!("timed out waiting for the server: {reason}")))
+    if !is_up {
+        return Err(Exit::Timeout.because(format!("timed out waiting for the server: {reason}")));
+    }
+    Ok(())
 }
 
-/// A refusal by a server that was found, not named, may come from another server.
-fn may_pass(error: &Error) -> bool {
+/// Whether waiting may resolve the error. That includes a refusal by a server that was found
+/// by searching, because it may not be the one that is starting.
+fn is_worth_retrying(error: &Error) -> bool {
     matches!(error.exit, Exit::Unavailable | Exit::Timeout)
         || error.exit == Exit::Denied && error.status.is_none()
 }

@@ -90,10 +90,12 @@ impl Columns {
 /// A string without its quotes, or else JSON.
 pub(super) fn text(value: &RawValue) -> Cow<'_, str> {
     let json = value.get();
-    let string = json
-        .starts_with('"')
-        .then(|| serde_json::from_str(json).ok());
-    string.flatten().map_or(Cow::Borrowed(json), Cow::Owned)
+    if json.starts_with('"')
+        && let Ok(string) = serde_json::from_str(json)
+    {
+        return Cow::Owned(string);
+    }
+    Cow::Borrowed(json)
 }
 
 fn children(value: &RawValue) -> Vec<(String, &RawValue)> {
@@ -104,7 +106,7 @@ fn children(value: &RawValue) -> Vec<(String, &RawValue)> {
     elements
         .into_iter()
         .enumerate()
-        .map(|(at, one)| (at.to_string(), one))
+        .map(|(index, element)| (index.to_string(), element))
         .collect()
 }
 

@@ -3,6 +3,7 @@
 //! Invariant: no line is wider than the chart, or has a character that controls a terminal.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::clock::Clock;
 use crate::output::{joined, safe};
@@ -66,7 +67,7 @@ pub(super) fn buckets_max(width: usize, has_groups: bool) -> usize {
 
 impl Chart<'_> {
     pub(super) fn lines(&self) -> Vec<String> {
-        let (start, end) = self.period();
+        let Range { start, end } = self.period();
         let clock = self.clock;
         let mut lines = self.wrapped(&[
             format!("{} per {},", safe(self.field), safe(self.step)),
@@ -81,16 +82,21 @@ impl Chart<'_> {
 
     /// A line for the mean, in a band from minimum to maximum.
     fn plot(&self) -> Vec<String> {
-        let all = Summary::of(self.buckets.iter());
-        let scale = Scale::new(all.min, all.max);
+        let total = Summary::of(self.buckets.iter());
+        let scale = Scale::new(total.min, total.max);
         let labels: Vec<_> = (0..scale.rows).map(|row| scale.label(row)).collect();
         let margin = labels.iter().flatten().map(String::len).max().unwrap_or(0);
         let count = self.width.saturating_sub(margin + 2).max(1);
         let columns = self.columns(self.buckets.iter(), count);
+
         let draw = |(row, label): (usize, &Option<String>)| {
             let mark = |column: &Option<Summary>| match column {
-                Some(one) if scale.row(one.mean()) == row => MEAN,
-                Some(one) if (scale.row(one.min)..=scale.row(one.max)).contains(&row) => BAND,
+                Some(summary) if scale.row(summary.mean()) == row => MEAN,
+                Some(summary)
+                    if (scale.row(summary.min)..=scale.row(summary.max)).contains(&row) =>
+                {
+                    BAND
+                }
                 Some(_) | None => ' ',
             };
             let marks: String = columns.iter().map(mark).collect();
@@ -100,10 +106,14 @@ impl Chart<'_> {
         let mut lines: Vec<_> = labels.iter().enumerate().rev().map(draw).collect();
         lines.extend(self.time_axis(margin + 1, '└', count));
         lines.extend(self.wrapped(&[
-            format!("{MEAN} mean {} ", rounded(all.mean())),
-            format!("{BAND} min {}, max {} ", rounded(all.min), rounded(all.max)),
-            format!("last {} ", rounded(all.last)),
-            format!("count {}", all.count),
+            format!("{MEAN} mean {} ", rounded(total.mean())),
+            format!(
+                "{BAND} min {}, max {} ",
+                rounded(total.min),
+                rounded(total.max)
+            ),
+            format!("last {} ", rounded(total.last)),
+            format!("count {}", total.count),
         ]));
         lines
     }
@@ -119,6 +129,7 @@ impl Chart<'_> {
             .map(|name| end_of(name, self.width / 3))
             .collect();
         let margin = names.iter().map(|name| width(name)).max().unwrap_or(0) + 1;
+
         let mut numbers = numbers(groups.values());
         let mut count =
             (self.width - margin).saturating_sub(numbers.first().map_or(0, String::len));
@@ -126,6 +137,7 @@ impl Chart<'_> {
             numbers.fill(String::new());
             count = self.width - margin;
         }
+
         let rows: Vec<_> = groups
             .values()
             .map(|group| self.columns(group.iter().copied(), count))
@@ -138,11 +150,12 @@ impl Chart<'_> {
         // Rounding errors alone must not fill the scale.
         let range = (high - low).max(high.abs() * 1e-9);
         let bar = |column: &Option<Summary>| {
-            column.map_or(' ', |one| {
-                let height = index((one.mean() - low) / range * 8.0);
+            column.map_or(' ', |summary| {
+                let height = index((summary.mean() - low) / range * 8.0);
                 BARS.get(height).copied().unwrap_or('█')
             })
         };
+
         let bars = rows
             .iter()
             .map(|row| row.iter().map(bar).collect::<String>());
@@ -159,7 +172,7 @@ impl Chart<'_> {
         lines
     }
 
-    /// A bucket fills the columns of its period, and at least one.
+    /// Distributes buckets over `count` columns. Each fills those of its period, and at least one.
     fn columns<'b>(
         &self,
         buckets: impl Iterator<Item = &'b Bucket>,
@@ -168,22 +181,22 @@ impl Chart<'_> {
         let mut columns = vec![None::<Summary>; count];
         let period = self.period();
         for bucket in buckets {
-            let first = column(bucket.time, period, count);
-            let end = column(self.clock.after(bucket.time, self.step), period, count);
-            for one in columns.iter_mut().take(end.max(first + 1)).skip(first) {
-                one.get_or_insert(Summary::EMPTY).add(bucket);
+            let first = column(bucket.time, &period, count);
+            let end = column(self.clock.after(bucket.time, self.step), &period, count);
+            for summary in columns.iter_mut().take(end.max(first + 1)).skip(first) {
+                summary.get_or_insert(Summary::EMPTY).add(bucket);
             }
         }
         columns
     }
 
     fn time_axis(&self, indent: usize, corner: char, count: usize) -> [String; 2] {
-        let (start, end) = self.period();
+        let Range { start, end } = self.period();
         let distance = (end - start) * TICK_COLUMNS / i64::try_from(count).unwrap_or(1);
         let mut axis = vec!['─'; count];
         let mut labels = String::new();
         for (time, label) in self.clock.ticks(start, end, distance) {
-            let at = column(time, (start, end), count);
+            let at = column(time, &(start..end), count);
             let is_free = labels.is_empty() || labels.len() < at;
             if let Some(mark) = axis.get_mut(at)
                 && is_free
@@ -199,10 +212,10 @@ impl Chart<'_> {
         ]
     }
 
-    fn period(&self) -> (i64, i64) {
+    fn period(&self) -> Range<i64> {
         let time = |bucket: Option<&Bucket>| bucket.map_or(0, |bucket| bucket.time);
         let end = self.clock.after(time(self.buckets.last()), self.step);
-        (time(self.buckets.first()), end)
+        time(self.buckets.first())..end
     }
 
     fn wrapped(&self, parts: &[String]) -> Vec<String> {
@@ -230,9 +243,9 @@ impl Summary {
     };
 
     fn of<'b>(buckets: impl Iterator<Item = &'b Bucket>) -> Self {
-        let mut all = Self::EMPTY;
-        buckets.for_each(|bucket| all.add(bucket));
-        all
+        let mut total = Self::EMPTY;
+        buckets.for_each(|bucket| total.add(bucket));
+        total
     }
 
     fn add(&mut self, bucket: &Bucket) {
@@ -243,7 +256,7 @@ impl Summary {
         self.last = bucket.last;
     }
 
-    /// Rounding errors never move it outside the readings.
+    /// Returns the mean, clamped so that rounding errors cannot move it outside the readings.
     fn mean(&self) -> f64 {
         (self.sum / self.count).max(self.min).min(self.max)
     }
@@ -291,8 +304,8 @@ impl Scale {
 fn numbers<'a>(groups: impl Iterator<Item = &'a Vec<&'a Bucket>>) -> Vec<String> {
     let mut rows = vec![["min", "max", "last"].map(str::to_owned)];
     rows.extend(groups.map(|group| {
-        let all = Summary::of(group.iter().copied());
-        [all.min, all.max, all.last].map(rounded)
+        let total = Summary::of(group.iter().copied());
+        [total.min, total.max, total.last].map(rounded)
     }));
     let size = rows.iter().flatten().map(String::len).max().unwrap_or(0) + 1;
     let line = |row: &[String; 3]| joined(row.iter().map(|cell| format!("{cell:>size$}")), "");
@@ -309,7 +322,9 @@ fn end_of(name: &str, cells: usize) -> String {
     clipped(&reversed, cells).chars().rev().collect()
 }
 
-fn column(time: i64, (start, end): (i64, i64), count: usize) -> usize {
+/// Returns the column of a time, if `period` is drawn in `count` columns.
+fn column(time: i64, period: &Range<i64>, count: usize) -> usize {
+    let Range { start, end } = *period;
     let count = i64::try_from(count).unwrap_or(0);
     usize::try_from((time - start) * count / (end - start).max(1)).unwrap_or(0)
 }

@@ -118,7 +118,7 @@ impl Clock {
     }
 }
 
-/// `None` at midnight.
+/// Formats the time of day, or returns `None` at midnight.
 fn time_of_day(local: &ZonedDateTime) -> Option<String> {
     let format = match (local.hour(), local.minute(), local.second()) {
         (0, 0, 0) => return None,
@@ -128,7 +128,7 @@ fn time_of_day(local: &ZonedDateTime) -> Option<String> {
     Some(local.strftime(format).to_string())
 }
 
-/// Such as `45s` or `2h05m`. It is negative if a device's clock is ahead.
+/// Formats an age, such as `45s` or `2h05m`. It is negative if a device's clock is ahead.
 pub(super) fn age(milliseconds: i64) -> String {
     let sign = if milliseconds <= -SECOND { "-" } else { "" };
     let age = milliseconds.saturating_abs();

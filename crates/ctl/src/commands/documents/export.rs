@@ -88,6 +88,7 @@ impl Arguments {
         if self.format() == Format::Ndjson && self.bom {
             return Err(Exit::Usage.because("--bom needs --format csv"));
         }
+
         let progress = self.progress(server);
         let response =
             server.stream(&self.selection.collection, "export", &self.selection.body())?;
@@ -111,6 +112,7 @@ impl Arguments {
             }
             None => self.write(documents, io::stdout().lock()),
         };
+
         let reason = match written {
             Ok(()) => {
                 progress.set_length(progress.position());
@@ -131,7 +133,8 @@ impl Arguments {
 
     fn check_extension(&self) -> Result<(), Error> {
         let extension = self.output.as_deref().and_then(Path::extension);
-        let is_named = |name: &&str| extension.is_some_and(|one| one.eq_ignore_ascii_case(name));
+        let is_named =
+            |name: &&str| extension.is_some_and(|extension| extension.eq_ignore_ascii_case(name));
         match OTHER_FORMATS.into_iter().find(is_named) {
             Some(name) if self.format.is_none() => Err(Exit::Usage.because(format!(
                 "cannot export to a .{name} file: the formats are ndjson and csv; name the file \
@@ -143,7 +146,7 @@ impl Arguments {
 
     fn format(&self) -> Format {
         let extension = self.output.as_deref().and_then(Path::extension);
-        let is_csv = extension.is_some_and(|one| one.eq_ignore_ascii_case("csv"));
+        let is_csv = extension.is_some_and(|extension| extension.eq_ignore_ascii_case("csv"));
         self.format
             .unwrap_or(if is_csv { Format::Csv } else { Format::Ndjson })
     }
@@ -152,7 +155,7 @@ impl Arguments {
         self.output.is_none() && io::stdout().is_terminal()
     }
 
-    /// Hidden unless standard error is a terminal that the documents do not go to.
+    /// Creates the progress bar. It is shown only on a terminal that does not get the documents.
     fn progress(&self, server: &Server) -> ProgressBar {
         if !io::stderr().is_terminal() || self.writes_to_terminal() {
             return ProgressBar::hidden();
@@ -182,9 +185,9 @@ impl Arguments {
         let is_terminal = self.writes_to_terminal();
         match self.format() {
             Format::Ndjson if is_terminal => {
-                documents.each(|one| Ok(writeln!(output, "{}", safe_json(one))?))?;
+                documents.each(|document| Ok(writeln!(output, "{}", safe_json(document))?))?;
             }
-            Format::Ndjson => documents.each(|one| Ok(writeln!(output, "{one}")?))?,
+            Format::Ndjson => documents.each(|document| Ok(writeln!(output, "{document}")?))?,
             Format::Csv if self.fields.is_empty() => {
                 let progress = documents.progress;
                 let (paths, lines) = self.save(documents)?;
@@ -202,18 +205,18 @@ impl Arguments {
         &self,
         documents: Documents<'_, impl BufRead>,
     ) -> Result<(Vec<String>, BufReader<File>), Failure> {
-        // The temporary directory may be in memory.
-        let beside = self
+        // Prefer the output's directory, because the temporary directory may be in memory.
+        let beside_output = self
             .output
             .as_deref()
             .filter(|file| file.is_file())
             .and_then(|file| tempfile::tempfile_in(file.canonicalize().ok()?.parent()?).ok());
-        let file = beside.map_or_else(tempfile::tempfile, Ok)?;
+        let file = beside_output.map_or_else(tempfile::tempfile, Ok)?;
         let mut saved = BufWriter::with_capacity(BUFFER_BYTES, file);
         let mut columns = Columns::default();
-        documents.each(|one| {
-            columns.add(&Cells::of(one, &[])?)?;
-            Ok(writeln!(saved, "{one}")?)
+        documents.each(|document| {
+            columns.add(&Cells::of(document, &[])?)?;
+            Ok(writeln!(saved, "{document}")?)
         })?;
         let mut file = saved.into_inner().map_err(io::Error::from)?;
         file.rewind()?;
@@ -253,8 +256,8 @@ impl Arguments {
         }
         let mut writer = CsvWriter::new(output, QuoteStyle::Necessary);
         writer.row(paths.iter().map(|path| shown(path, false)))?;
-        documents.each(|one| {
-            let cells = Cells::of(one, &self.fields)?;
+        documents.each(|document| {
+            let cells = Cells::of(document, &self.fields)?;
             Ok(writer.row(paths.iter().map(|path| cell(cells.get(path))))?)
         })?;
         Ok(writer.flush()?)

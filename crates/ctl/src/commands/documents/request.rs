@@ -59,20 +59,22 @@ impl Selection {
         )
     }
 
-    /// How many documents it selects now.
+    /// Counts the documents that are currently selected.
     pub(super) fn count(&self, server: &Server) -> Result<u64, Error> {
-        let all = server.count(&self.collection, self.filter.as_ref())?;
-        let rest = all.saturating_sub(self.skip.unwrap_or(0));
+        let matching = server.count(&self.collection, self.filter.as_ref())?;
+        let rest = matching.saturating_sub(self.skip.unwrap_or(0));
         Ok(rest.min(self.limit.unwrap_or(u64::MAX)))
     }
 
     /// Prints the result of `find`, and a note if the default limit leaves out documents.
     pub(super) fn find(&self, server: &Server, output: &Output) -> Result<(), Error> {
-        // One more document shows that, also on a server that sends no `Menzil-Truncated`.
+        // One extra document reveals a truncation, even without the header `Menzil-Truncated`.
         let limit = self.limit.unwrap_or_else(|| u64::from(LIMIT_DEFAULT) + 1);
         let mut found = server.query(&self.collection, "find", &self.body_with(Some(limit)))?;
         let is_truncated = self.limit.is_none() && found.len() > usize::from(LIMIT_DEFAULT);
-        found.truncate(found.len() - usize::from(is_truncated));
+        if is_truncated {
+            found.pop();
+        }
         output.documents(&found)?;
         if is_truncated {
             warning(&format!(
@@ -98,7 +100,10 @@ impl Server {
     }
 
     pub(super) fn count(&self, collection: &str, filter: Option<&Json>) -> Result<u64, Error> {
-        let body = filter.map_or_else(|| "{}".to_owned(), |one| format!(r#"{{"filter":{one}}}"#));
+        let body = filter.map_or_else(
+            || "{}".to_owned(),
+            |filter| format!(r#"{{"filter":{filter}}}"#),
+        );
         let response = self.read(collection, "count", &body)?;
         let response = serde_json::from_str(&response).unwrap_or_default();
         field(&response, "count").as_u64().ok_or_else(unexpected)

@@ -104,10 +104,10 @@ impl Series {
         } else {
             let buckets = results
                 .iter()
-                .map(|one| self.bucket(one))
+                .map(|result| self.bucket(result))
                 .collect::<Result<Vec<_>, _>>()?;
-            match width.filter(|_| !buckets.is_empty()) {
-                Some(width) => {
+            match width {
+                Some(width) if !buckets.is_empty() => {
                     let chart = Chart {
                         field: name,
                         by: self.by.as_deref(),
@@ -118,7 +118,7 @@ impl Series {
                     };
                     line(&chart.lines().join("\n"));
                 }
-                None => self.print_table(&buckets, &clock),
+                _ => self.print_table(&buckets, &clock),
             }
         }
         if response.is_truncated {
@@ -142,7 +142,7 @@ impl Series {
             .filter(|group| group.get() != "null");
         Ok(Bucket {
             time: number(&cells, "time")?,
-            group: group.map_or_else(|| "-".to_owned(), |one| cells::text(one).into_owned()),
+            group: group.map_or_else(|| "-".to_owned(), |group| cells::text(group).into_owned()),
             count: number(&cells, "count")?,
             min: number(&cells, "min")?,
             max: number(&cells, "max")?,
@@ -157,7 +157,9 @@ impl Series {
         titles.extend(["count", "min", "max", "avg", "last"].map(str::to_owned));
         let row = |bucket: &Bucket| {
             let mut row = vec![clock.iso(bucket.time)];
-            row.extend(self.by.as_ref().map(|_| bucket.group.clone()));
+            if self.by.is_some() {
+                row.push(bucket.group.clone());
+            }
             row.extend([
                 bucket.count.to_string(),
                 chart::exact(bucket.min),
@@ -245,34 +247,34 @@ impl Selection {
     }
 
     fn list_fields(&self, server: &Server) -> Result<(), Error> {
-        let all = self.fields(server)?;
+        let response = self.fields(server)?;
         if self.json {
-            line(&safe_json(&all.to_string()));
+            line(&safe_json(&response.to_string()));
             return Ok(());
         }
-        let row = |one: &Value| vec![text(field(one, "name")), text(field(one, "topics"))];
-        let rows: Vec<_> = items(field(&all, "fields")).iter().map(row).collect();
+        let row = |entry: &Value| vec![text(field(entry, "name")), text(field(entry, "topics"))];
+        let rows: Vec<_> = items(field(&response, "fields")).iter().map(row).collect();
         table(&["field", "topics"].map(str::to_owned), &rows, "field");
-        let levels = joined(items(field(&all, "levels")).iter().map(text), ", ");
+        let levels = joined(items(field(&response, "levels")).iter().map(text), ", ");
         if !levels.is_empty() {
             line(&format!("Topic levels: {}", safe(&levels)));
         }
-        let time = |name| Some(self.clock().iso(field(&all, name).as_i64()?));
+        let time = |name| Some(self.clock().iso(field(&response, name).as_i64()?));
         if let (Some(first), Some(last)) = (time("first_time"), time("last_time")) {
             line(&format!("Readings from {first} to {last}"));
         }
         Ok(())
     }
 
-    /// A misspelled field or topic would otherwise look like a period without readings.
+    /// Warns of an unknown field or topic, which would look like a period without readings.
     fn note_unknown_field(&self, server: &Server, name: &str) {
-        let Ok(all) = self.fields(server) else {
+        let Ok(response) = self.fields(server) else {
             return;
         };
-        let fields = items(field(&all, "fields"));
+        let fields = items(field(&response, "fields"));
         if fields.is_empty() && self.topic.is_some() {
             warning("menzil: note: no series matches --topic");
-        } else if !fields.iter().any(|one| field(one, "name") == name) {
+        } else if !fields.iter().any(|entry| field(entry, "name") == name) {
             warning(&format!(
                 "menzil: note: no series has the field '{}'; omit it to list the fields",
                 safe(name)
@@ -303,10 +305,10 @@ fn print_json(results: &[Json]) {
 fn terminal_width() -> usize {
     let variable = std::env::var("COLUMNS").ok();
     let columns = variable.and_then(|text| text.parse().ok()).or_else(|| {
-        let size = io::stdout()
-            .is_terminal()
-            .then(crossterm::terminal::window_size);
-        Some(size?.ok()?.columns)
+        if !io::stdout().is_terminal() {
+            return None;
+        }
+        Some(crossterm::terminal::window_size().ok()?.columns)
     });
     let width = columns
         .filter(|&columns| columns > 0)

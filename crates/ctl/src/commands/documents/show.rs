@@ -32,48 +32,55 @@ impl Output {
             }
             return Ok(());
         }
-        let all = documents
+        let flattened = documents
             .iter()
-            .map(|one| Cells::of(one.get(), &self.fields))
+            .map(|document| Cells::of(document.get(), &self.fields))
             .collect::<Result<Vec<_>, _>>()?;
         let mut paths = self.fields.clone();
         if paths.is_empty() {
             let mut columns = Columns::default();
-            all.iter().try_for_each(|cells| columns.add(cells))?;
+            flattened.iter().try_for_each(|cells| columns.add(cells))?;
             paths = columns.into_paths();
         }
         let row = |cells: &Cells<'_>| {
             let cell = |path: &String| cells.get(path).map(cells::text).unwrap_or_default();
             paths.iter().map(|path| shortened(&cell(path))).collect()
         };
-        table(&paths, &all.iter().map(row).collect::<Vec<_>>(), "document");
+        table(
+            &paths,
+            &flattened.iter().map(row).collect::<Vec<_>>(),
+            "document",
+        );
         Ok(())
     }
 }
 
-pub(super) fn collections(all: &Value, is_json: bool) {
+pub(super) fn collections(collections: &Value, is_json: bool) {
     const TITLES: [&str; 7] = [
         "name", "count", "bytes", "backlog", "refused", "dropped", "indexes",
     ];
     if is_json {
-        for one in items(all) {
-            line(&safe_json(&one.to_string()));
+        for collection in items(collections) {
+            line(&safe_json(&collection.to_string()));
         }
         return;
     }
-    let row = |one: &Value| {
-        let cell = |title| match field(one, title) {
+    let row = |collection: &Value| {
+        let cell = |title| match field(collection, title) {
             unknown if unknown.is_null() => "?".to_owned(),
             paths if paths.is_array() => joined(items(paths).iter().map(text), ", "),
             other => text(other),
         };
         TITLES.map(cell).to_vec()
     };
-    let rows: Vec<_> = items(all).iter().map(row).collect();
+    let rows: Vec<_> = items(collections).iter().map(row).collect();
     table(&TITLES.map(str::to_owned), &rows, "collection");
-    for one in items(all) {
-        if let Some(error) = field(one, "error").as_str() {
-            line(&safe(&format!("{}: {error}", text(field(one, "name")))));
+    for collection in items(collections) {
+        if let Some(error) = field(collection, "error").as_str() {
+            line(&safe(&format!(
+                "{}: {error}",
+                text(field(collection, "name"))
+            )));
         }
     }
 }
@@ -121,10 +128,10 @@ pub(super) fn table(titles: &[String], rows: &[Vec<String>], noun: &str) {
                 .any(|cell| !cell.is_empty() && cell.parse::<f64>().is_err())
         };
         let left: Vec<_> = (0..titles.len()).filter(has_text).collect();
-        let all = std::iter::once(titles)
+        let lines = std::iter::once(titles)
             .chain(rows.iter().map(Vec::as_slice))
             .map(|row| row.iter().map(|cell| safe(cell)).collect());
-        print(&indented_table(&all.collect::<Vec<_>>(), &left));
+        print(&indented_table(&lines.collect::<Vec<_>>(), &left));
     }
     let plural = if rows.len() == 1 { "" } else { "s" };
     line(&format!("{} {noun}{plural}", rows.len()));

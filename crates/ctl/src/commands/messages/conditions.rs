@@ -49,9 +49,14 @@ impl Conditions {
         let given = self.json();
         let mut parameters = Vec::new();
         for (name, value) in given.as_object().into_iter().flatten() {
-            let single = Some(value).filter(|value| !value.is_array() && !value.is_null());
-            let values = items(value).iter().chain(single);
-            parameters.extend(values.map(|one| format!("&{name}={}", path(&[&text(one)]))));
+            let values = if value.is_array() || value.is_null() {
+                items(value)
+            } else {
+                std::slice::from_ref(value)
+            };
+            for value in values {
+                parameters.push(format!("&{name}={}", path(&[&text(value)])));
+            }
         }
         parameters.concat()
     }

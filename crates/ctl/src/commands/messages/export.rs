@@ -42,6 +42,7 @@ impl Arguments {
         {
             confirm(&format!("Overwrite {}?", file.display()), self.yes)?;
         }
+
         let count = self.count.unwrap_or(u64::MAX);
         let conditions = self.conditions.query();
         let route = path(&["queues", vhost, &self.queue, "export"]);
@@ -52,7 +53,12 @@ impl Arguments {
         );
         let (headers, body) = client.get_with_headers(&url)?;
         let header = |name: &str| headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
-        let total = header("menzil-ready").filter(|_| conditions.is_empty());
+        let total = if conditions.is_empty() {
+            header("menzil-ready")
+        } else {
+            None
+        };
+
         let is_shown = self.output.is_none() && io::stdout().is_terminal();
         let bar = if is_shown {
             ProgressBar::hidden()
@@ -71,6 +77,7 @@ impl Arguments {
             .saturating_sub(bar.position());
         let count = messages(bar.position());
         bar.finish_and_clear();
+
         let report = match written {
             Ok(report) => report,
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe && self.output.is_none() => {
@@ -83,6 +90,7 @@ impl Arguments {
                 return Err(Exit::Unavailable.because(text));
             }
         };
+
         warning(&format!("{count} exported"));
         if let Some(note) = header("menzil-unacknowledged").and_then(unacknowledged_note) {
             warning(&note);
@@ -97,7 +105,8 @@ impl Arguments {
     }
 }
 
-/// Messages that consumers took are no failure, because they may not match the filter.
+/// Reports the messages that left the queue before they were examined. Those that consumers took
+/// are not a failure, because they may not match the filter.
 fn report_unexamined(report: &Value) -> Result<(), Error> {
     let missing = number(report, "missing");
     let note = format!(
@@ -116,7 +125,7 @@ fn report_unexamined(report: &Value) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the server's report of missing messages, which is not written, or null.
+/// Copies the messages to `output`. Returns the server's report of missing messages, or null.
 fn write_lines(
     body: impl Read,
     output: impl Write,

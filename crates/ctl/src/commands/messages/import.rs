@@ -61,6 +61,7 @@ impl Arguments {
             importer.allow_discard();
         }
         importer.check()?;
+
         let mut import = Import {
             importer,
             batch: ImportBatch::default(),
@@ -73,6 +74,7 @@ impl Arguments {
         let result = import.send_all(input);
         import.print_failures();
         import.bar.finish_and_clear();
+
         let queue = escaped(&self.queue);
         if import.incomplete > 0 {
             warn_of_discards(&format!("queue '{queue}'"), import.incomplete);

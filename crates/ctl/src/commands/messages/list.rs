@@ -50,7 +50,9 @@ impl Arguments {
         let mut next = Some(self.after.to_string());
         let mut found = 0;
         let mut withheld = 0;
-        while let Some(after) = next.as_ref().filter(|_| found < self.count) {
+        while found < self.count
+            && let Some(after) = &next
+        {
             let target = format!("{route}&count={}&after={after}", self.count - found);
             let page = client.send(client.request("GET", &target), &[])?;
             for message in items(field(&page, "messages")) {
@@ -64,6 +66,7 @@ impl Arguments {
             withheld += number(&page, "withheld");
             next = field(&page, "next").as_str().map(str::to_owned);
         }
+
         if !self.json {
             if found > 0 {
                 print(&indented_table(&rows, &[1, 2, 4]));

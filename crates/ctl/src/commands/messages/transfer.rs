@@ -76,7 +76,7 @@ struct Totals {
     /// Messages whose omission fails the command.
     skipped: u64,
     /// Messages that were no longer ready, and that the user has not asked for in particular.
-    passed_over: u64,
+    ignored: u64,
     /// Messages that were missing after a response was lost.
     unaccounted: u64,
     /// Whether a message was skipped for another reason than its delivery.
@@ -118,7 +118,7 @@ impl<'a> Job<'a> {
         self.send_to(to, "copy", "copied")
     }
 
-    /// Deletes only the messages that its question has counted.
+    /// Deletes the selection. After a confirmation, only the messages that it counted are deleted.
     pub(super) fn delete(mut self, has_yes_flag: bool) -> Result<(), Error> {
         let mut start = self.start()?;
         if !has_yes_flag && !self.selection.dry_run {
@@ -184,7 +184,7 @@ impl<'a> Job<'a> {
         }
         let totals = self.repeat(start, true);
         match &totals.stopped {
-            Some(why) => Err(Exit::Data.because(why)),
+            Some(reason) => Err(Exit::Data.because(reason)),
             None => Ok(totals),
         }
     }
@@ -224,6 +224,7 @@ impl<'a> Job<'a> {
         totals.report(done)
     }
 
+    /// Sends requests until the selection is finished, the count is reached or the work stops.
     fn repeat(&self, start: &Value, is_dry_run: bool) -> Totals {
         let ids = self.selection.id.len() as u64;
         let ready = number(start, "remaining");
@@ -233,6 +234,7 @@ impl<'a> Job<'a> {
         // A repeated request would copy messages twice, or exceed `--count`.
         let can_retry = !is_dry_run && self.removes_messages() && self.selection.count.is_none();
         let mut answered_at = Instant::now();
+
         while !after.is_null() && totals.affected < self.count_max() {
             if self.is_interrupted.load(Relaxed) {
                 totals.stopped = Some("interrupted".into());
@@ -253,7 +255,8 @@ impl<'a> Job<'a> {
                         && error.is_temporary()
                         && answered_at.elapsed() < RETRY_TIMEOUT =>
                 {
-                    if !std::mem::replace(&mut totals.is_lower_bound, true) {
+                    if !totals.is_lower_bound {
+                        totals.is_lower_bound = true;
                         bar.suspend(|| warning(&format!("menzil: {error}; retrying")));
                     }
                     std::thread::sleep(RETRY_DELAY);
@@ -270,12 +273,13 @@ impl<'a> Job<'a> {
                 }
             }
         }
+
         let is_filtered = !self.selection.conditions.query().is_empty();
         if (is_filtered || totals.affected >= self.count_max())
             && ids == 0
             && !totals.has_skipped_details
         {
-            totals.passed_over = std::mem::take(&mut totals.skipped);
+            totals.ignored = std::mem::take(&mut totals.skipped);
         }
         totals
     }
@@ -312,17 +316,17 @@ impl Totals {
         }
         let at_least = if self.is_lower_bound { "at least " } else { "" };
         let summary = format!("{at_least}{} {done}", messages(self.affected));
-        if let Some(why) = &self.stopped {
-            return Err(Exit::Data.because(format!("stopped after {summary}: {why}")));
+        if let Some(reason) = &self.stopped {
+            return Err(Exit::Data.because(format!("stopped after {summary}: {reason}")));
         }
         line(&summary);
         if let Some(note) = unacknowledged_note(self.unacknowledged) {
             line(&note);
         }
-        if self.skipped == 0 && self.passed_over > 0 {
+        if self.skipped == 0 && self.ignored > 0 {
             warning(&format!(
                 "Ignored: {} that consumers took, or that expired or left the queue meanwhile",
-                messages(self.passed_over)
+                messages(self.ignored)
             ));
         }
         if self.skipped > 0 {
@@ -345,9 +349,9 @@ impl Totals {
 
     fn add(&mut self, response: &Value) {
         self.affected += number(response, "affected");
-        for one in items(field(response, "left_out")) {
-            let target = escaped(&text(field(one, "target")));
-            *self.left_out.entry(target).or_default() += number(one, "missed");
+        for entry in items(field(response, "left_out")) {
+            let target = escaped(&text(field(entry, "target")));
+            *self.left_out.entry(target).or_default() += number(entry, "missed");
         }
         self.skipped += number(response, "skipped");
         if self.is_lower_bound {
@@ -360,14 +364,20 @@ impl Totals {
         let counted = field(response, "counted");
         self.counted =
             (!counted.is_null() || !field(response, "next").is_null()).then(|| counted.clone());
-        let reason = Some(field(response, "reason")).filter(|reason| !reason.is_null());
-        self.stopped = reason.map(|reason| escaped(&text(reason)));
-        if let Some(why) = &mut self.stopped {
-            why.push_str(match field(response, "stopped").as_str() {
-                Some("destination_transient") => " with --allow-transient",
-                Some("destination_discards") => ", or pass --allow-discard",
-                Some(_) | None => "",
-            });
-        }
+        self.stopped = stop_reason(response);
     }
+}
+
+/// Returns why the server stopped the work, with the flag that would let it continue.
+fn stop_reason(response: &Value) -> Option<String> {
+    let reason = field(response, "reason");
+    if reason.is_null() {
+        return None;
+    }
+    let hint = match field(response, "stopped").as_str() {
+        Some("destination_transient") => " with --allow-transient",
+        Some("destination_discards") => ", or pass --allow-discard",
+        Some(_) | None => "",
+    };
+    Some(format!("{}{hint}", escaped(&text(reason))))
 }

@@ -30,13 +30,14 @@ pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
     }
     mark_unknown_lag(&mut link);
     let plain = |names: &'static str| {
-        let all = names.split(' ');
-        all.map(|name| (name, text(field(&link, name))))
+        names
+            .split(' ')
+            .map(|name| (name, text(field(&link, name))))
     };
     let ends = ["source", "destination"].map(|side| (side, end(field(&link, side))));
     let rates = items(field(&link, "samples"))
         .iter()
-        .map(|one| format!("{:.0}", field(one, "rate").as_f64().unwrap_or(0.0)));
+        .map(|sample| format!("{:.0}", field(sample, "rate").as_f64().unwrap_or(0.0)));
     let fields = plain("id kind name upstream state since error")
         .chain(ends)
         .chain(plain("lag forwarded dropped rate"))
@@ -74,8 +75,11 @@ fn find(context: &Context, name: &str) -> Result<String, Error> {
             .map(|link| text(field(link, "id")))
             .collect()
     };
-    let by_id = Some(ids("id")).filter(|ids| !ids.is_empty());
-    match by_id.unwrap_or_else(|| ids("name")).as_slice() {
+    let mut matching = ids("id");
+    if matching.is_empty() {
+        matching = ids("name");
+    }
+    match matching.as_slice() {
         [id] => Ok(id.clone()),
         [] => Err(Exit::Unavailable.because(format!(
             "there is no link {name:?} in vhost {:?}: see `menzil ctl list_links`",
@@ -93,17 +97,20 @@ fn mark_unknown_lag(link: &mut Value) {
     }
 }
 
-/// Such as `amqp://west, queue orders`.
+/// Describes one end of a link, as in `amqp://west, queue orders`.
 fn end(end: &Value) -> String {
-    let named = ["exchange", "key", "queue"]
-        .into_iter()
-        .filter_map(|name| Some(format!("{name} {}", field(end, name).as_str()?)));
-    let topics = items(field(end, "topics")).iter();
-    Some(text(field(end, "uri")))
-        .filter(|uri| !uri.is_empty())
-        .into_iter()
-        .chain(named)
-        .chain(topics.map(|filter| format!("topic {}", text(filter))))
-        .collect::<Vec<_>>()
-        .join(", ")
+    let mut parts = Vec::new();
+    let uri = text(field(end, "uri"));
+    if !uri.is_empty() {
+        parts.push(uri);
+    }
+    for name in ["exchange", "key", "queue"] {
+        if let Some(value) = field(end, name).as_str() {
+            parts.push(format!("{name} {value}"));
+        }
+    }
+    for filter in items(field(end, "topics")) {
+        parts.push(format!("topic {}", text(filter)));
+    }
+    parts.join(", ")
 }

@@ -100,11 +100,11 @@ impl Reset {
                 None => json!({"offset": offset}),
             };
         }
-        let done = reset(&body, false)?;
+        let result = reset(&body, false)?;
         if self.yes {
-            warn(&done);
+            warn(&result);
         }
-        context.output.result(&done, &[summary(&done)]);
+        context.output.result(&result, &[summary(&result)]);
         Ok(())
     }
 }
@@ -116,8 +116,8 @@ fn summary(reset: &Value) -> String {
 }
 
 fn warn(reset: &Value) {
-    for one in items(field(reset, "warnings")) {
-        warning(&format!("Warning: {}", text(one)));
+    for message in items(field(reset, "warnings")) {
+        warning(&format!("Warning: {}", text(message)));
     }
 }
 
@@ -130,7 +130,7 @@ pub(super) fn list(context: &Context, stream: Option<&str>) -> Result<(), Error>
     }
     let route = path(&["stream", "offsets", vhost]);
     let target = format!("{route}?stream={}", path(stream.as_slice()));
-    let all = client.send(client.request("GET", &target), &[])?;
+    let offsets = client.send(client.request("GET", &target), &[])?;
     let columns = "stream name connected resume_offset lag lag_seconds missed";
-    table(context, columns, items(&all))
+    table(context, columns, items(&offsets))
 }
