@@ -5,6 +5,7 @@ use menzil_core::Reply;
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Truncated};
 
+use super::wire::{self, MethodId};
 use super::{Codec, PartialMessage, Phase, encode};
 use crate::message::{ServerMessage, ServerMethod};
 
@@ -18,14 +19,14 @@ pub(super) struct Frame {
 }
 
 /// Removes and returns the first complete frame in the buffer.
-pub(super) fn split(kept: &mut Vec<u8>) -> Option<Frame> {
-    let mut reader = Reader::new(kept);
+pub(super) fn split(buffer: &mut Vec<u8>) -> Option<Frame> {
+    let mut reader = Reader::new(buffer);
     let kind = reader.u8().ok()?;
     let channel = reader.u16().ok()?;
     let size = usize::try_from(reader.u32().ok()?).ok()?;
     let payload = reader.bytes(size).ok()?.to_vec();
     let end = reader.u8().ok()?;
-    kept.drain(..size + 8);
+    buffer.drain(..size + wire::FRAME_OVERHEAD_BYTES);
     Some(Frame {
         kind,
         channel,
@@ -36,23 +37,25 @@ pub(super) fn split(kept: &mut Vec<u8>) -> Option<Frame> {
 
 impl Codec {
     pub(super) fn frame(&mut self, frame: &Frame) -> Result<(), String> {
-        if frame.end != 0xCE {
+        if frame.end != wire::FRAME_END {
             return Err(format!("it ends with {}", frame.end));
         }
-        if frame.payload.len() + 8 > encode::FRAME_BYTES_MAX && self.phase == Phase::Running {
+        if frame.payload.len() + wire::FRAME_OVERHEAD_BYTES > encode::FRAME_BYTES_MAX
+            && self.phase == Phase::Running
+        {
             return Err("it is larger than agreed".to_owned());
         }
         match frame.kind {
-            1 => {
+            wire::FRAME_METHOD => {
                 if self.partial_messages.contains_key(&frame.channel) {
                     return Err("a method in the middle of a content".to_owned());
                 }
                 self.method(frame)
                     .map_err(|Truncated| "it ends early".to_owned())?
             }
-            2 => self.header(frame),
-            3 => self.body(frame),
-            8 => Ok(()),
+            wire::FRAME_HEADER => self.header(frame),
+            wire::FRAME_BODY => self.body(frame),
+            wire::FRAME_HEARTBEAT => Ok(()),
             kind => Err(format!("type {kind}")),
         }
     }
@@ -63,11 +66,8 @@ impl Codec {
             return Err("a header that nobody waits for".to_owned());
         };
         let mut reader = Reader::new(&frame.payload);
-        let size = (|| {
-            reader.u16()?;
-            reader.u16()?;
-            reader.u64()
-        })();
+        // The body size follows the class and the weight, of two bytes each.
+        let size = reader.bytes(4).and_then(|_| reader.u64());
         partial.missing = Some(size.map_err(|Truncated| "it ends early".to_owned())?);
         self.complete(frame.channel);
         Ok(())
@@ -93,11 +93,11 @@ impl Codec {
 
     /// Passes the channel's message to the client if its body is complete.
     fn complete(&mut self, channel: u16) {
-        let whole = self
+        let is_complete = self
             .partial_messages
             .get(&channel)
-            .is_some_and(|a| a.missing == Some(0));
-        if !whole {
+            .is_some_and(|partial| partial.missing == Some(0));
+        if !is_complete {
             return;
         }
         let Some(mut partial) = self.partial_messages.remove(&channel) else {
@@ -121,25 +121,25 @@ impl Codec {
             return Ok(self.connection_method(id, &mut reader));
         }
         let method = match id {
-            (20, 40) => {
+            wire::CHANNEL_CLOSE => {
                 let code = reader.u16()?;
                 let text = reader.short_string()?;
                 ServerMethod::Refused {
                     why: format!("{code} {}", String::from_utf8_lossy(text)),
                 }
             }
-            (60, 30) => ServerMethod::Cancelled,
-            (60, 80) => ServerMethod::Confirm {
+            wire::BASIC_CANCEL => ServerMethod::Cancelled,
+            wire::BASIC_ACK => ServerMethod::Confirm {
                 sequence: reader.u64()?,
                 multiple: reader.u8()? & 1 == 1,
                 accepted: true,
             },
-            (60, 120) => ServerMethod::Confirm {
+            wire::BASIC_NACK => ServerMethod::Confirm {
                 sequence: reader.u64()?,
                 multiple: reader.u8()? & 1 == 1,
                 accepted: false,
             },
-            (60, 60) => {
+            wire::BASIC_DELIVER => {
                 let method = ServerMethod::Content {
                     consumer_tag: Some(reader.short_string()?.to_vec()),
                     delivery_tag: reader.u64()?,
@@ -149,7 +149,7 @@ impl Codec {
                 self.assemble(frame.channel, method);
                 return Ok(Ok(()));
             }
-            (60, 71) => {
+            wire::BASIC_GET_OK => {
                 let method = ServerMethod::Content {
                     consumer_tag: None,
                     delivery_tag: reader.u64()?,
@@ -159,7 +159,7 @@ impl Codec {
                 self.assemble(frame.channel, method);
                 return Ok(Ok(()));
             }
-            (60, 50) => {
+            wire::BASIC_RETURN => {
                 if reader.u16()? != 312 {
                     return Ok(Err("a return that is not 312".to_owned()));
                 }
@@ -190,28 +190,28 @@ impl Codec {
         );
     }
 
-    fn connection_method(&mut self, id: (u16, u16), reader: &mut Reader<'_>) -> Result<(), String> {
+    fn connection_method(&mut self, id: MethodId, reader: &mut Reader<'_>) -> Result<(), String> {
         match (id, self.phase) {
-            ((10, 10), Phase::Start) => {
+            (wire::CONNECTION_START, Phase::Start) => {
                 encode::start_ok(&mut self.outgoing);
                 self.phase = Phase::Tune;
             }
-            ((10, 30), Phase::Tune) => {
+            (wire::CONNECTION_TUNE, Phase::Tune) => {
                 encode::tune_ok(&mut self.outgoing);
                 encode::open(&mut self.outgoing);
                 self.phase = Phase::Open;
             }
-            ((10, 41), Phase::Open) => {
+            (wire::CONNECTION_OPEN_OK, Phase::Open) => {
                 self.phase = Phase::Running;
                 for message in std::mem::take(&mut self.deferred) {
                     encode::write_message(&mut self.outgoing, &message);
                 }
             }
-            ((10, 51), Phase::Running) => self.received.push_back(ServerMessage {
+            (wire::CONNECTION_CLOSE_OK, Phase::Running) => self.received.push_back(ServerMessage {
                 channel: 0,
                 method: ServerMethod::ConnectionClosed,
             }),
-            ((10, 50), _) => {
+            (wire::CONNECTION_CLOSE, _) => {
                 let code = reader.u16().unwrap_or_default();
                 let text = reader.short_string().unwrap_or_default();
                 let text = String::from_utf8_lossy(text);
@@ -223,40 +223,40 @@ impl Codec {
     }
 }
 
-fn reply(id: (u16, u16), reader: &mut Reader<'_>) -> Result<Option<Reply>, Truncated> {
+fn reply(id: MethodId, reader: &mut Reader<'_>) -> Result<Option<Reply>, Truncated> {
     Ok(Some(match id {
-        (20, 11) => Reply::ChannelOpened,
-        (20, 41) => Reply::ChannelClosed,
-        (40, 11) => Reply::ExchangeDeclareOk,
-        (40, 21) => Reply::ExchangeDeleteOk,
-        (40, 31) => Reply::ExchangeBindOk,
-        (40, 51) => Reply::ExchangeUnbindOk,
-        (50, 11) => Reply::QueueDeclareOk {
+        wire::CHANNEL_OPEN_OK => Reply::ChannelOpened,
+        wire::CHANNEL_CLOSE_OK => Reply::ChannelClosed,
+        wire::EXCHANGE_DECLARE_OK => Reply::ExchangeDeclareOk,
+        wire::EXCHANGE_DELETE_OK => Reply::ExchangeDeleteOk,
+        wire::EXCHANGE_BIND_OK => Reply::ExchangeBindOk,
+        wire::EXCHANGE_UNBIND_OK => Reply::ExchangeUnbindOk,
+        wire::QUEUE_DECLARE_OK => Reply::QueueDeclareOk {
             queue: Name::cut(reader.short_string()?),
             message_count: reader.u32()?,
             consumer_count: reader.u32()?,
         },
-        (50, 21) => Reply::QueueBindOk,
-        (50, 31) => Reply::QueuePurgeOk {
+        wire::QUEUE_BIND_OK => Reply::QueueBindOk,
+        wire::QUEUE_PURGE_OK => Reply::QueuePurgeOk {
             message_count: reader.u32()?,
         },
-        (50, 41) => Reply::QueueDeleteOk {
+        wire::QUEUE_DELETE_OK => Reply::QueueDeleteOk {
             message_count: reader.u32()?,
         },
-        (50, 51) => Reply::QueueUnbindOk,
-        (60, 11) => Reply::QosOk,
-        (60, 21) => Reply::ConsumeOk {
+        wire::QUEUE_UNBIND_OK => Reply::QueueUnbindOk,
+        wire::BASIC_QOS_OK => Reply::QosOk,
+        wire::BASIC_CONSUME_OK => Reply::ConsumeOk {
             consumer_tag: Name::cut(reader.short_string()?),
         },
-        (60, 31) => Reply::CancelOk {
+        wire::BASIC_CANCEL_OK => Reply::CancelOk {
             consumer_tag: Name::cut(reader.short_string()?),
         },
-        (60, 72) => Reply::GetEmpty,
-        (60, 111) => Reply::RecoverOk,
-        (85, 11) => Reply::ConfirmSelectOk,
-        (90, 11) => Reply::TxSelectOk,
-        (90, 21) => Reply::TxCommitOk,
-        (90, 31) => Reply::TxRollbackOk,
+        wire::BASIC_GET_EMPTY => Reply::GetEmpty,
+        wire::BASIC_RECOVER_OK => Reply::RecoverOk,
+        wire::CONFIRM_SELECT_OK => Reply::ConfirmSelectOk,
+        wire::TX_SELECT_OK => Reply::TxSelectOk,
+        wire::TX_COMMIT_OK => Reply::TxCommitOk,
+        wire::TX_ROLLBACK_OK => Reply::TxRollbackOk,
         _ => return Ok(None),
     }))
 }

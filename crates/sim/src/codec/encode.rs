@@ -5,6 +5,7 @@ use menzil_model::Value;
 use menzil_model::table::TableBuilder;
 use menzil_model::wire::Writer;
 
+use super::wire::{self, MethodId};
 use crate::message::ClientMessage;
 
 /// The negotiated maximum frame size.
@@ -16,21 +17,22 @@ pub(super) fn frame(out: &mut Vec<u8>, kind: u8, channel: u16, payload: &[u8]) {
     out.put_u16(channel);
     out.put_u32(u32::try_from(payload.len()).unwrap_or(u32::MAX));
     out.put(payload);
-    out.put_u8(0xCE);
+    out.put_u8(wire::FRAME_END);
 }
 
 /// Appends a method frame.
 pub(super) fn method(
     out: &mut Vec<u8>,
     channel: u16,
-    (class, method): (u16, u16),
+    id: MethodId,
     arguments: impl FnOnce(&mut Vec<u8>),
 ) {
+    let (class, method) = id;
     let mut payload = Vec::new();
     payload.put_u16(class);
     payload.put_u16(method);
     arguments(&mut payload);
-    frame(out, 1, channel, &payload);
+    frame(out, wire::FRAME_METHOD, channel, &payload);
 }
 
 pub(super) fn start_ok(out: &mut Vec<u8>) {
@@ -43,7 +45,7 @@ pub(super) fn start_ok(out: &mut Vec<u8>) {
         .field("product", Value::LongString(b"simulation"))
         .field("capabilities", Value::Table(capabilities.fields()))
         .build();
-    method(out, 0, (10, 11), |out| {
+    method(out, 0, wire::CONNECTION_START_OK, |out| {
         out.put_long_string(properties.as_bytes());
         out.put_short_string(b"PLAIN");
         out.put_long_string(b"\0guest\0guest");
@@ -52,7 +54,7 @@ pub(super) fn start_ok(out: &mut Vec<u8>) {
 }
 
 pub(super) fn tune_ok(out: &mut Vec<u8>) {
-    method(out, 0, (10, 31), |out| {
+    method(out, 0, wire::CONNECTION_TUNE_OK, |out| {
         out.put_u16(100);
         out.put_u32(4096);
         out.put_u16(0);
@@ -60,7 +62,7 @@ pub(super) fn tune_ok(out: &mut Vec<u8>) {
 }
 
 pub(super) fn open(out: &mut Vec<u8>) {
-    method(out, 0, (10, 40), |out| {
+    method(out, 0, wire::CONNECTION_OPEN, |out| {
         out.put_short_string(b"/");
         out.put_short_string(b"");
         out.put_u8(0);
@@ -69,13 +71,15 @@ pub(super) fn open(out: &mut Vec<u8>) {
 
 pub(super) fn write_message(out: &mut Vec<u8>, message: &ClientMessage) {
     match message {
-        ClientMessage::OpenChannel(channel) => method(out, *channel, (20, 10), |out| {
+        ClientMessage::OpenChannel(channel) => method(out, *channel, wire::CHANNEL_OPEN, |out| {
             out.put_short_string(b"");
         }),
         ClientMessage::CloseChannel(channel) => {
-            method(out, *channel, (20, 40), write_close_arguments);
+            method(out, *channel, wire::CHANNEL_CLOSE, write_close_arguments);
         }
-        ClientMessage::CloseConnection => method(out, 0, (10, 50), write_close_arguments),
+        ClientMessage::CloseConnection => {
+            method(out, 0, wire::CONNECTION_CLOSE, write_close_arguments);
+        }
         ClientMessage::Request(channel, request) => write_request(out, *channel, request),
     }
 }
@@ -99,7 +103,7 @@ fn bits(flags: &[bool]) -> u8 {
 fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
     let mut send = |id, arguments: &dyn Fn(&mut Vec<u8>)| method(out, channel, id, arguments);
     match request {
-        Request::ExchangeDeclare(declare) => send((40, 10), &|out| {
+        Request::ExchangeDeclare(declare) => send(wire::EXCHANGE_DECLARE, &|out| {
             out.put_u16(0);
             out.put_short_string(declare.exchange.as_bytes());
             out.put_short_string(declare.kind.as_bytes());
@@ -116,14 +120,19 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
             exchange,
             if_unused,
             nowait,
-        } => send((40, 20), &|out| {
+        } => send(wire::EXCHANGE_DELETE, &|out| {
             out.put_u16(0);
             out.put_short_string(exchange.as_bytes());
             out.put_u8(bits(&[*if_unused, *nowait]));
         }),
         Request::ExchangeBind(bind) | Request::ExchangeUnbind(bind) => {
             let is_bind = matches!(request, Request::ExchangeBind(_));
-            send((40, if is_bind { 30 } else { 40 }), &|out| {
+            let id = if is_bind {
+                wire::EXCHANGE_BIND
+            } else {
+                wire::EXCHANGE_UNBIND
+            };
+            send(id, &|out| {
                 out.put_u16(0);
                 out.put_short_string(bind.destination.as_bytes());
                 out.put_short_string(bind.source.as_bytes());
@@ -132,7 +141,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
                 out.put_long_string(bind.arguments.as_bytes());
             });
         }
-        Request::QueueDeclare(declare) => send((50, 10), &|out| {
+        Request::QueueDeclare(declare) => send(wire::QUEUE_DECLARE, &|out| {
             out.put_u16(0);
             out.put_short_string(declare.queue.as_bytes());
             out.put_u8(bits(&[
@@ -144,7 +153,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
             ]));
             out.put_long_string(declare.arguments.as_bytes());
         }),
-        Request::QueueBind(bind) => send((50, 20), &|out| {
+        Request::QueueBind(bind) => send(wire::QUEUE_BIND, &|out| {
             out.put_u16(0);
             out.put_short_string(bind.queue.as_bytes());
             out.put_short_string(bind.exchange.as_bytes());
@@ -152,14 +161,14 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
             out.put_u8(bits(&[bind.nowait]));
             out.put_long_string(bind.arguments.as_bytes());
         }),
-        Request::QueueUnbind(bind) => send((50, 50), &|out| {
+        Request::QueueUnbind(bind) => send(wire::QUEUE_UNBIND, &|out| {
             out.put_u16(0);
             out.put_short_string(bind.queue.as_bytes());
             out.put_short_string(bind.exchange.as_bytes());
             out.put_short_string(bind.routing_key.as_bytes());
             out.put_long_string(bind.arguments.as_bytes());
         }),
-        Request::QueuePurge { queue, nowait } => send((50, 30), &|out| {
+        Request::QueuePurge { queue, nowait } => send(wire::QUEUE_PURGE, &|out| {
             out.put_u16(0);
             out.put_short_string(queue.as_bytes());
             out.put_u8(bits(&[*nowait]));
@@ -169,7 +178,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
             if_unused,
             if_empty,
             nowait,
-        } => send((50, 40), &|out| {
+        } => send(wire::QUEUE_DELETE, &|out| {
             out.put_u16(0);
             out.put_short_string(queue.as_bytes());
             out.put_u8(bits(&[*if_unused, *if_empty, *nowait]));
@@ -178,12 +187,12 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
             prefetch_size,
             prefetch_count,
             global,
-        } => send((60, 10), &|out| {
+        } => send(wire::BASIC_QOS, &|out| {
             out.put_u32(*prefetch_size);
             out.put_u16(*prefetch_count);
             out.put_u8(bits(&[*global]));
         }),
-        Request::Consume(consume) => send((60, 20), &|out| {
+        Request::Consume(consume) => send(wire::BASIC_CONSUME, &|out| {
             out.put_u16(0);
             out.put_short_string(consume.queue.as_bytes());
             out.put_short_string(consume.consumer_tag.as_bytes());
@@ -198,12 +207,12 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
         Request::Cancel {
             consumer_tag,
             nowait,
-        } => send((60, 30), &|out| {
+        } => send(wire::BASIC_CANCEL, &|out| {
             out.put_short_string(consumer_tag.as_bytes());
             out.put_u8(bits(&[*nowait]));
         }),
         Request::Publish(publish) => write_publish(out, channel, publish),
-        Request::Get { queue, no_ack } => send((60, 70), &|out| {
+        Request::Get { queue, no_ack } => send(wire::BASIC_GET, &|out| {
             out.put_u16(0);
             out.put_short_string(queue.as_bytes());
             out.put_u8(bits(&[*no_ack]));
@@ -211,7 +220,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
         Request::Ack {
             delivery_tag,
             multiple,
-        } => send((60, 80), &|out| {
+        } => send(wire::BASIC_ACK, &|out| {
             out.put_u64(delivery_tag.0);
             out.put_u8(bits(&[*multiple]));
         }),
@@ -220,7 +229,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
             requeue,
             method: Rejection::Reject,
             ..
-        } => send((60, 90), &|out| {
+        } => send(wire::BASIC_REJECT, &|out| {
             out.put_u64(delivery_tag.0);
             out.put_u8(bits(&[*requeue]));
         }),
@@ -229,26 +238,33 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
             multiple,
             requeue,
             method: Rejection::Nack,
-        } => send((60, 120), &|out| {
+        } => send(wire::BASIC_NACK, &|out| {
             out.put_u64(delivery_tag.0);
             out.put_u8(bits(&[*multiple, *requeue]));
         }),
         Request::Recover { requeue, reply } => {
-            send((60, if *reply { 110 } else { 100 }), &|out| {
+            let id = if *reply {
+                wire::BASIC_RECOVER
+            } else {
+                wire::BASIC_RECOVER_ASYNC
+            };
+            send(id, &|out| {
                 out.put_u8(bits(&[*requeue]));
             });
         }
-        Request::ConfirmSelect { nowait } => send((85, 10), &|out| out.put_u8(bits(&[*nowait]))),
-        Request::TxSelect => send((90, 10), &|_| {}),
-        Request::TxCommit => send((90, 20), &|_| {}),
-        Request::TxRollback => send((90, 30), &|_| {}),
+        Request::ConfirmSelect { nowait } => {
+            send(wire::CONFIRM_SELECT, &|out| out.put_u8(bits(&[*nowait])));
+        }
+        Request::TxSelect => send(wire::TX_SELECT, &|_| {}),
+        Request::TxCommit => send(wire::TX_COMMIT, &|_| {}),
+        Request::TxRollback => send(wire::TX_ROLLBACK, &|_| {}),
         // Simulated clients speak standard AMQP 0-9-1.
         Request::Link(_) | Request::Identify(_) => {}
     }
 }
 
 fn write_publish(out: &mut Vec<u8>, channel: u16, publish: &Publish) {
-    method(out, channel, (60, 40), |out| {
+    method(out, channel, wire::BASIC_PUBLISH, |out| {
         out.put_u16(0);
         out.put_short_string(publish.exchange.as_bytes());
         out.put_short_string(publish.routing_key.as_bytes());
@@ -260,8 +276,8 @@ fn write_publish(out: &mut Vec<u8>, channel: u16, publish: &Publish) {
     header.put_u16(0);
     header.put_u64(body.len() as u64);
     header.put(&publish.properties);
-    frame(out, 2, channel, &header);
-    for part in body.chunks(FRAME_BYTES_MAX - 8) {
-        frame(out, 3, channel, part);
+    frame(out, wire::FRAME_HEADER, channel, &header);
+    for part in body.chunks(FRAME_BYTES_MAX - wire::FRAME_OVERHEAD_BYTES) {
+        frame(out, wire::FRAME_BODY, channel, part);
     }
 }

@@ -3,6 +3,7 @@
 
 mod decode;
 mod encode;
+mod wire;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -86,7 +87,12 @@ impl Codec {
     pub(crate) fn next_message(&mut self) -> Option<ServerMessage> {
         let message = self.received.pop_front()?;
         if matches!(message.method, ServerMethod::Refused { .. }) {
-            encode::method(&mut self.outgoing, message.channel, (20, 41), |_| {});
+            encode::method(
+                &mut self.outgoing,
+                message.channel,
+                wire::CHANNEL_CLOSE_OK,
+                |_| {},
+            );
         }
         Some(message)
     }
@@ -103,8 +109,8 @@ impl Codec {
     pub(crate) fn receive(&mut self, bytes: &[u8]) {
         self.incoming.extend_from_slice(bytes);
         while let Some(frame) = decode::split(&mut self.incoming) {
-            if let Err(why) = self.frame(&frame) {
-                let what = format!("the broker's frame {frame:?} is wrong: {why}");
+            if let Err(error) = self.frame(&frame) {
+                let what = format!("the broker's frame {frame:?} is wrong: {error}");
                 self.failure.get_or_insert(what);
             }
         }
