@@ -130,11 +130,11 @@ impl AmqpTransport {
 
 /// Picks how many of the available `bytes` one socket read returns.
 fn read_size(bytes: usize, prng: &mut Prng) -> usize {
-    let most = match prng.below(8) {
+    let bytes_max = match prng.below(8) {
         0 => 1,
         1 => 20,
         2..=4 => 500,
         _ => 60_000,
     };
-    (1 + prng.index(most)).min(bytes)
+    (1 + prng.index(bytes_max)).min(bytes)
 }

@@ -24,8 +24,8 @@ pub(crate) fn audit(disk: &MemoryDisk, settings: &NodeSettings, now: u64) -> Rec
     settings.room_bytes = None;
     match Node::start(disk, &settings, now) {
         Ok(node) => Auditor::new(node, now, settings.level).run(),
-        Err(why) => Recovered {
-            error: Some(format!("the node does not start: {why}")),
+        Err(error) => Recovered {
+            error: Some(format!("the node does not start: {error}")),
             ..Recovered::default()
         },
     }
@@ -165,8 +165,8 @@ impl Auditor {
     /// Commits pending records and prepares a segment, so that the journal has room for more.
     fn commit(&mut self) {
         let done = self.node.step().map(|_| ());
-        if let Err(why) = done.and_then(|()| self.node.journal.prepare().map(|_| ())) {
-            self.fail(format!("the journal fails: {why}"));
+        if let Err(error) = done.and_then(|()| self.node.journal.prepare().map(|_| ())) {
+            self.fail(format!("the journal fails: {error}"));
         }
     }
 
@@ -177,9 +177,9 @@ impl Auditor {
             let mut messages = Vec::new();
             for wanted in &fetch.wanted {
                 let read = self.node.read(&fetch, wanted, 1);
-                if let Err(why) = &read {
+                if let Err(error) = &read {
                     let index = wanted.origin.index;
-                    self.fail(format!("record {index} cannot be read: {why}"));
+                    self.fail(format!("record {index} cannot be read: {error}"));
                 }
                 messages.push((wanted.sequence, read.ok()));
             }
@@ -275,7 +275,7 @@ impl Auditor {
             let parts: Vec<Bytes> = message.body_parts().collect();
             match body::number(&parts) {
                 Ok((number, _)) => messages.push((number, redelivered)),
-                Err(why) => self.fail(format!("in queue {queue}: {why}")),
+                Err(error) => self.fail(format!("in queue {queue}: {error}")),
             }
         }
     }

@@ -111,6 +111,6 @@ fn of_message(message: &Message) -> String {
 fn of_body(parts: &[Bytes]) -> String {
     match body::number(parts) {
         Ok((number, length)) => format!("{number} ({length} bytes)"),
-        Err(why) => why,
+        Err(error) => error,
     }
 }

@@ -127,9 +127,9 @@ impl<'a> NodeLog<'a> {
             }
             (Some(Sabotage::FanOutSplit), Fact::Published(published)) => {
                 let split = published.entries.iter().map(|entry| {
-                    let mut one = published.clone();
-                    one.entries = [*entry].into_iter().collect();
-                    Fact::Published(one)
+                    let mut single = published.clone();
+                    single.entries = [*entry].into_iter().collect();
+                    Fact::Published(single)
                 });
                 Some(split.collect())
             }

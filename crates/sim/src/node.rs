@@ -8,7 +8,7 @@ use menzil_core::{
 use menzil_journal::testing::{MemoryDisk, freeze_at};
 use menzil_journal::{CheckpointError, Freeze, Journal, Options, Space, StorageError};
 use menzil_model::fact::{Content, Origin, Published};
-use menzil_model::{DeliveryTag, Fact, Message, Name, Position, Properties, QueueId, RecordIndex};
+use menzil_model::{DeliveryTag, Fact, Message, Name, Properties, QueueId, RecordIndex};
 
 use crate::disk::SimDisk;
 use crate::log::{NodeLog, SHARD};
@@ -109,14 +109,14 @@ impl Node {
         self.journal.appended(SHARD)
     }
 
-    /// Executes the commands from one socket read, and passes their effects to `effect`.
+    /// Executes the commands from one socket read, and passes their effects to `listener`.
     /// Consecutive acknowledgements are executed together. Returns whether the journal committed
     /// during the batch.
     pub(crate) fn batch(
         &mut self,
         now: u64,
         commands: Vec<Command>,
-        effect: &mut Listener<'_>,
+        listener: &mut Listener<'_>,
     ) -> bool {
         let mut log = NodeLog::new(
             &self.journal,
@@ -126,14 +126,14 @@ impl Node {
         );
         let mut commands = commands.into_iter().peekable();
         while let Some(command) = commands.next() {
-            effect(&self.shard, Some(&command), Vec::new());
+            listener(&self.shard, Some(&command), Vec::new());
             let mut effects = Vec::new();
             if let Some((channel, first)) = single_ack(&command) {
                 let mut tags = vec![first];
                 while let Some((next, tag)) = commands.peek().and_then(single_ack)
                     && next == channel
                 {
-                    effect(&self.shard, commands.next().as_ref(), Vec::new());
+                    listener(&self.shard, commands.next().as_ref(), Vec::new());
                     tags.push(tag);
                 }
                 self.shard
@@ -146,7 +146,7 @@ impl Node {
                 self.shard.execute(now, command, &mut log, &mut effects);
             }
             note_fetches(&mut self.fetches, &effects);
-            effect(&self.shard, None, effects);
+            listener(&self.shard, None, effects);
         }
         self.shard.finish(&mut log);
         log.has_committed
@@ -208,7 +208,10 @@ impl Node {
                 .iter()
                 .chain([fetch])
                 .flat_map(|fetch| &fetch.wanted);
-            if let Some(other) = others.map(|other| other.origin).find(|one| *one != origin) {
+            if let Some(other) = others
+                .map(|other| other.origin)
+                .find(|candidate| *candidate != origin)
+            {
                 origin = other;
             }
         }
@@ -281,8 +284,8 @@ impl Node {
         };
         let payload: &[&[u8]] = &[&frozen.payload];
         self.checkpoint_at = self.journal.counters().batches;
-        let done = self.journal.install_checkpoint(frozen.freeze, payload);
-        match done {
+        let result = self.journal.install_checkpoint(frozen.freeze, payload);
+        match result {
             Ok(()) => Ok(true),
             Err(CheckpointError::Full | CheckpointError::Older { .. }) => Ok(false),
             Err(error) => Err(error.to_string()),
@@ -409,12 +412,8 @@ fn without_headers(message: &Message) -> Message {
 }
 
 fn read_record(journal: &Journal<SimDisk>, index: u64) -> Result<Fact, String> {
-    let position = Position {
-        shard: SHARD,
-        index,
-    };
     let bytes = journal
-        .payload(position.shard, RecordIndex(position.index))
+        .payload(SHARD, RecordIndex(index))
         .map_err(|error| error.to_string())?;
     Fact::decode(&bytes, Content::Keep).map_err(|error| error.to_string())
 }

@@ -25,7 +25,7 @@ pub(crate) fn policy(length_max: u64) -> PolicyDefinition {
 pub(crate) fn limit_of(shard: &Shard) -> Option<u64> {
     let policy = shard
         .policies()
-        .find(|one| one.name.as_bytes() == POLICY.as_bytes())?;
+        .find(|policy| policy.name.as_bytes() == POLICY.as_bytes())?;
     let value = policy.definition.find(b"max-length")?;
     u64::try_from(value.as_integer()?).ok()
 }

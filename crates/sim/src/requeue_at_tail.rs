@@ -92,7 +92,8 @@ impl RequeueAtTail {
             connection,
             channel: ChannelId::new(1).expect("1 is not 0"),
         };
-        if !std::mem::replace(&mut self.is_open, true) {
+        if !self.is_open {
+            self.is_open = true;
             let open = Command::ConnectionOpened {
                 connection,
                 user: Name::from("guest"),

@@ -110,6 +110,6 @@ impl Sabotage {
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL
             .into_iter()
-            .find(|one| format!("{one:?}").eq_ignore_ascii_case(name))
+            .find(|bug| format!("{bug:?}").eq_ignore_ascii_case(name))
     }
 }

@@ -416,7 +416,7 @@ pub(crate) fn queue_number(name: &[u8]) -> Option<QueueNumber> {
 
 /// Returns the requests that declare the topology. They can be repeated at any time.
 pub(crate) fn declarations(level: FeatureLevel) -> Vec<Request> {
-    let mut all = Vec::new();
+    let mut requests = Vec::new();
     for (name, kind) in EXCHANGES.into_iter().take(EXCHANGE_COUNTS[level]) {
         let (argument, value) = match name {
             "atom" => ("atomic-routing", Value::Bool(true)),
@@ -429,7 +429,7 @@ pub(crate) fn declarations(level: FeatureLevel) -> Vec<Request> {
         } else {
             TableBuilder::new().field(argument, value).build()
         };
-        all.push(Request::ExchangeDeclare(ExchangeDeclare {
+        requests.push(Request::ExchangeDeclare(ExchangeDeclare {
             exchange: Name::from(name),
             kind: Name::from(kind),
             passive: false,
@@ -440,27 +440,27 @@ pub(crate) fn declarations(level: FeatureLevel) -> Vec<Request> {
             arguments,
         }));
     }
-    all.extend(
+    requests.extend(
         queues(level)
             .iter()
             .map(|queue| Request::QueueDeclare(declare(queue))),
     );
     for (exchange, key, queue) in BINDINGS.into_iter().take(BINDING_COUNTS[level]) {
-        all.push(bind(exchange, key, queue));
+        requests.push(bind(exchange, key, queue));
     }
     for queue in queues(level) {
         for target in queue.dead_letter_queues {
-            all.push(bind(DEAD_LETTER_EXCHANGE, queue.name, *target));
+            requests.push(bind(DEAD_LETTER_EXCHANGE, queue.name, *target));
         }
     }
-    all.push(Request::ExchangeBind(menzil_core::ExchangeBind {
+    requests.push(Request::ExchangeBind(menzil_core::ExchangeBind {
         destination: Name::from("fan"),
         source: Name::from("fan2"),
         routing_key: Name::empty(),
         nowait: false,
         arguments: Table::empty(),
     }));
-    all
+    requests
 }
 
 fn bind(exchange: &'static str, key: &'static str, queue: QueueNumber) -> Request {

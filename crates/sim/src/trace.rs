@@ -49,10 +49,10 @@ impl Trace {
 
     /// The last lines, oldest first.
     pub(crate) fn tail(&self) -> String {
-        self.lines.iter().fold(String::new(), |mut all, line| {
-            all.push_str(line);
-            all.push('\n');
-            all
+        self.lines.iter().fold(String::new(), |mut text, line| {
+            text.push_str(line);
+            text.push('\n');
+            text
         })
     }
 }

@@ -142,11 +142,8 @@ impl Workload<'_> {
         }
         let persistent = !self.prng.one_in(self.scenario.transient_one_in) || deduplicates;
         let length = self.length();
-        let ttl_ms = self
-            .prng
-            .one_in(15)
-            .then_some(EXPIRATION_MS)
-            .filter(|_| !deduplicates);
+        let expires = self.prng.one_in(15) && !deduplicates;
+        let ttl_ms = expires.then_some(EXPIRATION_MS);
         let priority = if self.scenario.node.level > 0 {
             self.prng.pick(&[0, 0, 1, 2, 5])
         } else {
@@ -180,11 +177,12 @@ impl Workload<'_> {
     fn level(&mut self) -> FeatureLevel {
         let highest = self.scenario.node.level;
         let uses_features = highest > 0 && self.prng.below(100) < self.scenario.feature_percent;
-        match highest {
-            _ if !uses_features => 0,
-            0 | 1 => highest,
-            _ if self.prng.one_in(4) => 1,
-            _ => highest,
+        if !uses_features {
+            0
+        } else if highest > 1 && self.prng.one_in(4) {
+            1
+        } else {
+            highest
         }
     }
 
@@ -569,8 +567,8 @@ fn properties(number: MessageNumber, sent: &SentMessage) -> Bytes {
     // A resend's body has the original's number, so `correlation_id` carries its own.
     let resend = sent.resends.map(|_| number.to_string());
     let deduplicates = sent.targets.iter().any(|queue| QUEUES[*queue].deduplicates);
-    let own = deduplicates.then_some(number);
-    let id = sent.resends.or(own).map(|id| id.to_string());
+    let deduplication_id = deduplicates.then_some(number);
+    let id = sent.resends.or(deduplication_id).map(|id| id.to_string());
     let expiration = sent.ttl_ms.map(|ttl| ttl.to_string());
     let properties = Properties {
         delivery_mode: Some(if sent.persistent { 2 } else { 1 }),

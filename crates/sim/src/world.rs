@@ -169,7 +169,9 @@ impl World {
     pub(crate) fn start(&mut self) {
         match Node::start(&self.disk, &self.scenario.node, self.now) {
             Ok(node) => self.node = Some(node),
-            Err(why) => self.oracle.fail(format!("the node does not start: {why}")),
+            Err(error) => self
+                .oracle
+                .fail(format!("the node does not start: {error}")),
         }
     }
 
@@ -418,15 +420,19 @@ impl World {
             return;
         };
         let count = 1 + self.prng.index(8);
-        let Some(client) = self.clients.iter_mut().find(|c| c.connection == Some(id)) else {
+        let Some(client) = self
+            .clients
+            .iter_mut()
+            .find(|client| client.connection == Some(id))
+        else {
             return;
         };
         let Some(link) = self.links.get_mut(&id) else {
             return;
         };
         link.transfer_to_client(&mut self.prng);
-        if let Some(why) = link.failure() {
-            self.oracle.fail(why.to_owned());
+        if let Some(error) = link.failure() {
+            self.oracle.fail(error.to_owned());
         }
         for _ in 0..count {
             let Some(message) = link.client_receive() else {
@@ -505,8 +511,13 @@ impl World {
         let mut messages = Vec::new();
         for wanted in &fetch.wanted {
             self.fetches += 1;
-            let read = node.read(&fetch, wanted, self.fetches);
-            let message = read.map_err(|why| unread.push((wanted.origin, why))).ok();
+            let message = match node.read(&fetch, wanted, self.fetches) {
+                Ok(message) => Some(message),
+                Err(error) => {
+                    unread.push((wanted.origin, error));
+                    None
+                }
+            };
             messages.push((wanted.sequence, message));
         }
         let queue = fetch.queue;
@@ -565,9 +576,9 @@ impl World {
                     self.trace
                         .note(format_args!("{} evacuated {records}", self.step));
                 }
-                Err(why) => {
+                Err(error) => {
                     self.trace
-                        .note(format_args!("{} evacuation fails: {why}", self.step));
+                        .note(format_args!("{} evacuation fails: {error}", self.step));
                     self.crash_and_restart(false);
                 }
             }
@@ -583,9 +594,9 @@ impl World {
                 self.evacuate();
             }
             Ok(false) => {}
-            Err(why) => {
+            Err(error) => {
                 self.trace
-                    .note(format_args!("{} checkpoint fails: {why}", self.step));
+                    .note(format_args!("{} checkpoint fails: {error}", self.step));
                 self.crash_and_restart(false);
             }
         }
@@ -618,7 +629,11 @@ impl World {
     }
 
     fn disconnect(&mut self, id: ConnectionId) {
-        if let Some(client) = self.clients.iter_mut().find(|c| c.connection == Some(id)) {
+        if let Some(client) = self
+            .clients
+            .iter_mut()
+            .find(|client| client.connection == Some(id))
+        {
             client.disconnect();
         }
         let Some(mut link) = self.links.remove(&id) else {
@@ -796,7 +811,10 @@ fn client(number: u64, prng: &mut Prng) -> Client {
         Role::Transactor,
         Role::UnconfirmedPublisher,
     ];
-    let mut roles = vec![Role::Publisher; usize::from(number < 2)];
+    let mut roles = Vec::new();
+    if number < 2 {
+        roles.push(Role::Publisher);
+    }
     if number == 1 {
         roles.push(Role::TopologyChanger);
     }

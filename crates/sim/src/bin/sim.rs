@@ -1,4 +1,4 @@
-//! Runs seeds: one to look at, or many to soak.
+//! The command that runs the simulation with one seed or a range of seeds.
 //!
 //! ```text
 //! cargo run -p menzil-sim -- --seed 1 --seeds 100 --steps 20000
@@ -19,15 +19,15 @@ struct Arguments {
 
 fn main() -> ExitCode {
     if let Some(mode @ ("cluster" | "resume")) = std::env::args().nth(1).as_deref() {
-        return run_cluster(mode, std::env::args().skip(2)).unwrap_or_else(|why| {
-            println!("{why}\n{USAGE}");
+        return run_cluster(mode, std::env::args().skip(2)).unwrap_or_else(|error| {
+            println!("{error}\n{USAGE}");
             ExitCode::from(2)
         });
     }
     let arguments = match parse(std::env::args().skip(1)) {
         Ok(arguments) => arguments,
-        Err(why) => {
-            println!("{why}\n{USAGE}");
+        Err(error) => {
+            println!("{error}\n{USAGE}");
             return ExitCode::from(2);
         }
     };
@@ -99,7 +99,11 @@ fn run_cluster(mode: &str, mut words: impl Iterator<Item = String>) -> Result<Ex
         settings.seed += 1;
     }
     println!("{total}{failures:>10} failed seeds");
-    Ok(ExitCode::from(u8::from(failures > 0)))
+    Ok(if failures == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 #[derive(Default)]

@@ -56,7 +56,8 @@ pub(super) fn roles() -> Vec<Box<dyn Role>> {
     roles
 }
 
-/// A full disk can refuse a declaration or a transaction, which closes the channel.
+/// Returns the channel output of an effect. After a refusal, which a full disk can cause, the
+/// client closes its connection.
 fn output_of(effect: Effect, context: &mut ClientContext<'_>) -> Option<Output> {
     let Effect::Channel { output, .. } = effect else {
         return None;
@@ -85,9 +86,8 @@ impl Publisher {
         let is_persistent = !context.env.prng.one_in(12);
         context.env.history.message(number).is_persistent = is_persistent;
         let mut properties = Vec::new();
-        let delivery_mode = Some(1 + u8::from(is_persistent));
         Properties {
-            delivery_mode,
+            delivery_mode: Some(if is_persistent { 2 } else { 1 }),
             ..Properties::default()
         }
         .write(&mut properties);
@@ -109,13 +109,11 @@ impl Role for Publisher {
     fn connect(&mut self, context: &mut ClientContext<'_>) {
         self.unconfirmed = BTreeMap::new();
         self.sequence = 0;
-        open(
-            context,
-            [match self.mode {
-                Mode::Transactions => Request::TxSelect,
-                Mode::Confirms | Mode::Mandatory => Request::ConfirmSelect { nowait: true },
-            }],
-        );
+        let select = match self.mode {
+            Mode::Transactions => Request::TxSelect,
+            Mode::Confirms | Mode::Mandatory => Request::ConfirmSelect { nowait: true },
+        };
+        open(context, [select]);
     }
 
     fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {

@@ -41,7 +41,10 @@ impl World {
             }
         }
         self.env.report.note("audits", 1);
-        for host in self.hosts.values().filter(|_| checks_records) {
+        if !checks_records {
+            return Ok(());
+        }
+        for host in self.hosts.values() {
             ensure(host.journal.counters().released_unknown == 0, || {
                 format!(
                     "node {} changed the reference count of a record that has none",
@@ -59,7 +62,7 @@ impl World {
                 let leading = host
                     .drivers
                     .get(&group)
-                    .map(|one| (&*one.shard, one.leadership.committed()));
+                    .map(|driver| (&*driver.shard, driver.leadership.committed()));
                 if let Some((shard, fact)) = leading.or_else(|| host.engine.follower_shard(group)) {
                     self.states.compare(group, fact, host.id, shard)?;
                     host.check_records(group, shard)?;
@@ -76,9 +79,8 @@ impl States {
         let state = State::of(shard);
         if let Some((other, known)) = states.get(&fact) {
             return ensure(state == *known, || {
-                let difference = difference(&state.entries, &known.entries);
-                let difference =
-                    difference.or_else(|| self::difference(&state.facts, &known.facts));
+                let difference = first_difference(&state.entries, &known.entries)
+                    .or_else(|| first_difference(&state.facts, &known.facts));
                 format!(
                     "replicas of {group:?} on nodes {node} and {other} differ at fact {fact}: {}",
                     difference.unwrap_or_default()
@@ -138,13 +140,13 @@ impl Host {
             .map(|(fact, count)| (locate(*fact).index, *count))
             .collect();
         let shard = locate(0).shard;
-        let records = needed.iter().map(|one| RecordIndex(one.0));
+        let records = needed.iter().map(|(index, _)| RecordIndex(*index));
         for (fact, read) in facts.keys().zip(self.journal.payloads(shard, records)) {
-            read.map_err(|why| {
-                format!("fact {fact} of {group:?} cannot be read on node {id}: {why}")
+            read.map_err(|error| {
+                format!("fact {fact} of {group:?} cannot be read on node {id}: {error}")
             })?;
         }
-        match difference(&self.journal.references(shard), &needed) {
+        match first_difference(&self.journal.references(shard), &needed) {
             Some(what) => Err(format!(
                 "the reference counts of {group:?} on node {id} are wrong: {what}"
             )),
@@ -153,7 +155,7 @@ impl Host {
     }
 }
 
-fn difference<T: PartialEq + std::fmt::Debug>(one: &[T], other: &[T]) -> Option<String> {
-    let at = (0..one.len().max(other.len())).find(|at| one.get(*at) != other.get(*at))?;
-    Some(format!("{:?} against {:?}", one.get(at), other.get(at)))
+fn first_difference<T: PartialEq + std::fmt::Debug>(left: &[T], right: &[T]) -> Option<String> {
+    let at = (0..left.len().max(right.len())).find(|at| left.get(*at) != right.get(*at))?;
+    Some(format!("{:?} against {:?}", left.get(at), right.get(at)))
 }

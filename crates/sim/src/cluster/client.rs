@@ -22,7 +22,7 @@ use crate::body::MessageNumber;
 pub(super) struct Client {
     pub(super) group: GroupId,
     pub(super) role: Box<dyn Role>,
-    link: Option<Connection>,
+    current: Option<Connection>,
     offline_until: u64,
 }
 
@@ -79,17 +79,17 @@ impl<'a> ClientContext<'a> {
             user: Name::from("guest"),
             cancel_notify: true,
         };
-        let is_new = connection.0 > env.last_connection;
+        let mut inputs = Vec::new();
+        if connection.0 > env.last_connection {
+            inputs.push(Input::Command(opened));
+        }
         env.last_connection = env.last_connection.max(connection.0);
         Self {
             env,
             group,
             connection,
             term,
-            inputs: is_new
-                .then_some(Input::Command(opened))
-                .into_iter()
-                .collect(),
+            inputs,
             closes: false,
         }
     }
@@ -136,23 +136,30 @@ impl Client {
         roles.into_iter().map(move |role| Self {
             group,
             role,
-            link: None,
+            current: None,
             offline_until: 0,
         })
     }
 
+    /// Connects if necessary, handles the committed output, and sends the next batch of requests.
     pub(super) fn run(&mut self, hosts: &mut BTreeMap<NodeId, Host>, env: &mut Env) -> CheckResult {
-        let is_new = self.link.is_none();
-        let Some(mut link) = self.link.take().or_else(|| self.choose(hosts, env)) else {
+        let is_new = self.current.is_none();
+        let Some(mut current) = self
+            .current
+            .take()
+            .or_else(|| self.choose_leader(hosts, env))
+        else {
             return Ok(());
         };
         let term_of = |host: &Host| Some(host.drivers.get(&self.group)?.leadership.term);
         let is_outdated = self.role.follows_leader()
-            && hosts.get(&link.node).and_then(term_of) < hosts.values().filter_map(term_of).max();
-        let Some(host) = hosts.get_mut(&link.node) else {
+            && hosts.get(&current.node).and_then(term_of)
+                < hosts.values().filter_map(term_of).max();
+
+        let Some(host) = hosts.get_mut(&current.node) else {
             return Ok(());
         };
-        let connection = link.connection;
+        let connection = current.connection;
         let now_ms = host.now_ms(env);
         let is_served = host.is_serving(env);
         let Some(driver) = host.drivers.get_mut(&self.group) else {
@@ -164,31 +171,26 @@ impl Client {
         let Some(output) = driver.outputs.get_mut(&connection) else {
             return Ok(());
         };
+
         let mut context = ClientContext::new(env, self.group, connection, driver.leadership.term);
-        link.silent_steps += 1;
+        current.silent_steps += 1;
         if is_served {
             if is_new {
                 self.role.connect(&mut context);
             }
-            let is_planted = context.env.bug == Some(Bug::OldConfirm);
-            let is_early = context.env.bug == Some(Bug::EarlyStream);
+            let has_old_confirm_bug = context.env.bug == Some(Bug::OldConfirm);
+            let has_early_stream_bug = context.env.bug == Some(Bug::EarlyStream);
             let is_due = |(after, effect): &mut (u64, Effect)| {
                 *after <= driver.leadership.committed()
-                    || is_early
-                        && matches!(
-                            effect,
-                            Effect::Stream {
-                                output: StreamOutput::Confirm { .. },
-                                ..
-                            }
-                        )
-                    || is_planted && host.engine.locate(self.group, *after).is_some()
+                    || (has_early_stream_bug && is_stream_confirm(effect))
+                    || (has_old_confirm_bug && host.engine.locate(self.group, *after).is_some())
             };
+
             let mut bytes = 0;
             while !context.closes
                 && let Some((_, effect)) = output.pop_front_if(is_due)
             {
-                link.silent_steps = 0;
+                current.silent_steps = 0;
                 bytes += credit_of(&effect);
                 self.role.receive(effect, &mut context)?;
             }
@@ -197,7 +199,9 @@ impl Client {
                     .inputs
                     .push(Input::Command(Command::Drained { connection, bytes }));
             }
-            context.closes |= is_outdated || context.env.is_recovering && !link.opened_after_faults;
+
+            context.closes |=
+                is_outdated || context.env.is_recovering && !current.opened_after_faults;
             if !context.closes {
                 self.role.act(&mut context);
             }
@@ -210,29 +214,27 @@ impl Client {
                     .note("stream records regrouped", regrouped);
             }
         }
-        let closes = context.closes;
-        if closes
-            || !env.is_recovering
-                && (link.silent_steps > link.timeout_steps || env.prng.one_in(300))
-        {
+
+        let has_timed_out = current.silent_steps > current.timeout_steps;
+        if context.closes || (!env.is_recovering && (has_timed_out || env.prng.one_in(300))) {
             driver.outputs.remove(&connection);
             driver.queued.extend(closing(connection));
             self.offline_until = env.step + env.prng.below(self.role.offline_steps_max());
         } else {
-            self.link = Some(link);
+            self.current = Some(current);
         }
         Ok(())
     }
 
-    fn choose(&self, hosts: &BTreeMap<NodeId, Host>, env: &mut Env) -> Option<Connection> {
+    fn choose_leader(&self, hosts: &BTreeMap<NodeId, Host>, env: &mut Env) -> Option<Connection> {
         let leads = |host: &&Host| {
             host.drivers
                 .get(&self.group)
-                .is_some_and(|one| !one.leadership.is_over())
+                .is_some_and(|driver| !driver.leadership.is_over())
         };
         let leaders: Vec<NodeId> = hosts.values().filter(leads).map(|host| host.id).collect();
-        let is_back = env.is_recovering || env.step >= self.offline_until;
-        (is_back && !leaders.is_empty()).then(|| Connection {
+        let is_online = env.is_recovering || env.step >= self.offline_until;
+        (is_online && !leaders.is_empty()).then(|| Connection {
             node: env.prng.pick(&leaders),
             connection: ConnectionId(env.last_connection + 1),
             timeout_steps: env.prng.pick(&[15, 60, 400]),
@@ -240,6 +242,16 @@ impl Client {
             opened_after_faults: env.is_recovering,
         })
     }
+}
+
+fn is_stream_confirm(effect: &Effect) -> bool {
+    matches!(
+        effect,
+        Effect::Stream {
+            output: StreamOutput::Confirm { .. },
+            ..
+        }
+    )
 }
 
 fn credit_of(effect: &Effect) -> u64 {

@@ -34,8 +34,10 @@ pub(super) struct NodeFile {
 
 impl SyncedReplicas {
     pub(super) fn has(&self, node: NodeId, number: MessageNumber) -> bool {
-        let all = self.0.lock().expect("one thread");
-        all.get(&number).is_some_and(|bits| bits >> node & 1 == 1)
+        let replicas = self.0.lock().expect("one thread");
+        replicas
+            .get(&number)
+            .is_some_and(|bits| bits >> node & 1 == 1)
     }
 }
 
@@ -61,9 +63,9 @@ impl NodeDisk {
     /// node.
     pub(super) fn undamaged<T>(&self, work: impl FnOnce() -> T) -> T {
         let was_damaged = self.set_damaged(false);
-        let done = work();
+        let result = work();
         self.set_damaged(was_damaged);
-        done
+        result
     }
 
     fn file(&self, file: MemoryFile) -> NodeFile {
@@ -124,7 +126,11 @@ impl NodeFile {
 /// A write that is interrupted by a power cut may survive, so it counts as synced.
 impl DiskFile for NodeFile {
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
-        let bytes = slices.iter().map(|one| &**one).collect::<Vec<_>>().concat();
+        let bytes = slices
+            .iter()
+            .map(|slice| &**slice)
+            .collect::<Vec<_>>()
+            .concat();
         let numbers = bodies_in(&bytes).into_iter().map(|(_, number)| number);
         self.unsynced.lock().expect("one thread").extend(numbers);
         self.file
@@ -140,7 +146,9 @@ impl DiskFile for NodeFile {
         self.file.read_at(bytes, offset)?;
         if self.disk.is_damaged.load(Ordering::Relaxed) {
             for (at, number) in bodies_in(bytes) {
-                bytes[at] ^= u8::from(number.is_multiple_of(3));
+                if number.is_multiple_of(3) {
+                    bytes[at] ^= 1;
+                }
             }
         }
         Ok(())

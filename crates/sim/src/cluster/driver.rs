@@ -131,6 +131,7 @@ impl Driver {
         if shard.is_resumable() {
             log.proposal().begin_batch();
         }
+
         let mut barrier = self.leadership.barrier();
         let mut effects = Vec::new();
         for input in self.queued.drain(..) {
@@ -138,6 +139,7 @@ impl Driver {
         }
         let result = work(shard, now, &mut log, &mut effects);
         shard.finish(&mut log);
+
         for (connection, after, progress) in shard.take_progress() {
             if let Some(reports) = self.reports.get_mut(&connection) {
                 reports.push_back((after, progress));
@@ -181,7 +183,7 @@ impl Input {
                 shard.publish_topic(now, connection, &publish, log, effects);
             }
             Self::Stream(connection, request) => {
-                request.execute((shard, connection, now), log, effects);
+                request.execute(shard, connection, now, log, effects);
             }
             Self::Start => shard.start(now, &Name::from("/"), log),
             Self::Expire => shard.expire(now, log, effects),
@@ -190,7 +192,7 @@ impl Input {
 }
 
 impl<'a> GroupLog<'a> {
-    fn is_early(&self, index: u64) -> bool {
+    fn releases_early(&self, index: u64) -> bool {
         let is_committed = index <= self.leadership.committed() && !self.leadership.is_over();
         self.bug == Some(Bug::EarlyRelease) && is_committed
     }
@@ -204,10 +206,14 @@ impl<'a> GroupLog<'a> {
 impl Log for GroupLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
         let index = self.proposal().append(fact, references);
-        *self.regrouped += u64::from(matches!(fact.parts(), [Fact::Stream { .. }, _, ..]));
+        if matches!(fact.parts(), [Fact::Stream { .. }, _, ..]) {
+            *self.regrouped += 1;
+        }
         match (self.bug, fact) {
             (Some(Bug::SplitBatch), Fact::Chunk(_)) => self.proposal = None,
-            (Some(Bug::StaleFacts), Fact::Published(one)) if one.extent.chunks.count == 0 => {
+            (Some(Bug::StaleFacts), Fact::Published(published))
+                if published.extent.chunks.count == 0 =>
+            {
                 let mut encoded = Vec::new();
                 fact.encode(&mut encoded);
                 self.facts.push((index, encoded));
@@ -237,7 +243,7 @@ impl Log for GroupLog<'_> {
 
     fn release(&mut self, index: u64, count: u32) {
         let leadership = self.leadership;
-        if self.is_early(index) {
+        if self.releases_early(index) {
             let record = leadership.offsets.record_of(index);
             self.journal
                 .adjust(leadership.shard, record, 1, -i64::from(count));
@@ -256,7 +262,7 @@ impl Log for GroupLog<'_> {
 
     fn retain_run(&mut self, first: u64, count: u64) {
         let leadership = self.leadership;
-        if self.is_early(first + count - 1) {
+        if self.releases_early(first + count - 1) {
             let record = leadership.offsets.record_of(first);
             self.journal.adjust(leadership.shard, record, count, 1);
         } else {

@@ -31,8 +31,9 @@ impl Elections {
             return Ok(());
         };
         let mut reader = Reader::new(rest);
-        let [group, _floor, term] = [(); 3].map(|()| reader.varint().expect("a Raft message"));
-        let group = GroupId(group);
+        let group = GroupId(reader.varint().expect("a Raft message"));
+        let _floor = reader.varint().expect("a Raft message");
+        let term = reader.varint().expect("a Raft message");
         match *kind {
             REQUEST_VOTE => self.votes(group, from, term, from),
             VOTE if flags & REJECTS == 0 => self.votes(group, from, term, to),
@@ -55,16 +56,18 @@ impl Elections {
         })
     }
 
-    /// A replica whose term is below that of its last vote could vote in that term again.
+    /// Checks that a replica's term is not below that of its last vote. Otherwise the replica could
+    /// vote in that term again.
     pub(super) fn check_term(&self, group: GroupId, node: NodeId, term: u64) -> CheckResult {
         let mut later = self
             .votes
             .range((group, node, term + 1)..=(group, node, u64::MAX));
-        later.next().map_or(Ok(()), |((_, _, voted), _)| {
-            Err(format!(
+        match later.next() {
+            Some(((_, _, voted), _)) => Err(format!(
                 "node {node} has forgotten its vote in term {voted} of {group:?}"
-            ))
-        })
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Returns the number of terms that had a leader.

@@ -3,6 +3,7 @@
 use menzil_cluster::NodeId;
 
 use super::Bug;
+use super::host::Host;
 use super::world::{EPOCH_MS, World};
 use crate::prng::Prng;
 
@@ -75,14 +76,20 @@ const RESUMPTION_WEIGHTS: [(Fault, u64); 14] = [
 ];
 
 impl Fault {
-    /// A run with a planted bug has only the faults that expose it, so that it can be short.
+    /// Picks one of `choices`, with a probability proportional to its weight.
+    fn weighted(choices: &[(Self, u64)], prng: &mut Prng) -> Self {
+        let weights: Vec<u64> = choices.iter().map(|(_, weight)| *weight).collect();
+        let (fault, _) = choices[prng.weighted(&weights)];
+        fault
+    }
+
+    /// Picks a random fault. A run with a planted bug has only the faults that expose the bug, so
+    /// that the run can be short.
     fn any(bug: Option<Bug>, resumes: bool, has_relay_bug: bool, prng: &mut Prng) -> Self {
         match bug {
             None if has_relay_bug => Self::Kill,
-            None if resumes => {
-                RESUMPTION_WEIGHTS[prng.weighted(&RESUMPTION_WEIGHTS.map(|one| one.1))].0
-            }
-            None => WEIGHTS[prng.weighted(&WEIGHTS.map(|one| one.1))].0,
+            None if resumes => Self::weighted(&RESUMPTION_WEIGHTS, prng),
+            None => Self::weighted(&WEIGHTS, prng),
             Some(Bug::OldConfirm | Bug::EarlyStream | Bug::StaleFacts | Bug::NoBarrier) => {
                 Self::Isolation
             }
@@ -103,6 +110,8 @@ impl World {
         if nodes.is_empty() || self.env.scenario.resumes && !has_leader {
             return;
         }
+
+        // A node that leads a group is four times as likely to be picked.
         let likely: Vec<NodeId> = self
             .hosts
             .values()
@@ -117,6 +126,7 @@ impl World {
         let resumes = self.env.scenario.resumes;
         let steps = prng.pick(&[5, 40, 150, 300]) + prng.below(50);
         let until = step + if resumes { steps / 2 } else { steps };
+
         let host = self.hosts.get_mut(&id).expect("it runs");
         let machine = self.machines.get_mut(&id).expect("it exists");
         let kind = match Fault::any(self.env.bug, resumes, self.env.relay_bug.is_some(), prng) {
@@ -130,7 +140,7 @@ impl World {
             Fault::ClosedConnection => {
                 let receivers = if prng.one_in(2) { nodes } else { vec![other] };
                 for to in receivers.into_iter().filter(|to| *to != id) {
-                    self.env.network.close((id, to), step);
+                    self.env.network.close(id, to, step);
                 }
                 "closed connections"
             }
@@ -174,14 +184,11 @@ impl World {
                 "clock changes"
             }
             Fault::Transfer => {
-                let others = if resumes { nodes } else { Vec::new() };
-                let is_begun = host.engine.groups().into_iter().filter(|group| {
-                    [other]
-                        .into_iter()
-                        .chain(others.iter().copied())
-                        .any(|to| host.engine.transfer(*group, to))
-                });
-                let count = is_begun.count() as u64;
+                let mut successors = vec![other];
+                if resumes {
+                    successors.extend(nodes);
+                }
+                let count = transfer_leaderships(host, &successors);
                 self.env.report.note("leader transfers", count);
                 "requests for leader transfers"
             }
@@ -262,12 +269,15 @@ impl World {
             _ => ("clean partitions", true, true),
         };
         cuts.clear();
-        for (inside, outside) in side
-            .into_iter()
-            .flat_map(|one| rest.iter().map(move |other| (one, *other)))
-        {
-            cuts.extend(outwards.then_some((inside, outside)));
-            cuts.extend(inwards.then_some((outside, inside)));
+        for inside in side {
+            for &outside in &rest {
+                if outwards {
+                    cuts.insert((inside, outside));
+                }
+                if inwards {
+                    cuts.insert((outside, inside));
+                }
+            }
         }
         self.partitioned_until = until;
         kind
@@ -277,7 +287,7 @@ impl World {
         let network = &mut self.env.network;
         network.cuts.clear();
         for other in self.machines.keys().copied().filter(|other| *other != id) {
-            network.close((id, other), self.env.step + 1);
+            network.close(id, other, self.env.step + 1);
             network.cuts.extend([(id, other), (other, id)]);
         }
         self.partitioned_until = until;
@@ -294,7 +304,11 @@ impl World {
         host.checkpoint_all();
         // The first error is the loss of power.
         if host.journal.step().is_ok() && host.journal.reclaim_step().is_ok() {
-            drop((0..20).try_for_each(|_| host.run_storage(&mut self.env)));
+            for _ in 0..20 {
+                if host.run_storage(&mut self.env).is_err() {
+                    break;
+                }
+            }
         }
         self.stop(id, true);
         "power cuts during writes"
@@ -325,7 +339,7 @@ impl World {
         }
         machine.disk.memory.kill();
         for other in self.hosts.keys() {
-            self.env.network.close((id, *other), step);
+            self.env.network.close(id, *other, step);
         }
         "kills"
     }
@@ -347,13 +361,26 @@ impl World {
             if step >= machine.full_until {
                 machine.disk.memory.set_capacity(None);
             }
-            if let Some(host) = self
-                .hosts
-                .get_mut(id)
-                .filter(|_| step >= machine.draining_until)
+            if step >= machine.draining_until
+                && let Some(host) = self.hosts.get_mut(id)
             {
                 host.engine.set_draining(false);
             }
         }
     }
+}
+
+/// Transfers each group of `host` to the first possible successor. Returns the number of transfers
+/// that began.
+fn transfer_leaderships(host: &mut Host, successors: &[NodeId]) -> u64 {
+    let mut count = 0;
+    for group in host.engine.groups() {
+        for &successor in successors {
+            if host.engine.transfer(group, successor) {
+                count += 1;
+                break;
+            }
+        }
+    }
+    count
 }

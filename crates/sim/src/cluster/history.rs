@@ -207,7 +207,7 @@ impl History {
         sent.delivered |= target.bit();
         sent.term = sent.term.max(delivery.term);
         let is_ordered = is_first && !matches!(target, Target::Expiring | Target::DeadLetters);
-        if let Some(publisher) = sent.publisher.filter(|_| is_ordered) {
+        if is_ordered && let Some(publisher) = sent.publisher {
             let before = self.newest.insert((publisher, target), number);
             ensure(before < Some(number), || {
                 format!("message {before:?} overtook message {number} in {target:?}")

@@ -55,10 +55,14 @@ impl Host {
         env: &mut Env,
     ) -> CheckResult<Self> {
         let scenario = &env.scenario;
-        let mut replay = HostRecovery(Recovery::new(scenario.shard.clone()), env.bug);
+        let mut replay = HostRecovery {
+            recovery: Recovery::new(scenario.shard.clone()),
+            bug: env.bug,
+        };
         let journal = Journal::open(disk.clone(), scenario.journal.clone(), &mut replay);
-        let journal = Arc::new(journal.map_err(|why| format!("cannot open the journal: {why}"))?);
-        let recovered = replay.0.finish();
+        let journal =
+            Arc::new(journal.map_err(|error| format!("cannot open the journal: {error}"))?);
+        let recovered = replay.recovery.finish();
         ensure(recovered.quarantined.is_empty(), || {
             format!("quarantined records: {:?}", recovered.quarantined)
         })?;
@@ -175,7 +179,7 @@ impl Host {
         }
         for ((to, _), frame) in frames {
             env.network
-                .send((self.id, to), &frame.into(), env.step, &mut env.prng);
+                .send(self.id, to, &frame.into(), env.step, &mut env.prng);
         }
         Ok(())
     }
@@ -237,7 +241,7 @@ impl Host {
                         .drivers
                         .remove(&group)
                         .into_iter()
-                        .flat_map(|one| one.facts)
+                        .flat_map(|driver| driver.facts)
                         .filter(|(index, _)| *index > leadership.committed());
                     env.stale_facts
                         .insert(group, stale.map(|(_, fact)| fact).collect());
@@ -294,22 +298,26 @@ impl Host {
 }
 
 /// The real recovery, unless [`Bug::NoTombstone`] is planted.
-struct HostRecovery(Recovery, Option<Bug>);
+struct HostRecovery {
+    recovery: Recovery,
+    bug: Option<Bug>,
+}
 
 impl Replay for HostRecovery {
     fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> CheckResult {
-        let payload = match (self.1, payload) {
+        // The planted bug replaces a `Retired` record (0xC1, 5) by one without its last vote.
+        let payload = match (self.bug, payload) {
             (Some(Bug::NoTombstone), [_, _, _, _, 0xC1, 5, ..]) => &[0, 0, 0, 3, 0xC1, 5, 0],
             _ => payload,
         };
-        self.0.checkpoint(shard, index, payload)
+        self.recovery.checkpoint(shard, index, payload)
     }
 
     fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> CheckResult {
-        self.0.record(position, class, payload)
+        self.recovery.record(position, class, payload)
     }
 
     fn quarantined(&mut self, position: Position, class: Class, what: &Damage) {
-        self.0.quarantined(position, class, what);
+        self.recovery.quarantined(position, class, what);
     }
 }

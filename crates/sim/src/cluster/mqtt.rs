@@ -164,23 +164,23 @@ impl Packet {
 }
 
 impl Publisher {
-    fn answered(
+    fn handle_acknowledgement(
         &mut self,
         id: u16,
         verdict: Verdict,
         context: &mut ClientContext<'_>,
     ) -> CheckResult {
-        let at = self
+        let index = self
             .in_flight
             .iter()
-            .position(|one| one.id == id)
+            .position(|packet| packet.id == id)
             .ok_or("an answer to no PUBLISH")?;
-        let packet = self.in_flight[at];
+        let packet = self.in_flight[index];
         if verdict == Verdict::Full || packet.qos == 1 {
-            self.in_flight.remove(at);
+            self.in_flight.remove(index);
         } else {
-            self.in_flight[at].is_received = true;
-            self.in_flight[at].send(context);
+            self.in_flight[index].is_received = true;
+            self.in_flight[index].send(context);
         }
         if verdict == Verdict::Full {
             return Ok(());
@@ -207,9 +207,9 @@ impl Role for Publisher {
             }
             Some(SessionOutput::Published {
                 packet_id, verdict, ..
-            }) => self.answered(packet_id, verdict, context)?,
+            }) => self.handle_acknowledgement(packet_id, verdict, context)?,
             Some(SessionOutput::Completed { packet_id, .. }) => {
-                self.in_flight.retain(|one| one.id != packet_id);
+                self.in_flight.retain(|packet| packet.id != packet_id);
             }
             _ => {}
         }
@@ -262,17 +262,14 @@ impl Subscriber {
             })?;
             context.env.history.acknowledged(number, self.target);
         }
-        let is_refused = false;
-        send(
-            context,
-            match copy.qos {
-                1 => SessionRequest::Acknowledge { packet_id },
-                _ => SessionRequest::Received {
-                    packet_id,
-                    is_refused,
-                },
+        let acknowledgement = match copy.qos {
+            1 => SessionRequest::Acknowledge { packet_id },
+            _ => SessionRequest::Received {
+                packet_id,
+                is_refused: false,
             },
-        );
+        };
+        send(context, acknowledgement);
         Ok(())
     }
 }

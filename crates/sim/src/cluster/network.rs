@@ -25,19 +25,20 @@ pub(super) enum Input {
 }
 
 impl Network {
-    pub(super) fn connects(&self, one: NodeId, other: NodeId) -> bool {
-        !self.cuts.contains(&(one, other)) && !self.cuts.contains(&(other, one))
+    pub(super) fn connects(&self, node: NodeId, other: NodeId) -> bool {
+        !self.cuts.contains(&(node, other)) && !self.cuts.contains(&(other, node))
     }
 
     pub(super) fn send(
         &mut self,
-        link: (NodeId, NodeId),
+        from: NodeId,
+        to: NodeId,
         frame: &Bytes,
         step: u64,
         prng: &mut Prng,
     ) {
         let percent = self.unreliable_percent;
-        let copies = 1 + u64::from(prng.below(100) < percent);
+        let copies = if prng.below(100) < percent { 2 } else { 1 };
         for _ in 0..copies {
             let steps_max = if prng.below(100) < percent {
                 prng.pick(&[5, 30, 300])
@@ -45,20 +46,20 @@ impl Network {
                 1
             };
             if prng.below(100) >= percent {
-                let input = Input::Frame(link.0, frame.clone());
-                self.push(link, step + prng.below(steps_max), input);
+                let input = Input::Frame(from, frame.clone());
+                self.push(from, to, step + prng.below(steps_max), input);
             }
         }
     }
 
-    pub(super) fn close(&mut self, link: (NodeId, NodeId), step: u64) {
-        self.push(link, step, Input::Lost(link.0));
+    pub(super) fn close(&mut self, from: NodeId, to: NodeId, step: u64) {
+        self.push(from, to, step, Input::Lost(from));
     }
 
-    fn push(&mut self, link: (NodeId, NodeId), step: u64, input: Input) {
-        if !self.cuts.contains(&link) {
+    fn push(&mut self, from: NodeId, to: NodeId, step: u64, input: Input) {
+        if !self.cuts.contains(&(from, to)) {
             self.serial += 1;
-            self.inputs.insert((link.1, step, self.serial), input);
+            self.inputs.insert((to, step, self.serial), input);
         }
     }
 

@@ -27,8 +27,15 @@ pub(super) struct Plan {
 pub(super) struct Operator {
     /// The last plan that was committed.
     pub(super) committed: usize,
-    /// A plan that was proposed, with its leader and its fact index.
-    proposed: Option<(usize, NodeId, Arc<Leadership>, u64)>,
+    proposed: Option<ProposedPlan>,
+}
+
+/// A plan that was proposed to the leader of the catalog.
+struct ProposedPlan {
+    version: usize,
+    leader: NodeId,
+    leadership: Arc<Leadership>,
+    fact_index: u64,
 }
 
 impl Plan {
@@ -53,9 +60,11 @@ impl Plan {
         self.placements.keys().copied().skip(1).collect()
     }
 
-    fn any_voters(&self, least: usize, prng: &mut Prng) -> Members {
+    fn any_voters(&self, voters_min: usize, prng: &mut Prng) -> Members {
         let mut nodes = self.nodes.clone();
-        let count = prng.pick(&[least, 2, 3, 3, 3, 3, 4, 5]).min(nodes.len());
+        let count = prng
+            .pick(&[voters_min, 2, 3, 3, 3, 3, 4, 5])
+            .min(nodes.len());
         Members::voting(
             (0..count)
                 .map(|_| nodes.swap_remove(prng.index(nodes.len())))
@@ -67,8 +76,8 @@ impl Plan {
         let members = self
             .placements
             .values_mut()
-            .map(|one| &mut one.members)
-            .flat_map(|one| one.voters.iter_mut().chain(&mut one.learners));
+            .map(|placement| &mut placement.members)
+            .flat_map(|members| members.voters.iter_mut().chain(&mut members.learners));
         for node in members.chain(&mut self.nodes).filter(|node| **node == old) {
             *node = new;
         }
@@ -100,7 +109,8 @@ impl World {
         let mut plan = self.plan().clone();
         let groups = plan.virtual_hosts();
         let prng = &mut self.env.prng;
-        let mut members = plan.any_voters(1 + usize::from(self.env.scenario.has_damage), prng);
+        let voters_min = if self.env.scenario.has_damage { 2 } else { 1 };
+        let mut members = plan.any_voters(voters_min, prng);
         let new_node = plan.nodes.iter().max().expect("a node") + 1;
         let kind = match prng.below(12) {
             0..3 if groups.len() < GROUPS_MAX => {
@@ -143,14 +153,14 @@ impl World {
 
     /// Proposes the last plan until it is committed.
     pub(super) fn run_operator(&mut self) {
-        if let Some((version, node, leadership, index)) = &self.operator.proposed {
+        if let Some(proposed) = &self.operator.proposed {
             let current = self
                 .hosts
-                .get(node)
+                .get(&proposed.leader)
                 .and_then(|host| host.catalog_leadership.as_ref());
-            if leadership.committed() >= *index {
-                self.operator.committed = *version;
-            } else if current.is_some_and(|current| Arc::ptr_eq(current, leadership)) {
+            if proposed.leadership.committed() >= proposed.fact_index {
+                self.operator.committed = proposed.version;
+            } else if current.is_some_and(|current| Arc::ptr_eq(current, &proposed.leadership)) {
                 return;
             }
             self.operator.proposed = None;
@@ -160,9 +170,16 @@ impl World {
             .hosts
             .values()
             .find_map(|host| Some((host.id, host.catalog_leadership.clone()?)));
-        if let Some((node, leadership)) = leader.filter(|_| self.operator.committed < version) {
-            let index = leadership.propose().append(&fact_of(version), 0);
-            self.operator.proposed = Some((version, node, leadership, index));
+        if self.operator.committed < version
+            && let Some((leader, leadership)) = leader
+        {
+            let fact_index = leadership.propose().append(&fact_of(version), 0);
+            self.operator.proposed = Some(ProposedPlan {
+                version,
+                leader,
+                leadership,
+                fact_index,
+            });
         }
     }
 
@@ -185,7 +202,7 @@ impl World {
                     host.engine
                         .claims()
                         .get(group)
-                        .is_some_and(|one| !one.members.contains(old))
+                        .is_some_and(|claim| !claim.members.contains(old))
                 })
         };
         let is_known = self.hosts.len() > 1 && self.operator.committed + 1 == self.env.plans.len();

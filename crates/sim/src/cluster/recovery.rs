@@ -35,9 +35,9 @@ impl World {
                 .and_then(|()| world.check_resuming_clients())
         })?;
         let plan = self.plan();
-        plan.virtual_hosts()
-            .into_iter()
-            .try_for_each(|one| self.env.ledger.check_drained(one))?;
+        for group in plan.virtual_hosts() {
+            self.env.ledger.check_drained(group)?;
+        }
         self.env
             .history
             .check_drained(|group| plan.placements.contains_key(&group))?;
@@ -55,14 +55,14 @@ impl World {
         for group in self.plan().virtual_hosts() {
             self.wait_for(|world| {
                 let is_idle = |host: &Host| {
-                    host.drivers.get(&group).is_some_and(|one| {
-                        !one.leadership.is_over()
-                            && one.leadership.committed() == one.leadership.appended()
+                    host.drivers.get(&group).is_some_and(|driver| {
+                        !driver.leadership.is_over()
+                            && driver.leadership.committed() == driver.leadership.appended()
                     })
                 };
                 let is_needed = [GroupId::CATALOG, group]
                     .into_iter()
-                    .any(|one| world.may_need(one, absent));
+                    .any(|group| world.may_need(group, absent));
                 ensure(is_needed || world.hosts.values().any(is_idle), || {
                     format!(
                         "{group:?} does not commit without node {absent}{}",
@@ -85,15 +85,15 @@ impl World {
             .filter_map(|host| host.engine.status(group))
             .map(|status| status.members)
             .peekable();
-        members.peek().is_none() || members.any(|one| !one.has_quorum(|id| id != node))
+        members.peek().is_none() || members.any(|members| !members.has_quorum(|id| id != node))
     }
 
     fn statuses(&self, group: GroupId) -> String {
-        let each = self
+        let lines = self
             .hosts
             .values()
             .map(|host| format!("\n{}: {:?}", host.id, host.engine.status(group)));
-        each.collect::<Vec<_>>().concat()
+        lines.collect::<Vec<_>>().concat()
     }
 
     fn wait_for(&mut self, check: impl Fn(&Self) -> CheckResult) -> CheckResult {
@@ -103,7 +103,7 @@ impl World {
                 return Ok(());
             }
         }
-        check(self).map_err(|why| format!("no recovery: {why}"))
+        check(self).map_err(|error| format!("no recovery: {error}"))
     }
 
     fn check_resuming_clients(&self) -> CheckResult {
@@ -119,7 +119,7 @@ impl World {
         })?;
         for group in plan.placements.keys() {
             self.check_group(*group)
-                .map_err(|why| format!("{group:?} {why}{}", self.statuses(*group)))?;
+                .map_err(|error| format!("{group:?} {error}{}", self.statuses(*group)))?;
         }
         ensure(self.hosts.keys().all(|id| plan.nodes.contains(id)), || {
             "a replaced node is still a member".into()
@@ -128,7 +128,7 @@ impl World {
             let is_planned = |group: &GroupId| {
                 plan.placements
                     .get(group)
-                    .is_some_and(|one| one.members.contains(host.id))
+                    .is_some_and(|placement| placement.members.contains(host.id))
             };
             ensure(host.plan == Some(self.env.plans.len() - 1), || {
                 format!("node {} has an old catalog", host.id)
@@ -179,27 +179,20 @@ impl World {
         ensure(leadership.committed() == leadership.appended(), || {
             "has uncommitted facts".into()
         })?;
-        let mut entries = 0;
+
+        let mut has_entries = false;
         shard.freeze().write(&mut |fact| {
-            entries += u64::from(matches!(fact, menzil_model::Fact::Page { .. }));
+            has_entries |= matches!(fact, menzil_model::Fact::Page { .. });
         });
-        ensure(
-            entries == 0
-                && driver
-                    .outputs
-                    .values()
-                    .all(std::collections::VecDeque::is_empty),
-            || {
-                format!(
-                    "is not drained: {:?}",
-                    shard
-                        .queues()
-                        .iter()
-                        .map(|one| (one.ready, one.unsettled, one.dying))
-                        .collect::<Vec<_>>()
-                )
-            },
-        )
+        let has_output = driver.outputs.values().any(|output| !output.is_empty());
+        ensure(!has_entries && !has_output, || {
+            let counts: Vec<_> = shard
+                .queues()
+                .iter()
+                .map(|queue| (queue.ready, queue.unsettled, queue.dying))
+                .collect();
+            format!("is not drained: {counts:?}")
+        })
     }
 
     fn check_space(&self) -> CheckResult {

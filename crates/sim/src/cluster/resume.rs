@@ -58,7 +58,7 @@ pub(super) struct ResumingClient {
 
 #[derive(Clone, Copy)]
 enum Kind {
-    /// With these channels.
+    /// An AMQP client with one channel for each role.
     Amqp(&'static [amqp::Role]),
     Mqtt,
 }
@@ -88,7 +88,8 @@ impl Kind {
 impl ResumingClient {
     pub(super) fn all_of(group: GroupId, env: &Env) -> impl Iterator<Item = Self> + use<> {
         // The planted bugs are in the entry node of an AMQP client.
-        let mqtt = std::iter::repeat_n(Kind::Mqtt, 2 * usize::from(env.relay_bug.is_none()));
+        let mqtt_clients = if env.relay_bug.is_none() { 2 } else { 0 };
+        let mqtt = std::iter::repeat_n(Kind::Mqtt, mqtt_clients);
         amqp::CLIENTS
             .into_iter()
             .map(Kind::Amqp)
@@ -108,7 +109,7 @@ impl ResumingClient {
         let id = connection.id.number;
         let is_open = connection
             .run(hosts, env)
-            .map_err(|why| format!("client {id}: {why}"))?;
+            .map_err(|error| format!("client {id}: {error}"))?;
         if !is_open || !env.is_recovering && env.prng.one_in(2000) {
             env.note(format_args!("client {id} ends"));
             env.ledger.resumable.remove(&id);
@@ -141,9 +142,9 @@ impl World {
         let live: Vec<&Connection> = self
             .resuming
             .iter()
-            .filter_map(|one| one.connection.as_ref())
+            .filter_map(|client| client.connection.as_ref())
             .collect();
-        let is_live = |id| live.iter().any(|one| one.id == id);
+        let is_live = |id| live.iter().any(|client| client.id == id);
         for host in self.hosts.values_mut() {
             let now_ms = host.now_ms(&self.env);
             if !host.is_serving(&self.env) {
@@ -152,12 +153,13 @@ impl World {
             // The clients that a deposed leader has lost may be connected to its successor.
             let terms = &self.env.ledger.terms;
             let drivers = host.drivers.values_mut();
-            for driver in drivers.filter(|one| terms[&one.leadership.group] == one.leadership.term)
+            for driver in
+                drivers.filter(|driver| terms[&driver.leadership.group] == driver.leadership.term)
             {
                 driver.moved.retain(|id, _| is_live(*id));
                 let is_lost = |id: &ConnectionId| {
-                    live.iter().all(|one| one.served.connection != *id)
-                        && driver.moved.values().all(|one| one.connection != *id)
+                    live.iter().all(|client| client.served.connection != *id)
+                        && driver.moved.values().all(|client| client.connection != *id)
                 };
                 let lost: Vec<_> = driver.reports.keys().copied().filter(is_lost).collect();
                 for connection in lost {

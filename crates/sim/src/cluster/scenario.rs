@@ -102,7 +102,7 @@ impl Settings {
 impl Bug {
     /// Looks up a bug by its variant name.
     pub fn from_name(name: &str) -> Option<Self> {
-        let all = [
+        let bugs = [
             Self::OldConfirm,
             Self::StaleFacts,
             Self::NoBarrier,
@@ -112,7 +112,7 @@ impl Bug {
             Self::NoTombstone,
             Self::EarlyStream,
         ];
-        all.into_iter().find(|bug| format!("{bug:?}") == name)
+        bugs.into_iter().find(|bug| format!("{bug:?}") == name)
     }
 }
 
@@ -166,7 +166,7 @@ impl Scenario {
 
     fn any(seed: u64, prng: &mut Prng) -> Self {
         Self {
-            nodes: 3 + seed % 2 * 2,
+            nodes: if seed.is_multiple_of(2) { 3 } else { 5 },
             batch_max: prng.pick(&[6, 20, 60]),
             shard: ShardSettings {
                 content_bytes_max: prng.pick(&[1000, 20_000, 1 << 20]),

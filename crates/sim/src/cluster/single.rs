@@ -14,28 +14,41 @@ use super::{CheckResult, plan};
 
 const SHARD: ShardId = ShardId(1);
 
-struct SingleLog<'a>(&'a Journal<NodeDisk>, ShardId);
+/// The log of one shard of the single node.
+struct SingleLog<'a> {
+    journal: &'a Journal<NodeDisk>,
+    shard: ShardId,
+}
 
 /// Writes a catalog, and a virtual host with confirmed messages before and after a checkpoint.
 pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
     let settings = env.scenario.shard.clone();
     let group = GroupId(1);
-    let mut nothing = Recovery::new(settings.clone());
-    let journal = Journal::open(disk.clone(), env.scenario.journal.clone(), &mut nothing)
-        .map_err(|why| why.to_string())?;
+    let mut recovery = Recovery::new(settings.clone());
+    let journal = Journal::open(disk.clone(), env.scenario.journal.clone(), &mut recovery)
+        .map_err(|error| error.to_string())?;
     journal.needs_known();
-    SingleLog(&journal, ShardId::CATALOG).append(&plan::fact_of(0), 0);
+    let mut catalog = SingleLog {
+        journal: &journal,
+        shard: ShardId::CATALOG,
+    };
+    catalog.append(&plan::fact_of(0), 0);
     env.history.note_voters(group, vec![1]);
 
     let mut shard = Shard::new(settings);
-    let mut log = SingleLog(&journal, SHARD);
+    let mut log = SingleLog {
+        journal: &journal,
+        shard: SHARD,
+    };
     shard.start(EPOCH_MS, &Name::from("/"), &mut log);
+
     let checkpoint_round = env.prng.below(12);
     let mut publisher = Publisher::confirming();
     let mut context = ClientContext::new(env, group, ConnectionId(1), 0);
     publisher.connect(&mut context);
     // No resuming client would consume these messages.
-    for round in 0..if context.env.scenario.resumes { 0 } else { 8 } {
+    let rounds = if context.env.scenario.resumes { 0 } else { 8 };
+    for round in 0..rounds {
         publisher.act(&mut context);
         let mut effects = Vec::new();
         for input in context.inputs.drain(..) {
@@ -44,7 +57,7 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
             }
         }
         shard.finish(&mut log);
-        journal.step().map_err(|why| why.to_string())?;
+        journal.step().map_err(|error| error.to_string())?;
         effects
             .into_iter()
             .try_for_each(|effect| publisher.receive(effect, &mut context))?;
@@ -54,16 +67,16 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
                 .freeze()
                 .write(&mut |fact| write_checkpoint_fact(fact, &mut payload));
             let installed = journal.install_checkpoint(journal.freeze(SHARD), &[&payload]);
-            installed.map_err(|why| why.to_string())?;
+            installed.map_err(|error| error.to_string())?;
         }
     }
-    journal.finish().map_err(|why| why.to_string())
+    journal.finish().map_err(|error| error.to_string())
 }
 
 impl Log for SingleLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
-        self.0
-            .append(self.1, fact.class(), references, |out| fact.encode(out))
+        self.journal
+            .append(self.shard, fact.class(), references, |out| fact.encode(out))
             .index
     }
 
@@ -76,10 +89,10 @@ impl Log for SingleLog<'_> {
     }
 
     fn release(&mut self, index: u64, count: u32) {
-        self.0.batch().release(self.1, index, count);
+        self.journal.batch().release(self.shard, index, count);
     }
 
     fn retain_run(&mut self, first: u64, count: u64) {
-        self.0.batch().retain_run(self.1, first, count);
+        self.journal.batch().retain_run(self.shard, first, count);
     }
 }

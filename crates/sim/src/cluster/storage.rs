@@ -96,11 +96,12 @@ impl Host {
             }
             Job::Reload(group) => self.engine.begin_reload(group).map(Stage::Reload),
             Job::Snapshot(group, to) => {
-                let source = self
-                    .engine
-                    .has_room(to)
-                    .then(|| self.engine.snapshot_source(group));
-                let Some(source) = source.flatten() else {
+                let source = if self.engine.has_room(to) {
+                    self.engine.snapshot_source(group)
+                } else {
+                    None
+                };
+                let Some(source) = source else {
                     self.engine.end_snapshot(group, to, false);
                     return Ok(None);
                 };
@@ -161,11 +162,11 @@ impl Host {
     }
 }
 
-/// A checkpoint may fail only for lack of space.
+/// Returns `None` if a checkpoint failed for lack of space. Any other failure is a violation.
 fn unless_full<T>(outcome: Result<T, CheckpointError>) -> CheckResult<Option<T>> {
     match outcome {
-        Ok(done) => Ok(Some(done)),
+        Ok(value) => Ok(Some(value)),
         Err(CheckpointError::Full) => Ok(None),
-        Err(why) => Err(format!("a checkpoint fails: {why}")),
+        Err(error) => Err(format!("a checkpoint fails: {error}")),
     }
 }

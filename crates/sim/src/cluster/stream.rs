@@ -29,7 +29,9 @@ pub(super) enum Request {
 impl Request {
     pub(super) fn execute(
         self,
-        (shard, connection, now): (&mut Shard, ConnectionId, u64),
+        shard: &mut Shard,
+        connection: ConnectionId,
+        now: u64,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
@@ -40,13 +42,15 @@ impl Request {
                 shard.stream_request(now, request, &mut |_| Some(true), log, effects);
             }
             Self::Publish(entries) => {
-                let all = entries.iter().map(|(id, bytes)| StreamPublish {
-                    id: *id,
-                    filter: None,
-                    entry: StreamEntry::read(&mut Reader::new(bytes)).expect("an entry"),
-                });
-                let all: Vec<_> = all.collect();
-                shard.publish_to_stream(now, (connection, 0), &all, log, effects);
+                let publishes: Vec<_> = entries
+                    .iter()
+                    .map(|(id, bytes)| StreamPublish {
+                        id: *id,
+                        filter: None,
+                        entry: StreamEntry::read(&mut Reader::new(bytes)).expect("an entry"),
+                    })
+                    .collect();
+                shard.publish_to_stream(now, (connection, 0), &publishes, log, effects);
             }
             Self::Truncate(before) => {
                 shard.truncate_stream(now, (STREAM, before), log, effects);
@@ -66,8 +70,10 @@ pub(super) struct StreamClient {
     end: Option<u64>,
     /// The offset that this connection reads next.
     position: u64,
-    /// The highest truncation offset requested by any connection, and by this connection.
-    truncated: (u64, u64),
+    /// The highest truncation offset that any connection has requested.
+    truncated: u64,
+    /// The highest truncation offset that this connection has requested.
+    truncated_by_connection: u64,
 }
 
 fn send(context: &mut ClientContext<'_>, request: Request) {
@@ -119,36 +125,32 @@ impl StreamClient {
 
 impl Role for StreamClient {
     fn connect(&mut self, context: &mut ClientContext<'_>) {
-        let oldest = self.truncated.0;
+        let oldest = self.truncated;
         self.position = oldest + context.env.prng.below(self.read.len() as u64 - oldest + 1);
         self.sent = self.confirmed;
         self.end = None;
-        self.truncated.1 = 0;
+        self.truncated_by_connection = 0;
         context.inputs = vec![Input::Stream(context.connection, Request::Open)];
-        let stream = STREAM;
-        let name = &b"once"[..];
-        let arguments = Vec::new();
-        let properties = Vec::new();
-        let publisher = 0;
-        let subscription = 0;
-        let start = StartOffset::Offset(self.position);
         for action in [
-            StreamAction::Create { stream, arguments },
+            StreamAction::Create {
+                stream: STREAM,
+                arguments: Vec::new(),
+            },
             StreamAction::DeclarePublisher {
-                publisher,
-                name,
-                stream,
+                publisher: 0,
+                name: b"once",
+                stream: STREAM,
             },
             StreamAction::ResolveOffset {
-                stream,
+                stream: STREAM,
                 start: StartOffset::Next,
             },
             StreamAction::Subscribe {
-                subscription,
-                stream,
-                start,
+                subscription: 0,
+                stream: STREAM,
+                start: StartOffset::Offset(self.position),
                 credit: 2,
-                properties,
+                properties: Vec::new(),
             },
         ] {
             send(context, Request::Action(action));
@@ -175,15 +177,11 @@ impl Role for StreamClient {
                 self.confirmed = ids.into_iter().fold(self.confirmed, u64::max);
             }
             StreamOutput::Chunk(chunk) => {
-                let subscription = 0;
-                let credit = 1;
-                send(
-                    context,
-                    Request::Action(StreamAction::Credit {
-                        subscription,
-                        credit,
-                    }),
-                );
+                let credit = StreamAction::Credit {
+                    subscription: 0,
+                    credit: 1,
+                };
+                send(context, Request::Action(credit));
                 context.env.report.note("stream chunks read", 1);
                 return self.check_chunk(&chunk);
             }
@@ -194,8 +192,11 @@ impl Role for StreamClient {
 
     fn act(&mut self, context: &mut ClientContext<'_>) {
         let is_recovering = context.env.is_recovering;
-        if self.position > self.truncated.1 && (is_recovering || context.env.prng.one_in(100)) {
-            self.truncated = (self.position, self.position);
+        if self.position > self.truncated_by_connection
+            && (is_recovering || context.env.prng.one_in(100))
+        {
+            self.truncated = self.position;
+            self.truncated_by_connection = self.position;
             send(context, Request::Truncate(self.position));
         }
         if is_recovering
@@ -208,8 +209,8 @@ impl Role for StreamClient {
         let entries: Vec<_> = (self.sent..self.sent + count)
             .map(|number| {
                 let mut entry = Vec::new();
-                let both = [number, context.connection.0];
-                entry.put_long_string(&both.map(u64::to_be_bytes).concat());
+                let fields = [number, context.connection.0];
+                entry.put_long_string(&fields.map(u64::to_be_bytes).concat());
                 (number + 1, entry)
             })
             .collect();
@@ -220,6 +221,6 @@ impl Role for StreamClient {
     }
 
     fn is_done(&self) -> bool {
-        self.end == Some(self.truncated.1)
+        self.end == Some(self.truncated_by_connection)
     }
 }

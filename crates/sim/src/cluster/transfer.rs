@@ -18,8 +18,9 @@ type Fetched = Vec<(Sequence, Option<Arc<Message>>)>;
 
 pub(super) struct Transfer {
     group: GroupId,
-    /// The sender, and the step at which it started.
-    from: (NodeId, u64),
+    from: NodeId,
+    /// The step at which the sending node started.
+    sender_started: u64,
     to: NodeId,
     outgoing: Outgoing,
     pieces: VecDeque<Vec<u8>>,
@@ -32,7 +33,8 @@ impl Transfer {
     pub(super) fn new(from: &Host, group: GroupId, to: NodeId, outgoing: Outgoing) -> Self {
         Self {
             group,
-            from: (from.id, from.started),
+            from: from.id,
+            sender_started: from.started,
             to,
             outgoing,
             pieces: VecDeque::new(),
@@ -46,7 +48,7 @@ impl World {
     pub(super) fn run_transfers(&mut self) -> CheckResult {
         for mut transfer in std::mem::take(&mut self.env.transfers) {
             let group = transfer.group;
-            let (from, started) = transfer.from;
+            let from = transfer.from;
             let to = transfer.to;
             let is_sent = match self.advance(&mut transfer) {
                 Ok(false) => {
@@ -54,75 +56,90 @@ impl World {
                     continue;
                 }
                 Ok(true) => true,
-                Err(why) => {
+                Err(error) => {
                     self.env.note(format_args!(
-                        "snapshot of {group:?} from {from} to {to}: {why}"
+                        "snapshot of {group:?} from {from} to {to}: {error}"
                     ));
                     ensure(
-                        !why.contains("lacks records") && !why.contains("malformed"),
-                        || why,
+                        !error.contains("lacks records") && !error.contains("malformed"),
+                        || error,
                     )?;
                     false
                 }
             };
             if let Some((incoming, started)) = transfer.incoming
-                && let Some(host) = self.host_unless_restarted((to, started))
+                && let Some(host) = self.host_unless_restarted(to, started)
             {
                 host.engine.abandon_snapshot(&incoming);
             }
-            if let Some(host) = self.host_unless_restarted((from, started)) {
+            if let Some(host) = self.host_unless_restarted(from, transfer.sender_started) {
                 host.engine.end_snapshot(group, to, is_sent);
             }
         }
         Ok(())
     }
 
-    fn host_unless_restarted(&mut self, (id, started): (NodeId, u64)) -> Option<&mut Host> {
+    fn host_unless_restarted(&mut self, id: NodeId, started: u64) -> Option<&mut Host> {
         self.hosts
             .get_mut(&id)
             .filter(|host| host.started == started)
     }
 
-    /// Returns whether the snapshot is installed. An error only ends the transfer.
+    /// Runs the sender or the receiver once. Returns whether the snapshot is installed. An error
+    /// only ends the transfer.
     fn advance(&mut self, transfer: &mut Transfer) -> CheckResult<bool> {
-        let group = transfer.group;
-        let from = transfer.from.0;
-        let to = transfer.to;
-        if self.env.prng.one_in(2) {
-            if transfer.pieces.is_empty() && transfer.staged.is_none() {
-                let sender = self
-                    .host_unless_restarted(transfer.from)
-                    .ok_or("the sender is down")?;
-                sender
-                    .engine
-                    .check_snapshot_source(group, &transfer.outgoing)?;
-                ensure(self.env.network.connects(from, to), || {
-                    "no connection".into()
-                })?;
-                let mut has_asked = false;
-                let mut is_lossy = false;
-                let mut ask = |fact| {
-                    let copy = self.ask_replicas(from, group, fact);
-                    has_asked = true;
-                    is_lossy = is_lossy || copy == RecordCopy::Damaged;
-                    copy
-                };
-                let piece = transfer
-                    .outgoing
-                    .next_piece(&self.hosts[&from].journal, &mut ask);
-                // Only a full disk lets the sender free records during a snapshot.
-                let is_allowed = self.env.scenario.has_damage
-                    || self.env.has_lossy_snapshot
-                    || self.was_full.contains(&from);
-                assert!(
-                    is_allowed || !has_asked,
-                    "a record for a snapshot cannot be read on node {from}"
-                );
-                self.env.has_lossy_snapshot |= is_lossy;
-                transfer.pieces.extend(piece?);
-            }
-            return Ok(false);
+        if !self.env.prng.one_in(2) {
+            return self.receive_piece(transfer);
         }
+        if transfer.pieces.is_empty() && transfer.staged.is_none() {
+            self.send_piece(transfer)?;
+        }
+        Ok(false)
+    }
+
+    fn send_piece(&mut self, transfer: &mut Transfer) -> CheckResult {
+        let Transfer {
+            group, from, to, ..
+        } = *transfer;
+        let sender = self
+            .host_unless_restarted(from, transfer.sender_started)
+            .ok_or("the sender is down")?;
+        sender
+            .engine
+            .check_snapshot_source(group, &transfer.outgoing)?;
+        ensure(self.env.network.connects(from, to), || {
+            "no connection".into()
+        })?;
+
+        let mut has_asked = false;
+        let mut is_lossy = false;
+        let mut ask = |fact| {
+            let copy = self.ask_replicas(from, group, fact);
+            has_asked = true;
+            is_lossy = is_lossy || copy == RecordCopy::Damaged;
+            copy
+        };
+        let piece = transfer
+            .outgoing
+            .next_piece(&self.hosts[&from].journal, &mut ask);
+        // Only a full disk lets the sender free records during a snapshot.
+        let is_allowed = self.env.scenario.has_damage
+            || self.env.has_lossy_snapshot
+            || self.was_full.contains(&from);
+        assert!(
+            is_allowed || !has_asked,
+            "a record for a snapshot cannot be read on node {from}"
+        );
+        self.env.has_lossy_snapshot |= is_lossy;
+        transfer.pieces.extend(piece?);
+        Ok(())
+    }
+
+    /// Stores the next piece, or installs the complete snapshot. Returns whether it is installed.
+    fn receive_piece(&mut self, transfer: &mut Transfer) -> CheckResult<bool> {
+        let Transfer {
+            group, from, to, ..
+        } = *transfer;
         let host = self.hosts.get_mut(&to).ok_or("the receiver is down")?;
         let begin = || (host.engine.begin_snapshot(), host.started);
         let (incoming, started) = transfer.incoming.get_or_insert_with(begin);
@@ -132,6 +149,7 @@ impl World {
         if host.paused_until > self.env.step {
             return Ok(false);
         }
+
         if let Some(staged) = transfer.staged.take() {
             transfer.incoming = None;
             host.engine
@@ -149,32 +167,34 @@ impl World {
         Ok(false)
     }
 
-    fn ask_replicas(&self, asker: NodeId, group: GroupId, fact: u64) -> RecordCopy {
-        let Some(status) = self.hosts[&asker].engine.status(group) else {
+    fn ask_replicas(&self, requester: NodeId, group: GroupId, fact: u64) -> RecordCopy {
+        let Some(status) = self.hosts[&requester].engine.status(group) else {
             return RecordCopy::Unknown;
         };
-        let others = status.members.voters.into_iter().filter(|id| *id != asker);
-        RecordCopy::best(others.map(|id| {
-            self.hosts
-                .get(&id)
-                .filter(|_| self.env.network.connects(asker, id))
-                .map_or(RecordCopy::Unknown, |other| other.copy_of(group, fact))
+        let others = status
+            .members
+            .voters
+            .into_iter()
+            .filter(|id| *id != requester);
+        RecordCopy::best(others.map(|id| match self.hosts.get(&id) {
+            Some(host) if self.env.network.connects(requester, id) => host.copy_of(group, fact),
+            _ => RecordCopy::Unknown,
         }))
     }
 
     /// Answers the fetches of the shards that the node leads, once their records are committed.
     pub(super) fn run_fetches(&mut self, id: NodeId) -> CheckResult {
-        let each = self.hosts[&id]
+        let groups = self.hosts[&id]
             .drivers
             .iter()
-            .flat_map(|(group, one)| std::iter::repeat_n(*group, one.fetches.len()));
-        for group in each.collect::<Vec<_>>() {
+            .flat_map(|(group, driver)| std::iter::repeat_n(*group, driver.fetches.len()));
+        for group in groups.collect::<Vec<_>>() {
             let driver = &self.hosts[&id].drivers[&group];
             let Some((queue, wanted)) = driver.fetches.front() else {
                 continue;
             };
             let is_committed =
-                |one: &FetchRequest| one.origin.index <= driver.leadership.committed();
+                |request: &FetchRequest| request.origin.index <= driver.leadership.committed();
             if driver.leadership.is_over() || !wanted.iter().all(is_committed) {
                 continue;
             }
@@ -198,7 +218,7 @@ impl World {
         Ok(())
     }
 
-    /// Returns `None` if the read must be retried.
+    /// Reads the messages of a fetch. Returns `None` if the read must be retried.
     pub(super) fn read_messages(
         &self,
         id: NodeId,
@@ -214,11 +234,12 @@ impl World {
             let message = records
                 .pop()
                 .map(|record| {
-                    let chunks: Result<_, _> = records.iter().map(|one| read_chunk(one)).collect();
+                    let chunks: Result<_, _> =
+                        records.iter().map(|chunk| read_chunk(chunk)).collect();
                     read_message(&record, wanted.origin.part, chunks?)
                 })
                 .transpose()
-                .map_err(|why| format!("a fetch fails: {why}"))?;
+                .map_err(|error| format!("a fetch fails: {error}"))?;
             messages.push((wanted.sequence, message));
         }
         Ok(Some(messages))

@@ -173,7 +173,8 @@ impl World {
             });
         }
         self.clients.retain(|client| groups.contains(&client.group));
-        self.resuming.retain(|one| groups.contains(&one.group));
+        self.resuming
+            .retain(|client| groups.contains(&client.group));
         for group in groups {
             if self.clients.iter().any(|client| client.group == group) {
                 continue;
@@ -190,9 +191,14 @@ impl World {
         self.env.step += 1;
         self.end_faults();
         self.start_nodes()?;
+
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
         let is_idle = self.env.step < self.idle_until;
-        let clients = usize::from(!is_idle) * (self.clients.len() / 2).max(1);
+        let clients = if is_idle {
+            0
+        } else {
+            (self.clients.len() / 2).max(1)
+        };
         let all_clients = clients + self.resuming.len();
         for _ in 0..nodes.len() * THREAD_RUNS + all_clients {
             let choice = self.env.prng.index(nodes.len() * THREAD_RUNS + all_clients);
@@ -204,9 +210,10 @@ impl World {
             } else {
                 let id = self.env.prng.pick(&nodes);
                 self.run_thread(id)
-                    .map_err(|why| format!("node {id}: {why}"))?;
+                    .map_err(|error| format!("node {id}: {error}"))?;
             }
         }
+
         self.run_transfers()?;
         self.run_operator();
         if self.env.scenario.resumes {
@@ -235,7 +242,7 @@ impl World {
                     .undamaged(|| Host::start(id, &machine.disk, machine.epoch_ms, env));
                 self.hosts.insert(
                     id,
-                    host.map_err(|why| format!("node {id} does not start: {why}"))?,
+                    host.map_err(|error| format!("node {id} does not start: {error}"))?,
                 );
             }
         }
@@ -267,7 +274,8 @@ impl World {
                     env.report.note("stops for lack of space", 1);
                     self.stop(id, false);
                 }
-                outcome => drop(outcome.map_err(|why| why.to_string())?),
+                Err(error) => return Err(error.to_string()),
+                Ok(_) => {}
             },
             7 | 8 if can_write => {
                 host.run_storage(env)?;
@@ -282,7 +290,9 @@ impl World {
                 if is_due && host.storage.is_idle() {
                     host.checkpoint_all();
                 } else if env.prng.one_in(10) {
-                    host.journal.reclaim_step().map_err(|why| why.to_string())?;
+                    host.journal
+                        .reclaim_step()
+                        .map_err(|error| error.to_string())?;
                 }
             }
             _ => {}

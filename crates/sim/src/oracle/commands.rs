@@ -64,8 +64,8 @@ impl Oracle {
                     .first()
                     .and_then(|part| part.first_chunk::<8>())
                     .map(|bytes| u64::from_be_bytes(*bytes));
-                let is_tracked = number.is_some_and(|n| self.message(n).is_some());
-                self.apply_publish(key, number.filter(|_| is_tracked));
+                let tracked = number.filter(|number| self.message(*number).is_some());
+                self.apply_publish(key, tracked);
             }
             Request::Ack {
                 delivery_tag,
@@ -200,8 +200,8 @@ impl Oracle {
     ) {
         let spec = QUEUES[queue];
         // Dead-lettering removes the per-message TTL, and happens at an unknown time.
-        let own_ttl = message.ttl_ms.filter(|_| !is_potential);
-        let ttl = [spec.ttl_ms, own_ttl].into_iter().flatten().min();
+        let message_ttl = if is_potential { None } else { message.ttl_ms };
+        let ttl = [spec.ttl_ms, message_ttl].into_iter().flatten().min();
         let not_before = message.delay_ms.map(|delay| now + delay);
         let may_expire_at = ttl.map(|ttl| not_before.unwrap_or(now) + ttl);
         let model = &mut self.queues[queue];
@@ -228,7 +228,11 @@ impl Oracle {
             failures_since_start: 0,
             consumer: Vec::new(),
             // For dead letters and delayed messages, only the earliest arrival time is known.
-            expires_at: may_expire_at.filter(|_| !is_potential && not_before.is_none()),
+            expires_at: if is_potential || not_before.is_some() {
+                None
+            } else {
+                may_expire_at
+            },
             may_expire_at,
             count: model.count,
             bytes: model.bytes,
@@ -253,21 +257,21 @@ impl Oracle {
                 .collect(),
         };
         let is_waiting = !channel.gets.is_empty();
-        let places: Vec<_> = tags
+        let entries: Vec<_> = tags
             .iter()
             .filter_map(|tag| channel.unacknowledged.remove(tag))
             .collect();
         let is_dead_lettered =
             |queue: QueueNumber| outcome == Settlement::Reject && QUEUES[queue].dead_letters();
         if let Some(open_transaction) = &mut channel.transaction {
-            let (rejects, settles): (Vec<_>, Vec<_>) = places
+            let (rejects, settles): (Vec<_>, Vec<_>) = entries
                 .into_iter()
                 .partition(|(queue, _)| is_dead_lettered(*queue));
             open_transaction.settles.extend(settles);
             open_transaction.rejects.extend(rejects);
             return;
         }
-        for (queue, number) in places {
+        for (queue, number) in entries {
             match outcome {
                 Settlement::Requeue => self.requeue(queue, number),
                 Settlement::Fail => self.record_failed_delivery(queue, number),
@@ -422,7 +426,7 @@ impl Oracle {
         let Some(open_transaction) = self
             .channels
             .get_mut(&key)
-            .and_then(|c| c.transaction.as_mut())
+            .and_then(|channel| channel.transaction.as_mut())
         else {
             return;
         };

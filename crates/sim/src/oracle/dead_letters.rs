@@ -75,9 +75,10 @@ impl Oracle {
     /// Records the delivery of a dead letter, which proves that it left its source queue and
     /// reached all dead-letter queues.
     pub(super) fn record_dead_letter(&mut self, queue: QueueNumber, number: MessageNumber) {
-        let entry = self.queues[queue].entries.get(&number);
-        let Some(source) = source_of(queue).filter(|_| entry.is_some_and(|e| e.is_potential))
-        else {
+        if !self.queues[queue].is_potential_dead_letter(number) {
+            return;
+        }
+        let Some(source) = source_of(queue) else {
             return;
         };
         self.tally.letters += 1;

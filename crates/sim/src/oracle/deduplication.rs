@@ -40,10 +40,13 @@ impl Oracle {
         let Some(number) = message.resends else {
             return;
         };
-        let queue = QUEUES.iter().position(|queue| queue.deduplicates);
-        let Some(queue) = queue.filter(|queue| self.queues[*queue].lost.remove(&number)) else {
+        let Some(queue) = QUEUES.iter().position(|queue| queue.deduplicates) else {
             return;
         };
+        let was_lost = self.queues[queue].lost.remove(&number);
+        if !was_lost {
+            return;
+        }
         // The queue lost the original, so it now accepts or refuses the resend as a new message.
         self.queues[queue].removed.remove(&number);
         if let Some(message) = self.message(number).cloned() {
@@ -63,10 +66,12 @@ impl Oracle {
         };
         for queue in &mut self.queues {
             if let Some(entry) = queue.entries.get_mut(&number)
-                && std::mem::take(&mut entry.is_refused)
-                && !entry.is_settled
+                && entry.is_refused
             {
-                entry.presence = Presence::Present;
+                entry.is_refused = false;
+                if !entry.is_settled {
+                    entry.presence = Presence::Present;
+                }
             }
         }
     }

@@ -9,6 +9,9 @@ use super::model::{Entry, Presence};
 use crate::body;
 use crate::topology::{QUEUES, QueueNumber, queue_number, source_of};
 
+/// The class and method numbers of `tx.commit`.
+const TX_COMMIT: (u16, u16) = (90, 20);
+
 /// A delivery produced by the shard.
 #[derive(Clone, Copy)]
 struct Delivery<'a> {
@@ -58,7 +61,10 @@ impl Oracle {
                 message,
                 ..
             } => {
-                let get = self.channels.get_mut(to).and_then(|c| c.gets.pop_front());
+                let get = self
+                    .channels
+                    .get_mut(to)
+                    .and_then(|channel| channel.gets.pop_front());
                 let Some((queue, no_ack)) = get else {
                     return self.fail(format!("get-ok on {to:?}, which asked nothing"));
                 };
@@ -80,11 +86,11 @@ impl Oracle {
                 Ok(number) => {
                     self.update_channel(*to, |channel| channel.returned.push_back(number));
                 }
-                Err(why) => self.fail(why),
+                Err(violation) => self.fail(violation),
             },
             Output::Confirm { sequence, accepted } => self.apply_confirm(*to, *sequence, *accepted),
             Output::Refused { refusal, method } => {
-                if *method == (90, 20) {
+                if *method == TX_COMMIT {
                     self.commit_refused(*to);
                 }
                 self.update_channel(*to, |channel| channel.is_refused = true);
@@ -105,7 +111,8 @@ impl Oracle {
     fn check_outgoing(&mut self, message: &Message, delivery: &Delivery<'_>) {
         match number_of(message) {
             Ok(number)
-                if self.message(number).map(|m| m.length as u64) != Some(message.body_bytes()) =>
+                if self.message(number).map(|model| model.length as u64)
+                    != Some(message.body_bytes()) =>
             {
                 self.fail(format!(
                     "message {number} is delivered with {} bytes",
@@ -116,7 +123,7 @@ impl Oracle {
                 number,
                 ..*delivery
             }),
-            Err(why) => self.fail(why),
+            Err(violation) => self.fail(violation),
         }
     }
 
@@ -152,13 +159,15 @@ impl Oracle {
             .dead_letter_violation(queue, number)
             .or_else(|| self.delivery_violation(queue, number, &entry, redelivered))
             .or_else(|| self.group_violation(queue, number, key, consumer));
-        if let Some(why) = violation {
+        if let Some(violation) = violation {
             return self.fail(format!(
-                "message {number} of queue {name}: {why} ({entry:?})"
+                "message {number} of queue {name}: {violation} ({entry:?})"
             ));
         }
         self.record_dead_letter(queue, number);
-        self.tally.delayed += u64::from(!entry.is_enqueued());
+        if !entry.is_enqueued() {
+            self.tally.delayed += 1;
+        }
         if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
             entry.was_sent = true;
             entry.was_sent_since_start = true;
@@ -194,8 +203,8 @@ impl Oracle {
         if entry.expires_at.is_some_and(|at| at < self.now) {
             return Some(format!("delivered at {} after it expired", self.now));
         }
-        if let Some(why) = self.redelivered_violation(queue, number, entry, redelivered) {
-            return Some(why);
+        if let Some(violation) = self.redelivered_violation(queue, number, entry, redelivered) {
+            return Some(violation);
         }
         if self.must_be_dropped(queue, number, entry) {
             return Some("the length limit dropped it, and it is delivered".to_owned());
@@ -214,12 +223,13 @@ impl Oracle {
     ) -> Option<String> {
         // If a crash undid the dead-lettering, the message is dead-lettered again as a new entry.
         let is_recreated = self.source_holding(queue, number).is_some();
-        let must = (entry.was_received && !is_recreated) || entry.was_sent_since_start;
-        let may = entry.was_sent || (entry.may_be_redelivered && self.queues[queue].had_consumer);
-        if must && !redelivered {
+        let must_be_flagged = (entry.was_received && !is_recreated) || entry.was_sent_since_start;
+        let may_be_flagged =
+            entry.was_sent || (entry.may_be_redelivered && self.queues[queue].had_consumer);
+        if must_be_flagged && !redelivered {
             return Some("it was delivered before and is not flagged".to_owned());
         }
-        if redelivered && !may {
+        if redelivered && !may_be_flagged {
             return Some("it is flagged redelivered and never went out".to_owned());
         }
         None
@@ -305,14 +315,16 @@ impl Oracle {
     ) -> Option<(OrderingKey, u8)> {
         let message = self.message(number)?;
         let priority = message.priority.min(QUEUES[queue].priority_max);
-        let group_key = message.group_key.filter(|_| QUEUES[queue].is_grouped);
+        let group_key = self.group_of(queue, number);
         Some(((message.publisher, group_key), priority))
     }
 
     /// Returns the message group of an entry, if its queue has message groups.
     fn group_of(&self, queue: QueueNumber, number: body::MessageNumber) -> Option<u8> {
-        let key = self.message(number)?.group_key;
-        key.filter(|_| QUEUES[queue].is_grouped)
+        if !QUEUES[queue].is_grouped {
+            return None;
+        }
+        self.message(number)?.group_key
     }
 
     /// Returns the other unacknowledged entries of the same message group.
@@ -322,7 +334,10 @@ impl Oracle {
         number: body::MessageNumber,
     ) -> impl Iterator<Item = (body::MessageNumber, &Entry)> {
         let group = self.group_of(queue, number);
-        let entries = self.queues[queue].entries.iter().map(|(n, e)| (*n, e));
+        let entries = self.queues[queue]
+            .entries
+            .iter()
+            .map(|(number, entry)| (*number, entry));
         entries.filter(move |(other, entry)| {
             group.is_some()
                 && *other != number
@@ -351,7 +366,10 @@ impl Oracle {
     }
 
     fn check_get_empty(&mut self, key: ChannelKey) {
-        let get = self.channels.get_mut(&key).and_then(|c| c.gets.pop_front());
+        let get = self
+            .channels
+            .get_mut(&key)
+            .and_then(|channel| channel.gets.pop_front());
         let Some((Some(queue), _)) = get else { return };
         let lost = self.queues[queue]
             .entries

@@ -231,11 +231,11 @@ impl Oracle {
         let Some(message) = self.message_mut(number) else {
             return self.fail(format!("a verdict on message {number}, which nobody sent"));
         };
-        let second = message.confirm_result.replace(accepted).is_some();
+        let is_duplicate = message.confirm_result.replace(accepted).is_some();
         message.acked_at = moment;
         let executed = message.command_number;
         let is_durable = message.is_durable();
-        if second {
+        if is_duplicate {
             return self.fail(format!("a second verdict on message {number}"));
         }
         if executed == 0 {
@@ -278,8 +278,8 @@ impl Oracle {
         self.logical_time += 1;
         let (number, length) = match body::number(parts) {
             Ok(found) => found,
-            Err(why) => {
-                self.fail(why);
+            Err(violation) => {
+                self.fail(violation);
                 return None;
             }
         };
@@ -291,11 +291,13 @@ impl Oracle {
             return None;
         }
         self.tally.delivered += 1;
-        self.tally.redelivered += u64::from(redelivered);
+        if redelivered {
+            self.tally.redelivered += 1;
+        }
         let emitted = self
             .channels
             .get_mut(&key)
-            .and_then(|c| c.in_flight.pop_front());
+            .and_then(|channel| channel.in_flight.pop_front());
         let Some((sent_tag, queue, sent, flag)) = emitted else {
             self.fail(format!("message {number} was received and never sent"));
             return None;
@@ -307,7 +309,7 @@ impl Oracle {
             ));
             return None;
         }
-        if let Some(entry) = queue.and_then(|q| self.queues[q].entries.get_mut(&number)) {
+        if let Some(entry) = queue.and_then(|queue| self.queues[queue].entries.get_mut(&number)) {
             entry.was_received = true;
         }
         Some(number)
@@ -319,9 +321,9 @@ impl Oracle {
         let sent = self
             .channels
             .get_mut(&key)
-            .and_then(|c| c.returned.pop_front());
+            .and_then(|channel| channel.returned.pop_front());
         match number {
-            Err(why) => self.fail(why),
+            Err(violation) => self.fail(violation),
             Ok(number) if sent != Some(number) => {
                 self.fail(format!(
                     "message {number} came back, {sent:?} was sent back"
@@ -331,7 +333,7 @@ impl Oracle {
                 let is_durable = |queue: &QueueNumber| QUEUES[*queue].durable;
                 if self
                     .message(number)
-                    .is_none_or(|m| m.targets.iter().any(is_durable))
+                    .is_none_or(|message| message.targets.iter().any(is_durable))
                 {
                     self.fail(format!("message {number} came back and has a route"));
                 }

@@ -36,8 +36,8 @@ impl Oracle {
             return self.fail(error.clone());
         }
         self.audit_resources(recovered);
-        if let Err(why) = self.policies.audit(recovered.policy, is_real_restart) {
-            self.fail(why);
+        if let Err(violation) = self.policies.audit(recovered.policy, is_real_restart) {
+            self.fail(violation);
         }
         for (queue, spec) in queues(self.level).iter().enumerate() {
             if spec.durable {
@@ -78,8 +78,9 @@ impl Oracle {
             if !seen.insert(*number) {
                 return self.fail(format!("doubled: message {number} in queue {name}"));
             }
-            if let Some(why) = self.audit_entry(queue, *number, *redelivered, is_real_restart) {
-                return self.fail(format!("message {number} in queue {name}: {why}"));
+            if let Some(violation) = self.audit_entry(queue, *number, *redelivered, is_real_restart)
+            {
+                return self.fail(format!("message {number} in queue {name}: {violation}"));
             }
             let entry = self.queues[queue].entries.get(number);
             let not_before = entry.and_then(|entry| entry.not_before);
@@ -95,11 +96,12 @@ impl Oracle {
                 continue;
             }
             let priority = message.priority.min(QUEUES[queue].priority_max);
-            if std::mem::replace(&mut lowest, priority) < priority {
+            if lowest < priority {
                 return self.fail(format!(
                     "queue {name} has message {number} behind one of a lower priority"
                 ));
             }
+            lowest = priority;
             let before = last.insert((message.publisher, priority), *number);
             if let Some(before) = before.filter(|before| before > number) {
                 return self.fail(format!(
@@ -113,7 +115,11 @@ impl Oracle {
     /// queues.
     fn audit_dead_letters(&mut self, recovered: &Recovered) {
         let found: Vec<BTreeSet<MessageNumber>> = (0..QUEUES.len())
-            .map(|queue| found_in(recovered, queue).map(|(n, _)| *n).collect())
+            .map(|queue| {
+                found_in(recovered, queue)
+                    .map(|(number, _)| *number)
+                    .collect()
+            })
             .collect();
         let is_found = |queue: QueueNumber, number: MessageNumber| found[queue].contains(&number);
         for queue in 0..QUEUES.len() {
@@ -122,14 +128,14 @@ impl Oracle {
                 Some((*number, other))
             });
             if let Some((number, other)) = twice {
-                let one = QUEUES[queue].name;
+                let source = QUEUES[queue].name;
                 let other = QUEUES[other].name;
                 return self.fail(format!(
-                    "doubled: message {number} in queue {one} and, as its dead letter, in {other}"
+                    "doubled: message {number} in queue {source} and, as its dead letter, in {other}"
                 ));
             }
-            if let Some(why) = self.find_lost(queue, |entry| entry.durable, &is_found) {
-                return self.fail(why);
+            if let Some(violation) = self.find_lost(queue, |entry| entry.durable, &is_found) {
+                return self.fail(violation);
             }
         }
     }
@@ -174,8 +180,8 @@ impl Oracle {
         if !entry.durable {
             return Some("resurrected: it was transient".to_owned());
         }
-        if let Some(why) = self.recovered_dead_letter_violation(queue, number) {
-            return Some(why);
+        if let Some(violation) = self.recovered_dead_letter_violation(queue, number) {
+            return Some(violation);
         }
         if self.is_expired(entry.expires_at) {
             return Some("resurrected: it has expired".to_owned());
@@ -220,10 +226,10 @@ impl Oracle {
             .flat_map(|queue| queue.entries.keys().copied())
             .collect();
         for number in numbers {
-            let (there, lacking) = self.partition_targets(number, recovered);
-            if !there.is_empty() && !lacking.is_empty() {
+            let (present, lacking) = self.partition_targets(number, recovered);
+            if !present.is_empty() && !lacking.is_empty() {
                 return self.fail(format!(
-                    "half of a publish: message {number} is in queues {there:?} and not in \
+                    "half of a publish: message {number} is in queues {present:?} and not in \
                      {lacking:?}"
                 ));
             }
@@ -236,9 +242,9 @@ impl Oracle {
             let mut done = Vec::new();
             let mut undone = Vec::new();
             for number in &transaction.publishes {
-                let (there, lacking) = self.partition_targets(*number, recovered);
+                let (present, lacking) = self.partition_targets(*number, recovered);
                 done.extend(
-                    there
+                    present
                         .iter()
                         .map(|queue| format!("publish {number} to {queue}")),
                 );
@@ -264,8 +270,9 @@ impl Oracle {
                 }
             }
             if !done.is_empty() && !undone.is_empty() {
-                let why = format!("half of transaction {id}: done {done:?}, not done {undone:?}");
-                return self.fail(why);
+                let violation =
+                    format!("half of transaction {id}: done {done:?}, not done {undone:?}");
+                return self.fail(violation);
             }
         }
     }
@@ -274,7 +281,11 @@ impl Oracle {
     fn resume(&mut self, recovered: &Recovered) {
         self.transactions.clear();
         let found: Vec<BTreeSet<MessageNumber>> = (0..QUEUES.len())
-            .map(|queue| found_in(recovered, queue).map(|(n, _)| *n).collect())
+            .map(|queue| {
+                found_in(recovered, queue)
+                    .map(|(number, _)| *number)
+                    .collect()
+            })
             .collect();
         let is_found = |queue: QueueNumber, number: MessageNumber| found[queue].contains(&number);
         // A source queue has a lower number than its dead-letter queues, so it is updated first.

@@ -47,13 +47,9 @@ pub(super) fn open(context: &mut ClientContext<'_>, requests: impl IntoIterator<
     let opened = Command::ChannelOpened(channel_of(context));
     context.inputs.push(Input::Command(opened));
     let bindings = FAN_OUT.map(|target| Request::QueueBind(binding("amq.fanout", target, true)));
-    for one in QUEUES
-        .map(declaration)
-        .into_iter()
-        .chain(bindings)
-        .chain(requests)
-    {
-        let input = request(context, one);
+    let topology = QUEUES.map(declaration).into_iter().chain(bindings);
+    for next in topology.chain(requests) {
+        let input = request(context, next);
         context.inputs.push(input);
     }
 }

@@ -38,6 +38,15 @@ pub(super) struct Connection {
     stale_tags: BTreeMap<u16, u64>,
 }
 
+/// The state of a connection's leader.
+#[derive(Clone, Copy, PartialEq)]
+enum LeaderState {
+    Serving,
+    /// The leader exists but executes no input, so the entry node waits.
+    Unavailable,
+    Lost,
+}
+
 impl Connection {
     /// Connects to the group's latest leader, if it admits clients.
     pub(super) fn open(
@@ -76,7 +85,8 @@ impl Connection {
         })
     }
 
-    /// Returns whether the connection is still open.
+    /// Runs the client, its entry node and its leader once. Returns whether the connection is still
+    /// open.
     pub(super) fn run(
         &mut self,
         hosts: &mut BTreeMap<NodeId, Host>,
@@ -84,15 +94,19 @@ impl Connection {
     ) -> CheckResult<bool> {
         self.run_application(env)?;
         self.pass_input(env);
-        let (has_leader, is_waiting) = self.run_leader(hosts, env)?;
+        let leader = self.run_leader(hosts, env)?;
+        let has_leader = leader != LeaderState::Lost;
         if !has_leader && !self.is_moved {
             self.lose_some_output(env);
         }
-        self.pass_output(is_waiting, env);
-        match (self.application.is_closed(), self.has_ticket) {
-            (true, _) => Ok(false),
-            (false, true) => self.follow_leader(hosts, env),
-            (false, false) => Ok(has_leader),
+        self.pass_output(leader != LeaderState::Serving, env);
+
+        if self.application.is_closed() {
+            Ok(false)
+        } else if self.has_ticket {
+            self.follow_leader(hosts, env)
+        } else {
+            Ok(has_leader)
         }
     }
 
@@ -123,29 +137,34 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns whether the connection's leader still exists, and whether the entry node waits.
+    /// Runs the connection's task on its leader.
     fn run_leader(
         &mut self,
         hosts: &mut BTreeMap<NodeId, Host>,
         env: &mut Env,
-    ) -> CheckResult<(bool, bool)> {
+    ) -> CheckResult<LeaderState> {
         let Some(host) = hosts.get_mut(&self.served.node) else {
-            return Ok((false, true));
+            return Ok(LeaderState::Lost);
         };
         let now_ms = host.now_ms(env);
         let is_serving = host.is_serving(env);
         let driver = host.drivers.get_mut(&self.group);
-        let Some(driver) = driver.filter(|one| one.leadership.term == self.served.term) else {
-            return Ok((false, true));
+        let Some(driver) = driver.filter(|driver| driver.leadership.term == self.served.term)
+        else {
+            return Ok(LeaderState::Lost);
         };
         if is_serving && !self.is_moved {
             let client = self.relay.as_ref().map(|_| self.id);
             self.served.run(driver, now_ms, client, env)?;
         }
-        Ok((true, !is_serving || driver.leadership.is_over()))
+        if is_serving && !driver.leadership.is_over() {
+            Ok(LeaderState::Serving)
+        } else {
+            Ok(LeaderState::Unavailable)
+        }
     }
 
-    /// The end of what a lost leader has sent may never arrive.
+    /// Drops a random tail of the output and progress that a lost leader has sent.
     fn lose_some_output(&mut self, env: &mut Env) {
         let output = &mut self.served.output;
         let progress = &mut self.served.progress;
@@ -171,7 +190,8 @@ impl Connection {
         self.send(out);
     }
 
-    /// Output and progress are held up independently, so that either overtakes the other.
+    /// Passes the leader's output and progress to the relay. They are delayed independently, so
+    /// that either can overtake the other.
     fn pass_output(&mut self, is_waiting: bool, env: &mut Env) {
         let now_ms = env.step * STEP_MS;
         let mut out = RelayOutput::default();
@@ -185,10 +205,9 @@ impl Connection {
             }
         }
         if env.step >= self.progress_held_until && env.relay_bug != Some(RelayBug::ResentPublish) {
-            self.served
-                .progress
-                .drain(..)
-                .for_each(|one| relay.on_progress(&one));
+            for progress in self.served.progress.drain(..) {
+                relay.on_progress(&progress);
+            }
         }
         if env.step >= self.output_held_until {
             let bytes = take_some(&mut self.served.output, &mut env.prng);
@@ -221,14 +240,20 @@ impl Connection {
         let group = self.group;
         let term = self.served.term;
         let later = hosts.iter_mut().find_map(|(node, host)| {
-            let is_serving = host.is_serving(env);
-            let driver = host.drivers.get_mut(&group).filter(|_| is_serving)?;
+            if !host.is_serving(env) {
+                return None;
+            }
+            let driver = host.drivers.get_mut(&group)?;
             let is_later = driver.leadership.term > term && !driver.leadership.is_over();
             is_later.then_some((*node, driver))
         });
-        let Some((node, driver)) = later.filter(|_| env.prng.one_in(2)) else {
+        let Some((node, driver)) = later else {
             return Ok(true);
         };
+        if !env.prng.one_in(2) {
+            return Ok(true);
+        }
+
         if driver.moved.contains_key(&self.id) {
             self.continue_after_move(node, driver, env);
             return Ok(true);
@@ -250,9 +275,12 @@ impl Connection {
             return;
         }
         let moved = driver.moved.remove(&self.id).expect("a moved client");
-        let leader = (node, driver.leadership.term);
-        self.served
-            .switch(leader, moved.connection, Origin::Move(&moved.state));
+        self.served.switch(
+            node,
+            driver.leadership.term,
+            moved.connection,
+            Origin::Move(&moved.state),
+        );
         self.served.input.splice(..0, moved.input);
         self.is_moved = false;
         give_credit(driver, moved.connection, env.scenario.shard.credit_bytes);
@@ -272,9 +300,11 @@ impl Connection {
         if env.relay_bug == Some(RelayBug::ResentPublish) {
             progress.channels.clear();
         }
-        let relay = self.relay.as_mut();
         let mut out = RelayOutput::default();
-        let relay = relay.expect("a client with a ticket has a relay");
+        let relay = self
+            .relay
+            .as_mut()
+            .expect("a client with a ticket has a relay");
         let state = match relay.resume(env.step * STEP_MS, &progress, &mut out) {
             Ok(state) => state,
             Err(reason) => {
@@ -287,7 +317,7 @@ impl Connection {
             let state = ClientState::decode(&mut Reader::new(&state)).expect("an AMQP state");
             let channels = state.channels.iter();
             self.stale_tags = channels
-                .map(|one| (one.progress.channel, one.last_tag))
+                .map(|channel| (channel.progress.channel, channel.last_tag))
                 .collect();
         }
         env.report.note("connections resumed", 1);
@@ -297,10 +327,13 @@ impl Connection {
         );
         env.report
             .note("bytes sent again", out.to_leader.len() as u64);
-        let leader = (node, driver.leadership.term);
         let connection = driver.add_relayed(env);
-        self.served
-            .switch(leader, connection, Origin::Crash(&state));
+        self.served.switch(
+            node,
+            driver.leadership.term,
+            connection,
+            Origin::Crash(&state),
+        );
         self.served.input.clear();
         self.is_moved = false;
         self.unread.push_back(None);
@@ -312,7 +345,7 @@ impl Connection {
         let id = self.id.number;
         self.application
             .check_done(ledger)
-            .map_err(|why| format!("client {id}: {why}"))?;
+            .map_err(|error| format!("client {id}: {error}"))?;
         let is_idle = self.socket.is_empty() && self.served.input.is_empty();
         ensure(is_idle, || format!("client {id} has unread input"))
     }

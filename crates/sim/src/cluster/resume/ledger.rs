@@ -77,12 +77,19 @@ pub(super) struct Sent {
     copies: [QueuedCopy; 4],
 }
 
+/// The channel that received the last delivery of a message.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Holder {
+    pub(super) channel: u64,
+    /// The number of leader crashes that the channel had seen by then.
+    pub(super) crashes: u64,
+}
+
 /// A message in one [`Queue`].
 #[derive(Clone, Copy, Default)]
 pub(super) struct QueuedCopy {
     was_delivered: bool,
-    /// The channel that has the last delivery, and the crashes that it had seen by then.
-    pub(super) holder: Option<(u64, u64)>,
+    pub(super) holder: Option<Holder>,
     pub(super) is_acknowledged: bool,
     /// A transaction with the acknowledgement was committed.
     pub(super) is_removed: bool,
@@ -123,7 +130,7 @@ impl Ledger {
     ) -> impl Iterator<Item = MessageNumber> {
         (0..).zip(&self.messages).filter_map(move |(number, sent)| {
             let is_stored =
-                (sent.group, sent.route, sent.fate) == (group, Route::Topic, Fate::Stored);
+                sent.group == group && sent.route == Route::Topic && sent.fate == Fate::Stored;
             (is_stored && number >= first).then_some(number)
         })
     }
@@ -140,8 +147,10 @@ impl Ledger {
         let sent = self.message(number);
         sent.fate = fate;
         let was_delivered = sent.copies.iter().any(|copy| copy.was_delivered);
-        let is_bound = (sent.route == Route::FanOut && fate == Fate::Stored).then_some(sent.group);
-        self.bound.extend(is_bound);
+        if sent.route == Route::FanOut && fate == Fate::Stored {
+            let group = sent.group;
+            self.bound.insert(group);
+        }
         ensure(fate != Fate::Absent || !was_delivered, || {
             format!("message {number} was delivered, but is refused or rolled back")
         })
@@ -151,23 +160,23 @@ impl Ledger {
         &mut self,
         number: MessageNumber,
         queue: Queue,
-        holder: (u64, u64),
+        holder: Holder,
         is_redelivered: bool,
     ) -> CheckResult {
         let is_absent = self.message(number).fate == Fate::Absent;
         let copy = self.copy(number, queue);
-        let fault = match *copy {
-            _ if is_absent => "although it is refused or not committed",
-            QueuedCopy {
-                is_removed: true, ..
-            } => "after its acknowledgement was committed",
-            _ if copy.was_delivered && !is_redelivered => "again without the redelivered flag",
-            _ if copy.holder == Some(holder) => "again although no leader has crashed",
-            _ => {
-                copy.was_delivered = true;
-                copy.holder = Some(holder);
-                return Ok(());
-            }
+        let fault = if is_absent {
+            "although it is refused or not committed"
+        } else if copy.is_removed {
+            "after its acknowledgement was committed"
+        } else if copy.was_delivered && !is_redelivered {
+            "again without the redelivered flag"
+        } else if copy.holder == Some(holder) {
+            "again although no leader has crashed"
+        } else {
+            copy.was_delivered = true;
+            copy.holder = Some(holder);
+            return Ok(());
         };
         Err(format!(
             "message {number} is delivered from {queue:?} {fault}"
@@ -179,13 +188,18 @@ impl Ledger {
     }
 
     /// Checks everything that was ever stored in a group's archive, which was never consumed from.
-    pub(super) fn check_archive(&mut self, group: GroupId, all: &[MessageNumber]) -> CheckResult {
+    pub(super) fn check_archive(
+        &mut self,
+        group: GroupId,
+        archived: &[MessageNumber],
+    ) -> CheckResult {
         let mut newest = BTreeMap::new();
-        for &number in all {
+        for &number in archived {
             let sent = self.message(number);
-            ensure(!std::mem::replace(&mut sent.is_archived, true), || {
+            ensure(!sent.is_archived, || {
                 format!("message {number} is stored twice")
             })?;
+            sent.is_archived = true;
             ensure(sent.fate != Fate::Absent, || {
                 format!("message {number} is stored although it is refused or not committed")
             })?;
@@ -233,5 +247,6 @@ impl Ledger {
 /// The number of a stored message.
 pub(super) fn number_of(message: &menzil_model::Message) -> CheckResult<MessageNumber> {
     let parts: Vec<Bytes> = message.body_parts().collect();
-    Ok(body::number(&parts)?.0)
+    let (number, _) = body::number(&parts)?;
+    Ok(number)
 }

@@ -51,25 +51,26 @@ impl Move {
 impl World {
     /// Takes the next step of some moves.
     pub(in crate::cluster) fn run_moves(&mut self) -> CheckResult {
-        let moving: Vec<(NodeId, GroupId, bool)> = self
-            .hosts
-            .values()
-            .filter(|one| one.is_serving(&self.env))
-            .flat_map(|host| {
-                host.drivers.iter().filter_map(|(group, driver)| {
-                    Some((
-                        host.id,
-                        *group,
-                        driver.planned_move.as_ref()?.exported.is_some(),
-                    ))
-                })
-            })
-            .collect();
+        let mut moving = Vec::new();
+        for host in self.hosts.values() {
+            if !host.is_serving(&self.env) {
+                continue;
+            }
+            for (group, driver) in &host.drivers {
+                if let Some(planned) = &driver.planned_move {
+                    moving.push((host.id, *group, planned.exported.is_some()));
+                }
+            }
+        }
+
         for (node, group, is_exported) in moving {
-            match (self.env.prng.one_in(2), is_exported) {
-                (true, false) => self.export(node, group)?,
-                (true, true) => self.hand_over(node, group)?,
-                (false, _) => {}
+            if !self.env.prng.one_in(2) {
+                continue;
+            }
+            if is_exported {
+                self.hand_over(node, group)?;
+            } else {
+                self.export(node, group)?;
             }
         }
         Ok(())
@@ -84,29 +85,32 @@ impl World {
             driver.planned_move = None;
             return Ok(());
         }
+
         let mut quiesced = Vec::new();
-        for one in connections_of(&mut self.resuming, group, driver) {
-            one.served.take_effects(driver)?;
-            let is_ready = one.served.session.can_suspend() && !one.served.must_rebuild;
-            if is_ready && (one.has_ticket || one.relay.is_none()) && !self.env.prng.one_in(8) {
-                quiesced.push(one);
+        for client in connections_of(&mut self.resuming, group, driver) {
+            client.served.take_effects(driver)?;
+            let is_ready = client.served.session.can_suspend() && !client.served.must_rebuild;
+            if is_ready && (client.has_ticket || client.relay.is_none()) && !self.env.prng.one_in(8)
+            {
+                quiesced.push(client);
             }
         }
+
         let export = driver.batch_with(now_ms, |shard, _, log, _| {
             let ids: Vec<_> = quiesced
                 .into_iter()
-                .filter_map(|one| one.prepare_export(shard, log))
+                .filter_map(|client| client.prepare_export(shard, log))
                 .collect();
             shard.record_undelivered(log);
             shard.export(&ids, log)
         });
         driver.is_exported = true;
-        match export.zip(host.engine.close_log(&driver.leadership)) {
-            Some((export, log)) => {
+        match (export, host.engine.close_log(&driver.leadership)) {
+            (Some(export), Some(log)) => {
                 let planned = driver.planned_move.as_mut().expect("a move");
                 planned.exported = Some(Box::new(Exported { export, log }));
             }
-            None => driver.planned_move = None,
+            _ => driver.planned_move = None,
         }
         self.env.note(format_args!("node {node} exports {group:?}"));
         Ok(())
@@ -116,23 +120,23 @@ impl World {
     fn hand_over(&mut self, node: NodeId, group: GroupId) -> CheckResult {
         let host = self.hosts.get_mut(&node).expect("it runs");
         let driver = host.drivers.get_mut(&group).expect("it leads");
-        let planned = &mut driver.planned_move;
         let committed = driver.leadership.committed();
-        let planned = planned.as_mut().expect("a move");
+        let planned = driver.planned_move.as_mut().expect("a move");
         let Some(exported) = planned
             .exported
-            .take_if(|one| one.log.last_fact <= committed)
+            .take_if(|exported| exported.log.last_fact <= committed)
         else {
             return Ok(());
         };
         let successor = planned.successor;
         let leadership = driver.leadership.clone();
         driver.planned_move = None;
+
         let ids = exported.export.connections();
         let mut clients = BTreeMap::new();
-        for one in connections_of(&mut self.resuming, group, driver) {
-            if ids.contains(&one.served.connection) {
-                clients.insert(one.id, one.suspend(driver, &self.env)?);
+        for client in connections_of(&mut self.resuming, group, driver) {
+            if ids.contains(&client.served.connection) {
+                clients.insert(client.id, client.suspend(driver, &self.env)?);
             }
         }
         let unread = exported.export.unread();
@@ -145,8 +149,9 @@ impl World {
                 .encode(read.ok_or("a handoff's messages are unreadable")?)?,
             clients,
         });
+
         let is_sent = self.env.network.connects(node, successor) && !self.env.prng.one_in(8);
-        if let Some(host) = self.hosts.get_mut(&successor).filter(|_| is_sent) {
+        if is_sent && let Some(host) = self.hosts.get_mut(&successor) {
             host.handoffs.insert(group, Rc::clone(&handoff));
         }
         let host = self.hosts.get_mut(&node).expect("it runs");
@@ -170,14 +175,18 @@ fn connections_of<'a>(
     let term = driver.leadership.term;
     clients
         .iter_mut()
-        .filter_map(|one| one.connection.as_mut())
-        .filter(move |one| one.group == group && one.served.term == term)
+        .filter_map(|client| client.connection.as_mut())
+        .filter(move |client| client.group == group && client.served.term == term)
 }
 
 impl Connection {
-    /// Gives a client of the leader's own node a record. `None` if the connection cannot move.
+    /// Prepares the connection for a move: a client of the leader's own node gets a record. Returns
+    /// `None` if the connection cannot move.
     fn prepare_export(&mut self, shard: &mut Shard, log: &mut dyn Log) -> Option<ConnectionId> {
-        let id = Some(self.served.connection).filter(|id| shard.move_obstacle(*id).is_none())?;
+        let id = self.served.connection;
+        if shard.move_obstacle(id).is_some() {
+            return None;
+        }
         if self.relay.is_none() {
             shard.register_client(id, self.id, log)?;
             self.served.session.describe(shard);
@@ -185,7 +194,8 @@ impl Connection {
         Some(id)
     }
 
-    /// A client of the leader's own node gets a relay, which keeps its unexecuted input.
+    /// Suspends the session for a move. A client of the leader's own node gets a relay, which keeps
+    /// its unexecuted input.
     fn suspend(&mut self, driver: &mut Driver, env: &Env) -> CheckResult<MovedClient> {
         let served = &mut self.served;
         let now_ms = env.step * STEP_MS;
@@ -231,14 +241,17 @@ impl Host {
         }
         driver.shard.set_resumable(true);
         let handoff = self.handoffs.remove(&group);
-        let Some(handoff) = handoff.filter(|one| one.position == driver.leadership.follows) else {
+        let Some(handoff) = handoff.filter(|handoff| handoff.position == driver.leadership.follows)
+        else {
             return Ok(());
         };
+
         let state = Handoff::decode(&handoff.shard)?;
         let mut ids = BTreeMap::new();
         for (client, mut moved) in handoff.clients.clone() {
             let id = driver.add_relayed(env);
-            ids.insert(std::mem::replace(&mut moved.connection, id), id);
+            ids.insert(moved.connection, id);
+            moved.connection = id;
             driver.moved.insert(client, moved);
         }
         driver.queued.clear();
@@ -246,9 +259,9 @@ impl Host {
             shard.start_after_move(now, &Name::from("/"), state, &ids, log)
         });
         env.report.note("handoffs imported", 1);
-        if let Some(Err(why)) = started {
+        if let Some(Err(error)) = started {
             driver.moved.clear();
-            ensure(is_restarted || env.ledger.has_had_full_disk, || why)?;
+            ensure(is_restarted || env.ledger.has_had_full_disk, || error)?;
         }
         Ok(())
     }

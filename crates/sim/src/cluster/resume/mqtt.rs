@@ -18,7 +18,14 @@ use crate::cluster::world::Env;
 use crate::cluster::{CheckResult, ensure};
 
 const RECEIVE_MAX: u8 = 20;
+/// The identifiers of CONNECT properties.
+const SESSION_EXPIRY_INTERVAL: u8 = 0x11;
+const RECEIVE_MAXIMUM: u8 = 0x21;
 /// The first bytes of packets.
+const CONNECT: u8 = 0x10;
+const PUBLISH_QOS_1: u8 = 0x32;
+const PUBLISH_QOS_2: u8 = 0x34;
+const SUBSCRIBE: u8 = 0x82;
 const PUBACK: u8 = 0x40;
 const PUBREC: u8 = 0x50;
 const PUBREL: u8 = 0x62;
@@ -63,13 +70,29 @@ impl MqttApplication {
             is_closed: false,
         };
         let expiry_s = u8::from(client.is_stored);
-        let properties = [8, 0x11, 0, 0, 0, expiry_s, 0x21, 0, RECEIVE_MAX];
+        let properties = [
+            8,
+            SESSION_EXPIRY_INTERVAL,
+            0,
+            0,
+            0,
+            expiry_s,
+            RECEIVE_MAXIMUM,
+            0,
+            RECEIVE_MAX,
+        ];
         let will = [&[0], &*field(b"will"), &field(&body::body(number, 8))].concat();
         let id = field(number.to_string().as_bytes());
-        client.write(0x10, &[b"\0\x04MQTT\x05\x0E\0\0", &properties, &id, &will]);
+        client.write(
+            CONNECT,
+            &[b"\0\x04MQTT\x05\x0E\0\0", &properties, &id, &will],
+        );
         let packet_id = client.next_packet_id();
         client.awaited.insert(packet_id);
-        client.write(0x82, &[&packet_id.to_be_bytes(), &[0], &field(b"+"), &[2]]);
+        client.write(
+            SUBSCRIBE,
+            &[&packet_id.to_be_bytes(), &[0], &field(b"+"), &[2]],
+        );
         client
     }
 
@@ -89,7 +112,7 @@ impl MqttApplication {
     fn publish(&mut self, env: &mut Env) {
         let number = env.ledger.send(self.group, self.number, Route::Topic);
         let packet_id = self.next_packet_id();
-        let first = env.prng.pick(&[0x32, 0x34]);
+        let first = env.prng.pick(&[PUBLISH_QOS_1, PUBLISH_QOS_2]);
         let payload = body::body(number, env.prng.pick(&[8, 20, 20, 40, 40, 300]));
         self.write(
             first,
@@ -121,14 +144,16 @@ impl MqttApplication {
                 ack.reason == ReasonCode::Success || is_full
             }
             Packet::PubRel(ack) => {
-                self.held.insert(ack.packet_id.number(), Some(PUBCOMP)) == Some(None)
+                // The delivery must be in flight, with its PUBREC already sent.
+                let previous = self.held.insert(ack.packet_id.number(), Some(PUBCOMP));
+                previous == Some(None)
             }
             Packet::PubComp(ack) => {
                 self.awaited.remove(&ack.packet_id.number()) && ack.reason == ReasonCode::Success
             }
             Packet::SubAck(ack) => {
-                self.first_due =
-                    Some(env.ledger.next_number()).filter(|_| matches!(ack.codes, [2]));
+                let is_granted = matches!(ack.codes, [2]);
+                self.first_due = is_granted.then(|| env.ledger.next_number());
                 self.awaited.remove(&ack.packet_id.number()) && self.first_due.is_some()
             }
             _ => false,
@@ -153,7 +178,7 @@ impl MqttApplication {
         ensure(self.held.len() <= RECEIVE_MAX.into(), || {
             "the Receive Maximum is exceeded".into()
         })?;
-        let number = body::number(&[Bytes::from(publish.payload.to_vec())])?.0;
+        let (number, _) = body::number(&[Bytes::from(publish.payload.to_vec())])?;
         if publish.topic.as_bytes() == b"will" {
             env.report.note("wills", 1);
             return ensure(
@@ -173,7 +198,8 @@ impl MqttApplication {
         }
     }
 
-    /// A leader without records publishes wills before their clients learn that they are closed.
+    /// Whether the leader may have dropped its client records. Such a leader publishes wills before
+    /// the clients learn that their connections are closed.
     fn may_lack_records(&self, env: &Env) -> bool {
         let ledger = &env.ledger;
         let group = &self.group;

@@ -13,11 +13,12 @@ use crate::cluster::world::Env;
 pub(super) trait Application {
     /// Returns the whole frames or packets that the client writes next.
     fn act(&mut self, env: &mut Env) -> CheckResult<Vec<Vec<u8>>>;
-    /// Takes whole messages.
+    /// Handles output from the broker. `bytes` holds only whole messages.
     fn read(&mut self, bytes: &[u8], env: &mut Env) -> CheckResult;
-    /// The client has read all that came before a leader's crash. Only the oracle may use that.
+    /// Records a leader's crash, once the client has read all the output that preceded it. Only the
+    /// oracle may use this information.
     fn note_crash(&mut self, ledger: &Ledger);
-    /// The client's own node has handed its leadership over.
+    /// Records that the client's own node has handed its leadership over.
     fn note_late_relay(&mut self) {}
     /// Whether the client has asked to close the connection.
     fn has_sent_close(&self) -> bool {
@@ -35,8 +36,10 @@ pub(super) trait Session {
     /// on the leader's own node.
     fn execute(
         &mut self,
-        leader: (&mut Driver, u64),
-        input: (&[u8], Option<ClientId>),
+        driver: &mut Driver,
+        now_ms: u64,
+        bytes: &[u8],
+        client: Option<ClientId>,
         env: &mut Env,
     ) -> CheckResult<Option<u64>>;
     fn handle(&mut self, effect: Effect) -> CheckResult;
@@ -49,16 +52,17 @@ pub(super) trait Session {
     /// Becomes the session on the next leader.
     fn restore(&mut self, connection: ConnectionId, origin: Origin<'_>);
     /// Creates the connection in the shard, if it was restored after a crash.
-    fn rebuild(&mut self, leader: (&mut Driver, u64), client: ClientId) -> CheckResult;
+    fn rebuild(&mut self, driver: &mut Driver, now_ms: u64, client: ClientId) -> CheckResult;
 }
 
 pub(super) struct Suspended {
     pub(super) state: Vec<u8>,
     pub(super) input: Vec<u8>,
-    /// Only after [`Session::describe`].
+    /// The client's new relay. It is set only after [`Session::describe`].
     pub(super) relay: Option<Box<dyn Relay>>,
 }
 
+/// The encoded state from which a session is restored.
 #[derive(Clone, Copy)]
 pub(super) enum Origin<'a> {
     /// [`Suspended::state`].

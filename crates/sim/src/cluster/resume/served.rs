@@ -50,17 +50,23 @@ impl Served {
     /// Continues on another leader. Whatever is on its way from the old one is lost.
     pub(super) fn switch(
         &mut self,
-        leader: (NodeId, u64),
+        node: NodeId,
+        term: u64,
         connection: ConnectionId,
         origin: Origin<'_>,
     ) {
         self.session.restore(connection, origin);
-        ((self.node, self.term), self.connection) = (leader, connection);
-        (self.output, self.progress, self.record) = Default::default();
+        self.node = node;
+        self.term = term;
+        self.connection = connection;
+        self.output.clear();
+        self.progress.clear();
+        self.record = None;
         self.must_rebuild = matches!(origin, Origin::Crash(_));
     }
 
-    /// `client` is `None` on the leader's own node.
+    /// Executes some input and sends the committed output. `client` is `None` for a client of the
+    /// leader's own node.
     pub(super) fn run(
         &mut self,
         driver: &mut Driver,
@@ -70,15 +76,16 @@ impl Served {
     ) -> CheckResult {
         self.take_effects(driver)?;
         if driver.planned_move.is_none() && !driver.leadership.is_over() {
-            if let Some(client) = client.filter(|_| std::mem::take(&mut self.must_rebuild)) {
-                self.session.rebuild((driver, now_ms), client)?;
+            if self.must_rebuild
+                && let Some(client) = client
+            {
+                self.must_rebuild = false;
+                self.session.rebuild(driver, now_ms, client)?;
                 give_credit(driver, self.connection, u64::MAX);
             } else if !self.input.is_empty() && driver.shard.parked_bytes(self.connection).is_none()
             {
                 let bytes = take_some(&mut self.input, &mut env.prng);
-                let record = self
-                    .session
-                    .execute((driver, now_ms), (&bytes, client), env)?;
+                let record = self.session.execute(driver, now_ms, &bytes, client, env)?;
                 self.record = self.record.or(record);
             }
         }
@@ -86,20 +93,19 @@ impl Served {
     }
 
     pub(super) fn take_effects(&mut self, driver: &mut Driver) -> CheckResult {
-        let mut effects = driver
-            .outputs
-            .get_mut(&self.connection)
-            .map(std::mem::take)
-            .unwrap_or_default()
-            .into_iter();
-        effects.try_for_each(|(_, effect)| self.session.handle(effect))
+        if let Some(outputs) = driver.outputs.get_mut(&self.connection) {
+            for (_, effect) in outputs.drain(..) {
+                self.session.handle(effect)?;
+            }
+        }
+        Ok(())
     }
 
     /// Sends the output and the progress that are committed.
     pub(super) fn release(&mut self, driver: &mut Driver) -> CheckResult {
         self.take_effects(driver)?;
         let committed = driver.leadership.committed();
-        if Some(committed) < self.record {
+        if self.record.is_some_and(|record| committed < record) {
             return Ok(());
         }
         let (bytes, credit) = self.session.transmit(committed);

@@ -29,10 +29,11 @@ pub(in crate::cluster::resume) struct AmqpApplication {
     is_closed: bool,
 }
 
-/// A channel number.
+/// The state of one channel number, which the client opens and closes repeatedly.
 struct Slot {
     role: Role,
-    /// Oldest first. There is a second one if the client has not waited for a close-ok.
+    /// The channels with this number, oldest first. There are two if the client has reopened the
+    /// channel without waiting for `channel.close-ok`.
     openings: VecDeque<Channel>,
     /// Frames that are not written yet.
     frames: VecDeque<Vec<u8>>,
@@ -116,16 +117,24 @@ impl AmqpApplication {
             class: number(0),
             method: number(2),
         };
-        let method = Method::decode(id, &frame.payload[4..]).map_err(|why| why.to_string())?;
+        let method = Method::decode(id, &frame.payload[4..]).map_err(|error| error.to_string())?;
         let Some(at) = frame.channel.checked_sub(1) else {
             return self.on_connection_method(&method, env);
         };
-        let has_content = id.description().is_some_and(|one| one.content);
-        let content = has_content.then(|| read_content(rest)).transpose()?;
+        let has_content = id
+            .description()
+            .is_some_and(|description| description.content);
+        let content = if has_content {
+            Some(read_content(rest)?)
+        } else {
+            None
+        };
         let slot = &mut self.slots[usize::from(at)];
         let is_reopened = slot.openings.len() > 1;
-        let channel = slot.openings.front_mut();
-        let channel = channel.ok_or_else(|| format!("{id} on a closed channel"))?;
+        let channel = slot
+            .openings
+            .front_mut()
+            .ok_or_else(|| format!("{id} on a closed channel"))?;
         channel.receive(method, content, is_reopened, env)?;
         slot.frames.append(&mut channel.frames);
         slot.openings.pop_front_if(|channel| channel.is_over);
@@ -136,16 +145,21 @@ impl AmqpApplication {
         match method {
             Method::ConnectionOpenOk(_) => self.is_open = true,
             Method::ConnectionBlocked(_) | Method::ConnectionUnblocked(_) => {
-                self.is_blocked ^= true;
+                self.is_blocked = !self.is_blocked;
                 let is_blocked = matches!(method, Method::ConnectionBlocked(_));
                 ensure(is_blocked == self.is_blocked, || "a notice repeats".into())?;
                 env.report.note("blocked notices", is_blocked.into());
             }
             Method::ConnectionCloseOk(_) => {
                 self.is_closed = true;
-                let is_certain = !env.ledger.has_had_full_disk;
-                let plain = |one: &&mut Channel| one.role == Role::Plain && !one.is_closing();
-                for channel in self.channels().filter(plain).filter(|_| is_certain) {
+                // A full disk drops publishes without confirms, so the reply proves nothing.
+                if env.ledger.has_had_full_disk {
+                    return Ok(());
+                }
+                for channel in self.channels() {
+                    if channel.role != Role::Plain || channel.is_closing() {
+                        continue;
+                    }
                     for number in &channel.published {
                         env.ledger.set_fate(*number, Fate::Stored)?;
                     }
@@ -186,7 +200,9 @@ impl Application for AmqpApplication {
     }
 
     fn note_late_relay(&mut self) {
-        let transactional = self.channels().filter(|one| one.role == Role::Transactions);
+        let transactional = self
+            .channels()
+            .filter(|channel| channel.role == Role::Transactions);
         transactional.for_each(|channel| channel.style = Style::OnOldLeader);
     }
 
@@ -223,13 +239,14 @@ fn next_frame<'a>(rest: &mut &'a [u8], kind: u8) -> CheckResult<Frame<'a>> {
 fn read_content(rest: &mut &[u8]) -> CheckResult<Content> {
     let header = next_frame(rest, HEADER)?.payload;
     let length = u64::from_be_bytes(*header[4..].first_chunk().expect("a body size"));
-    let properties = Properties::parse(&header[12..]).map_err(|why| format!("{why:?}"))?;
+    let properties = Properties::parse(&header[12..]).map_err(|error| format!("{error:?}"))?;
     let mut whole = Vec::new();
     while (whole.len() as u64) < length {
         whole.extend(next_frame(rest, BODY)?.payload);
     }
+    let (number, _) = body::number(&[Bytes::from(whole)])?;
     Ok(Content {
-        number: body::number(&[Bytes::from(whole)])?.0,
+        number,
         reply_to: properties.reply_to.map(<[u8]>::to_vec),
     })
 }

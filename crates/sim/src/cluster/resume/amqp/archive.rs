@@ -11,7 +11,8 @@ use crate::cluster::client::{ClientContext, Role};
 use crate::cluster::driver::Input;
 use crate::cluster::resume::ledger::number_of;
 
-/// It acknowledges nothing until it has the whole queue from one leader.
+/// The consumer of the archive. It acknowledges nothing until it has received the whole queue from
+/// one leader.
 #[derive(Default)]
 pub(in crate::cluster) struct ArchiveReader {
     has_started: bool,
@@ -45,17 +46,18 @@ impl Role for ArchiveReader {
             if !ledger.has_checked_archive(group) {
                 ledger.check_archive(group, &self.received)?;
             }
-            let all = Request::Ack {
+            let ack_all = Request::Ack {
                 delivery_tag: DeliveryTag(0),
                 multiple: true,
             };
-            send(context, all);
+            send(context, ack_all);
         }
         Ok(())
     }
 
     fn act(&mut self, context: &mut ClientContext<'_>) {
-        if context.env.ledger.is_final && !std::mem::replace(&mut self.has_started, true) {
+        if context.env.ledger.is_final && !self.has_started {
+            self.has_started = true;
             let opened = Command::ChannelOpened(channel_of(context));
             context.inputs.push(Input::Command(opened));
             let consume = requests::consume(ARCHIVE, b"archive", false, false);

@@ -10,7 +10,7 @@ use super::application::Content;
 use super::requests::{Request, method_frame};
 use super::roles::{Role, Style};
 use crate::body::MessageNumber;
-use crate::cluster::resume::ledger::{Fate, Queue, Route};
+use crate::cluster::resume::ledger::{Fate, Holder, Queue, Route};
 use crate::cluster::world::Env;
 use crate::cluster::{CheckResult, ensure};
 
@@ -20,9 +20,9 @@ pub(super) struct Channel {
     pub(super) number: u16,
     pub(super) role: Role,
     pub(super) style: Style,
-    /// Whether it sends requests and publishes behind an unanswered request.
+    /// Whether the channel sends requests and publishes behind an unanswered request.
     pub(super) pipelines: bool,
-    /// Whether it was opened after the faults ended, and so consumes quickly.
+    /// Whether the channel was opened after the faults ended, and so consumes quickly.
     pub(super) is_final: bool,
     /// Frames that are not written yet.
     pub(super) frames: VecDeque<Vec<u8>>,
@@ -101,14 +101,15 @@ impl Channel {
         }
     }
 
-    /// The client has read all that came before a leader's crash.
+    /// Records a leader's crash, once the client has read all the output that preceded it.
     pub(super) fn note_crash(&mut self) {
         self.crashes += 1;
         self.uncounted_tag = self.last_tag;
         self.awaited.clear();
     }
 
-    /// `is_reopened` says that the client has already sent the next `channel.open` of this number.
+    /// Handles a method from the broker. `is_reopened` is set if the client has already sent the
+    /// next `channel.open` for this channel number.
     pub(super) fn receive(
         &mut self,
         method: Method<'_>,
@@ -117,23 +118,28 @@ impl Channel {
         env: &mut Env,
     ) -> CheckResult {
         match (method, content) {
-            (Method::BasicDeliver(m), Some(content)) => {
-                self.on_delivery(m.delivery_tag, m.redelivered, content, env)
+            (Method::BasicDeliver(fields), Some(content)) => {
+                self.on_delivery(fields.delivery_tag, fields.redelivered, content, env)
             }
-            (Method::BasicGetOk(m), Some(content)) => {
-                self.on_delivery(m.delivery_tag, m.redelivered, content, env)?;
+            (Method::BasicGetOk(fields), Some(content)) => {
+                self.on_delivery(fields.delivery_tag, fields.redelivered, content, env)?;
                 self.on_reply(&method, env)
             }
             (Method::BasicReturn(_), Some(content)) => self.on_return(content.number, env),
-            (Method::BasicAck(m), _) => self.on_confirm(m.delivery_tag, m.multiple, true, env),
-            (Method::BasicNack(m), _) => self.on_confirm(m.delivery_tag, m.multiple, false, env),
+            (Method::BasicAck(fields), _) => {
+                self.on_confirm(fields.delivery_tag, fields.multiple, true, env)
+            }
+            (Method::BasicNack(fields), _) => {
+                self.on_confirm(fields.delivery_tag, fields.multiple, false, env)
+            }
             // An executed close may have deleted the queue of a consumer that is then rebuilt.
             (Method::BasicCancel(_), _) => {
                 ensure(self.has_sent_close, || "a consumer is cancelled".into())
             }
             (Method::ChannelClose(close), _) => {
                 self.check_reason(&String::from_utf8_lossy(close.reply_text), env)?;
-                (self.is_closed_by_broker, self.is_over) = (true, !self.has_sent_close);
+                self.is_closed_by_broker = true;
+                self.is_over = !self.has_sent_close;
                 if !is_reopened {
                     let close_ok = Method::ChannelCloseOk(ChannelCloseOk {});
                     self.frames.push_back(method_frame(self.number, &close_ok));
@@ -151,20 +157,31 @@ impl Channel {
     fn on_reply(&mut self, reply: &Method<'_>, env: &mut Env) -> CheckResult {
         let id = reply.id();
         // A close drops a `basic.get` that waits for its message.
-        while self.has_sent_close
-            && !matches!(reply, Method::BasicGetOk(_) | Method::BasicGetEmpty(_))
-            && self
-                .unanswered
-                .pop_front_if(|one| one.id == BasicGet::ID)
-                .is_some()
-        {}
-        let request = self.unanswered.pop_front();
-        let request = request.ok_or_else(|| format!("{id} answers no request"))?;
-        let step = 1 + u16::from(matches!(reply, Method::BasicGetEmpty(_)));
-        let is_its_reply = (id.class, id.method) == (request.id.class, request.id.method + step);
+        let is_get_reply = matches!(reply, Method::BasicGetOk(_) | Method::BasicGetEmpty(_));
+        if self.has_sent_close && !is_get_reply {
+            while let Some(request) = self.unanswered.front()
+                && request.id == BasicGet::ID
+            {
+                self.unanswered.pop_front();
+            }
+        }
+
+        let request = self
+            .unanswered
+            .pop_front()
+            .ok_or_else(|| format!("{id} answers no request"))?;
+        // A reply has the method number after its request's. `get-empty` follows `get-ok`.
+        let step = if matches!(reply, Method::BasicGetEmpty(_)) {
+            2
+        } else {
+            1
+        };
+        let is_its_reply = id.class == request.id.class && id.method == request.id.method + step;
         ensure(is_its_reply, || format!("{id} answers {}", request.id))?;
         match reply {
-            Method::QueueDeclareOk(m) if request.needs_consumer && m.consumer_count == 0 => {
+            Method::QueueDeclareOk(fields)
+                if request.needs_consumer && fields.consumer_count == 0 =>
+            {
                 return Err("a consumer is lost".into());
             }
             Method::BasicCancelOk(_) => self.uncounted_tag = self.last_tag,
@@ -206,8 +223,12 @@ impl Channel {
         })?;
         let number = content.number;
         let queue = self.role.queue();
+        let holder = Holder {
+            channel: self.id,
+            crashes: self.crashes,
+        };
         env.ledger
-            .delivered(number, queue, (self.id, self.crashes), is_redelivered)?;
+            .delivered(number, queue, holder, is_redelivered)?;
         env.report.note("redeliveries", is_redelivered.into());
         self.awaited.remove(&number);
         if queue != Queue::Own || content.reply_to.is_some() {
@@ -217,7 +238,7 @@ impl Channel {
         let counted = self
             .unsettled
             .iter()
-            .filter(|one| one.0 > self.uncounted_tag);
+            .filter(|(tag, _)| *tag > self.uncounted_tag);
         let is_within = self.style == Style::Polls || counted.count() <= self.prefetch.into();
         ensure(is_within, || {
             format!("the prefetch count of {} is exceeded", self.prefetch)
@@ -227,7 +248,8 @@ impl Channel {
     fn on_return(&mut self, number: MessageNumber, env: &mut Env) -> CheckResult {
         let is_unconfirmed = self.unconfirmed.values().any(|other| *other == number);
         let sent = env.ledger.message(number);
-        let is_first = !std::mem::replace(&mut sent.is_returned, true);
+        let is_first = !sent.is_returned;
+        sent.is_returned = true;
         ensure(
             sent.route == Route::Nowhere && is_first && is_unconfirmed,
             || format!("message {number} to {:?} is returned wrongly", sent.route),
@@ -245,16 +267,21 @@ impl Channel {
             format!("publish {sequence} gets a second confirm")
         })?;
         let first = if multiple { 0 } else { sequence };
-        let covered = self.unconfirmed.range(first..=sequence);
-        for (sequence, number) in covered.map(|(a, b)| (*a, *b)).collect::<Vec<_>>() {
+        let covered: Vec<_> = self
+            .unconfirmed
+            .range(first..=sequence)
+            .map(|(sequence, number)| (*sequence, *number))
+            .collect();
+        for (sequence, number) in covered {
             self.unconfirmed.remove(&sequence);
             let is_full = env.ledger.has_had_full_disk;
             let sent = env.ledger.message(number);
             let route = sent.route;
             // The relay refuses the publishes that are behind a request which closes the channel.
-            let is_expected = match route {
-                _ if !is_ack => route == Route::Limited || is_full || self.pipelines,
-                _ => sent.is_returned == (route == Route::Nowhere),
+            let is_expected = if is_ack {
+                sent.is_returned == (route == Route::Nowhere)
+            } else {
+                route == Route::Limited || is_full || self.pipelines
             };
             ensure(is_expected, || {
                 format!("message {number} to {route:?} gets a wrong confirm; an ack: {is_ack}")
@@ -264,35 +291,38 @@ impl Channel {
             } else if !is_full {
                 env.ledger.set_fate(number, Fate::Absent)?;
             }
-            env.report.note(
-                ["messages refused", "messages confirmed"][usize::from(is_ack)],
-                1,
-            );
+            let counter = if is_ack {
+                "messages confirmed"
+            } else {
+                "messages refused"
+            };
+            env.report.note(counter, 1);
         }
         Ok(())
     }
 
     /// Checks that the channel could not have been kept open.
     fn check_reason(&self, reason: &str, env: &mut Env) -> CheckResult {
-        let is_of_relay = reason.contains("the leader of the virtual host changed");
+        let is_from_relay = reason.contains("the leader of the virtual host changed");
         let mut unanswered = self.unanswered.iter();
         let is_expected = if reason.ends_with("were requeued") {
             matches!(self.role, Role::TransactionalConsumer(_))
         } else if reason.ends_with("rolled back") {
             self.style == Style::OnOldLeader
         } else if reason.ends_with("request was lost") {
-            self.pipelines && (unanswered.len() > 1 || unanswered.all(|one| one.id != BasicGet::ID))
+            self.pipelines
+                && (unanswered.len() > 1 || unanswered.all(|request| request.id != BasicGet::ID))
         } else {
-            !is_of_relay && env.ledger.has_had_full_disk
+            !is_from_relay && env.ledger.has_had_full_disk
         };
         env.report
-            .note("channels closed by a relay", is_of_relay.into());
+            .note("channels closed by a relay", is_from_relay.into());
         let role = self.role;
         let count = self.unconfirmed.len();
         ensure(is_expected, || {
             format!("a channel of {role:?} is closed: {reason}")
         })?;
-        ensure(count == 0 || self.pipelines || !is_of_relay, || {
+        ensure(count == 0 || self.pipelines || !is_from_relay, || {
             format!("{count} publishes get no confirm: {reason}")
         })
     }

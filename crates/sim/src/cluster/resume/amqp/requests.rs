@@ -22,7 +22,7 @@ pub(super) struct Request {
     pub(super) id: MethodId,
     pub(super) payload: Vec<u8>,
     pub(super) has_reply: bool,
-    /// Whether it declares a queue from which the channel consumes.
+    /// Whether the request declares a queue from which the channel consumes.
     pub(super) needs_consumer: bool,
     /// The messages that are then stored, and those that are then removed from their queue.
     pub(super) stores: Vec<MessageNumber>,
@@ -32,10 +32,10 @@ pub(super) struct Request {
 impl Request {
     pub(super) fn new(method: &Method<'_>) -> Self {
         let nowait = match method {
-            Method::QueueDeclare(m) => m.nowait,
-            Method::QueueBind(m) => m.nowait,
-            Method::BasicConsume(m) => m.nowait,
-            Method::ConfirmSelect(m) => m.nowait,
+            Method::QueueDeclare(fields) => fields.nowait,
+            Method::QueueBind(fields) => fields.nowait,
+            Method::BasicConsume(fields) => fields.nowait,
+            Method::ConfirmSelect(fields) => fields.nowait,
             _ => false,
         };
         let mut payload = Vec::new();
@@ -68,7 +68,7 @@ pub(super) fn topology(nowait: bool) -> Vec<Request> {
         .field("x-overflow", Value::LongString(b"reject-publish"))
         .build();
     let limited = declare(name_of(Queue::Limited), limit.as_bytes(), true);
-    let mut all = vec![Request::new(&limited)];
+    let mut requests = vec![Request::new(&limited)];
     for queue in [
         name_of(Queue::FirstWork),
         name_of(Queue::SecondWork),
@@ -78,13 +78,13 @@ pub(super) fn topology(nowait: bool) -> Vec<Request> {
             bind(queue, b"amq.topic", b"data", true),
             bind(queue, FAN_OUT, b"", nowait || queue != ARCHIVE),
         ];
-        all.push(Request::new(&declare(queue, b"", true)));
-        all.extend(bindings.iter().map(Request::new));
+        requests.push(Request::new(&declare(queue, b"", true)));
+        requests.extend(bindings.iter().map(Request::new));
     }
-    all
+    requests
 }
 
-/// A queue without a name is exclusive, and any other is durable.
+/// Declares a queue. A queue without a name is exclusive, and any other is durable.
 pub(super) fn declare<'a>(queue: &'a [u8], arguments: &'a [u8], nowait: bool) -> Method<'a> {
     Method::QueueDeclare(QueueDeclare {
         ticket: 0,

@@ -71,9 +71,9 @@ impl Role {
 
 impl Style {
     pub(super) fn any(role: Role, env: &mut Env) -> Self {
-        let all = [Self::Usual, Self::Usual, Self::AcknowledgesAll, Self::Polls];
+        let styles = [Self::Usual, Self::Usual, Self::AcknowledgesAll, Self::Polls];
         match role {
-            Role::Consumer(_) if !env.is_recovering => env.prng.pick(&all),
+            Role::Consumer(_) if !env.is_recovering => env.prng.pick(&styles),
             _ => Self::Usual,
         }
     }
@@ -120,6 +120,7 @@ impl Channel {
                 confirms,
             ],
         };
+
         let open = Method::ChannelOpen(ChannelOpen { out_of_band: b"" });
         self.script.push_back(Request::new(&open));
         self.script.extend(requests::topology(nowait));
@@ -127,7 +128,7 @@ impl Channel {
     }
 
     pub(super) fn act(&mut self, env: &mut Env) -> CheckResult {
-        while self.may_ask()
+        while self.may_send_request()
             && let Some(request) = self.script.pop_front()
         {
             self.send(request);
@@ -136,7 +137,7 @@ impl Channel {
             return Ok(());
         }
         self.settle(env);
-        if !self.may_ask() || self.unanswered.len() > 3 {
+        if !self.may_send_request() || self.unanswered.len() > 3 {
             return Ok(());
         }
         if !env.is_recovering && self.unconfirmed.len() + self.published.len() < OUTSTANDING_MAX {
@@ -147,14 +148,14 @@ impl Channel {
         for address in std::mem::take(&mut self.reply_to) {
             self.publish(Some(&address), env)?;
         }
-        self.ask(env)
+        self.send_random_request(env)
     }
 
-    fn may_ask(&self) -> bool {
+    fn may_send_request(&self) -> bool {
         !self.is_closing() && (self.pipelines || self.unanswered.is_empty())
     }
 
-    fn ask(&mut self, env: &mut Env) -> CheckResult {
+    fn send_random_request(&mut self, env: &mut Env) -> CheckResult {
         let has_work = !self.published.is_empty() || !self.acknowledged.is_empty();
         let is_transactional = matches!(
             self.role,
@@ -219,8 +220,10 @@ impl Channel {
         });
         request.stores = std::mem::take(&mut self.published);
         request.removes = std::mem::take(&mut self.acknowledged);
-        for number in request.stores.iter().filter(|_| commits) {
-            env.ledger.set_fate(*number, Fate::Unknown)?;
+        if commits {
+            for number in &request.stores {
+                env.ledger.set_fate(*number, Fate::Unknown)?;
+            }
         }
         env.operations += 1;
         self.send(request);
@@ -244,6 +247,7 @@ impl Channel {
             _ => self.sequence += 1,
         }
         let key = self.id.to_string();
+
         let (exchange, routing_key): (&[u8], &[u8]) = match (route, reply_address) {
             (_, Some(address)) => (b"", address),
             (Route::FanOut | Route::Topic, _) => (FAN_OUT, b""),
@@ -252,7 +256,7 @@ impl Channel {
             (Route::Echo, _) => (key.as_bytes(), b""),
         };
         let properties = Properties {
-            delivery_mode: Some(1 + u8::from(sent.is_persistent)),
+            delivery_mode: Some(if sent.is_persistent { 2 } else { 1 }),
             reply_to: (route == Route::Echo && reply_address.is_none()).then_some(DIRECT_REPLY_TO),
             ..Properties::default()
         };
@@ -265,15 +269,19 @@ impl Channel {
         };
         let length = 8 + env.prng.pick(&[0, 10, 10, 10, 30, 30, 30, 300]);
         let length = if env.prng.one_in(100) { 4500 } else { length };
-        let content = (&properties, &*body::body(number, length));
-        self.write_message(method, content, env.prng.pick(&[200, 4088]));
+        let body = body::body(number, length);
+        self.write_message(method, &properties, &body, env.prng.pick(&[200, 4088]));
+
         env.operations += 1;
         match self.role {
             Role::Plain | Role::Transactions => self.published.push(number),
-            _ => drop(self.unconfirmed.insert(self.sequence, number)),
+            _ => {
+                self.unconfirmed.insert(self.sequence, number);
+            }
         }
-        self.awaited
-            .extend((route == Route::Echo).then_some(number));
+        if route == Route::Echo {
+            self.awaited.insert(number);
+        }
         match self.role {
             Role::Transactions => env.ledger.set_fate(number, Fate::Absent),
             _ => Ok(()),
@@ -283,7 +291,8 @@ impl Channel {
     fn write_message(
         &mut self,
         method: BasicPublish<'_>,
-        (properties, body): (&Properties<'_>, &[u8]),
+        properties: &Properties<'_>,
+        body: &[u8],
         payload_bytes: usize,
     ) {
         let number = self.number;
@@ -306,12 +315,16 @@ impl Channel {
     fn settle(&mut self, env: &mut Env) {
         let is_quick = self.is_final || self.style == Style::AcknowledgesAll;
         let keeps_some = !is_quick && !matches!(self.role, Role::TransactionalConsumer(_));
-        let kept = usize::from(keeps_some) * usize::from(self.prefetch / 2).min(3);
+        let kept = if keeps_some {
+            usize::from(self.prefetch / 2).min(3)
+        } else {
+            0
+        };
         while self.unsettled.len() > kept && (self.is_final || !env.prng.one_in(3)) {
             let at = env.prng.index(self.unsettled.len());
             let multiple = is_quick || env.prng.one_in(4);
             let requeue = matches!(self.role, Role::Consumer(_)) && !is_quick && env.prng.one_in(8);
-            let mut delivery_tag = self.unsettled[at].0;
+            let (mut delivery_tag, _) = self.unsettled[at];
             let mut range = if multiple { 0..=at } else { at..=at };
             if self.style == Style::AcknowledgesAll {
                 delivery_tag = 0;
@@ -319,13 +332,17 @@ impl Channel {
             }
             for (tag, number) in self.unsettled.drain(range) {
                 let copy = env.ledger.copy(number, self.role.queue());
-                copy.holder.take_if(|_| requeue);
-                copy.is_acknowledged |= !requeue;
+                if requeue {
+                    copy.holder = None;
+                } else {
+                    copy.is_acknowledged = true;
+                }
                 env.ledger.settled.insert((self.number, tag, number));
                 if matches!(self.role, Role::TransactionalConsumer(_)) {
                     self.acknowledged.push(number);
                 }
             }
+
             let method = if requeue {
                 Method::BasicNack(BasicNack {
                     delivery_tag,

@@ -52,10 +52,10 @@ impl LeaderSession {
         let mut actions = Vec::new();
         let entropy = &mut || u128::from(env.prng.next());
         inbound.receive(0, bytes, entropy, &mut actions);
-        while let Some(question) =
+        while let Some(action) =
             actions.pop_if(|last| matches!(last, Action::Authenticate { .. } | Action::Open { .. }))
         {
-            if let Action::Open { .. } = question {
+            if let Action::Open { .. } = action {
                 inbound.opened(0, Ok(()), &mut actions);
                 let ticket = SuspendedSession::without_channels(inbound);
                 self.ticket = ticket.expect("an open connection").encode();
@@ -90,8 +90,12 @@ impl LeaderSession {
         let tag = delivery_tag.0;
         let first = if *multiple { 0 } else { tag };
         let last = if tag == 0 { u64::MAX } else { tag };
-        let covered = self.unsettled.range((channel, first)..=(channel, last));
-        for (covered, number) in covered.map(|(key, n)| (key.1, *n)).collect::<Vec<_>>() {
+        let deliveries: Vec<_> = self
+            .unsettled
+            .range((channel, first)..=(channel, last))
+            .map(|((_, tag), number)| (*tag, *number))
+            .collect();
+        for (covered, number) in deliveries {
             self.unsettled.remove(&(channel, covered));
             ensure(ledger.settled.contains(&(channel, covered, number)), || {
                 format!("tag {tag} settles another message: {number}, with tag {covered}")
@@ -108,8 +112,10 @@ impl Session for LeaderSession {
 
     fn execute(
         &mut self,
-        (driver, now_ms): (&mut Driver, u64),
-        (bytes, client): (&[u8], Option<ClientId>),
+        driver: &mut Driver,
+        now_ms: u64,
+        bytes: &[u8],
+        client: Option<ClientId>,
         env: &mut Env,
     ) -> CheckResult<Option<u64>> {
         let mut commands = Vec::new();
@@ -126,7 +132,7 @@ impl Session for LeaderSession {
         let record = driver.batch_with(now_ms, |shard, now, log, effects| {
             commands
                 .into_iter()
-                .filter_map(|one| execute(shard, now, one, client, log, effects))
+                .filter_map(|command| execute(shard, now, command, client, log, effects))
                 .max()
         });
         Ok(record.flatten())
@@ -150,7 +156,7 @@ impl Session for LeaderSession {
                         .insert((channel, delivery_tag.0), number_of(message)?);
                 }
                 Output::Reply(Reply::ChannelOpened) => {
-                    self.unsettled.retain(|key, _| key.0 != channel);
+                    self.unsettled.retain(|(number, _), _| *number != channel);
                 }
                 _ => {}
             }
@@ -214,7 +220,7 @@ impl Session for LeaderSession {
         };
     }
 
-    fn rebuild(&mut self, (driver, now_ms): (&mut Driver, u64), client: ClientId) -> CheckResult {
+    fn rebuild(&mut self, driver: &mut Driver, now_ms: u64, client: ClientId) -> CheckResult {
         let state = self.state.take().expect("a restored session");
         let ids = (self.connection, client);
         let login = (Name::from("guest"), true);

@@ -58,9 +58,11 @@ impl LeaderSession {
         if matches!(actions.0.last(), Some(Action::Authenticate(_))) {
             let parameters = inbound.parameters(&self.outbound);
             self.ticket = parameters.expect("a CONNECT").encode();
-            let user = Name::from("guest");
-            let data = None;
-            inbound.authenticated(0, Admission::Granted { user, data }, &mut actions);
+            let admission = Admission::Granted {
+                user: Name::from("guest"),
+                data: None,
+            };
+            inbound.authenticated(0, admission, &mut actions);
             inbound.receive(0, &[], &mut || 0, &mut actions);
         }
         inbound.check_invariants();
@@ -79,8 +81,10 @@ impl Session for LeaderSession {
 
     fn execute(
         &mut self,
-        (driver, now_ms): (&mut Driver, u64),
-        (bytes, client): (&[u8], Option<ClientId>),
+        driver: &mut Driver,
+        now_ms: u64,
+        bytes: &[u8],
+        client: Option<ClientId>,
         _: &mut Env,
     ) -> CheckResult<Option<u64>> {
         let actions = self.decode(bytes);
@@ -103,7 +107,7 @@ impl Session for LeaderSession {
                             log,
                             effects,
                         );
-                        if let Some(client) = client.filter(|_| opens) {
+                        if opens && let Some(client) = client {
                             record = shard.register_client(connection, client, log);
                             self.has_record = record.is_some();
                         }
@@ -182,8 +186,7 @@ impl Session for LeaderSession {
     fn restore(&mut self, connection: ConnectionId, origin: Origin<'_>) {
         let (Origin::Move(state) | Origin::Crash(state)) = origin;
         let parameters = self.parameters();
-        let state = SuspendedState::decode(state);
-        let state = state.expect("a state");
+        let state = SuspendedState::decode(state).expect("a state");
         let login = (connection, Name::from("guest"));
         self.outbound = Outbound::restore(&self.config, (&parameters, &state), 0);
         self.inbound = Inbound::restore(Arc::clone(&self.config), login, (&parameters, &state), 0);
@@ -191,7 +194,7 @@ impl Session for LeaderSession {
         self.in_flight = matches!(origin, Origin::Crash(_)).then_some(state.in_flight);
     }
 
-    fn rebuild(&mut self, (driver, now_ms): (&mut Driver, u64), client: ClientId) -> CheckResult {
+    fn rebuild(&mut self, driver: &mut Driver, now_ms: u64, client: ClientId) -> CheckResult {
         let in_flight = self.in_flight.take().expect("a restored session");
         let resumed = ResumedSessionClient {
             client_id: self.inbound.client_id(),
