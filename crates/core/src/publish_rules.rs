@@ -31,7 +31,8 @@ pub(crate) fn allows_fast_path(id: QueueId, queue: &Queue) -> bool {
 /// total size of the entries that are accepted but not yet enqueued.
 #[inline]
 pub(crate) fn exceeds_limit(queue: &Queue, pending: (u64, u64), weight: u64) -> bool {
-    queue.would_exceed_length_limit(pending.0 + 1, pending.1 + weight)
+    let (pending_count, pending_bytes) = pending;
+    queue.would_exceed_length_limit(pending_count + 1, pending_bytes + weight)
 }
 
 /// Whether an MQTT session or shared subscription is full and cannot drop older messages.

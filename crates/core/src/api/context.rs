@@ -52,11 +52,13 @@ impl Context<'_> {
         self.effects.effect(Effect::Stream { to, after, output });
     }
 
-    pub(crate) fn send_to_connection(&mut self, to: ConnectionId, after: u64, o: ConnectionOutput) {
-        self.effects.effect(Effect::Connection {
-            to,
-            after,
-            output: o,
-        });
+    pub(crate) fn send_to_connection(
+        &mut self,
+        to: ConnectionId,
+        after: u64,
+        output: ConnectionOutput,
+    ) {
+        self.effects
+            .effect(Effect::Connection { to, after, output });
     }
 }

@@ -8,8 +8,8 @@ const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 pub(crate) fn generated_name(prefix: impl AsRef<[u8]>, entropy: u128) -> Name {
     let mut name = prefix.as_ref().to_vec();
     for position in 0..22 {
-        let six = usize::try_from((entropy >> (6 * position)) & 63).unwrap_or_default();
-        name.extend(ALPHABET.get(six));
+        let digit = usize::try_from((entropy >> (6 * position)) & 63).unwrap_or_default();
+        name.extend(ALPHABET.get(digit));
     }
     Name::cut(&name)
 }

@@ -39,17 +39,17 @@ pub struct Import<'a> {
     pub earlier_bytes: u64,
     /// The exchange that the message was published to; at most 255 bytes.
     pub exchange: &'a [u8],
-    /// Its routing key; at most 255 bytes.
+    /// The message's routing key; at most 255 bytes.
     pub routing_key: &'a [u8],
-    /// Its stored properties, with the sections of AMQP 1.0.
+    /// The message's stored properties, with the sections of AMQP 1.0.
     pub properties: &'a [u8],
-    /// Its internal metadata.
+    /// The message's internal metadata.
     pub notes: &'a [u8],
-    /// Whether it was on disk.
+    /// Whether the message was on disk.
     pub is_durable: bool,
-    /// Whether it may enter a queue that is not durable although it was on disk.
+    /// Whether the message may enter a queue that is not durable although it was on disk.
     pub allows_transient: bool,
-    /// Identifies it, unless `confirm.identify` does.
+    /// Identifies the message, unless `confirm.identify` does.
     pub id: Option<LineId>,
 }
 

@@ -42,10 +42,11 @@ impl SendBuffer {
     /// Returns the pending bytes if they are contiguous.
     #[inline]
     pub fn contiguous(&self) -> Option<&[u8]> {
-        self.0
-            .tail
-            .get(self.0.sent..)
-            .filter(|_| self.0.parts.is_empty())
+        let Self(outbox) = self;
+        if !outbox.parts.is_empty() {
+            return None;
+        }
+        outbox.tail.get(outbox.sent..)
     }
 
     /// Records that `count` bytes were sent. Returns the flow-control credit, in bytes, of the

@@ -45,13 +45,10 @@ pub enum Subject<'a> {
 impl<'a> Subject<'a> {
     /// Returns the subject for an exchange. The default exchange is checked as `amq.default`.
     pub fn exchange(name: &'a [u8], right: Right) -> Self {
-        Self::Exchange(
-            if name.is_empty() {
-                b"amq.default"
-            } else {
-                name
-            },
-            right,
-        )
+        if name.is_empty() {
+            Self::Exchange(b"amq.default", right)
+        } else {
+            Self::Exchange(name, right)
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! What lets a client's connection continue on the next leader of its virtual host (ADR 0037).
+//! The state with which a client's connection continues on the next leader of its virtual host
+//! (ADR 0037).
 //!
 //! The client's *entry node* follows the connection with a [`Relay`]. The shard records each such
 //! client's [`Progress`] in the same Raft entry as the effects of its input, so after a crash the
@@ -19,7 +20,7 @@ pub struct ClientId {
 /// How much of a client's input was executed. A channel that is not listed has not changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// An MQTT connection has only channel 0.
+    /// The progress of each channel. An MQTT connection has only channel 0.
     pub channels: Vec<ChannelProgress>,
 }
 
@@ -196,9 +197,9 @@ impl ChannelProgress {
         let counts = [self.publishes, self.requests, self.returned, self.forgotten];
         out.put_varint(self.opening);
         put_numbers(counts, out);
-        let put = |one: &Outcome, out: &mut Vec<u8>| {
-            put_numbers([one.first, one.last], out);
-            out.put_u8(one.code);
+        let put = |outcome: &Outcome, out: &mut Vec<u8>| {
+            put_numbers([outcome.first, outcome.last], out);
+            out.put_u8(outcome.code);
         };
         put_list(&self.outcomes, put, out);
     }

@@ -36,9 +36,9 @@ pub struct Trace {
     pub name: Name,
     /// When the trace was started.
     pub started_at: u64,
-    /// When it stops selecting messages.
+    /// When the trace stops selecting messages.
     pub ends_at: u64,
-    /// The number of messages that it has followed.
+    /// The number of messages that the trace has followed.
     pub traced: u64,
     /// The number of messages that exceeded [`MESSAGES_PER_SECOND_MAX`].
     pub skipped: u64,
@@ -98,11 +98,11 @@ pub struct Story {
 /// One event in a story.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// When the broker decided it.
+    /// When the broker made the decision.
     pub at: u64,
     /// What happened.
     pub kind: StepKind,
-    /// Where it happened.
+    /// The queue in which the step happened.
     pub place: Option<Arc<Place>>,
     /// The publisher or consumer.
     pub client: Option<Arc<Client>>,
@@ -143,9 +143,9 @@ pub enum StepKind {
 /// The data of a step that depends on its kind.
 #[derive(Clone, Debug)]
 pub enum Detail {
-    /// The step has none.
+    /// The step has no further data.
     None,
-    /// Why it happened.
+    /// The reason for the step.
     Reason(&'static str),
     /// The consumer tag.
     Consumer(Name),
@@ -219,9 +219,9 @@ pub struct Peer {
 /// The bindings that matched a message when it was published.
 #[derive(Debug, Default)]
 pub struct Bindings {
-    /// The first of them.
+    /// The first matching bindings.
     pub listed: Vec<Binding>,
-    /// The number of the others.
+    /// The number of matching bindings that are not listed.
     pub omitted: usize,
 }
 

@@ -29,7 +29,7 @@ impl RedeclaredObject<'_> {
 
 /// Compares a flag of the declaration, such as `durable`.
 pub(crate) fn compare_flag(
-    of: RedeclaredObject<'_>,
+    redeclared: RedeclaredObject<'_>,
     name: &'static str,
     received: bool,
     current: bool,
@@ -37,7 +37,7 @@ pub(crate) fn compare_flag(
     if received == current {
         return Ok(());
     }
-    Err(of.inequivalence_error(
+    Err(redeclared.inequivalence_error(
         name,
         ArgumentValue::Flag(received),
         ArgumentValue::Flag(current),
@@ -46,7 +46,7 @@ pub(crate) fn compare_flag(
 
 /// Compares a string field of the declaration, such as the exchange type.
 pub(crate) fn compare_text(
-    of: RedeclaredObject<'_>,
+    redeclared: RedeclaredObject<'_>,
     name: &'static str,
     received: &str,
     current: &str,
@@ -55,7 +55,7 @@ pub(crate) fn compare_text(
         return Ok(());
     }
     // RabbitMQ prints an Erlang atom, which is quoted if it contains a hyphen.
-    let given = |text: &str| ArgumentValue::Value {
+    let describe = |text: &str| ArgumentValue::Value {
         text: if text.contains('-') {
             format!("'{text}'")
         } else {
@@ -63,12 +63,12 @@ pub(crate) fn compare_text(
         },
         kind: "",
     };
-    Err(of.inequivalence_error(name, given(received), given(current)))
+    Err(redeclared.inequivalence_error(name, describe(received), describe(current)))
 }
 
 /// Compares the argument `name`. An absent argument counts as `default`.
 pub(crate) fn compare_argument(
-    of: RedeclaredObject<'_>,
+    redeclared: RedeclaredObject<'_>,
     name: &'static str,
     default: Option<Value<'_>>,
     received: &Table,
@@ -84,14 +84,14 @@ pub(crate) fn compare_argument(
     if same {
         return Ok(());
     }
-    let given = |value: Option<Value<'_>>| match value {
+    let describe = |value: Option<Value<'_>>| match value {
         None => ArgumentValue::Absent,
         Some(value) => ArgumentValue::Value {
             text: format_value(&value),
             kind: value.type_name(),
         },
     };
-    Err(of.inequivalence_error(name, given(received), given(current)))
+    Err(redeclared.inequivalence_error(name, describe(received), describe(current)))
 }
 
 /// Whether two argument values are equivalent. Integers of any width and timestamps are compared by

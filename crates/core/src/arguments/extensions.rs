@@ -125,31 +125,34 @@ const STANDARD_ARGUMENTS: [(ArgumentTarget, &[&str]); 2] = [
 /// Returns the names of the arguments that belong to another kind of object, such as a queue
 /// argument on an exchange, and so have no effect.
 pub(crate) fn misplaced_arguments(
-    holder: ArgumentTarget,
+    target: ArgumentTarget,
     table: &Table,
 ) -> impl Iterator<Item = &[u8]> {
     let names = table.fields().map(|(name, _)| name);
-    names.filter(move |name| object_kind_of_argument(name).is_some_and(|other| other != holder))
+    names.filter(move |name| object_kind_of_argument(name).is_some_and(|other| other != target))
 }
 
 fn object_kind_of_argument(name: &[u8]) -> Option<ArgumentTarget> {
-    let (holder, _) = FAMILIES
+    let (target, _) = FAMILIES
         .iter()
         .flat_map(|family| family.known)
         .chain(&STANDARD_ARGUMENTS)
         .find(|(_, names)| names.iter().any(|known| known.as_bytes() == name))?;
-    Some(*holder)
+    Some(*target)
 }
 
 /// Refuses unknown arguments that share a prefix with one of Menzil's extensions. Call it only for
 /// a new object, so that an existing one is not refused later.
 pub(crate) fn check_extension_arguments(
-    holder: ArgumentTarget,
+    target: ArgumentTarget,
     table: &Table,
     object: &Object,
 ) -> Result<(), Refusal> {
     for (name, _) in table.fields() {
-        let Some(family) = FAMILIES.iter().find(|one| name.starts_with(one.prefix)) else {
+        let Some(family) = FAMILIES
+            .iter()
+            .find(|family| name.starts_with(family.prefix))
+        else {
             continue;
         };
         if object_kind_of_argument(name).is_none() {
@@ -160,7 +163,7 @@ pub(crate) fn check_extension_arguments(
             });
         }
     }
-    if holder == ArgumentTarget::Queue {
+    if target == ArgumentTarget::Queue {
         check_deduplication_enabled(table, object)?;
     }
     Ok(())

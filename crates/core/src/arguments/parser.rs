@@ -40,25 +40,25 @@ impl<'a> ArgumentParser<'a> {
         let Some(value) = self.find_argument(argument) else {
             return Ok(None);
         };
-        let number = value.as_integer();
-        let expected = || format!("\"expected integer, got {}\"", value.type_name());
-        Ok(Some(number.ok_or_else(|| {
-            self.invalid_argument_error(argument, expected())
-        })?))
+        let Some(number) = value.as_integer() else {
+            let reason = format!("\"expected integer, got {}\"", value.type_name());
+            return Err(self.invalid_argument_error(argument, reason));
+        };
+        Ok(Some(number))
     }
 
-    /// Reads an integer argument whose minimum is `first`, which is 0 or 1.
+    /// Reads an integer argument whose minimum is `min`, which is 0 or 1.
     pub(crate) fn read_unsigned(
         &self,
         argument: &'static str,
-        first: i128,
+        min: i128,
     ) -> Result<Option<u64>, Refusal> {
         let Some(number) = self.read_integer(argument)? else {
             return Ok(None);
         };
         let term = match u64::try_from(number) {
             Err(_) => "value_negative",
-            Ok(_) if number < first => "value_zero",
+            Ok(_) if number < min => "value_zero",
             Ok(number) => return Ok(Some(number)),
         };
         Err(self.invalid_argument_error(argument, format!("{{{term},{number}}}")))
@@ -67,11 +67,11 @@ impl<'a> ArgumentParser<'a> {
     pub(crate) fn read_bounded_unsigned(
         &self,
         argument: &'static str,
-        first: i128,
+        min: i128,
         max: u64,
         term: &str,
     ) -> Result<Option<u64>, Refusal> {
-        match self.read_unsigned(argument, first)? {
+        match self.read_unsigned(argument, min)? {
             Some(number) if number > max => {
                 Err(self.invalid_argument_error(argument, format!("{{{term},{number}}}")))
             }
@@ -83,24 +83,31 @@ impl<'a> ArgumentParser<'a> {
     pub(crate) fn read_milliseconds(
         &self,
         argument: &'static str,
-        first: i128,
+        min: i128,
     ) -> Result<Option<u64>, Refusal> {
-        self.read_bounded_unsigned(argument, first, TTL_MAX, "value_too_large")
+        self.read_bounded_unsigned(argument, min, TTL_MAX, "value_too_large")
     }
 
-    /// Reads a Menzil-specific argument with `read`. If that fails, the error quotes `wanted`, a
+    /// Reads a Menzil-specific argument with `read`. If that fails, the error quotes `expected`, a
     /// description of the valid values.
     pub(crate) fn read_extension_argument<T>(
         &self,
         argument: &'static str,
         read: impl FnOnce(Value<'a>) -> Option<T>,
-        wanted: &str,
+        expected: &str,
     ) -> Result<Option<T>, Refusal> {
         let Some(value) = self.find_argument(argument) else {
             return Ok(None);
         };
-        let found = read(value).map(Some);
-        found.ok_or_else(|| invalid_argument(self.declared_object(), argument, value, wanted))
+        match read(value) {
+            Some(parsed) => Ok(Some(parsed)),
+            None => Err(invalid_argument(
+                self.declared_object(),
+                argument,
+                value,
+                expected,
+            )),
+        }
     }
 
     /// Reads a Menzil-specific argument that is a positive integer.
@@ -139,18 +146,18 @@ impl<'a> ArgumentParser<'a> {
         self.read_extension_argument(argument, read, "a header name of 1 to 255 bytes")
     }
 
-    /// Reads a duration in milliseconds, of at least `first`, from an argument that RabbitMQ does
+    /// Reads a duration in milliseconds, of at least `min`, from an argument that RabbitMQ does
     /// not validate.
     pub(crate) fn read_extension_milliseconds(
         &self,
         argument: &'static str,
-        first: u64,
+        min: u64,
     ) -> Result<Option<u64>, Refusal> {
-        let wanted = format!("milliseconds from {first} to {TTL_MAX}");
+        let expected = format!("milliseconds from {min} to {TTL_MAX}");
         self.read_extension_argument(
             argument,
-            |value| integer_in_range(value, first, TTL_MAX),
-            &wanted,
+            |value| integer_in_range(value, min, TTL_MAX),
+            &expected,
         )
     }
 
@@ -159,11 +166,11 @@ impl<'a> ArgumentParser<'a> {
         &self,
         argument: &'static str,
     ) -> Result<Option<u64>, Refusal> {
-        let wanted = format!(
+        let expected = format!(
             "milliseconds from 1 to {TTL_MAX}, or an interval such as 30s, 12h or 7D \
              (units s m h D M Y)"
         );
-        self.read_extension_argument(argument, parse_duration_value, &wanted)
+        self.read_extension_argument(argument, parse_duration_value, &expected)
     }
 
     fn unacceptable_type_error(&self, argument: &'static str, value: &Value<'_>) -> Refusal {
@@ -197,12 +204,14 @@ impl<'a> ArgumentParser<'a> {
 
     /// Reads a string that must be a valid name.
     pub(crate) fn read_name(&self, argument: &'static str) -> Result<Option<Name>, Refusal> {
-        let text = self.read_string(argument)?;
-        text.map(|text| Name::new(text).ok_or(text))
-            .transpose()
-            .map_err(|text| {
-                self.invalid_argument_error(argument, format!("{{value_too_long,{}}}", text.len()))
-            })
+        let Some(text) = self.read_string(argument)? else {
+            return Ok(None);
+        };
+        let Some(name) = Name::new(text) else {
+            let reason = format!("{{value_too_long,{}}}", text.len());
+            return Err(self.invalid_argument_error(argument, reason));
+        };
+        Ok(Some(name))
     }
 
     pub(crate) fn read_flag(&self, argument: &'static str) -> Result<bool, Refusal> {

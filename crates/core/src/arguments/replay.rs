@@ -20,19 +20,19 @@ pub(crate) enum ReplayStart {
 }
 
 impl ReplayStart {
-    /// Parses and validates the arguments of a new binding. `keeps` says whether the exchange
+    /// Parses and validates the arguments of a new binding. `retains` says whether the exchange
     /// retains messages.
     pub(crate) fn from_arguments(
         arguments: &Table,
         exchange: &ExchangeDefinition,
-        keeps: bool,
+        retains: bool,
         now: u64,
     ) -> Result<Option<Self>, Refusal> {
         let Some(value) = arguments.find(ARGUMENT.as_bytes()) else {
             return Ok(None);
         };
         let object = || Object::Exchange(exchange.name.clone());
-        if !keeps {
+        if !retains {
             return Err(Refusal::InvalidArgument {
                 object: object(),
                 argument: Name::from(ARGUMENT),

@@ -84,13 +84,12 @@ fn recent_history_length(table: &Table) -> Result<u64, Refusal> {
         value,
         Value::I8(_) | Value::I16(_) | Value::I32(_) | Value::I64(_)
     );
-    let length = value.as_integer().filter(|_| is_signed).unwrap_or_default();
-    u64::try_from(length)
-        .ok()
-        .filter(|length| *length > 0)
-        .ok_or_else(|| Refusal::InvalidHistoryLength {
+    match value.as_integer().map(u64::try_from) {
+        Some(Ok(length)) if is_signed && length > 0 => Ok(length),
+        _ => Err(Refusal::InvalidHistoryLength {
             value: ErlangTerm(value).to_string(),
-        })
+        }),
+    }
 }
 
 #[cfg(test)]

@@ -42,24 +42,19 @@ fn write_erlang_term(f: &mut fmt::Formatter<'_>, value: Value<'_>, depth: usize)
         Value::LongString(bytes) | Value::Binary(bytes) => write_erlang_binary(f, bytes),
         Value::Timestamp(seconds) => write!(f, "{seconds}"),
         Value::Void => f.write_str("undefined"),
-        Value::Array(items) => {
-            write_erlang_list(f, items.take_while(|_| depth < NESTING_MAX), |f, item| {
-                write!(f, "{{{},", item.type_name())?;
-                write_erlang_term(f, item, depth + 1)?;
-                f.write_str("}")
-            })
-        }
-        Value::Table(fields) => write_erlang_list(
-            f,
-            fields.take_while(|_| depth < NESTING_MAX),
-            |f, (name, value)| {
-                f.write_str("{")?;
-                write_erlang_binary(f, name)?;
-                write!(f, ",{},", value.type_name())?;
-                write_erlang_term(f, value, depth + 1)?;
-                f.write_str("}")
-            },
-        ),
+        Value::Array(_) | Value::Table(_) if depth >= NESTING_MAX => f.write_str("[]"),
+        Value::Array(items) => write_erlang_list(f, items, |f, item| {
+            write!(f, "{{{},", item.type_name())?;
+            write_erlang_term(f, item, depth + 1)?;
+            f.write_str("}")
+        }),
+        Value::Table(fields) => write_erlang_list(f, fields, |f, (name, value)| {
+            f.write_str("{")?;
+            write_erlang_binary(f, name)?;
+            write!(f, ",{},", value.type_name())?;
+            write_erlang_term(f, value, depth + 1)?;
+            f.write_str("}")
+        }),
         Value::I8(_)
         | Value::U8(_)
         | Value::I16(_)

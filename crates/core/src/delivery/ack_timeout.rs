@@ -13,7 +13,7 @@ use menzil_model::DeliveryTag;
 pub(crate) struct AckTimeout {
     /// The timeout in milliseconds.
     limit: u64,
-    slices: VecDeque<DeliveryTimeBucket>,
+    buckets: VecDeque<DeliveryTimeBucket>,
     /// The timeout is registered in the shard's timers, or is about to be.
     pub(crate) is_armed: bool,
     /// The deadline under which this timeout is registered in the shard's timers.
@@ -33,7 +33,7 @@ impl AckTimeout {
     pub(crate) fn new(limit: u64) -> Self {
         Self {
             limit,
-            slices: VecDeque::new(),
+            buckets: VecDeque::new(),
             is_armed: false,
             timer: None,
         }
@@ -48,16 +48,16 @@ impl AckTimeout {
             unacked,
         };
         Self {
-            slices: buckets.into_iter().map(bucket).collect(),
+            buckets: buckets.into_iter().map(bucket).collect(),
             ..Self::new(limit)
         }
     }
 
     /// Returns the time buckets as numbers, for the next leader.
     pub(crate) fn buckets(&self) -> Vec<[u64; 4]> {
-        self.slices
+        self.buckets
             .iter()
-            .map(|one| [one.first.0, one.since, one.until, one.unacked])
+            .map(|bucket| [bucket.first.0, bucket.since, bucket.until, bucket.unacked])
             .collect()
     }
 
@@ -68,12 +68,12 @@ impl AckTimeout {
     /// Records `count` deliveries from the tag `first` on. Tags must ascend.
     #[inline]
     pub(crate) fn record_deliveries(&mut self, first: DeliveryTag, count: u64, now: u64) {
-        match self.slices.back_mut() {
-            Some(last) if now.saturating_sub(last.since) <= self.limit / SLICES => {
+        match self.buckets.back_mut() {
+            Some(last) if now.saturating_sub(last.since) <= self.limit / BUCKETS => {
                 last.until = now;
                 last.unacked += count;
             }
-            _ => self.slices.push_back(DeliveryTimeBucket {
+            _ => self.buckets.push_back(DeliveryTimeBucket {
                 first,
                 since: now,
                 until: now,
@@ -83,13 +83,17 @@ impl AckTimeout {
     }
 
     pub(crate) fn record_settlement(&mut self, tag: DeliveryTag) {
-        let after = self.slices.partition_point(|slice| slice.first <= tag);
-        let slice = after.checked_sub(1).and_then(|at| self.slices.get_mut(at));
-        if let Some(slice) = slice {
-            slice.unacked = slice.unacked.saturating_sub(1);
+        let after = self.buckets.partition_point(|bucket| bucket.first <= tag);
+        let bucket = after.checked_sub(1).and_then(|at| self.buckets.get_mut(at));
+        if let Some(bucket) = bucket {
+            bucket.unacked = bucket.unacked.saturating_sub(1);
         }
-        while self.slices.front().is_some_and(|slice| slice.unacked == 0) {
-            self.slices.pop_front();
+        while self
+            .buckets
+            .front()
+            .is_some_and(|bucket| bucket.unacked == 0)
+        {
+            self.buckets.pop_front();
         }
     }
 
@@ -98,8 +102,14 @@ impl AckTimeout {
         let (Some((last, others)), Some(first)) = (tags.split_last(), tags.first()) else {
             return;
         };
-        if self.slices.get(1).is_none_or(|second| *last < second.first)
-            && let Some(oldest) = self.slices.front_mut().filter(|one| one.first <= *first)
+        if self
+            .buckets
+            .get(1)
+            .is_none_or(|second| *last < second.first)
+            && let Some(oldest) = self
+                .buckets
+                .front_mut()
+                .filter(|bucket| bucket.first <= *first)
         {
             oldest.unacked = oldest.unacked.saturating_sub(others.len() as u64);
         } else {
@@ -112,13 +122,13 @@ impl AckTimeout {
 
     /// Returns when the timeout expires if nothing is settled before then.
     pub(crate) fn deadline(&self) -> Option<u64> {
-        let oldest = self.slices.front()?;
+        let oldest = self.buckets.front()?;
         Some(oldest.until.saturating_add(self.limit))
     }
 }
 
 /// The number of time buckets into which deliveries within one timeout period are grouped.
-const SLICES: u64 = 32;
+const BUCKETS: u64 = 32;
 
 #[cfg(test)]
 mod tests {
@@ -155,8 +165,8 @@ mod tests {
                 let exact = unacked.values().min().map(|oldest| oldest + limit);
                 prop_assert_eq!(timeout.deadline().is_some(), exact.is_some());
                 let late = timeout.deadline().unwrap_or(0) - exact.unwrap_or(0);
-                prop_assert!(late <= limit / SLICES, "late by {late}");
-                prop_assert!(timeout.slices.len() as u64 <= SLICES + 2);
+                prop_assert!(late <= limit / BUCKETS, "late by {late}");
+                prop_assert!(timeout.buckets.len() as u64 <= BUCKETS + 2);
             }
         }
     }

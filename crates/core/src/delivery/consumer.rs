@@ -64,7 +64,9 @@ impl Consumer {
             None => false,
             Some(timeout) => {
                 timeout.record_deliveries(first, count, now);
-                !std::mem::replace(&mut timeout.is_armed, true)
+                let was_armed = timeout.is_armed;
+                timeout.is_armed = true;
+                !was_armed
             }
         }
     }

@@ -25,14 +25,14 @@ impl Delivery {
     /// Replaces the delivery with a placeholder whose settlement has no effect. Returns the
     /// original.
     pub(crate) fn take_leaving_placeholder(&mut self) -> Self {
-        let void = Self {
+        let placeholder = Self {
             tag: self.tag,
             queue: NO_QUEUE,
             queue_slot: SlotIndex::default(),
             sequence: Sequence(0),
             consumer: None,
         };
-        std::mem::replace(self, void)
+        std::mem::replace(self, placeholder)
     }
 
     /// Whether this delivery is a stub that only keeps its tag valid. Settling it has no effect.
@@ -85,14 +85,12 @@ impl UnackedDeliveries {
         self.slots.extend((0..count).map(|at| {
             let tag = DeliveryTag(first.tag.0 + at as u64);
             let sequence = Sequence(first.sequence.0 + at as u64);
-            (
+            let delivery = Delivery {
                 tag,
-                Some(Delivery {
-                    tag,
-                    sequence,
-                    ..first
-                }),
-            )
+                sequence,
+                ..first
+            };
+            (tag, Some(delivery))
         }));
     }
 
@@ -100,17 +98,21 @@ impl UnackedDeliveries {
     /// `previous`, and the sequences that follow its sequence. Returns their number.
     #[inline]
     pub(crate) fn take_run_after(&mut self, previous: &Delivery, tags: &[DeliveryTag]) -> usize {
-        let mut sequence = previous.sequence.0;
-        let continues = |((_, slot), tag): &(&(DeliveryTag, Option<Delivery>), &DeliveryTag)| {
-            sequence += 1;
-            slot.as_ref().is_some_and(|delivery| {
-                delivery.sequence.0 == sequence
-                    && delivery.tag == **tag
-                    && delivery.has_same_queue_and_consumer(previous)
-            })
-        };
         let (front, _) = self.slots.as_slices();
-        let count = front.iter().zip(tags).take_while(continues).count();
+        let mut sequence = previous.sequence.0;
+        let mut count = 0;
+        for ((_, slot), tag) in front.iter().zip(tags) {
+            sequence += 1;
+            let Some(delivery) = slot else { break };
+            if delivery.sequence.0 != sequence
+                || delivery.tag != *tag
+                || !delivery.has_same_queue_and_consumer(previous)
+            {
+                break;
+            }
+            count += 1;
+        }
+
         if count > 0 {
             self.slots.drain(..count);
             self.live -= count;
@@ -121,17 +123,16 @@ impl UnackedDeliveries {
 
     #[cold]
     fn insert_out_of_order(&mut self, delivery: Delivery) {
-        let slot = (delivery.tag, Some(delivery));
         let at = self.slots.partition_point(|(tag, _)| *tag < delivery.tag);
         match self.slots.get_mut(at) {
-            Some(existing) if existing.0 == delivery.tag => *existing = slot,
-            _ => self.slots.insert(at, slot),
+            Some((tag, slot)) if *tag == delivery.tag => *slot = Some(delivery),
+            _ => self.slots.insert(at, (delivery.tag, Some(delivery))),
         }
     }
 
     #[inline]
     pub(crate) fn take(&mut self, tag: DeliveryTag) -> Option<Delivery> {
-        if self.slots.front().is_some_and(|slot| slot.0 == tag) {
+        if self.slots.front().is_some_and(|(first, _)| *first == tag) {
             let (_, delivery) = self.slots.pop_front()?;
             self.live -= 1;
             let is_live = matches!(self.slots.front(), Some((_, Some(_))));
@@ -145,8 +146,8 @@ impl UnackedDeliveries {
 
     fn take_out_of_order(&mut self, tag: DeliveryTag) -> Option<Delivery> {
         let at = self.slots.partition_point(|(other, _)| *other < tag);
-        let slot = self.slots.get_mut(at).filter(|(other, _)| *other == tag)?;
-        let delivery = slot.1.take()?;
+        let (_, slot) = self.slots.get_mut(at).filter(|(other, _)| *other == tag)?;
+        let delivery = slot.take()?;
         self.live -= 1;
         self.remove_settled_deliveries();
         Some(delivery)

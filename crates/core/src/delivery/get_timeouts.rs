@@ -23,9 +23,10 @@ impl BasicGetAckTimeouts {
         tag: DeliveryTag,
         now: u64,
     ) {
-        let timeout = self.timeouts.entry(queue);
-        let timeout = timeout.or_insert_with(|| AckTimeout::new(limit));
-        timeout.record_deliveries(tag, 1, now);
+        self.timeouts
+            .entry(queue)
+            .or_insert_with(|| AckTimeout::new(limit))
+            .record_deliveries(tag, 1, now);
     }
 
     pub(crate) fn record_settlement(&mut self, queue: QueueId, tag: DeliveryTag) {
@@ -38,8 +39,8 @@ impl BasicGetAckTimeouts {
     }
 
     /// Removes the timeouts of deleted queues.
-    pub(crate) fn retain_queues(&mut self, is_there: impl Fn(&QueueId) -> bool) {
-        self.timeouts.retain(|queue, _| is_there(queue));
+    pub(crate) fn retain_queues(&mut self, exists: impl Fn(&QueueId) -> bool) {
+        self.timeouts.retain(|queue, _| exists(queue));
     }
 
     /// Returns the earliest deadline and the length of its timeout.

@@ -14,12 +14,11 @@ pub(crate) fn is_dead_letter_cycle(
     notes: DeadLetterMetadata<'_>,
     target: &Name,
 ) -> bool {
+    let recent_deaths = notes
+        .deaths_since_transfer()
+        .map_or(usize::MAX, usize::from);
     x_death_entries(properties)
-        .take(
-            notes
-                .deaths_since_transfer()
-                .map_or(usize::MAX, usize::from),
-        )
+        .take(recent_deaths)
         .take_while(|entry| find_string_field(*entry, b"reason") != Some(REJECTED))
         .any(|entry| find_string_field(entry, b"queue") == Some(target.as_bytes()))
 }
@@ -32,9 +31,13 @@ pub(crate) fn restart_cycle_detection(message: Arc<Message>) -> Arc<Message> {
         return message;
     }
     let mut notes = metadata.encode_for_transfer();
-    if let Some(of_topic) = TopicNotes::read(message.notes()) {
+    if let Some(mqtt_notes) = TopicNotes::read(message.notes()) {
         let others = &std::mem::take(&mut notes);
-        TopicNotes { others, ..of_topic }.write(&mut notes);
+        TopicNotes {
+            others,
+            ..mqtt_notes
+        }
+        .write(&mut notes);
     }
     Arc::new(Arc::unwrap_or_clone(message).with_notes(&notes))
 }

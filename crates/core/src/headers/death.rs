@@ -38,21 +38,23 @@ pub(crate) fn is_firehose_trace(message: &Message) -> bool {
 pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) -> Message {
     let mut properties = Properties::of_stored(message.properties());
     let notes = DeadLetterMetadata::from_message(message);
-    let counts = notes.has_broker_history || notes.is_unverified || death.trusts_client_headers;
+    let trusts_history =
+        notes.has_broker_history || notes.is_unverified || death.trusts_client_headers;
     properties.expiration = None;
     let mut flags = BROKER_HISTORY;
     let mut written = Vec::new();
     if is_firehose_trace(message) {
         flags |= TRACE;
     }
-    for remembered in [DEATHS_MAX, 1, 0] {
-        let headers = build_dead_letter_headers(message, death, counts, remembered);
-        if remembered == 0 {
+
+    // Shorten the history until the properties fit in a frame.
+    for entries_max in [DEATHS_MAX, 1, 0] {
+        let headers = build_dead_letter_headers(message, death, trusts_history, entries_max);
+        if entries_max == 0 {
             flags |= HISTORY_OMITTED;
         }
-        let headers = Some(headers.as_slice());
         written = Properties {
-            headers,
+            headers: Some(&headers),
             ..properties
         }
         .replacing(message.properties());
@@ -60,16 +62,18 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
             break;
         }
     }
+
     let keeps_client_history = !notes.has_broker_history
-        && (counts || flags & HISTORY_OMITTED != 0)
+        && (trusts_history || flags & HISTORY_OMITTED != 0)
         && x_death_entries(&properties).next().is_some();
     if notes.is_unverified || keeps_client_history {
         flags |= UNVERIFIED;
     }
-    if counts && x_death_entries(&properties).any(|entry| is_entry_of(death, entry)) {
+    if trusts_history && x_death_entries(&properties).any(|entry| is_entry_of(death, entry)) {
         let reason = death.reason.header_value();
         written = with_last_death(written, death.queue.as_bytes(), reason, death.now);
     }
+
     let (key, keys) = match death.routing_key {
         Some(key) => (key.as_bytes(), &[][..]),
         None => (message.routing_key(), notes.keys),
@@ -78,7 +82,11 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
     let deaths_since_transfer = notes.deaths_since_transfer.map(|count| {
         let mut newer = x_death_entries(&properties).take(count.into());
         let is_repeated = newer.any(|entry| is_entry_of(death, entry));
-        count.saturating_add(u16::from(!is_repeated))
+        if is_repeated {
+            count
+        } else {
+            count.saturating_add(1)
+        }
     });
     with_routing_and_properties(message, death.exchange.as_bytes(), key, &written).with_notes(
         &DeadLetterMetadata::encode(flags, keys, deaths_since_transfer),

@@ -20,7 +20,9 @@ const DELAY_MAX: i128 = 4_294_967_295;
 /// Returns the delay, or `None` if the message has no valid positive `x-delay`.
 pub(crate) fn message_delay_ms(properties: &Properties<'_>) -> Option<u64> {
     let delay = parse_delay_header(properties.headers?)?;
-    (1..=DELAY_MAX).contains(&delay).then_some(())?;
+    if !(1..=DELAY_MAX).contains(&delay) {
+        return None;
+    }
     u64::try_from(delay).ok()
 }
 
@@ -40,9 +42,9 @@ fn parse_delay_header(headers: &[u8]) -> Option<i128> {
 
 fn truncate_float(number: f64) -> Option<i128> {
     // NaN, infinite and out-of-range values mean no delay.
-    let is_near = number.is_finite() && number.abs() < 1e15;
+    let is_in_range = number.is_finite() && number.abs() < 1e15;
     #[expect(clippy::cast_possible_truncation, reason = "the range is checked")]
-    is_near.then_some(number as i128)
+    is_in_range.then_some(number as i128)
 }
 
 /// Returns the properties with `x-delay` negated, for a message whose delay has ended. Returns

@@ -34,7 +34,8 @@ pub(crate) fn rewrite_headers(
 /// Returns the offset of the headers table's length field, which follows the flags, `content-type`
 /// and `content-encoding` (AMQP 0-9-1 §4.2.6.1).
 fn headers_table_offset(properties: &[u8]) -> Option<usize> {
-    let mut reader = Reader::new(Properties::split(properties).1);
+    let (_, basic_properties) = Properties::split(properties);
+    let mut reader = Reader::new(basic_properties);
     let flags = reader.u16().ok()?;
     for flag in [CONTENT_TYPE, CONTENT_ENCODING] {
         if flags & flag != 0 {

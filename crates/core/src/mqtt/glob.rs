@@ -45,7 +45,10 @@ impl Glob {
                     glob.loops |= glob.last;
                     tail
                 }
-                [b'?', tail @ ..] => glob.push_byte_matcher(|_| true).map(|()| tail)?,
+                [b'?', tail @ ..] => {
+                    glob.push_byte_matcher(|_| true)?;
+                    tail
+                }
                 [b'[', tail @ ..] => glob.push_character_class(tail)?,
                 [b'\\', byte, tail @ ..] | [byte, tail @ ..] => {
                     if glob.has_wildcard() {
@@ -84,8 +87,10 @@ impl Glob {
     /// Whether the pattern matches the channel. As with the MQTT filter `#`, a wildcard in the
     /// first level excludes channels that begin with `$`.
     pub fn matches(&self, channel: &[u8]) -> bool {
-        let is_hidden = channel.starts_with(b"$") && self.filter.starts_with(b"#");
-        let Some(rest) = channel.strip_prefix(self.prefix()).filter(|_| !is_hidden) else {
+        if channel.starts_with(b"$") && self.filter.starts_with(b"#") {
+            return false;
+        }
+        let Some(rest) = channel.strip_prefix(self.prefix()) else {
             return false;
         };
         let states = rest.iter().fold(1, |states: u128, byte| {

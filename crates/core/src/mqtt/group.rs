@@ -78,7 +78,9 @@ impl SharedSubscriptionGroup {
 
     /// Whether the session is a member that lacks the permission for this subscription.
     pub(crate) fn is_suspended(&self, id: QueueId) -> bool {
-        self.members.get(&id).is_some_and(|one| one.is_suspended)
+        self.members
+            .get(&id)
+            .is_some_and(|member| member.is_suspended)
     }
 
     /// Whether a member is connected and all members subscribed with QoS 0.
@@ -108,7 +110,7 @@ impl SharedSubscriptionGroup {
             && self
                 .members
                 .values()
-                .all(|one| one.is_suspended || keeps(one))
+                .all(|member| member.is_suspended || keeps(member))
     }
 
     /// Returns the connected members, in round-robin order.
@@ -132,9 +134,15 @@ impl SharedSubscriptionGroup {
 
     fn remove(&mut self, id: QueueId) -> Option<GroupMember> {
         let member = self.members.remove(&id)?;
-        self.durable -= usize::from(member.durable);
-        self.suspended -= usize::from(member.is_suspended);
-        self.acknowledging -= usize::from(member.options.qos() > 0);
+        if member.durable {
+            self.durable -= 1;
+        }
+        if member.is_suspended {
+            self.suspended -= 1;
+        }
+        if member.options.qos() > 0 {
+            self.acknowledging -= 1;
+        }
         Some(member)
     }
 
@@ -176,9 +184,11 @@ impl SharedSubscriptions {
     /// Returns the queues of shared subscriptions that have no members, each with whether its
     /// messages must be kept.
     pub(crate) fn queues_without_members(&self) -> Vec<(QueueId, bool)> {
-        let alone = self.by_filter.values().filter(|group| !group.has_members());
-        let queue = |group: &SharedSubscriptionGroup| Some((group.queue?, group.keeps_backlog));
-        alone.filter_map(queue).collect()
+        self.by_filter
+            .values()
+            .filter(|group| !group.has_members())
+            .filter_map(|group| Some((group.queue?, group.keeps_backlog)))
+            .collect()
     }
 
     /// Makes every shared subscription keep its queued messages even without members, because after
@@ -212,10 +222,14 @@ impl SharedSubscriptions {
         let group = self.by_filter.entry(filter.clone()).or_default();
         group.remove(id);
         group.members.insert(id, member);
-        group.durable += usize::from(member.durable);
-        group.suspended += usize::from(member.is_suspended);
-        group.acknowledging += usize::from(member.options.qos() > 0);
+        if member.durable {
+            group.durable += 1;
+        }
+        if member.options.qos() > 0 {
+            group.acknowledging += 1;
+        }
         if member.is_suspended {
+            group.suspended += 1;
             self.mark_member_disconnected(filter, id);
         } else if has_client {
             self.mark_member_connected(filter, id);
@@ -314,7 +328,8 @@ pub fn shared_filter_of_name(queue: &[u8]) -> Option<Vec<u8>> {
     Some([b"$share/", levels, b"/#"].concat())
 }
 
-/// The end of a refusal of access to a queue. It is empty unless the queue is a shared subscription's.
+/// Returns the hint to append when access to a queue is refused. It is empty unless the queue
+/// belongs to a shared subscription.
 pub fn shared_queue_hint(queue: &[u8]) -> &'static str {
     if queue.starts_with(GROUP_PREFIX) {
         "; this queue also needs the topic permissions and topic rules for its filter"

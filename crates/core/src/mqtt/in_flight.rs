@@ -68,7 +68,7 @@ impl InFlightWindow {
         self.bytes
     }
 
-    /// Whether it equals a new window.
+    /// Whether the window is in the same state as a new one.
     pub(crate) fn is_unused(&self) -> bool {
         self.unacked.is_empty() && self.shifts.is_empty() && self.shifts_index == 0
     }
@@ -79,16 +79,16 @@ impl InFlightWindow {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.bytes += u64::from(bytes);
         let packet_id = self.packet_id_of(sequence);
-        let one = InFlightMessage {
+        let message = InFlightMessage {
             sequence,
             bytes,
             packet_id,
             is_released,
         };
         if self.has_entry_after(sequence) {
-            self.insert(one);
+            self.insert(message);
         } else {
-            self.unacked.push_back(one);
+            self.unacked.push_back(message);
         }
         packet_id
     }
@@ -128,11 +128,11 @@ impl InFlightWindow {
     }
 
     #[cold]
-    fn insert(&mut self, one: InFlightMessage) {
+    fn insert(&mut self, message: InFlightMessage) {
         let at = self
             .unacked
-            .partition_point(|out| out.sequence < one.sequence);
-        self.unacked.insert(at, one);
+            .partition_point(|other| other.sequence < message.sequence);
+        self.unacked.insert(at, message);
     }
 
     /// Whether a later message is in flight, as when a shared subscription's was sent out of order.
@@ -163,7 +163,7 @@ impl InFlightWindow {
         self.unacked
             .iter_mut()
             .enumerate()
-            .find(|(_, one)| one.packet_id == packet_id)
+            .find(|(_, message)| message.packet_id == packet_id)
     }
 
     /// Removes the acknowledged entry at this position.
@@ -174,7 +174,7 @@ impl InFlightWindow {
         } else {
             self.unacked.remove(at)
         };
-        self.bytes -= removed.map_or(0, |one| u64::from(one.bytes));
+        self.bytes -= removed.map_or(0, |message| u64::from(message.bytes));
     }
 
     /// Removes and returns all entries, when the client disconnects.
@@ -187,10 +187,10 @@ impl InFlightWindow {
     pub(crate) fn has_entry_in_range(&self, sequences: &Range<Sequence>) -> bool {
         let at = self
             .unacked
-            .partition_point(|one| one.sequence < sequences.start);
+            .partition_point(|message| message.sequence < sequences.start);
         self.unacked
             .get(at)
-            .is_some_and(|one| one.sequence < sequences.end)
+            .is_some_and(|message| message.sequence < sequences.end)
     }
 
     /// Whether the packet identifier of the next entry to be sent is in use.
@@ -203,19 +203,26 @@ impl InFlightWindow {
             < PACKET_IDS
             && self.shifts.last().is_none_or(|last| last.from <= first)
             && !self.has_entry_after(sequence);
-        !is_one_round && {
-            let wanted = self.packet_id_of(sequence);
-            self.unacked.iter().any(|one| one.packet_id == wanted)
+        if is_one_round {
+            return false;
         }
+        let packet_id = self.packet_id_of(sequence);
+        self.unacked
+            .iter()
+            .any(|message| message.packet_id == packet_id)
     }
 
     /// Computes the offsets to add to packet identifiers so that the entry `from` gets an unused
     /// identifier and those in flight keep theirs.
     pub(crate) fn offsets_for_free_packet_id(&self, from: Sequence) -> Vec<Shift> {
-        let busy: BTreeSet<u16> = self.unacked.iter().map(|one| one.packet_id).collect();
-        let now = self.packet_id_offset_at(from);
-        let by = (now..u16::MAX)
-            .chain(0..now)
+        let busy: BTreeSet<u16> = self
+            .unacked
+            .iter()
+            .map(|message| message.packet_id)
+            .collect();
+        let current = self.packet_id_offset_at(from);
+        let by = (current..u16::MAX)
+            .chain(0..current)
             .find(|by| !busy.contains(&packet_id_for_sequence(from, *by)));
         let ends = self.shifts.iter().skip(1).map(|next| next.from);
         self.shifts
@@ -243,23 +250,27 @@ impl InFlightWindow {
         shift.map_or(0, |shift| shift.by)
     }
 
-    /// Asserts the invariants. `is_out` says whether an entry is unacknowledged in the session's
+    /// Asserts the invariants. `is_unacked` says whether an entry is unacknowledged in the session's
     /// queue.
-    pub(crate) fn check_invariants(&self, is_out: impl Fn(Sequence) -> bool) {
-        let bytes = self.unacked.iter().map(|one| u64::from(one.bytes));
+    pub(crate) fn check_invariants(&self, is_unacked: impl Fn(Sequence) -> bool) {
+        let bytes = self.unacked.iter().map(|message| u64::from(message.bytes));
         assert_eq!(self.bytes, bytes.sum::<u64>());
         let mut packets = BTreeSet::new();
-        for one in &self.unacked {
-            if !one.is_reservation() {
-                assert!(is_out(one.sequence));
-                assert_eq!(one.packet_id, self.packet_id_of(one.sequence));
+        for message in &self.unacked {
+            if !message.is_reservation() {
+                assert!(is_unacked(message.sequence));
+                assert_eq!(message.packet_id, self.packet_id_of(message.sequence));
             }
             assert!(
-                packets.insert(one.packet_id),
+                packets.insert(message.packet_id),
                 "a packet identifier is out twice"
             );
         }
-        assert!(self.unacked.iter().is_sorted_by_key(|one| one.sequence));
+        assert!(
+            self.unacked
+                .iter()
+                .is_sorted_by_key(|message| message.sequence)
+        );
     }
 }
 

@@ -43,7 +43,7 @@ const ENCODED_CONTENT_TYPE: &[u8] = b"message/vnd.rabbitmq.amqp";
 
 /// The header that makes an AMQP message a retained message.
 pub(crate) const RETAIN_HEADER: &[u8] = b"x-mqtt-retain";
-const OWN_PREFIX: &[u8] = b"x-mqtt-";
+const RESERVED_PREFIX: &[u8] = b"x-mqtt-";
 
 /// The parsed MQTT properties of a message. User properties keep their order.
 #[derive(Debug, Default)]
@@ -57,10 +57,10 @@ struct MqttProperties<'a> {
 impl<'a> MqttProperties<'a> {
     /// Parses properties that were validated on receipt, and stops at the first unknown one.
     fn parse(properties: &'a [u8]) -> Self {
-        let mut read = Self::default();
+        let mut parsed = Self::default();
         let mut reader = Reader::new(properties);
-        while read.read_property(&mut reader).is_some() {}
-        read
+        while parsed.read_property(&mut reader).is_some() {}
+        parsed
     }
 
     fn read_property(&mut self, reader: &mut Reader<'a>) -> Option<()> {
@@ -83,10 +83,10 @@ impl<'a> MqttProperties<'a> {
 
 /// Whether these are whole properties of the kinds that are forwarded to subscribers.
 pub(crate) fn are_valid_properties(properties: &[u8]) -> bool {
-    let mut read = MqttProperties::default();
+    let mut parsed = MqttProperties::default();
     let mut reader = Reader::new(properties);
     while !reader.is_empty() {
-        if read.read_property(&mut reader).is_none() {
+        if parsed.read_property(&mut reader).is_none() {
             return false;
         }
     }
@@ -118,12 +118,13 @@ impl PublisherIdentity<'_> {
 
 /// Converts stored MQTT properties to encoded AMQP properties, without those of the publisher.
 pub fn mqtt_properties_as_amqp(properties: &[u8]) -> Vec<u8> {
-    to_amqp((0, None), properties, Translation::Reversible, None)
+    to_amqp(0, None, properties, Translation::Reversible, None)
 }
 
 /// Converts the properties of a PUBLISH to encoded AMQP properties.
 pub(crate) fn to_amqp(
-    (qos, expiry): (u8, Option<u32>),
+    qos: u8,
+    expiry: Option<u32>,
     properties: &[u8],
     translation: Translation,
     sender: Option<PublisherIdentity<'_>>,
@@ -134,6 +135,7 @@ pub(crate) fn to_amqp(
     let content_type = forwarded.content_type.filter(|value| value.is_ascii());
     let correlation = forwarded.correlation_data;
     let correlation_id = correlation.filter(|value| is_short(value) && is_text(value));
+
     let mut headers = Vec::new();
     let user = forwarded.user.get(..HEADERS_MAX).unwrap_or(&forwarded.user);
     let mut is_whole = user.len() == forwarded.user.len();
@@ -142,7 +144,9 @@ pub(crate) fn to_amqp(
         is_whole &= put_if_it_fits(&mut headers, |out| sender.put_headers(qos, out));
     }
     is_whole &= put_if_it_fits(&mut headers, |out| put_user_properties(user, out));
-    if let Some(data) = correlation.filter(|_| correlation_id.is_none()) {
+    if correlation_id.is_none()
+        && let Some(data) = correlation
+    {
         let data = Value::LongString(data);
         is_whole &= put_if_it_fits(&mut headers, |out| {
             put_header(CORRELATION_HEADER, data, out);
@@ -156,9 +160,10 @@ pub(crate) fn to_amqp(
     {
         put_header(RESPONSE_HEADER, Value::LongString(&key), &mut headers);
     }
+
     let expiration = expiry.map(|seconds| (u64::from(seconds) * 1000).min(TTL_MAX).to_string());
     let mut out = Vec::new();
-    let all = Properties {
+    let converted = Properties {
         content_type: content_type.filter(|value| is_short(value)),
         headers: (!headers.is_empty()).then_some(&headers),
         delivery_mode: Some(if qos > 0 { 2 } else { 1 }),
@@ -166,7 +171,7 @@ pub(crate) fn to_amqp(
         expiration: expiration.as_deref().map(str::as_bytes),
         ..Properties::default()
     };
-    all.write(&mut out);
+    converted.write(&mut out);
     out
 }
 
@@ -187,7 +192,7 @@ fn put_header(name: &[u8], value: Value<'_>, out: &mut Vec<u8>) {
 
 /// Whether a header identifies the publisher or affects routing, bypassing topic permissions.
 fn is_reserved_header(name: &[u8]) -> bool {
-    name.starts_with(OWN_PREFIX) || matches!(name, b"CC" | b"BCC" | b"x-death")
+    name.starts_with(RESERVED_PREFIX) || matches!(name, b"CC" | b"BCC" | b"x-death")
 }
 
 /// Writes one header per property name, in order of first occurrence.
@@ -250,9 +255,9 @@ pub(crate) fn from_amqp(
         put_string_property(CORRELATION_DATA, data, &mut out);
     }
     for (name, value) in properties.header_fields().take(HEADERS_MAX) {
-        let is_own =
-            [CORRELATION_HEADER, RESPONSE_HEADER].contains(&name) || name.starts_with(OWN_PREFIX);
-        if !is_own && let Some(name) = as_valid_mqtt_string(name) {
+        let is_reserved = [CORRELATION_HEADER, RESPONSE_HEADER].contains(&name)
+            || name.starts_with(RESERVED_PREFIX);
+        if !is_reserved && let Some(name) = as_valid_mqtt_string(name) {
             put_user_property(name, &value, &mut out);
         }
     }
@@ -268,11 +273,12 @@ fn long_string<'a>(value: &Value<'a>) -> Option<&'a [u8]> {
 }
 
 fn put_user_property(name: &[u8], value: &Value<'_>, out: &mut Vec<u8>) {
-    if let Value::Array(mut items) = *value {
-        let all = items;
-        let is_texts = |item: &Value<'_>| matches!(item, Value::LongString(_));
-        if items.all(|item| is_texts(&item)) {
-            for item in all {
+    if let Value::Array(items) = *value {
+        let are_strings = items
+            .into_iter()
+            .all(|item| matches!(item, Value::LongString(_)));
+        if are_strings {
+            for item in items {
                 put_user_property(name, &item, out);
             }
         }
@@ -375,7 +381,7 @@ mod tests {
             put_mqtt_string(name.as_bytes(), &mut mqtt);
             put_mqtt_string(value.as_bytes(), &mut mqtt);
         }
-        let amqp = to_amqp((1, Some(60)), &mqtt, Translation::Reversible, None);
+        let amqp = to_amqp(1, Some(60), &mqtt, Translation::Reversible, None);
         let read = Properties::parse(&amqp).unwrap();
         assert_eq!(read.content_type, Some(&b"text/plain"[..]));
         assert_eq!(read.correlation_id, Some(&b"id-7"[..]));
@@ -397,7 +403,7 @@ mod tests {
             (CORRELATION_DATA, &[0xff, 0]),
             (CONTENT_TYPE, "\u{fc}".as_bytes()),
         ]);
-        let amqp = to_amqp((0, None), &mqtt, Translation::Reversible, None);
+        let amqp = to_amqp(0, None, &mqtt, Translation::Reversible, None);
         let read = Properties::parse(&amqp).unwrap();
         assert_eq!((read.correlation_id, read.content_type), (None, None));
         assert_eq!(read.delivery_mode, Some(1));
@@ -428,7 +434,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_convert_to_valid_properties(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let amqp = to_amqp((1, None), &bytes, Translation::Reversible, None);
+            let amqp = to_amqp(1, None, &bytes, Translation::Reversible, None);
             let read = Properties::parse(&amqp).unwrap();
             prop_assert!(check_table(read.headers.unwrap_or_default(), 0).is_ok());
         }

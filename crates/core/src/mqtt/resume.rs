@@ -44,9 +44,9 @@ impl ClientInFlight {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u16(self.receive_max);
         out.put_u8(u8::from(self.repeats_refused) | u8::from(self.has_earlier_releases) << 1);
-        let put = |one: &HeldDelivery, out: &mut Vec<u8>| {
-            out.put_u16(one.packet_id);
-            out.put_u8(one.qos | u8::from(one.is_released) << 2);
+        let put = |delivery: &HeldDelivery, out: &mut Vec<u8>| {
+            out.put_u16(delivery.packet_id);
+            out.put_u8(delivery.qos | u8::from(delivery.is_released) << 2);
         };
         put_list(&self.deliveries, put, out);
         put_list(&self.received, |id, out| out.put_u16(*id), out);
@@ -61,6 +61,7 @@ impl ClientInFlight {
         let deliveries = read_list(reader, |reader| {
             let packet_id = reader.u16().ok()?;
             let bits = reader.u8().ok()?;
+            // The valid states are QoS 1, QoS 2, and QoS 2 after PUBREL.
             matches!(bits, 1 | 2 | 6).then_some(HeldDelivery {
                 packet_id,
                 qos: bits & 3,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use menzil_model::fact::Kept;
 
 /// The most topics in one block of the sorted topic list. A larger block is split in half.
-const PAGE_TOPICS_MAX: usize = 256;
+const BLOCK_TOPICS_MAX: usize = 256;
 
 /// A topic with its levels separated by U+0000.
 type TopicSortKey = Box<[u8]>;
@@ -27,7 +27,7 @@ pub(crate) type SortedTopicBlock = Arc<Vec<(TopicSortKey, Kept)>>;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RetainedTopics {
     /// The blocks of sorted topics, keyed by their first topic; none is empty.
-    pages: BTreeMap<TopicSortKey, SortedTopicBlock>,
+    blocks: BTreeMap<TopicSortKey, SortedTopicBlock>,
     count: usize,
     bytes: u64,
 }
@@ -75,15 +75,15 @@ impl RetainedTopics {
 
     pub(crate) fn get(&self, topic: &[u8]) -> Option<Kept> {
         let key = topic_to_sort_key(topic);
-        let (_, piece) = self.block_containing(&key)?;
-        let at = piece.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
-        piece.get(at).map(|(_, kept)| *kept)
+        let (_, block) = self.block_containing(&key)?;
+        let at = block.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
+        block.get(at).map(|(_, kept)| *kept)
     }
 
     /// Returns the block of the sorted topic list that would contain a key.
     fn block_containing(&self, key: &[u8]) -> Option<(&TopicSortKey, &SortedTopicBlock)> {
         let until = (Bound::Unbounded, Bound::Included(key));
-        self.pages.range::<[u8], _>(until).next_back()
+        self.blocks.range::<[u8], _>(until).next_back()
     }
 
     /// Sets a topic's retained message. Returns the previous one.
@@ -91,14 +91,14 @@ impl RetainedTopics {
         let key = topic_to_sort_key(topic);
         let first = self
             .block_containing(&key)
-            .or_else(|| self.pages.first_key_value());
+            .or_else(|| self.blocks.first_key_value());
         let Some(first) = first.map(|(first, _)| first.clone()) else {
             self.count_inserted_topic(&key);
-            self.pages.insert(key.clone(), Arc::new(vec![(key, kept)]));
+            self.blocks.insert(key.clone(), Arc::new(vec![(key, kept)]));
             return None;
         };
-        let mut piece = self.pages.remove(&first)?;
-        let topics = Arc::make_mut(&mut piece);
+        let mut block = self.blocks.remove(&first)?;
+        let topics = Arc::make_mut(&mut block);
         let before = match topics.binary_search_by(|(other, _)| other.cmp(&key)) {
             Ok(at) => {
                 let existing = topics.get_mut(at).map(|(_, message)| message);
@@ -110,11 +110,11 @@ impl RetainedTopics {
                 None
             }
         };
-        let behind =
-            (topics.len() > PAGE_TOPICS_MAX).then(|| topics.split_off(PAGE_TOPICS_MAX / 2));
-        for piece in std::iter::once(piece).chain(behind.map(Arc::new)) {
-            if let Some((first, _)) = piece.first() {
-                self.pages.insert(first.clone(), piece);
+        let upper_half =
+            (topics.len() > BLOCK_TOPICS_MAX).then(|| topics.split_off(BLOCK_TOPICS_MAX / 2));
+        for block in std::iter::once(block).chain(upper_half.map(Arc::new)) {
+            if let Some((first, _)) = block.first() {
+                self.blocks.insert(first.clone(), block);
             }
         }
         before
@@ -128,52 +128,55 @@ impl RetainedTopics {
     /// Removes and returns a topic's retained message.
     pub(crate) fn remove_topic(&mut self, topic: &[u8]) -> Option<Kept> {
         let key = topic_to_sort_key(topic);
-        let first = self.block_containing(&key)?.0.clone();
-        let piece = self.pages.get(&first)?;
-        let at = piece.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
-        let mut piece = self.pages.remove(&first)?;
-        let (_, kept) = Arc::make_mut(&mut piece).remove(at);
-        if let Some((first, _)) = piece.first() {
-            self.pages.insert(first.clone(), piece);
+        let (first, _) = self.block_containing(&key)?;
+        let first = first.clone();
+        let block = self.blocks.get(&first)?;
+        let at = block.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
+        let mut block = self.blocks.remove(&first)?;
+        let (_, kept) = Arc::make_mut(&mut block).remove(at);
+        if let Some((first, _)) = block.first() {
+            self.blocks.insert(first.clone(), block);
         }
         self.count -= 1;
         self.bytes -= key.len() as u64;
         Some(kept)
     }
 
-    /// Finds the topics after `behind` that match a filter, in order. A wildcard in the first level
+    /// Finds the topics following `after` that match a filter, in order. A wildcard in the first level
     /// does not match topics that begin with `$`.
     pub(crate) fn find_matching_topics(
         &self,
         filter: &[u8],
-        behind: Option<&[u8]>,
-        left: &mut RetainedSearchBudget,
+        after: Option<&[u8]>,
+        budget: &mut RetainedSearchBudget,
     ) -> RetainedSearchResult {
         let levels: Vec<&[u8]> = filter.split(|byte| *byte == b'/').collect();
-        let behind = behind.map(topic_to_sort_key);
-        let mut from = match &behind {
-            Some(behind) => Bound::Excluded(behind.to_vec()),
+        let after = after.map(topic_to_sort_key);
+        let mut from = match &after {
+            Some(after) => Bound::Excluded(after.to_vec()),
             None => Bound::Included(Vec::new()),
         };
         let mut found: Vec<(Vec<u8>, Kept)> = Vec::new();
-        let behind = loop {
+        let resume_after = loop {
             let Some((key, kept)) = self.first_topic_from(&from) else {
                 break None;
             };
             match next_search_step(&levels, key) {
                 TopicSearchStep::Match => {
-                    let fits = left.topics > 0 && kept.extent.total_bytes <= left.bytes;
+                    let fits = budget.topics > 0 && kept.extent.total_bytes <= budget.bytes;
                     if !fits && let Some((last, _)) = found.last() {
                         break Some(last.clone());
                     }
-                    left.topics = left.topics.saturating_sub(1);
-                    left.bytes = left.bytes.saturating_sub(kept.extent.total_bytes);
+                    budget.topics = budget.topics.saturating_sub(1);
+                    budget.bytes = budget.bytes.saturating_sub(kept.extent.total_bytes);
                     found.push((sort_key_to_topic(key), kept));
                     from = Bound::Excluded(key.to_vec());
                 }
-                TopicSearchStep::Seek(_) if left.seeks == 0 => break Some(sort_key_to_topic(key)),
+                TopicSearchStep::Seek(_) if budget.seeks == 0 => {
+                    break Some(sort_key_to_topic(key));
+                }
                 TopicSearchStep::Seek(to) => {
-                    left.seeks -= 1;
+                    budget.seeks -= 1;
                     from = Bound::Included(to);
                 }
                 TopicSearchStep::End => break None,
@@ -181,54 +184,64 @@ impl RetainedTopics {
         };
         RetainedSearchResult {
             found,
-            resume_after: behind,
+            resume_after,
         }
     }
 
     /// Returns the first topic at or after a lower bound.
     fn first_topic_from(&self, from: &Bound<Vec<u8>>) -> Option<(&[u8], Kept)> {
-        let (key, is_in) = match from {
+        let (key, is_inclusive) = match from {
             Bound::Included(key) => (key.as_slice(), true),
             Bound::Excluded(key) => (key.as_slice(), false),
             Bound::Unbounded => (&[][..], true),
         };
-        let is_before = |other: &[u8]| if is_in { other < key } else { other <= key };
-        let in_piece = self.block_containing(key).and_then(|(_, piece)| {
-            let at = piece.partition_point(|(other, _)| is_before(other));
-            piece.get(at)
+        let is_before = |other: &[u8]| {
+            if is_inclusive {
+                other < key
+            } else {
+                other <= key
+            }
+        };
+        let in_block = self.block_containing(key).and_then(|(_, block)| {
+            let at = block.partition_point(|(other, _)| is_before(other));
+            block.get(at)
         });
-        let found = in_piece.or_else(|| {
-            let behind = (Bound::Excluded(key), Bound::Unbounded);
-            let (_, piece) = self.pages.range::<[u8], _>(behind).next()?;
-            piece.first()
+        let found = in_block.or_else(|| {
+            let after = (Bound::Excluded(key), Bound::Unbounded);
+            let (_, block) = self.blocks.range::<[u8], _>(after).next()?;
+            block.first()
         });
         found.map(|(key, kept)| (key.as_ref(), *kept))
     }
 
     /// Returns a snapshot of all retained topics, as shared blocks.
     pub(crate) fn snapshot(&self) -> Vec<SortedTopicBlock> {
-        self.pages.values().map(Arc::clone).collect()
+        self.blocks.values().map(Arc::clone).collect()
     }
 
     pub(crate) fn topics_in_block(
-        piece: &SortedTopicBlock,
+        block: &SortedTopicBlock,
     ) -> impl Iterator<Item = (Vec<u8>, Kept)> + '_ {
-        piece
+        block
             .iter()
             .map(|(key, kept)| (sort_key_to_topic(key), *kept))
     }
 
     pub(crate) fn check_invariants(&self) {
-        let all: Vec<_> = self.pages.values().flat_map(|piece| piece.iter()).collect();
-        assert_eq!(all.len(), self.count);
+        let topics: Vec<_> = self
+            .blocks
+            .values()
+            .flat_map(|block| block.iter())
+            .collect();
+        assert_eq!(topics.len(), self.count);
         assert_eq!(
-            all.iter().map(|(key, _)| key.len() as u64).sum::<u64>(),
+            topics.iter().map(|(key, _)| key.len() as u64).sum::<u64>(),
             self.bytes
         );
-        assert!(all.is_sorted_by(|a, b| a.0 < b.0));
-        for (first, piece) in &self.pages {
-            assert_eq!(Some(first), piece.first().map(|(first, _)| first));
-            assert!(piece.len() <= PAGE_TOPICS_MAX);
+        assert!(topics.is_sorted_by(|a, b| a.0 < b.0));
+        for (first, block) in &self.blocks {
+            assert_eq!(Some(first), block.first().map(|(first, _)| first));
+            assert!(block.len() <= BLOCK_TOPICS_MAX);
         }
     }
 }
@@ -299,10 +312,10 @@ fn seek_to_subtopics(filter: &[&[u8]], key: &[u8], number: usize) -> TopicSearch
 /// name at the nearest `+` level above it.
 fn seek_next_wildcard_match(filter: &[&[u8]], levels: &[&[u8]], number: usize) -> TopicSearchStep {
     let above = filter.get(..number).unwrap_or_default();
-    let Some(any) = above.iter().rposition(|wanted| *wanted == b"+") else {
+    let Some(wildcard) = above.iter().rposition(|wanted| *wanted == b"+") else {
         return TopicSearchStep::End;
     };
-    let mut to = levels.get(..=any).unwrap_or_default().join(&0);
+    let mut to = levels.get(..=wildcard).unwrap_or_default().join(&0);
     // This key sorts after all subtopics of the level's name and before its next sibling.
     to.push(1);
     TopicSearchStep::Seek(to)
@@ -397,7 +410,7 @@ mod tests {
         retained.check_invariants();
         let count: usize = shared
             .iter()
-            .map(|piece| RetainedTopics::topics_in_block(piece).count())
+            .map(|block| RetainedTopics::topics_in_block(block).count())
             .sum();
         assert_eq!(count, 5000);
     }

@@ -212,15 +212,20 @@ impl Session {
 
     /// Whether the QoS 1 or 2 entry with this sequence can be sent now.
     #[inline]
-    pub(crate) fn can_send_entry(&self, link: &SessionConnection, sequence: Sequence) -> bool {
-        !self.is_in_flight_limit_reached(link) && !self.in_flight.is_packet_id_in_use(sequence)
+    pub(crate) fn can_send_entry(
+        &self,
+        connection: &SessionConnection,
+        sequence: Sequence,
+    ) -> bool {
+        !self.is_in_flight_limit_reached(connection)
+            && !self.in_flight.is_packet_id_in_use(sequence)
     }
 
     /// Whether the client has reached its limit of in-flight messages or bytes.
     #[inline]
-    pub(crate) fn is_in_flight_limit_reached(&self, link: &SessionConnection) -> bool {
-        self.in_flight.len() >= usize::from(link.receive_max)
-            || self.in_flight.total_bytes() >= u64::from(link.bytes_max)
+    pub(crate) fn is_in_flight_limit_reached(&self, connection: &SessionConnection) -> bool {
+        self.in_flight.len() >= usize::from(connection.receive_max)
+            || self.in_flight.total_bytes() >= u64::from(connection.bytes_max)
     }
 
     /// Records a queued message. If it has QoS 0, later QoS 0 messages must not overtake it.
@@ -250,11 +255,15 @@ impl Session {
         filter: &[u8],
         head: Sequence,
     ) {
-        let flight = &self.in_flight;
-        self.retained_ids
-            .retain(|(sequences, _)| sequences.end > head || flight.has_entry_in_range(sequences));
+        let in_flight = &self.in_flight;
+        self.retained_ids.retain(|(sequences, _)| {
+            sequences.end > head || in_flight.has_entry_in_range(sequences)
+        });
         if self.subscriptions.has_subscription_ids() && !sequences.is_empty() {
-            let id = self.subscriptions.get(filter).map_or(0, |one| one.id);
+            let id = self
+                .subscriptions
+                .get(filter)
+                .map_or(0, |settings| settings.id);
             self.retained_ids.push((sequences, id));
         }
     }
@@ -278,7 +287,7 @@ impl Session {
     /// Whether permissions or topic rules deny the shared subscription with that filter.
     pub(crate) fn is_subscription_denied(&self, filter: &[u8]) -> bool {
         let subscribed = self.subscriptions.get(filter);
-        subscribed.is_some_and(|one| one.options.is_suspended())
+        subscribed.is_some_and(|settings| settings.options.is_suspended())
             || self
                 .rights
                 .as_deref()
@@ -320,17 +329,17 @@ impl Session {
         &mut self,
         ranges: &[Range],
     ) -> Vec<(Sequence, SharedMessageAssignment)> {
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         for range in ranges {
             let range = range.first..=range.last;
-            for (sequence, link) in self.assigned.range(range.clone()) {
-                gone.push((*sequence, *link));
+            for (sequence, assignment) in self.assigned.range(range.clone()) {
+                removed.push((*sequence, *assignment));
             }
             let released: Vec<Sequence> = self.released.range(range).copied().collect();
             for sequence in released {
                 self.released.remove(&sequence);
             }
         }
-        gone
+        removed
     }
 }

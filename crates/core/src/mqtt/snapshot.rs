@@ -29,44 +29,58 @@ pub(crate) struct SessionSnapshot {
 impl SessionSnapshot {
     /// Takes a snapshot. If the session ends with its connection, only its will is durable.
     pub(crate) fn from_session(session: &Session, durable: bool) -> Self {
-        let subscriptions = session
-            .subscriptions
-            .iter()
-            .map(|(filter, subscribed)| Subscription {
-                filter: filter.clone(),
-                options: subscribed.options.0,
-                id: subscribed.id,
-            });
-        let all = usize::MAX * usize::from(durable);
-        let mut lent: BTreeMap<QueueId, Vec<Lent>> = BTreeMap::new();
-        for (here, link) in session.assigned.iter().filter(|(_, link)| link.durable) {
-            let here = *here;
-            let there = link.group_sequence;
-            lent.entry(link.group)
-                .or_default()
-                .push(Lent { here, there });
-        }
-        // Omit QoS 2 packet identifiers that are not in the journal, because their PUBREL is not
-        // written to it either.
-        let received = session.received.iter().filter(|(_, index)| **index > 0);
-        let shifts = session.in_flight.packet_id_offsets().iter();
-        let sending = session.retained_cursors.iter();
-        let sending = sending.map(|(filter, sending)| (filter.clone(), sending.clone()));
-        Self {
+        let mut snapshot = Self {
             client_id: session.client_id.clone(),
             user: session.user.clone(),
             durable,
             state: session.state.clone(),
-            subscriptions: subscriptions.take(all).collect(),
-            received: received
-                .map(|(packet_id, _)| *packet_id)
-                .take(all)
-                .collect(),
-            released: session.released.iter().copied().take(all).collect(),
-            shifts: shifts.copied().take(all).collect(),
-            retained_cursors: sending.take(all).collect(),
-            assigned: lent,
+            subscriptions: Vec::new(),
+            received: Vec::new(),
+            released: Vec::new(),
+            shifts: Vec::new(),
+            retained_cursors: Vec::new(),
+            assigned: BTreeMap::new(),
+        };
+        for (sequence, assignment) in &session.assigned {
+            if assignment.durable {
+                let entries = snapshot.assigned.entry(assignment.group).or_default();
+                entries.push(Lent {
+                    here: *sequence,
+                    there: assignment.group_sequence,
+                });
+            }
         }
+        if durable {
+            snapshot.copy_durable_state(session);
+        }
+        snapshot
+    }
+
+    fn copy_durable_state(&mut self, session: &Session) {
+        self.subscriptions = session
+            .subscriptions
+            .iter()
+            .map(|(filter, settings)| Subscription {
+                filter: filter.clone(),
+                options: settings.options.0,
+                id: settings.id,
+            })
+            .collect();
+        // Omit QoS 2 packet identifiers that are not in the journal, because their PUBREL is not
+        // written to it either.
+        self.received = session
+            .received
+            .iter()
+            .filter(|(_, index)| **index > 0)
+            .map(|(packet_id, _)| *packet_id)
+            .collect();
+        self.released = session.released.iter().copied().collect();
+        self.shifts = session.in_flight.packet_id_offsets().to_vec();
+        self.retained_cursors = session
+            .retained_cursors
+            .iter()
+            .map(|(filter, cursor)| (filter.clone(), cursor.clone()))
+            .collect();
     }
 
     pub(crate) fn clear_disconnect_time(&mut self) {
@@ -95,11 +109,11 @@ impl SessionSnapshot {
                 shifts: self.shifts,
             });
         }
-        for (filter, sending) in self.retained_cursors {
+        for (filter, cursor) in self.retained_cursors {
             put(SessionChange::RetainedBehind {
                 filter,
-                options: sending.options.0,
-                topic: sending.resume_after,
+                options: cursor.options.0,
+                topic: cursor.resume_after,
             });
         }
     }
@@ -107,25 +121,29 @@ impl SessionSnapshot {
     /// Returns the journal records for the entries that shared subscriptions assigned to the
     /// session. They must be written after the queues of those subscriptions.
     pub(crate) fn take_shared_assignment_records(&mut self, session: QueueId) -> Vec<Fact> {
-        let lent = std::mem::take(&mut self.assigned).into_iter();
-        let fact = |(group, entries)| Fact::Session {
-            session,
-            change: SessionChange::Lent { group, entries },
-        };
-        lent.map(fact).collect()
+        std::mem::take(&mut self.assigned)
+            .into_iter()
+            .map(|(group, entries)| Fact::Session {
+                session,
+                change: SessionChange::Lent { group, entries },
+            })
+            .collect()
     }
 }
 
 /// Estimates the size of a session in a checkpoint.
 pub(crate) fn session_checkpoint_bytes(session: &Session) -> u64 {
-    let noted = session.received.len() + session.released.len() + session.assigned.len();
-    let sending = session.retained_cursors.iter();
-    let sending: usize = sending
-        .map(|(filter, sending)| filter.len() + sending.resume_after.len() + 32)
+    let entries = session.received.len()
+        + session.released.len()
+        + session.assigned.len()
+        + session.in_flight.packet_id_offsets().len();
+    let cursor_bytes: usize = session
+        .retained_cursors
+        .iter()
+        .map(|(filter, cursor)| filter.len() + cursor.resume_after.len() + 32)
         .sum();
-    let noted = 16 * (noted + session.in_flight.packet_id_offsets().len()) + sending;
     let will = session.state.will.as_deref();
-    noted as u64
+    (16 * entries + cursor_bytes) as u64
         + checkpoint_bytes_of_empty_session(&session.client_id, &session.subscriptions, will)
 }
 

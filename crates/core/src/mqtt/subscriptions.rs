@@ -39,7 +39,7 @@ impl Subscriptions {
 
     pub(crate) fn ended_filters(&self) -> impl Iterator<Item = &Bytes> {
         self.iter()
-            .filter(|(_, one)| one.options.is_ended())
+            .filter(|(_, settings)| settings.options.is_ended())
             .map(|(filter, _)| filter)
             .take(self.ended_count())
     }
@@ -61,21 +61,27 @@ impl Subscriptions {
 
     /// The subscription with this filter, unless it has ended.
     pub(crate) fn get(&self, filter: &[u8]) -> Option<SubscriptionSettings> {
-        let (_, subscribed) = self.by_filter.get(self.position_of_filter(filter).ok()?)?;
-        (!subscribed.options.is_ended()).then_some(*subscribed)
+        let (_, settings) = self.by_filter.get(self.position_of_filter(filter).ok()?)?;
+        (!settings.options.is_ended()).then_some(*settings)
     }
 
     /// Adds a subscription, replacing any with the same filter.
-    pub(crate) fn insert(&mut self, filter: Bytes, subscribed: SubscriptionSettings) {
+    pub(crate) fn insert(&mut self, filter: Bytes, settings: SubscriptionSettings) {
         self.remove(&filter);
         if self.by_filter.is_empty() {
             self.by_filter.reserve_exact(1);
         }
         let (Ok(at) | Err(at)) = self.position_of_filter(&filter);
-        self.ended_count += u32::from(subscribed.options.is_ended());
-        self.shared_count += u32::from(split_shared_filter(&filter).is_some());
-        self.by_filter.insert(at, (filter, subscribed));
-        self.id_count += usize::from(subscribed.id != 0);
+        if settings.options.is_ended() {
+            self.ended_count += 1;
+        }
+        if split_shared_filter(&filter).is_some() {
+            self.shared_count += 1;
+        }
+        if settings.id != 0 {
+            self.id_count += 1;
+        }
+        self.by_filter.insert(at, (filter, settings));
     }
 
     /// Removes a subscription. Returns false if it does not exist.
@@ -83,29 +89,38 @@ impl Subscriptions {
         let Ok(at) = self.position_of_filter(filter) else {
             return false;
         };
-        let (_, subscribed) = self.by_filter.remove(at);
-        self.ended_count -= u32::from(subscribed.options.is_ended());
-        self.shared_count -= u32::from(split_shared_filter(filter).is_some());
-        self.id_count -= usize::from(subscribed.id != 0);
+        let (_, settings) = self.by_filter.remove(at);
+        if settings.options.is_ended() {
+            self.ended_count -= 1;
+        }
+        if split_shared_filter(filter).is_some() {
+            self.shared_count -= 1;
+        }
+        if settings.id != 0 {
+            self.id_count -= 1;
+        }
         true
     }
 
     /// Whether any subscription is suspended because the client lost the permission for it.
     pub(crate) fn has_suspended_subscription(&self) -> bool {
-        self.iter().any(|(_, one)| one.options.is_forbidden())
+        self.iter()
+            .any(|(_, settings)| settings.options.is_forbidden())
     }
 
     /// Whether any subscription is neither suspended nor ended.
     pub(crate) fn has_permitted_filter(&self) -> bool {
-        self.iter().any(|(_, one)| !one.options.is_suspended())
+        self.iter()
+            .any(|(_, settings)| !settings.options.is_suspended())
     }
 
     /// Whether the topic matches only subscriptions for which the client has lost the permission,
     /// and at least one of them.
     pub(crate) fn matches_only_suspended(&self, topic: &[u8]) -> bool {
         let any_matches = |is_forbidden: bool| {
-            self.iter().any(|(filter, one)| {
-                one.options.is_forbidden() == is_forbidden && matches(plain_filter(filter), topic)
+            self.iter().any(|(filter, settings)| {
+                settings.options.is_forbidden() == is_forbidden
+                    && matches(plain_filter(filter), topic)
             })
         };
         any_matches(true) && !any_matches(false)
@@ -125,39 +140,39 @@ impl Subscriptions {
     /// list is narrowed level by level, so filters that do not match cost almost nothing.
     pub(crate) fn ids_matching_topic(&self, topic: &[u8]) -> SubscriptionIds {
         let mut ids = SubscriptionIds::new();
-        let mut note = |some: &[(Bytes, SubscriptionSettings)], length: usize| {
-            if let Some((filter, subscribed)) = some.first()
+        let mut add_exact_match = |candidates: &[(Bytes, SubscriptionSettings)], length: usize| {
+            if let Some((filter, settings)) = candidates.first()
                 && filter.len() == length
-                && subscribed.id != 0
-                && !subscribed.options.is_suspended()
+                && settings.id != 0
+                && !settings.options.is_suspended()
                 && split_shared_filter(filter).is_none()
             {
-                ids.push(subscribed.id);
+                ids.push(settings.id);
             }
         };
         // Each item: candidate filters, their matched prefix length, and the rest of the topic.
-        let mut open: SmallVec<[_; 4]> = smallvec![(self.by_filter.as_slice(), 0, Some(topic))];
-        while let Some((some, at, left)) = open.pop() {
+        let mut pending: SmallVec<[_; 4]> = smallvec![(self.by_filter.as_slice(), 0, Some(topic))];
+        while let Some((candidates, at, rest)) = pending.pop() {
             let takes_wildcards = at > 0 || !topic.starts_with(b"$");
             if takes_wildcards {
-                note(narrow_filters_by_prefix(some, at, b"#"), at + 1);
+                add_exact_match(narrow_filters_by_prefix(candidates, at, b"#"), at + 1);
             }
-            let Some(left) = left else { continue };
-            let mut parts = left.splitn(2, |byte| *byte == b'/');
+            let Some(rest) = rest else { continue };
+            let mut parts = rest.splitn(2, |byte| *byte == b'/');
             let level = parts.next();
-            let left = parts.next();
+            let rest = parts.next();
             for word in level
                 .into_iter()
                 .chain(takes_wildcards.then_some(&b"+"[..]))
             {
-                let some = narrow_filters_by_prefix(some, at, word);
+                let candidates = narrow_filters_by_prefix(candidates, at, word);
                 let end = at + word.len();
-                if left.is_none() {
-                    note(some, end);
+                if rest.is_none() {
+                    add_exact_match(candidates, end);
                 }
-                let deeper = narrow_filters_by_prefix(some, end, b"/");
+                let deeper = narrow_filters_by_prefix(candidates, end, b"/");
                 if !deeper.is_empty() {
-                    open.push((deeper, end + 1, left));
+                    pending.push((deeper, end + 1, rest));
                 }
             }
         }
@@ -173,14 +188,14 @@ impl Subscriptions {
 
 /// Narrows filters that share their first `at` bytes to those that continue with `text`.
 fn narrow_filters_by_prefix<'a, T>(
-    some: &'a [(Bytes, T)],
+    candidates: &'a [(Bytes, T)],
     at: usize,
     text: &[u8],
 ) -> &'a [(Bytes, T)] {
     let order = |filter: &Bytes| filter.iter().skip(at).take(text.len()).cmp(text);
-    let first = some.partition_point(|(filter, _)| order(filter).is_lt());
-    let end = some.partition_point(|(filter, _)| order(filter).is_le());
-    some.get(first..end).unwrap_or_default()
+    let first = candidates.partition_point(|(filter, _)| order(filter).is_lt());
+    let end = candidates.partition_point(|(filter, _)| order(filter).is_le());
+    candidates.get(first..end).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -107,9 +107,13 @@ impl TopicRoute {
             let is_same = later.session == kept.session;
             if is_same {
                 let qos = later.options.qos().max(kept.options.qos());
-                let keeps =
-                    later.options.retain_as_published() || kept.options.retain_as_published();
-                kept.options = Options(u8::from(keeps) << 3).with_qos(qos);
+                let merged =
+                    if later.options.retain_as_published() || kept.options.retain_as_published() {
+                        Options::RETAIN_AS_PUBLISHED
+                    } else {
+                        Options::default()
+                    };
+                kept.options = merged.with_qos(qos);
             }
             is_same
         });

@@ -73,15 +73,15 @@ impl SubscriptionTree {
     pub(crate) fn session_count_of(&self, filter: &[u8]) -> usize {
         self.filters
             .find(filter)
-            .map_or(0, |all| all.sessions.len())
+            .map_or(0, |subscribers| subscribers.sessions.len())
     }
 
     /// Adds a subscription, replacing the session's previous one with this filter.
     pub(crate) fn subscribe(&mut self, filter: &[u8], subscriber: Subscriber) {
-        let Some(of_filter) = self.filters.get_or_insert_default(filter) else {
+        let Some(subscribers) = self.filters.get_or_insert_default(filter) else {
             return;
         };
-        let sessions = &mut of_filter.sessions;
+        let sessions = &mut subscribers.sessions;
         match sessions.binary_search_by_key(&subscriber.session, |other| other.session) {
             Ok(at) => {
                 if let Some(existing) = sessions.get_mut(at) {
@@ -97,10 +97,10 @@ impl SubscriptionTree {
 
     /// Removes a subscription. Returns false if it does not exist.
     pub(crate) fn unsubscribe(&mut self, filter: &[u8], session: QueueId) -> bool {
-        let Some(of_filter) = self.filters.find_mut(filter) else {
+        let Some(subscribers) = self.filters.find_mut(filter) else {
             return false;
         };
-        let sessions = &mut of_filter.sessions;
+        let sessions = &mut subscribers.sessions;
         let Ok(at) = sessions.binary_search_by_key(&session, |other| other.session) else {
             return false;
         };
@@ -110,22 +110,27 @@ impl SubscriptionTree {
         true
     }
 
-    pub(crate) fn add_shared_subscription(&mut self, filter: &[u8], group: (QueueId, SlotIndex)) {
-        let Some(of_filter) = self.filters.get_or_insert_default(filter) else {
+    pub(crate) fn add_shared_subscription(
+        &mut self,
+        filter: &[u8],
+        queue: QueueId,
+        slot: SlotIndex,
+    ) {
+        let Some(subscribers) = self.filters.get_or_insert_default(filter) else {
             return;
         };
-        let groups = &mut of_filter.groups;
-        if let Err(at) = groups.binary_search_by_key(&group.0, |(id, _)| *id) {
-            groups.insert(at, group);
+        let groups = &mut subscribers.groups;
+        if let Err(at) = groups.binary_search_by_key(&queue, |(id, _)| *id) {
+            groups.insert(at, (queue, slot));
             self.count += 1;
         }
     }
 
     pub(crate) fn remove_shared_subscription(&mut self, filter: &[u8], group: QueueId) {
-        let Some(of_filter) = self.filters.find_mut(filter) else {
+        let Some(subscribers) = self.filters.find_mut(filter) else {
             return;
         };
-        let groups = &mut of_filter.groups;
+        let groups = &mut subscribers.groups;
         if let Ok(at) = groups.binary_search_by_key(&group, |(id, _)| *id) {
             groups.remove(at);
             self.count -= 1;
@@ -134,8 +139,10 @@ impl SubscriptionTree {
     }
 
     fn remove_if_unused(&mut self, filter: &[u8]) {
-        let of_filter = self.filters.find(filter);
-        if of_filter.is_some_and(|all| all.sessions.is_empty() && all.groups.is_empty()) {
+        let subscribers = self.filters.find(filter);
+        if subscribers.is_some_and(|subscribers| {
+            subscribers.sessions.is_empty() && subscribers.groups.is_empty()
+        }) {
             self.filters.remove(filter);
         }
     }
@@ -147,11 +154,11 @@ impl SubscriptionTree {
         scratch: &mut TrieScratch,
         mut found: impl FnMut(TopicMatch),
     ) {
-        for_each_match(&self.filters, topic, scratch, |all| {
-            for subscriber in &all.sessions {
+        for_each_match(&self.filters, topic, scratch, |subscribers| {
+            for subscriber in &subscribers.sessions {
                 found(TopicMatch::Session(*subscriber));
             }
-            for (group, slot) in &all.groups {
+            for (group, slot) in &subscribers.groups {
                 found(TopicMatch::Group(*group, *slot));
             }
         });
@@ -162,7 +169,7 @@ impl SubscriptionTree {
         let count: usize = self
             .filters
             .values()
-            .map(|all| all.sessions.len() + all.groups.len())
+            .map(|subscribers| subscribers.sessions.len() + subscribers.groups.len())
             .sum();
         assert_eq!(count, self.count);
     }

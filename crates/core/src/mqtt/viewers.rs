@@ -103,14 +103,17 @@ impl Viewers {
             &self.by_filter,
             topic,
             &mut TrieScratch::default(),
-            |some| {
-                ids.extend_from_slice(some);
+            |matching| {
+                ids.extend_from_slice(matching);
             },
         );
         ids.sort_unstable();
         ids.dedup();
-        ids.retain(|id| self.options(*id).is_some_and(|one| one.may_read(topic)));
-        ids.sort_by_key(|id| Reverse(self.options(*id).map(|one| one.payload_bytes_max)));
+        ids.retain(|id| {
+            self.options(*id)
+                .is_some_and(|options| options.may_read(topic))
+        });
+        ids.sort_by_key(|id| Reverse(self.options(*id).map(|options| options.payload_bytes_max)));
         ids
     }
 

@@ -32,13 +32,13 @@ const DEFINITION_BYTES_MAX: usize = 16 << 10;
 impl PolicyRequest<'_> {
     /// Validates the request. Returns one error for each invalid field, in RabbitMQ's order.
     pub fn check(&self) -> Result<PolicyDefinition, Vec<PolicyError>> {
-        let long = || {
+        let too_long = || {
             PolicyError::new(
                 "name must not exceed 255 bytes",
                 "the name is too long: 255 bytes at most",
             )
         };
-        let name = Name::new(self.name).ok_or_else(long);
+        let name = Name::new(self.name).ok_or_else(too_long);
         let priority = self.check_priority();
         let pattern = self.check_pattern();
         let apply_to = self.check_apply_to();
@@ -107,10 +107,10 @@ impl PolicyRequest<'_> {
         }
         match Pattern::new(pattern) {
             Ok(_) => Ok(pattern.to_vec()),
-            Err(why) => Err(PolicyError::new(
-                format!("pattern should be regular expression but is invalid: {why}"),
+            Err(error) => Err(PolicyError::new(
+                format!("pattern should be regular expression but is invalid: {error}"),
                 format!(
-                    "the pattern {} is not a valid regular expression: {why}",
+                    "the pattern {} is not a valid regular expression: {error}",
                     describe_value(value)
                 ),
             )),
@@ -187,25 +187,26 @@ impl PolicyRequest<'_> {
     }
 
     fn check_definition_keys(&self, fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyError> {
-        let is_known = |key: &PolicyKey| !self.is_operator || key.operator.is_some();
-        let find = |name: &[u8]| PolicyKey::find_by_name(name).filter(|key| is_known(key));
-        let known = || {
-            fields
-                .iter()
-                .filter_map(|(name, value)| Some((find(name)?, *value)))
+        let find = |name: &[u8]| {
+            PolicyKey::find_by_name(name).filter(|key| !self.is_operator || key.operator.is_some())
         };
-        let is_last = |key: &PolicyKey| CHECKED_LAST.contains(&key.name);
-        let first = known().filter(|(key, _)| !is_last(key));
-        for (key, value) in first.chain(known().filter(|(key, _)| is_last(key))) {
+        let mut known: Vec<_> = fields
+            .iter()
+            .filter_map(|(name, value)| Some((find(name)?, *value)))
+            .collect();
+        // The sort is stable, so it only moves these keys to the end.
+        known.sort_by_key(|(key, _)| CHECKED_LAST.contains(&key.name));
+        for &(key, value) in &known {
             if !(key.accepts)(value) {
                 return Err(PolicyError::invalid_value(key, value));
             }
         }
-        if known()
+
+        let federation_keys = known
+            .iter()
             .filter(|(key, _)| is_federation_key(key.name.as_bytes()))
-            .count()
-            > 1
-        {
+            .count();
+        if federation_keys > 1 {
             let text = "cannot specify federation-upstream, federation-upstream-set or \
                         federation-upstream-pattern together";
             return Err(PolicyError::new(text, text));

@@ -77,14 +77,14 @@ fn unknown_key_message(name: &[u8], is_operator: bool) -> String {
         );
     }
     // The user may have written the queue argument instead of the policy key.
-    let bare = name.strip_prefix(b"x-").unwrap_or(name);
-    let meant = PolicyKey::find_by_name(bare)
-        .filter(|_| bare.len() < name.len())
+    let suggestion = name
+        .strip_prefix(b"x-")
+        .and_then(PolicyKey::find_by_name)
         .or_else(|| {
             KEYS.iter()
                 .find(|key| is_typo_of(key.name.as_bytes(), name))
         });
-    match meant {
+    match suggestion {
         Some(key) => format!("unknown policy key {shown}: did you mean {}?", key.name),
         None => format!(
             "unknown policy key {shown}: docs/reference/arguments.md lists the keys, such as \
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_misspelled_key_gets_a_suggestion() {
-        for (name, meant) in [
+        for (name, suggestion) in [
             ("max-lenght", "max-length"),
             ("max-length", "max-length"),
             ("max_length", "max-length"),
@@ -140,7 +140,7 @@ mod tests {
         ] {
             let error = unknown_key_message(name.as_bytes(), false);
             assert!(
-                error.ends_with(&format!(": did you mean {meant}?")),
+                error.ends_with(&format!(": did you mean {suggestion}?")),
                 "{error}"
             );
         }

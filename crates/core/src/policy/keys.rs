@@ -54,17 +54,13 @@ impl MergeRule {
         imposed: Value<'_>,
         subject: ObjectKind,
     ) -> bool {
-        let numbers = numeric_value(own).zip(numeric_value(imposed));
-        let is_lower = numbers.is_some_and(|(own, imposed)| own <= imposed);
-        let is_higher = numbers.is_some_and(|(own, imposed)| own >= imposed);
-        let is_unlimited = numbers.is_some_and(|(own, imposed)| own < 0 || imposed < 0);
-        match self {
-            Self::Own => true,
-            Self::Imposed => false,
-            Self::ByType => subject != ObjectKind::QuorumQueue,
-            Self::Higher => is_higher,
-            Self::Limit if is_unlimited => is_higher,
-            Self::Lower | Self::Limit => is_lower,
+        match (self, numeric_value(own), numeric_value(imposed)) {
+            (Self::Own, _, _) => true,
+            (Self::ByType, _, _) => subject != ObjectKind::QuorumQueue,
+            (Self::Imposed, _, _) | (_, None, _) | (_, _, None) => false,
+            (Self::Higher, Some(own), Some(imposed)) => own >= imposed,
+            (Self::Limit, Some(own), Some(imposed)) if own < 0 || imposed < 0 => own >= imposed,
+            (Self::Lower | Self::Limit, Some(own), Some(imposed)) => own <= imposed,
         }
     }
 }
@@ -90,7 +86,7 @@ impl PolicyKey {
     /// Whether this kind of queue or exchange supports the key. As in RabbitMQ, a policy with an
     /// unsupported key does not apply to the object at all.
     pub(super) fn is_supported_by(&self, subject: ObjectKind) -> bool {
-        let unfit: &[&str] = match subject {
+        let unsupported: &[&str] = match subject {
             ObjectKind::Exchange => &[],
             ObjectKind::ClassicQueue => &[
                 "max-age",
@@ -123,7 +119,7 @@ impl PolicyKey {
                 "target-group-size",
             ],
         };
-        !unfit.contains(&self.name)
+        !unsupported.contains(&self.name)
     }
 
     /// Returns the equivalent exchange argument, if the key affects exchanges.
@@ -216,24 +212,6 @@ fn is_valid_max_age(value: Value<'_>) -> bool {
         && matches!(unit, b"Y" | b"M" | b"D" | b"h" | b"m" | b"s")
 }
 
-const fn new_policy_key(
-    name: &'static str,
-    accepts: fn(Value<'_>) -> bool,
-    wrong: &'static str,
-    wanted: &'static str,
-    operator: Option<MergeRule>,
-    argument: MergeRule,
-) -> PolicyKey {
-    PolicyKey {
-        name,
-        accepts,
-        rabbitmq_error: wrong,
-        expected: wanted,
-        operator,
-        argument,
-    }
-}
-
 /// The policy keys that RabbitMQ validates together after all others, which determines the error
 /// that is reported first.
 pub(super) const CHECKED_LAST: [&str; 5] = [
@@ -260,212 +238,214 @@ pub(super) static KEYS: [PolicyKey; 36] = {
     const COUNT: &str = "a non-negative integer";
     const POSITIVE: &str = "a positive integer";
     const MILLISECONDS: &str = "a non-negative integer (milliseconds)";
-    const SOME_MILLISECONDS: &str = "a positive integer (milliseconds)";
+    const POSITIVE_MILLISECONDS: &str = "a positive integer (milliseconds)";
     [
-        new_policy_key(
-            LAYERED,
-            |value| matches!(value, Value::Bool(_)),
-            "is not a valid layered value",
-            "true or false",
-            Some(Imposed),
-            Imposed,
-        ),
-        new_policy_key(
-            "alternate-exchange",
-            is_valid_name,
-            "is not a valid alternate exchange name",
-            NAME,
-            None,
-            Own,
-        ),
-        new_policy_key(
-            "consumer-disconnected-timeout",
-            is_non_negative,
-            "is not a valid consumer disconnected timeout",
-            MILLISECONDS,
-            None,
-            Lower,
-        ),
-        new_policy_key(
-            "consumer-timeout",
-            is_non_negative,
-            "is not a valid consumer timeout",
-            MILLISECONDS,
-            None,
-            Lower,
-        ),
-        new_policy_key(
-            "dead-letter-exchange",
-            is_valid_name,
-            "is not a valid dead letter exchange name",
-            NAME,
-            None,
-            Own,
-        ),
-        new_policy_key(
-            "dead-letter-routing-key",
-            is_valid_name,
-            "is not a valid dead letter routing key",
-            NAME,
-            None,
-            Own,
-        ),
-        new_policy_key(
-            "dead-letter-strategy",
-            |value| {
+        PolicyKey {
+            name: LAYERED,
+            accepts: |value| matches!(value, Value::Bool(_)),
+            rabbitmq_error: "is not a valid layered value",
+            expected: "true or false",
+            operator: Some(Imposed),
+            argument: Imposed,
+        },
+        PolicyKey {
+            name: "alternate-exchange",
+            accepts: is_valid_name,
+            rabbitmq_error: "is not a valid alternate exchange name",
+            expected: NAME,
+            operator: None,
+            argument: Own,
+        },
+        PolicyKey {
+            name: "consumer-disconnected-timeout",
+            accepts: is_non_negative,
+            rabbitmq_error: "is not a valid consumer disconnected timeout",
+            expected: MILLISECONDS,
+            operator: None,
+            argument: Lower,
+        },
+        PolicyKey {
+            name: "consumer-timeout",
+            accepts: is_non_negative,
+            rabbitmq_error: "is not a valid consumer timeout",
+            expected: MILLISECONDS,
+            operator: None,
+            argument: Lower,
+        },
+        PolicyKey {
+            name: "dead-letter-exchange",
+            accepts: is_valid_name,
+            rabbitmq_error: "is not a valid dead letter exchange name",
+            expected: NAME,
+            operator: None,
+            argument: Own,
+        },
+        PolicyKey {
+            name: "dead-letter-routing-key",
+            accepts: is_valid_name,
+            rabbitmq_error: "is not a valid dead letter routing key",
+            expected: NAME,
+            operator: None,
+            argument: Own,
+        },
+        PolicyKey {
+            name: "dead-letter-strategy",
+            accepts: |value| {
                 as_string(value)
                     .and_then(RequestedSettings::parse_dead_letter_strategy)
                     .is_some()
             },
-            "is not a valid dead letter strategy",
-            "\"at-most-once\" or \"at-least-once\"",
-            None,
-            Own,
-        ),
-        new_policy_key(
-            RETAIN_MESSAGES,
-            is_positive,
-            "is not a valid number of messages to retain: must be a positive integer",
-            POSITIVE,
-            Some(Lower),
-            Lower,
-        ),
-        new_policy_key(
-            RETAIN_BYTES,
-            is_positive,
-            "is not a valid number of bytes to retain: must be a positive integer",
-            POSITIVE,
-            Some(Lower),
-            Lower,
-        ),
-        new_policy_key(
-            RETAIN_AGE,
-            |value| parse_duration_value(value).is_some(),
-            "is not a valid age to retain: must be milliseconds or an interval such as 12h or 7D",
-            "milliseconds or an interval such as \"12h\" or \"7D\"",
-            Some(Lower),
-            Lower,
-        ),
-        new_policy_key(
-            "empty-matches-any",
-            |value| matches!(value, Value::Bool(_)),
-            "is not a valid empty-matches-any value",
-            "true or false",
-            None,
-            Own,
-        ),
-        new_policy_key(
-            "max-weight",
-            |value| as_unsigned(value).is_some_and(|weight| (1..=10_000).contains(&weight)),
-            "is not a valid maximum binding weight",
-            "an integer from 1 to 10000",
-            None,
-            Own,
-        ),
-        new_policy_key(
-            "message-ttl",
-            is_non_negative,
-            "is not a valid message TTL",
-            MILLISECONDS,
-            Some(Lower),
-            Lower,
-        ),
-        new_policy_key(
-            "expires",
-            is_positive,
-            "is not a valid queue expiry",
-            SOME_MILLISECONDS,
-            Some(Lower),
-            Lower,
-        ),
-        new_policy_key(
-            "max-length",
-            is_non_negative,
-            "is not a valid maximum length",
-            COUNT,
-            Some(Lower),
-            Lower,
-        ),
-        new_policy_key(
-            "max-length-bytes",
-            is_non_negative,
-            "is not a valid maximum length in bytes",
-            COUNT,
-            Some(Lower),
-            Lower,
-        ),
-        new_policy_key(
-            "max-in-memory-length",
-            is_non_negative,
-            BYTES,
-            COUNT,
-            Some(Lower),
-            Lower,
-        ),
-        new_policy_key(
-            "max-in-memory-bytes",
-            is_non_negative,
-            BYTES,
-            COUNT,
-            Some(Lower),
-            Lower,
-        ),
-        new_policy_key(
-            "queue-mode",
-            |value| is_one_of(value, &["default", "lazy"]),
-            "is not a valid queue-mode value",
-            "\"default\" or \"lazy\"",
-            None,
-            Own,
-        ),
-        new_policy_key(
-            "queue-version",
-            |value| matches!(value.as_integer(), Some(1 | 2)),
-            "is not a valid queue-version value",
-            "1 or 2",
-            Some(Imposed),
-            Own,
-        ),
-        new_policy_key(
-            "overflow",
-            |value| as_string(value).and_then(Overflow::from_name).is_some(),
-            "is not a valid overflow value",
-            "\"drop-head\", \"reject-publish\" or \"reject-publish-dlx\"",
-            Some(Imposed),
-            ByType,
-        ),
-        new_policy_key(
-            "delivery-limit",
-            |value| value.as_integer().is_some(),
-            "is not a valid delivery limit",
-            "an integer (-1 for no limit)",
-            Some(Limit),
-            Limit,
-        ),
-        new_policy_key(
-            "max-age",
-            is_valid_max_age,
-            "is not a valid max age",
-            "a positive integer with a unit (Y, M, D, h, m or s), such as \"7D\"",
-            None,
-            Imposed,
-        ),
-        new_policy_key(
-            "queue-leader-locator",
-            |value| {
+            rabbitmq_error: "is not a valid dead letter strategy",
+            expected: "\"at-most-once\" or \"at-least-once\"",
+            operator: None,
+            argument: Own,
+        },
+        PolicyKey {
+            name: RETAIN_MESSAGES,
+            accepts: is_positive,
+            rabbitmq_error: "is not a valid number of messages to retain: must be a positive integer",
+            expected: POSITIVE,
+            operator: Some(Lower),
+            argument: Lower,
+        },
+        PolicyKey {
+            name: RETAIN_BYTES,
+            accepts: is_positive,
+            rabbitmq_error: "is not a valid number of bytes to retain: must be a positive integer",
+            expected: POSITIVE,
+            operator: Some(Lower),
+            argument: Lower,
+        },
+        PolicyKey {
+            name: RETAIN_AGE,
+            accepts: |value| parse_duration_value(value).is_some(),
+            rabbitmq_error: "is not a valid age to retain: must be milliseconds or an interval such as 12h or 7D",
+            expected: "milliseconds or an interval such as \"12h\" or \"7D\"",
+            operator: Some(Lower),
+            argument: Lower,
+        },
+        PolicyKey {
+            name: "empty-matches-any",
+            accepts: |value| matches!(value, Value::Bool(_)),
+            rabbitmq_error: "is not a valid empty-matches-any value",
+            expected: "true or false",
+            operator: None,
+            argument: Own,
+        },
+        PolicyKey {
+            name: "max-weight",
+            accepts: |value| {
+                as_unsigned(value).is_some_and(|weight| (1..=10_000).contains(&weight))
+            },
+            rabbitmq_error: "is not a valid maximum binding weight",
+            expected: "an integer from 1 to 10000",
+            operator: None,
+            argument: Own,
+        },
+        PolicyKey {
+            name: "message-ttl",
+            accepts: is_non_negative,
+            rabbitmq_error: "is not a valid message TTL",
+            expected: MILLISECONDS,
+            operator: Some(Lower),
+            argument: Lower,
+        },
+        PolicyKey {
+            name: "expires",
+            accepts: is_positive,
+            rabbitmq_error: "is not a valid queue expiry",
+            expected: POSITIVE_MILLISECONDS,
+            operator: Some(Lower),
+            argument: Lower,
+        },
+        PolicyKey {
+            name: "max-length",
+            accepts: is_non_negative,
+            rabbitmq_error: "is not a valid maximum length",
+            expected: COUNT,
+            operator: Some(Lower),
+            argument: Lower,
+        },
+        PolicyKey {
+            name: "max-length-bytes",
+            accepts: is_non_negative,
+            rabbitmq_error: "is not a valid maximum length in bytes",
+            expected: COUNT,
+            operator: Some(Lower),
+            argument: Lower,
+        },
+        PolicyKey {
+            name: "max-in-memory-length",
+            accepts: is_non_negative,
+            rabbitmq_error: BYTES,
+            expected: COUNT,
+            operator: Some(Lower),
+            argument: Lower,
+        },
+        PolicyKey {
+            name: "max-in-memory-bytes",
+            accepts: is_non_negative,
+            rabbitmq_error: BYTES,
+            expected: COUNT,
+            operator: Some(Lower),
+            argument: Lower,
+        },
+        PolicyKey {
+            name: "queue-mode",
+            accepts: |value| is_one_of(value, &["default", "lazy"]),
+            rabbitmq_error: "is not a valid queue-mode value",
+            expected: "\"default\" or \"lazy\"",
+            operator: None,
+            argument: Own,
+        },
+        PolicyKey {
+            name: "queue-version",
+            accepts: |value| matches!(value.as_integer(), Some(1 | 2)),
+            rabbitmq_error: "is not a valid queue-version value",
+            expected: "1 or 2",
+            operator: Some(Imposed),
+            argument: Own,
+        },
+        PolicyKey {
+            name: "overflow",
+            accepts: |value| as_string(value).and_then(Overflow::from_name).is_some(),
+            rabbitmq_error: "is not a valid overflow value",
+            expected: "\"drop-head\", \"reject-publish\" or \"reject-publish-dlx\"",
+            operator: Some(Imposed),
+            argument: ByType,
+        },
+        PolicyKey {
+            name: "delivery-limit",
+            accepts: |value| value.as_integer().is_some(),
+            rabbitmq_error: "is not a valid delivery limit",
+            expected: "an integer (-1 for no limit)",
+            operator: Some(Limit),
+            argument: Limit,
+        },
+        PolicyKey {
+            name: "max-age",
+            accepts: is_valid_max_age,
+            rabbitmq_error: "is not a valid max age",
+            expected: "a positive integer with a unit (Y, M, D, h, m or s), such as \"7D\"",
+            operator: None,
+            argument: Imposed,
+        },
+        PolicyKey {
+            name: "queue-leader-locator",
+            accepts: |value| {
                 is_one_of(
                     value,
                     &["client-local", "balanced", "random", "least-leaders"],
                 )
             },
-            "is not a valid queue leader locator value",
-            "\"client-local\" or \"balanced\"",
-            None,
-            Own,
-        ),
-        new_policy_key(
-            "queue-master-locator",
-            |value| {
+            rabbitmq_error: "is not a valid queue leader locator value",
+            expected: "\"client-local\" or \"balanced\"",
+            operator: None,
+            argument: Own,
+        },
+        PolicyKey {
+            name: "queue-master-locator",
+            accepts: |value| {
                 is_one_of(
                     value,
                     &[
@@ -477,98 +457,98 @@ pub(super) static KEYS: [PolicyKey; 36] = {
                     ],
                 )
             },
-            "is not a valid master locator",
-            "\"client-local\" or \"balanced\"",
-            None,
-            Own,
-        ),
-        new_policy_key(
-            "federation-upstream",
-            |value| as_string(value).is_some(),
-            "is not a valid federation upstream name",
-            "a string",
-            None,
-            Imposed,
-        ),
-        new_policy_key(
-            "federation-upstream-set",
-            |value| as_string(value).is_some(),
-            "is not a valid federation upstream set name",
-            "a string",
-            None,
-            Imposed,
-        ),
-        new_policy_key(
-            "federation-upstream-pattern",
-            |value| as_string(value).is_some(),
-            "is not a valid federation upstream pattern name",
-            "a string",
-            None,
-            Imposed,
-        ),
-        new_policy_key(
-            "initial-cluster-size",
-            is_non_negative,
-            "is not a valid cluster size",
-            COUNT,
-            None,
-            Imposed,
-        ),
-        new_policy_key(
-            "stream-max-segment-size-bytes",
-            |value| as_unsigned(value).is_some_and(|bytes| bytes <= 3_000_000_000),
-            "is not a valid segment size",
-            "an integer from 0 to 3000000000",
-            None,
-            Imposed,
-        ),
-        new_policy_key(
-            "stream-filter-size-bytes",
-            |value| as_unsigned(value).is_some_and(|bytes| (16..=255).contains(&bytes)),
-            "is not a valid filter size. Valid range is 16-255",
-            "an integer from 16 to 255",
-            None,
-            Imposed,
-        ),
-        new_policy_key(
-            "target-group-size",
-            is_positive,
-            "is not a valid qq target count value",
-            POSITIVE,
-            Some(Higher),
-            Imposed,
-        ),
-        new_policy_key(
-            "member-placement-tag",
-            |value| as_string(value).is_some_and(|tag| !tag.is_empty()),
-            "is not a valid member-placement-tag value. Must be a non-empty string",
-            "a non-empty string",
-            Some(Imposed),
-            Own,
-        ),
-        new_policy_key(
-            "delayed-retry-type",
-            |value| as_string(value).and_then(RetryKind::from_name).is_some(),
-            "is not a valid delayed retry type. Must be one of: all, failed, returned, disabled",
-            "\"all\", \"failed\", \"returned\" or \"disabled\"",
-            Some(Imposed),
-            Imposed,
-        ),
-        new_policy_key(
-            "delayed-retry-min",
-            is_positive,
-            "is not a valid delayed retry minimum delay. Must be a positive integer",
-            SOME_MILLISECONDS,
-            Some(Higher),
-            Lower,
-        ),
-        new_policy_key(
-            "delayed-retry-max",
-            is_positive,
-            "is not a valid delayed retry maximum delay. Must be a positive integer",
-            SOME_MILLISECONDS,
-            Some(Lower),
-            Lower,
-        ),
+            rabbitmq_error: "is not a valid master locator",
+            expected: "\"client-local\" or \"balanced\"",
+            operator: None,
+            argument: Own,
+        },
+        PolicyKey {
+            name: "federation-upstream",
+            accepts: |value| as_string(value).is_some(),
+            rabbitmq_error: "is not a valid federation upstream name",
+            expected: "a string",
+            operator: None,
+            argument: Imposed,
+        },
+        PolicyKey {
+            name: "federation-upstream-set",
+            accepts: |value| as_string(value).is_some(),
+            rabbitmq_error: "is not a valid federation upstream set name",
+            expected: "a string",
+            operator: None,
+            argument: Imposed,
+        },
+        PolicyKey {
+            name: "federation-upstream-pattern",
+            accepts: |value| as_string(value).is_some(),
+            rabbitmq_error: "is not a valid federation upstream pattern name",
+            expected: "a string",
+            operator: None,
+            argument: Imposed,
+        },
+        PolicyKey {
+            name: "initial-cluster-size",
+            accepts: is_non_negative,
+            rabbitmq_error: "is not a valid cluster size",
+            expected: COUNT,
+            operator: None,
+            argument: Imposed,
+        },
+        PolicyKey {
+            name: "stream-max-segment-size-bytes",
+            accepts: |value| as_unsigned(value).is_some_and(|bytes| bytes <= 3_000_000_000),
+            rabbitmq_error: "is not a valid segment size",
+            expected: "an integer from 0 to 3000000000",
+            operator: None,
+            argument: Imposed,
+        },
+        PolicyKey {
+            name: "stream-filter-size-bytes",
+            accepts: |value| as_unsigned(value).is_some_and(|bytes| (16..=255).contains(&bytes)),
+            rabbitmq_error: "is not a valid filter size. Valid range is 16-255",
+            expected: "an integer from 16 to 255",
+            operator: None,
+            argument: Imposed,
+        },
+        PolicyKey {
+            name: "target-group-size",
+            accepts: is_positive,
+            rabbitmq_error: "is not a valid qq target count value",
+            expected: POSITIVE,
+            operator: Some(Higher),
+            argument: Imposed,
+        },
+        PolicyKey {
+            name: "member-placement-tag",
+            accepts: |value| as_string(value).is_some_and(|tag| !tag.is_empty()),
+            rabbitmq_error: "is not a valid member-placement-tag value. Must be a non-empty string",
+            expected: "a non-empty string",
+            operator: Some(Imposed),
+            argument: Own,
+        },
+        PolicyKey {
+            name: "delayed-retry-type",
+            accepts: |value| as_string(value).and_then(RetryKind::from_name).is_some(),
+            rabbitmq_error: "is not a valid delayed retry type. Must be one of: all, failed, returned, disabled",
+            expected: "\"all\", \"failed\", \"returned\" or \"disabled\"",
+            operator: Some(Imposed),
+            argument: Imposed,
+        },
+        PolicyKey {
+            name: "delayed-retry-min",
+            accepts: is_positive,
+            rabbitmq_error: "is not a valid delayed retry minimum delay. Must be a positive integer",
+            expected: POSITIVE_MILLISECONDS,
+            operator: Some(Higher),
+            argument: Lower,
+        },
+        PolicyKey {
+            name: "delayed-retry-max",
+            accepts: is_positive,
+            rabbitmq_error: "is not a valid delayed retry maximum delay. Must be a positive integer",
+            expected: POSITIVE_MILLISECONDS,
+            operator: Some(Lower),
+            argument: Lower,
+        },
     ]
 };

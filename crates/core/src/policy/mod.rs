@@ -81,7 +81,7 @@ impl Policy {
             let fields = definition.definition.fields();
             fields.filter_map(|(name, _)| PolicyKey::find_by_name(name))
         };
-        let suits = [
+        let kinds = [
             ObjectKind::Exchange,
             ObjectKind::ClassicQueue,
             ObjectKind::QuorumQueue,
@@ -93,7 +93,7 @@ impl Policy {
                 definition.definition.find(LAYERED.as_bytes()),
                 Some(Value::Bool(true))
             ),
-            supported_kinds: suits.map(|subject| keys().all(|key| key.is_supported_by(subject))),
+            supported_kinds: kinds.map(|kind| keys().all(|key| key.is_supported_by(kind))),
             definition,
         }
     }
@@ -105,8 +105,8 @@ impl Policy {
     }
 
     /// Whether the policy can apply to this kind of object.
-    fn applies_to_kind(&self, subject: ObjectKind) -> bool {
-        let (position, wanted) = match subject {
+    fn applies_to_kind(&self, kind: ObjectKind) -> bool {
+        let (position, wanted) = match kind {
             ObjectKind::Exchange => (0, [ApplyTo::All, ApplyTo::Exchanges, ApplyTo::Exchanges]),
             ObjectKind::ClassicQueue => {
                 (1, [ApplyTo::All, ApplyTo::Queues, ApplyTo::ClassicQueues])
@@ -118,8 +118,8 @@ impl Policy {
             && self.supported_kinds.get(position) == Some(&true)
     }
 
-    fn applies_to(&self, subject: ObjectKind, name: &[u8]) -> bool {
-        self.applies_to_kind(subject) && self.pattern.is_match(name)
+    fn applies_to(&self, kind: ObjectKind, name: &[u8]) -> bool {
+        self.applies_to_kind(kind) && self.pattern.is_match(name)
     }
 }
 
@@ -156,11 +156,10 @@ impl Policies {
     }
 
     pub(crate) fn find(&self, name: &Name, is_operator: bool) -> Option<&PolicyDefinition> {
-        let mut all = self
-            .policies_of_kind(is_operator)
+        self.policies_of_kind(is_operator)
             .iter()
-            .map(|policy| &policy.definition);
-        all.find(|policy| policy.name == *name)
+            .map(|policy| &policy.definition)
+            .find(|policy| policy.name == *name)
     }
 
     /// Returns the number of operator policies or of ordinary policies.
@@ -192,36 +191,36 @@ impl Policies {
     /// Returns the effective policy values for an object, one per key.
     pub(crate) fn effective_values(
         &self,
-        subject: ObjectKind,
+        kind: ObjectKind,
         name: &[u8],
     ) -> Vec<EffectiveValue<'_>> {
-        self.effective_values_or_warn(subject, name, &mut Warnings::default())
+        self.effective_values_or_warn(kind, name, &mut Warnings::default())
     }
 
     /// As [`Policies::effective_values`], with a warning for each pattern that exceeds the
     /// backtracking limit.
     pub(crate) fn effective_values_or_warn(
         &self,
-        subject: ObjectKind,
+        kind: ObjectKind,
         name: &[u8],
         warnings: &mut Warnings,
     ) -> Vec<EffectiveValue<'_>> {
-        let mut given = values_with_inheritance(&self.ordinary, subject, name, warnings);
-        for imposed in values_with_inheritance(&self.operators, subject, name, warnings) {
-            let own = given
+        let mut values = values_with_inheritance(&self.ordinary, kind, name, warnings);
+        for imposed in values_with_inheritance(&self.operators, kind, name, warnings) {
+            let ordinary = values
                 .iter_mut()
-                .find(|own| std::ptr::eq(own.key, imposed.key));
-            match own {
-                None => given.push(imposed),
-                Some(own) => {
-                    let merge = own.key.operator.unwrap_or(keys::MergeRule::Imposed);
-                    if !merge.base_value_wins_over_override(own.value, imposed.value, subject) {
-                        *own = imposed;
+                .find(|ordinary| std::ptr::eq(ordinary.key, imposed.key));
+            match ordinary {
+                None => values.push(imposed),
+                Some(ordinary) => {
+                    let merge = ordinary.key.operator.unwrap_or(keys::MergeRule::Imposed);
+                    if !merge.base_value_wins_over_override(ordinary.value, imposed.value, kind) {
+                        *ordinary = imposed;
                     }
                 }
             }
         }
-        given
+        values
     }
 }
 
@@ -229,19 +228,20 @@ impl Policies {
 /// inherited from the next matching policy.
 fn values_with_inheritance<'a>(
     policies: &'a [Policy],
-    subject: ObjectKind,
+    kind: ObjectKind,
     name: &[u8],
     warnings: &mut Warnings,
 ) -> Vec<EffectiveValue<'a>> {
-    let mut given: Vec<EffectiveValue<'a>> = Vec::new();
+    let mut values: Vec<EffectiveValue<'a>> = Vec::new();
     for policy in policies
         .iter()
-        .filter(|policy| policy.applies_to_kind(subject))
+        .filter(|policy| policy.applies_to_kind(kind))
     {
         let is_match = policy.pattern.try_match(name).unwrap_or_else(|| {
-            let policy = policy.definition.name.clone();
-            let name = Name::cut(name);
-            warnings.add(Warning::PatternLimit { policy, name });
+            warnings.add(Warning::PatternLimit {
+                policy: policy.definition.name.clone(),
+                name: Name::cut(name),
+            });
             false
         });
         if !is_match {
@@ -251,8 +251,8 @@ fn values_with_inheritance<'a>(
             let Some(key) = PolicyKey::find_by_name(name).filter(|key| key.name != LAYERED) else {
                 continue;
             };
-            if !given.iter().any(|other| std::ptr::eq(other.key, key)) {
-                given.push(EffectiveValue {
+            if !values.iter().any(|other| std::ptr::eq(other.key, key)) {
+                values.push(EffectiveValue {
                     key,
                     value,
                     set_by: &policy.definition,
@@ -263,5 +263,5 @@ fn values_with_inheritance<'a>(
             break;
         }
     }
-    given
+    values
 }

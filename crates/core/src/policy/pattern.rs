@@ -79,8 +79,8 @@ impl Pattern {
             Ok(engine) => Ok(Self::Pcre(Arc::new(engine))),
             // `(?R)` is recursion in PCRE but a flag in the syntax of Menzil 0.1.0, so do not fall
             // back to that syntax.
-            Err(why) if decode_latin1(pattern).contains("(?R)") => Err(why),
-            Err(why) => legacy::compile_legacy_pattern(pattern, is_caseless).ok_or(why),
+            Err(error) if decode_latin1(pattern).contains("(?R)") => Err(error),
+            Err(error) => legacy::compile_legacy_pattern(pattern, is_caseless).ok_or(error),
         }
     }
 

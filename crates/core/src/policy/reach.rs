@@ -23,12 +23,12 @@ impl Reach {
             let fields = definition.definition.fields();
             fields.filter_map(|(name, value)| Some((PolicyKey::find_by_name(name)?, value)))
         };
-        let of_queues = fields().any(|(key, value)| {
+        let has_queue_key = fields().any(|(key, value)| {
             let mut requested = RequestedSettings::default();
             key.apply_to_settings(value, &mut requested);
             requested != RequestedSettings::default()
         });
-        let of_exchanges = fields().any(|(key, _)| key.exchange_argument_name().is_some());
+        let has_exchange_key = fields().any(|(key, _)| key.exchange_argument_name().is_some());
         let mut queues = [
             ObjectKind::ClassicQueue,
             ObjectKind::QuorumQueue,
@@ -36,8 +36,8 @@ impl Reach {
         ]
         .into_iter();
         Self {
-            exchanges: of_exchanges && policy.applies_to_kind(ObjectKind::Exchange),
-            queues: of_queues && queues.any(|subject| policy.applies_to_kind(subject)),
+            exchanges: has_exchange_key && policy.applies_to_kind(ObjectKind::Exchange),
+            queues: has_queue_key && queues.any(|subject| policy.applies_to_kind(subject)),
         }
     }
 }

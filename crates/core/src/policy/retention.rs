@@ -11,26 +11,26 @@ impl Retention {
     /// applies.
     pub(crate) fn with_policies(
         exchange: &ExchangeDefinition,
-        given: &[EffectiveValue<'_>],
+        values: &[EffectiveValue<'_>],
     ) -> Option<Self> {
         let mut retention = Self::of_exchange(exchange);
-        for given in given {
-            let number = u64::try_from(given.value.as_integer().unwrap_or_default());
-            let limit = match given.key.name {
+        for effective in values {
+            let number = u64::try_from(effective.value.as_integer().unwrap_or_default());
+            let limit = match effective.key.name {
                 RETAIN_MESSAGES | RETAIN_BYTES => number.ok(),
-                RETAIN_AGE => parse_duration_value(given.value),
+                RETAIN_AGE => parse_duration_value(effective.value),
                 _ => continue,
             };
             let Some(limit) = limit else {
                 continue;
             };
-            let all = retention.get_or_insert(Self::ALL);
-            let field = match given.key.name {
-                RETAIN_MESSAGES => &mut all.length_max,
-                RETAIN_BYTES => &mut all.bytes_max,
-                _ => &mut all.age_max,
+            let limits = retention.get_or_insert(Self::ALL);
+            let field = match effective.key.name {
+                RETAIN_MESSAGES => &mut limits.length_max,
+                RETAIN_BYTES => &mut limits.bytes_max,
+                _ => &mut limits.age_max,
             };
-            *field = Some(field.map_or(limit, |own| own.min(limit)));
+            *field = Some(field.map_or(limit, |current| current.min(limit)));
         }
         retention
     }

@@ -37,15 +37,19 @@ pub(crate) fn queue_settings_with_warnings(
             is_stream: subject == ObjectKind::Stream,
             ..RequestedSettings::default()
         });
-    for given in policies.effective_values_or_warn(subject, queue.name.as_bytes(), warnings) {
-        let argument = queue.arguments.find(&argument_name_for_key(given.key.name));
-        let keeps = |own| {
-            given
+    for effective in policies.effective_values_or_warn(subject, queue.name.as_bytes(), warnings) {
+        let argument = queue
+            .arguments
+            .find(&argument_name_for_key(effective.key.name));
+        let argument_wins = |argument| {
+            effective
                 .key
-                .argument_wins_over_policy(own, given.value, subject)
+                .argument_wins_over_policy(argument, effective.value, subject)
         };
-        if !argument.is_some_and(keeps) {
-            given.key.apply_to_settings(given.value, &mut requested);
+        if !argument.is_some_and(argument_wins) {
+            effective
+                .key
+                .apply_to_settings(effective.value, &mut requested);
         }
     }
     requested.resolve_defaults()

@@ -52,27 +52,28 @@ impl PolicyTrial {
     }
 
     fn outcome_for_object(&self, subject: ObjectKind, name: &[u8]) -> PolicyOutcome<'_> {
-        let is_replaced = |one: &Policy| one.definition.name == self.candidate.definition.name;
-        let is_for = |one: &&Policy| one.applies_to(subject, name);
-        let candidate = Some(&self.candidate).filter(is_for);
-        let replaced = || self.existing.iter().find(|one| is_replaced(one));
-        if candidate.is_none() && replaced().as_ref().is_none_or(|one| !is_for(one)) {
+        let is_replaced =
+            |policy: &Policy| policy.definition.name == self.candidate.definition.name;
+        let applies = |policy: &&Policy| policy.applies_to(subject, name);
+        let candidate = Some(&self.candidate).filter(applies);
+        let replaced = || self.existing.iter().find(|policy| is_replaced(policy));
+        if candidate.is_none() && replaced().as_ref().is_none_or(|policy| !applies(policy)) {
             return PolicyOutcome::default();
         }
-        let mut matching = self.existing.iter().filter(is_for);
+        let mut matching = self.existing.iter().filter(applies);
         let before = matching.next();
         let other = before
             .into_iter()
             .chain(matching)
-            .find(|one| !is_replaced(one));
+            .find(|policy| !is_replaced(policy));
         let after = other
             .into_iter()
             .chain(candidate)
-            .min_by_key(|one| one.precedence_sort_key());
+            .min_by_key(|policy| policy.precedence_sort_key());
         PolicyOutcome {
             matches: candidate.is_some(),
-            before: before.map(|one| &one.definition.name),
-            after: after.map(|one| &one.definition.name),
+            before: before.map(|policy| &policy.definition.name),
+            after: after.map(|policy| &policy.definition.name),
         }
     }
 }

@@ -64,8 +64,8 @@ impl PoliciesView {
 
     fn used_by(&self, subject: ObjectKind, name: &[u8], is_operator: bool) -> Vec<&Name> {
         let mut used = Vec::new();
-        let all = self.0.policies_of_kind(is_operator).iter();
-        for policy in all.filter(|policy| policy.applies_to(subject, name)) {
+        let policies = self.0.policies_of_kind(is_operator).iter();
+        for policy in policies.filter(|policy| policy.applies_to(subject, name)) {
             used.push(&policy.definition.name);
             if !policy.is_layered {
                 break;
@@ -83,8 +83,8 @@ impl PoliciesView {
             .0
             .effective_values(subject, name)
             .into_iter()
-            .fold(TableBuilder::new(), |all, one| {
-                all.field(one.key.name, one.value)
+            .fold(TableBuilder::new(), |table, effective| {
+                table.field(effective.key.name, effective.value)
             });
         Applied {
             policy: first(&self.0.ordinary),

@@ -210,7 +210,7 @@ impl Shard {
         for filter in &rule.topics {
             self.ingest
                 .topics
-                .add_shared_subscription(filter, (id, SlotIndex::default()));
+                .add_shared_subscription(filter, id, SlotIndex::default());
         }
 
         self.topology.add_ingest_rules(&rule.bindings, id);
@@ -263,7 +263,7 @@ impl Shard {
             }
 
             for filter in &rules.topics {
-                topics.add_shared_subscription(filter, (id, SlotIndex::default()));
+                topics.add_shared_subscription(filter, id, SlotIndex::default());
             }
             for (exchange, binding_key) in &rules.bindings {
                 routes.add_rule(exchange, binding_key, id);

@@ -19,31 +19,31 @@ pub(crate) struct StreamConsumerArguments {
 impl StreamConsumerArguments {
     /// Parses the arguments. `now` is the wall-clock time, from which an interval counts back.
     pub(crate) fn parse(stream: &Name, table: &Table, now: u64) -> Result<Self, Refusal> {
-        let read = StreamArgumentReader { stream, table };
-        let start = read.get("x-stream-offset", OFFSET_FORMS, |value| {
+        let reader = StreamArgumentReader { stream, table };
+        let start = reader.get("x-stream-offset", OFFSET_FORMS, |value| {
             parse_start_offset(value, now)
         })?;
-        let values = read.get(
+        let values = reader.get(
             "x-stream-filter",
             "a string or an array of strings",
             as_string_list,
         )?;
-        let unfiltered = read.get("x-stream-match-unfiltered", "true or false", |value| {
+        let unfiltered = reader.get("x-stream-match-unfiltered", "true or false", |value| {
             if let Value::Bool(flag) = value {
                 Some(flag)
             } else {
                 None
             }
         })?;
-        let name = |argument| {
-            read.get(argument, "a name of 1 to 255 bytes", |value| {
+        let read_name = |argument| {
+            reader.get(argument, "a name of 1 to 255 bytes", |value| {
                 Name::new(as_string(value)?).filter(|name| !name.is_empty())
             })
         };
-        read.get(CONSUMER_NAME, NOT_OF_A_LINK, |value| {
+        reader.get(CONSUMER_NAME, NOT_OF_A_LINK, |value| {
             (!as_string(value).is_some_and(forwarding::is_link_name)).then_some(())
         })?;
-        let name = name(CONSUMER_NAME)?.or(name(forwarding::ARGUMENT)?);
+        let name = read_name(CONSUMER_NAME)?.or(read_name(forwarding::ARGUMENT)?);
         Ok(Self {
             start: start.unwrap_or(StartOffset::Next),
             filter: values.and_then(|values| StreamFilter::new(values, unfiltered == Some(true))),
@@ -70,12 +70,18 @@ impl<'a> StreamArgumentReader<'a> {
         wanted: &str,
         read: impl FnOnce(Value<'a>) -> Option<T>,
     ) -> Result<Option<T>, Refusal> {
-        let invalid =
-            |value| invalid_argument(Object::Queue(self.stream.clone()), name, value, wanted);
-        let value = self.table.find(name.as_bytes());
-        value
-            .map(|value| read(value).ok_or_else(|| invalid(value)))
-            .transpose()
+        let Some(value) = self.table.find(name.as_bytes()) else {
+            return Ok(None);
+        };
+        let Some(parsed) = read(value) else {
+            return Err(invalid_argument(
+                Object::Queue(self.stream.clone()),
+                name,
+                value,
+                wanted,
+            ));
+        };
+        Ok(Some(parsed))
     }
 }
 

@@ -39,7 +39,10 @@ pub(crate) struct StreamPublisher {
 impl StreamClient {
     /// Forgets a stream's name if no publisher or subscription of the connection uses the stream.
     pub(crate) fn forget_stream_if_unused(&mut self, stream: QueueId) {
-        let is_used = self.publishers.values().any(|one| one.stream == stream)
+        let is_used = self
+            .publishers
+            .values()
+            .any(|publisher| publisher.stream == stream)
             || self
                 .subscriptions
                 .values()

@@ -66,9 +66,9 @@ impl Cursor {
         start: u64,
         item: &QueueItem,
         entry: &LoadedEntry,
-        run_bytes: u64,
+        disk_read_bytes: u64,
     ) {
-        if self.loaded == start && self.window_bytes < run_bytes {
+        if self.loaded == start && self.window_bytes < disk_read_bytes {
             self.push_read_ahead_entry(item, Some(entry.clone()));
         }
     }
@@ -80,16 +80,18 @@ impl Cursor {
         &mut self,
         index: &QueueIndex,
         end: u64,
-        run_bytes: u64,
+        disk_read_bytes: u64,
         mut load: impl FnMut(&QueueItem) -> Option<LoadedEntry>,
     ) {
-        if self.pending_reads > 0 || self.loaded >= end || self.window_bytes >= run_bytes {
+        if self.pending_reads > 0 || self.loaded >= end || self.window_bytes >= disk_read_bytes {
             return;
         }
-        let bytes_max = self.window_bytes + run_bytes;
+        let bytes_max = self.window_bytes + disk_read_bytes;
         for item in index.ready_items_after(Sequence(self.loaded)) {
             let entry = load(&item);
-            self.pending_reads += usize::from(entry.is_none());
+            if entry.is_none() {
+                self.pending_reads += 1;
+            }
             self.push_read_ahead_entry(&item, entry);
             if self.window_bytes >= bytes_max {
                 break;
@@ -118,7 +120,10 @@ impl Cursor {
     /// Stores the messages that this cursor waits for from the result of any reader's disk read,
     /// which is sorted by sequence.
     pub(crate) fn store_fetched_messages(&mut self, messages: &[(Sequence, Option<LoadedEntry>)]) {
-        let Some((first, _)) = messages.first().filter(|_| self.pending_reads > 0) else {
+        if self.pending_reads == 0 {
+            return;
+        }
+        let Some((first, _)) = messages.first() else {
             return;
         };
         let from = self.window.partition_point(|slot| slot.end < first.0);
@@ -150,7 +155,8 @@ impl Cursor {
         }
         let Some(slot) = self.window.front() else {
             self.missed += first.saturating_sub(self.next);
-            (self.next, self.loaded) = (self.next.max(first), self.loaded.max(first));
+            self.next = self.next.max(first);
+            self.loaded = self.loaded.max(first);
             return None;
         };
         let loaded = slot.message.as_ref()?;

@@ -12,6 +12,11 @@ use bytes::{Buf as _, Bytes};
 use flate2::bufread::MultiGzDecoder;
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
+/// The compression codes of the stream protocol. The remaining code is Zstandard's.
+const GZIP: u8 = 1;
+const SNAPPY: u8 = 2;
+const LZ4: u8 = 3;
+
 /// The most bytes that one decompression step produces. This does not apply to Zstandard.
 const STEP_BYTES: u64 = 64 << 10;
 
@@ -80,7 +85,7 @@ impl CompressedBatch {
 impl Decompression {
     pub(crate) fn new(batch: &CompressedBatch) -> Self {
         // Snappy and LZ4 may read any amount of input for one part of the output.
-        let is_input_unlimited = matches!(batch.kind, 2 | 3);
+        let is_input_unlimited = matches!(batch.kind, SNAPPY | LZ4);
         Self {
             kind: batch.kind,
             decoder: Decoder::Idle(batch.data.clone()),
@@ -97,12 +102,14 @@ impl Decompression {
     /// Decompresses the next part. Returns its CPU cost and, after the last part, the whole output,
     /// which is empty if the data is corrupt.
     pub(crate) fn decompress_next_part(&mut self) -> (u64, Option<Bytes>) {
-        let has_ended = self.decode_next_part();
-        let mut finished = || {
-            self.records.truncate(self.size);
-            Bytes::from(std::mem::take(&mut self.records))
+        let records = match self.decode_next_part() {
+            Some(true) => {
+                self.records.truncate(self.size);
+                Some(Bytes::from(std::mem::take(&mut self.records)))
+            }
+            Some(false) => None,
+            None => Some(Bytes::new()),
         };
-        let records = has_ended.map_or_else(|| Some(Bytes::new()), |it| it.then(&mut finished));
         (std::mem::take(&mut self.steps), records)
     }
 
@@ -139,8 +146,8 @@ impl Decompression {
             }
             Decoder::Zstd(decoder, input) => {
                 self.steps += 1 << ZSTD_BLOCK_LOG;
-                let one = BlockDecodingStrategy::UptoBlocks(1);
-                let has_ended = decoder.decode_blocks(&mut *input, one).ok()?;
+                let strategy = BlockDecodingStrategy::UptoBlocks(1);
+                let has_ended = decoder.decode_blocks(&mut *input, strategy).ok()?;
                 decoder.collect_to_writer(&mut *records).ok()?;
                 has_ended.then(|| input.get_ref().clone())
             }
@@ -157,17 +164,17 @@ impl Decompression {
     fn start_frame(&mut self, data: Bytes) -> Option<Decoder> {
         self.steps += START_STEPS;
         Some(match (self.kind, &*data) {
-            (1, _) => {
+            (GZIP, _) => {
                 let input = ByteLimitedReader { data, allowed: 0 };
                 Decoder::Gzip(Box::new(MultiGzDecoder::new(input)))
             }
-            (2, _) => Decoder::Snappy(Box::new(snap::read::FrameDecoder::new(data.reader()))),
+            (SNAPPY, _) => Decoder::Snappy(Box::new(snap::read::FrameDecoder::new(data.reader()))),
             // LZ4 and Zstandard have the same skippable frames (RFC 8878 §3.1.2).
             (_, [0x50..=0x5F, 0x2A, 0x4D, 0x18, rest @ ..]) => {
                 let (length, rest) = rest.split_first_chunk()?;
                 Decoder::Idle(data.slice_ref(rest.get(u32::from_le_bytes(*length) as usize..)?))
             }
-            (3, header) => {
+            (LZ4, header) => {
                 // The decoder fills a buffer of the block size that the header names.
                 let block_code = header.get(5).map_or(0, |descriptor| descriptor >> 4 & 7);
                 self.steps += 64 << (2 * block_code);

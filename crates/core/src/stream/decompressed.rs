@@ -37,13 +37,13 @@ struct CachedBatch {
     bytes: u64,
     records: DecompressedRecords,
     /// A reference count of the readers that are partway through the batch.
-    interest: Arc<()>,
+    readers: Arc<()>,
 }
 
 /// A reader's references to a cached sub-entry batch, which keep it in the cache.
 #[derive(Debug, Default)]
 pub(crate) struct CachedBatchHandle {
-    interest: Option<Arc<()>>,
+    readers: Option<Arc<()>>,
     /// Prevents the eviction of a batch that the reader waits for.
     pin: Option<DecompressedRecords>,
 }
@@ -59,22 +59,23 @@ impl DecompressionCache {
     /// call.
     pub(crate) fn get(
         &mut self,
-        (stream, batch): (QueueId, &CompressedBatch),
-        claim: &mut CachedBatchHandle,
+        stream: QueueId,
+        batch: &CompressedBatch,
+        handle: &mut CachedBatchHandle,
         budget: &mut CpuBudget,
     ) -> Option<Bytes> {
         let key = (stream, batch.offset);
         let found = self.batches.iter().rposition(|cached| cached.key == key);
         let cached = match found {
             Some(at) => self.batches.remove(at)?,
-            None => self.start_decompression(key, batch)?,
+            None => self.start_decompression(stream, batch)?,
         };
         if found.is_none() {
             self.decompress_within_budget(budget, CpuBudget::is_spent);
         }
         let records = cached.records.get().cloned();
-        claim.interest = Some(Arc::clone(&cached.interest));
-        claim.pin = records.is_none().then(|| Arc::clone(&cached.records));
+        handle.readers = Some(Arc::clone(&cached.readers));
+        handle.pin = records.is_none().then(|| Arc::clone(&cached.records));
         self.batches.push_back(cached);
         records
     }
@@ -92,7 +93,7 @@ impl DecompressionCache {
     pub(crate) fn evict_unused_batches(&mut self) {
         if !self.batches.is_empty() {
             self.batches
-                .retain(|cached| Arc::strong_count(&cached.interest) > 1);
+                .retain(|cached| Arc::strong_count(&cached.readers) > 1);
             self.running
                 .take_if(|(records, _)| Arc::strong_count(records) == 1);
         }
@@ -100,12 +101,14 @@ impl DecompressionCache {
 
     fn start_decompression(
         &mut self,
-        key: (QueueId, u64),
+        stream: QueueId,
         batch: &CompressedBatch,
     ) -> Option<CachedBatch> {
-        self.running.is_none().then_some(())?;
+        if self.running.is_some() {
+            return None;
+        }
         let bytes = u64::from(batch.size);
-        let mut total_bytes = bytes + self.batches.iter().map(|it| it.bytes).sum::<u64>();
+        let mut total_bytes = bytes + self.batches.iter().map(|cached| cached.bytes).sum::<u64>();
         while total_bytes > BYTES_MAX || self.batches.len() >= BATCHES_MAX {
             let is_unpinned = |cached: &CachedBatch| Arc::strong_count(&cached.records) == 1;
             let at = self.batches.iter().position(is_unpinned)?;
@@ -114,10 +117,10 @@ impl DecompressionCache {
         let records = DecompressedRecords::default();
         self.running = Some((Arc::clone(&records), Decompression::new(batch)));
         Some(CachedBatch {
-            key,
+            key: (stream, batch.offset),
             bytes,
             records,
-            interest: Arc::default(),
+            readers: Arc::default(),
         })
     }
 

@@ -69,13 +69,13 @@ impl StreamMessages {
     pub(crate) fn prepare_decompressed_batch(
         &mut self,
         stream: QueueId,
-        shared: &mut DecompressionCache,
+        cache: &mut DecompressionCache,
         budget: &mut CpuBudget,
     ) -> bool {
         if self.advance_to_next_entry().is_some()
-            && let (None, Some((batch, claim))) = (&self.records, &mut self.compressed)
+            && let (None, Some((batch, handle))) = (&self.records, &mut self.compressed)
         {
-            self.records = shared.get((stream, batch), claim, budget);
+            self.records = cache.get(stream, batch, handle, budget);
             return self.records.is_some();
         }
         true
@@ -84,8 +84,8 @@ impl StreamMessages {
     /// Lets the decompression cache evict the current sub-entry batch, until the next
     /// [`StreamMessages::prepare_decompressed_batch`].
     pub(crate) fn release_decompressed_batch(&mut self) {
-        if let Some((_, claim)) = &mut self.compressed {
-            claim.allow_eviction();
+        if let Some((_, handle)) = &mut self.compressed {
+            handle.allow_eviction();
             self.records = None;
         }
     }
@@ -130,16 +130,26 @@ impl Iterator for StreamMessages {
         }
         loop {
             self.advance_to_next_entry()?;
-            let decompress = || self.compressed.as_ref().map(|(it, _)| it.decompress());
+            let decompress = || {
+                self.compressed
+                    .as_ref()
+                    .map(|(batch, _)| batch.decompress())
+            };
             let records = self
                 .records
                 .get_or_insert_with(|| decompress().unwrap_or_default());
             let rest = records.get(self.record_at..).unwrap_or_default();
             let record = Reader::new(rest).long_string().ok();
             self.record_at += record.map_or(0, |record| size_of::<u32>() + record.len());
-            let count = record.map_or(self.records_left, |_| 1);
-            (self.offset, self.records_left) =
-                (self.offset + u64::from(count), self.records_left - count);
+
+            // If a record cannot be decoded, the rest of its batch is skipped.
+            let count = if record.is_some() {
+                1
+            } else {
+                self.records_left
+            };
+            self.offset += u64::from(count);
+            self.records_left -= count;
             let offset = self.offset - 1;
             if offset >= self.from {
                 let key = self.stream.as_bytes();
@@ -208,17 +218,16 @@ pub(crate) fn properties_with_offset(message: &Message, offset: u64) -> Vec<u8> 
 #[inline]
 fn properties_with_header<'a>(message: &'a Message, header: &'a [u8], value: Value<'a>) -> Vec<u8> {
     let properties = Properties::of_stored(message.properties());
-    let own = properties
+    let other_headers = properties
         .header_fields()
         .filter(|(name, _)| *name != header);
     let mut headers = Vec::with_capacity(message.properties().len() + 32);
-    for (name, value) in own.chain([(header, value)]) {
+    for (name, value) in other_headers.chain([(header, value)]) {
         headers.put_short_string(name);
         write_value(&mut headers, value);
     }
-    let headers = Some(headers.as_slice());
     Properties {
-        headers,
+        headers: Some(&headers),
         ..properties
     }
     .replacing(message.properties())

@@ -54,7 +54,8 @@ pub(crate) struct ReaderRoundRobin {
 
 impl ReaderRoundRobin {
     pub(crate) fn enqueue_reader(&mut self, id: ConsumerId, reader: &mut Reader) {
-        if !std::mem::replace(&mut reader.is_in_rotation, true) {
+        if !reader.is_in_rotation {
+            reader.is_in_rotation = true;
             self.waiting.push_back(id);
         }
     }
@@ -77,10 +78,10 @@ impl Streams {
         let is_named =
             matches!(&reader.role, ReaderProtocol::Consumer { progress, .. } if progress.is_some());
         if is_named || !reader.is_in_rotation {
-            let line = self.rotations.entry(stream).or_default();
-            line.enqueue_reader(id, reader);
-            if is_named && line.changed.last() != Some(&id) {
-                line.changed.push(id);
+            let rotation = self.rotations.entry(stream).or_default();
+            rotation.enqueue_reader(id, reader);
+            if is_named && rotation.changed.last() != Some(&id) {
+                rotation.changed.push(id);
             }
         }
         Some(reader)
@@ -88,10 +89,10 @@ impl Streams {
 
     /// Takes the streams whose readers can accept more messages, in round-robin order.
     pub(crate) fn take_streams_to_dispatch(&mut self) -> Vec<QueueId> {
-        let mut all = Vec::from_iter(std::mem::take(&mut self.unfinished));
-        let served = all.partition_point(|stream| Some(*stream) <= self.last_busy);
-        all.rotate_left(served);
-        all
+        let mut streams = Vec::from_iter(std::mem::take(&mut self.unfinished));
+        let served = streams.partition_point(|stream| Some(*stream) <= self.last_busy);
+        streams.rotate_left(served);
+        streams
     }
 
     /// The bytes that a reader may keep in memory while it cannot accept a message.
@@ -233,22 +234,25 @@ impl ConsumerOffsetTracker {
     /// Returns the offset to store for the consumer, if it has advanced. All messages up to that
     /// offset are processed.
     pub(crate) fn next_offset_to_store(&mut self, next: u64) -> Option<u64> {
-        if std::mem::take(&mut self.is_new) {
+        if self.is_new {
+            self.is_new = false;
             return Some(self.resumes_at.checked_sub(1).unwrap_or(BEFORE_FIRST));
         }
-        std::mem::take(&mut self.has_changed).then_some(())?;
-        let resumes_at = self
-            .unacked
-            .first()
-            .copied()
-            .into_iter()
-            .chain(self.requeued)
-            .min()
-            .unwrap_or(next);
-        (resumes_at > self.resumes_at).then(|| {
-            self.resumes_at = resumes_at;
-            resumes_at - 1
-        })
+        if !self.has_changed {
+            return None;
+        }
+        self.has_changed = false;
+
+        let resumes_at = match (self.unacked.first().copied(), self.requeued) {
+            (Some(unacked), Some(requeued)) => unacked.min(requeued),
+            (Some(offset), None) | (None, Some(offset)) => offset,
+            (None, None) => next,
+        };
+        if resumes_at <= self.resumes_at {
+            return None;
+        }
+        self.resumes_at = resumes_at;
+        Some(resumes_at - 1)
     }
 }
 

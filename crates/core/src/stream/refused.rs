@@ -11,9 +11,9 @@ const SKIPPED_RANGES_MAX: usize = 64;
 /// The IDs of a named publisher that were refused and have not been stored since.
 #[derive(Debug, Default)]
 pub(crate) struct RefusedIds {
-    /// Those above the last stored ID, which the publisher can still send again.
+    /// The refused IDs above the last stored ID, which the publisher can still send again.
     pending: Option<RangeInclusive<u64>>,
-    /// Those below the last stored ID, which can no longer be stored.
+    /// The refused IDs below the last stored ID, which can no longer be stored.
     skipped: Vec<Range<u64>>,
 }
 

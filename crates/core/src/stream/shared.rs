@@ -35,7 +35,7 @@ pub(crate) struct SharedEntry {
     /// Tells the entry from one with the same key that defragmentation has written.
     origin: Origin,
     bytes: u64,
-    /// `None` while it is being read from disk.
+    /// The entry's message, or `None` while it is being read from disk.
     pub(crate) loaded: Option<LoadedEntry>,
 }
 

@@ -39,7 +39,7 @@ const MERGED_MS: u64 = 1000;
 /// replication follower has none.
 #[derive(Debug, Default)]
 pub(crate) struct DefragmentationBuffers {
-    all: BTreeMap<QueueId, DefragmentationBuffer>,
+    by_stream: BTreeMap<QueueId, DefragmentationBuffer>,
     bytes: u64,
 }
 
@@ -63,19 +63,19 @@ impl DefragmentationBuffers {
     ) {
         let is_small =
             item.extent.total_bytes <= MESSAGE_BYTES_MAX && item.extent.chunks.count == 0;
-        let Some(tail) = self.all.get(&id) else {
+        let Some(tail) = self.by_stream.get(&id) else {
             return;
         };
-        let message = message.filter(|_| is_small);
+        let message = if is_small { message } else { None };
         if message.is_none() || tail.end_offset() != start || tail.entries.len() >= 2 * ENTRIES {
             self.take(id);
         }
-        if let Some((tail, message)) = self.all.get_mut(&id).zip(message) {
-            tail.start = if tail.entries.is_empty() {
-                start
-            } else {
-                tail.start
-            };
+        if let Some(message) = message
+            && let Some(tail) = self.by_stream.get_mut(&id)
+        {
+            if tail.entries.is_empty() {
+                tail.start = start;
+            }
             tail.entries.push((item, Arc::clone(message)));
             tail.bytes += item.message_memory_bytes();
             self.bytes += item.message_memory_bytes();
@@ -88,8 +88,8 @@ impl DefragmentationBuffers {
     /// Drops the defragmentation buffer of the next stream after `id`, wrapping around, so that
     /// idle streams cannot keep the memory.
     fn evict_buffer_of_next_stream(&mut self, id: QueueId) {
-        let mut circle = self.all.range(id..).skip(1).chain(&self.all);
-        if let Some(other) = circle.next().map(|(other, _)| *other) {
+        let mut following = self.by_stream.range(id..).skip(1).chain(&self.by_stream);
+        if let Some(other) = following.next().map(|(other, _)| *other) {
             self.remove(other);
         }
     }
@@ -100,8 +100,10 @@ impl DefragmentationBuffers {
         &mut self,
         id: QueueId,
     ) -> Option<DefragmentationBuffer> {
-        let tail = self.all.entry(id).or_default();
-        (tail.entries.len() >= ENTRIES || tail.bytes >= BYTES).then_some(())?;
+        let tail = self.by_stream.entry(id).or_default();
+        if tail.entries.len() < ENTRIES && tail.bytes < BYTES {
+            return None;
+        }
         self.take(id)
             .filter(DefragmentationBuffer::is_fragmented_in_journal)
     }
@@ -109,18 +111,22 @@ impl DefragmentationBuffers {
     /// Drops the stream's buffered entries if they overlap a disk read of the entries up to the
     /// sequence `last`.
     pub(crate) fn discard_if_read_overlaps(&mut self, id: QueueId, last: u64) {
-        if self.all.get(&id).is_some_and(|tail| last > tail.start) {
+        if self
+            .by_stream
+            .get(&id)
+            .is_some_and(|tail| last > tail.start)
+        {
             self.take(id);
         }
     }
 
     pub(crate) fn remove(&mut self, id: QueueId) {
         self.take(id);
-        self.all.remove(&id);
+        self.by_stream.remove(&id);
     }
 
     fn take(&mut self, id: QueueId) -> Option<DefragmentationBuffer> {
-        let tail = std::mem::take(self.all.get_mut(&id)?);
+        let tail = std::mem::take(self.by_stream.get_mut(&id)?);
         self.bytes -= tail.bytes;
         Some(tail)
     }
@@ -135,7 +141,7 @@ impl DefragmentationBuffer {
     /// Returns the buffered entries, with adjacent batches merged up to `bytes_max`. A merged batch
     /// has the timestamp of its last part.
     pub(crate) fn merged_entries(&self, bytes_max: usize) -> Vec<(QueueItem, Arc<Message>)> {
-        let mut all = Vec::new();
+        let mut merged = Vec::new();
         let mut rest = self.entries.as_slice();
         while let Some((first, _)) = rest.first() {
             let until = first.expires_at.map(|at| at.saturating_add(MERGED_MS));
@@ -149,12 +155,12 @@ impl DefragmentationBuffer {
             });
             let (parts, after) = rest.split_at(parts.count().max(1));
             match parts {
-                [_, .., (last, _)] => all.push((*last, batch.build(bytes_max))),
-                one => all.extend_from_slice(one),
+                [_, .., (last, _)] => merged.push((*last, batch.build(bytes_max))),
+                single => merged.extend_from_slice(single),
             }
             rest = after;
         }
-        all
+        merged
     }
 
     fn is_fragmented_in_journal(&self) -> bool {

@@ -5,12 +5,17 @@
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options(pub u8);
 
+const QOS_MASK: u8 = 0x03;
+const NO_LOCAL_BIT: u8 = 0x04;
+const RETAIN_AS_PUBLISHED_BIT: u8 = 0x08;
+const RETAIN_HANDLING_MASK: u8 = 0x30;
+
 impl Options {
     /// QoS 0 with Retain As Published.
-    pub(crate) const RETAIN_AS_PUBLISHED: Self = Self(8);
+    pub(crate) const RETAIN_AS_PUBLISHED: Self = Self(RETAIN_AS_PUBLISHED_BIT);
 
     /// No Local and Retain As Published, the options that an MQTT bridge subscribes with.
-    pub const BRIDGE: Self = Self(4 | 8);
+    pub const BRIDGE: Self = Self(NO_LOCAL_BIT | RETAIN_AS_PUBLISHED_BIT);
 
     /// Marks an ended subscription that may still have queued messages, which the client has lost
     /// the permission to read. It never resumes.
@@ -43,38 +48,42 @@ impl Options {
     }
 
     pub(crate) fn with_suspended(self, is_suspended: bool) -> Self {
-        Self(self.0 & !Self::SUSPENDED | if is_suspended { Self::SUSPENDED } else { 0 })
+        if is_suspended {
+            Self(self.0 | Self::SUSPENDED)
+        } else {
+            Self(self.0 & !Self::SUSPENDED)
+        }
     }
 
     /// The maximum QoS of the subscription.
     pub fn qos(self) -> u8 {
-        (self.0 & 3).min(2)
+        (self.0 & QOS_MASK).min(2)
     }
 
     /// No Local: the session does not receive its own publishes.
     pub fn no_local(self) -> bool {
-        self.0 & 4 != 0
+        self.0 & NO_LOCAL_BIT != 0
     }
 
     /// Returns these options without No Local.
     #[must_use]
     pub fn without_no_local(self) -> Self {
-        Self(self.0 & !4)
+        Self(self.0 & !NO_LOCAL_BIT)
     }
 
     /// Retain As Published: deliveries keep the publisher's retain flag.
     pub fn retain_as_published(self) -> bool {
-        self.0 & 8 != 0
+        self.0 & RETAIN_AS_PUBLISHED_BIT != 0
     }
 
     /// Retain Handling: whether retained messages are sent when subscribing.
     pub fn retain_handling(self) -> u8 {
-        self.0 >> 4 & 3
+        (self.0 & RETAIN_HANDLING_MASK) >> 4
     }
 
     /// Returns these options with another QoS.
     #[must_use]
     pub fn with_qos(self, qos: u8) -> Self {
-        Self(self.0 & !3 | qos & 3)
+        Self((self.0 & !QOS_MASK) | (qos & QOS_MASK))
     }
 }

@@ -22,7 +22,7 @@ pub struct OrderedRules {
 pub struct OrderedRule {
     /// What the rule applies to.
     pub target: Target,
-    /// Whether it allows or denies.
+    /// Whether the rule allows the operation or denies it.
     pub allows: bool,
 }
 
@@ -52,12 +52,12 @@ impl OrderedRules {
         decide(&self.unsubscribe, filter, covers) == Some(true)
     }
 
-    /// `None` if no rule applies to the topic.
+    /// Whether the client may publish to the topic. Returns `None` if no rule applies.
     pub(super) fn may_send(&self, topic: &[u8]) -> Option<bool> {
         decide(&self.send, topic, matches)
     }
 
-    /// `None` if no rule applies to the topic.
+    /// Whether the client may receive the topic's messages. Returns `None` if no rule applies.
     pub(super) fn may_receive(&self, topic: &[u8]) -> Option<bool> {
         decide(&self.receive, topic, matches)
     }
@@ -82,7 +82,7 @@ pub(super) fn covers(wide: &[u8], narrow: &[u8]) -> bool {
     loop {
         match (wide.next(), narrow.next()) {
             (Some(b"#"), _) | (None, None) => return true,
-            (Some(one), Some(other)) if one == other || one == b"+" && other != b"#" => {}
+            (Some(outer), Some(inner)) if outer == inner || (outer == b"+" && inner != b"#") => {}
             _ => return false,
         }
     }

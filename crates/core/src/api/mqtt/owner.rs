@@ -67,7 +67,8 @@ impl SessionOwner {
         match self {
             Self::Anonymous(name) => marked(ANONYMOUS, name),
             Self::Unverified { listed, given } => {
-                let [listed, given] = [listed, given].map(|name| marked(UNVERIFIED, name));
+                let listed = marked(UNVERIFIED, listed);
+                let given = marked(UNVERIFIED, given);
                 Name::cut(&[listed.as_bytes(), given.as_bytes()].concat())
             }
             Self::User(name) => marked(USER, name),
@@ -88,13 +89,13 @@ impl SessionOwner {
         Name::new(&[&head, listener, owner.as_bytes()].concat())
     }
 
-    /// Adds to an encoded owner that it is an external backend's user, if the name has room for that.
+    /// Marks an encoded owner as a user of an external backend, if the name has room for the mark.
     #[doc(hidden)]
     pub fn mark_external(stored: Name) -> Name {
         Name::new(&[&[EXTERNAL], stored.as_bytes()].concat()).unwrap_or(stored)
     }
 
-    /// Whether an encoded owner has that mark.
+    /// Whether an encoded owner is marked as a user of an external backend.
     #[doc(hidden)]
     pub fn is_external(stored: &Name) -> bool {
         stored.as_bytes().starts_with(&[EXTERNAL])
@@ -102,21 +103,13 @@ impl SessionOwner {
 
     /// The listener that [`SessionOwner::encode_on`] recorded, or the empty name.
     pub(crate) fn listener_of(stored: &Name) -> Name {
-        Name::cut(split_listener(stored.as_bytes()).0)
+        let (listener, _) = split_listener(stored.as_bytes());
+        Name::cut(listener)
     }
 
     /// Whether two encoded owners are the same. A user is marked only while a file defines it.
-    pub(crate) fn is_same(one: &Name, other: &Name) -> bool {
-        let [one, other] = [one, other].map(|stored| {
-            let (listener, owner) = split_listener(stored.as_bytes());
-            match owner {
-                [USER, name @ ..] if name.first().is_some_and(|byte| *byte < EXTERNAL) => {
-                    (listener, name)
-                }
-                _ => (listener, owner),
-            }
-        });
-        one == other
+    pub(crate) fn is_same(left: &Name, right: &Name) -> bool {
+        split_without_user_mark(left) == split_without_user_mark(right)
     }
 
     /// The name that operators see.
@@ -150,6 +143,15 @@ impl SessionOwner {
             || self.name() == other.name()
                 && self.unverified_name() == other.unverified_name()
                 && (is_unmarked || self.is_anonymous() == other.is_anonymous())
+    }
+}
+
+/// Like [`split_listener`], but removes the `USER` mark if the name is unambiguous without it.
+fn split_without_user_mark(stored: &Name) -> (&[u8], &[u8]) {
+    let (listener, owner) = split_listener(stored.as_bytes());
+    match owner {
+        [USER, name @ ..] if name.first().is_some_and(|byte| *byte < EXTERNAL) => (listener, name),
+        _ => (listener, owner),
     }
 }
 

@@ -176,8 +176,12 @@ impl TopicPublish<'_> {
     /// Returns the size that the message would have if stored, so that a delivery uses the same
     /// flow-control credit whether it is queued or forwarded directly.
     pub fn total_bytes(&self) -> u64 {
-        let length_bytes =
-            1 + usize::from(self.topic.len() >= 1 << 7) + usize::from(self.topic.len() >= 1 << 14);
+        // The notes begin with one byte of flags and the topic's length as a varint.
+        let length_bytes = match self.topic.len() {
+            0..0x80 => 1,
+            0x80..0x4000 => 2,
+            _ => 3,
+        };
         (1 + length_bytes + self.topic.len() + self.properties.len()) as u64 + self.body_bytes()
     }
 

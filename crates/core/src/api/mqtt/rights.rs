@@ -25,13 +25,19 @@ pub struct TopicRights {
 impl TopicRights {
     /// Whether a message of that topic may be sent to the client.
     pub fn may_read(&self, topic: &[u8]) -> bool {
-        let decided = self.ordered.as_ref().and_then(|all| all.may_receive(topic));
+        let decided = self
+            .ordered
+            .as_ref()
+            .and_then(|rules| rules.may_receive(topic));
         self.allows_topic(decided, &self.read, topic)
     }
 
     /// Whether the client may publish to the topic.
     pub fn may_write(&self, topic: &[u8]) -> bool {
-        let decided = self.ordered.as_ref().and_then(|all| all.may_send(topic));
+        let decided = self
+            .ordered
+            .as_ref()
+            .and_then(|rules| rules.may_send(topic));
         self.allows_topic(decided, &self.write, topic)
     }
 
@@ -100,7 +106,7 @@ pub fn overlaps(left: &[u8], right: &[u8]) -> bool {
     loop {
         match (left.next(), right.next()) {
             (Some(b"#"), _) | (_, Some(b"#")) | (None, None) => return true,
-            (Some(one), Some(other)) if one == other || one == b"+" || other == b"+" => {}
+            (Some(left), Some(right)) if left == right || left == b"+" || right == b"+" => {}
             _ => return false,
         }
     }

@@ -1,4 +1,5 @@
-//! What a viewer asks of a shard, and the copies that it gets (ADR 0042).
+//! The options of a viewer, which watches MQTT topics without a subscription, and the copies of
+//! messages that it receives (ADR 0042).
 
 use std::sync::Arc;
 
@@ -17,11 +18,11 @@ pub struct ViewerId(pub(crate) u64);
 pub struct ViewerOptions {
     /// Well-formed topic filters that are not shared.
     pub filters: Vec<String>,
-    /// The topic rules of its user; `None` allows every topic.
+    /// The topic rules of the viewer's user; `None` allows every topic.
     pub rights: Option<Arc<TopicRights>>,
-    /// How much of each payload it needs.
+    /// The number of bytes of each payload that the viewer needs.
     pub payload_bytes_max: usize,
-    /// Whether it starts with the current values of its topics.
+    /// Whether the viewer starts with the retained messages of its topics.
     pub wants_retained: bool,
 }
 
@@ -38,7 +39,7 @@ impl ViewerOptions {
 pub struct ViewedMessage {
     /// The encoded [`TopicNotes`].
     pub(crate) notes: Bytes,
-    /// The retain flag that it was published with.
+    /// The retain flag that the message was published with.
     pub retain: bool,
     /// The start of the payload, which may be longer than the viewer needs.
     pub payload: Bytes,
@@ -79,7 +80,7 @@ impl ViewedMessage {
 /// The copies that a viewer has not taken before.
 #[derive(Debug)]
 pub struct ViewedMessages {
-    /// The oldest first.
+    /// The copies, oldest first.
     pub messages: Vec<ViewedMessage>,
     /// The copies that did not fit in a buffer, since the viewer was added.
     pub dropped: u64,

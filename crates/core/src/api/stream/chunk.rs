@@ -76,12 +76,12 @@ impl Chunk {
         self.for_each_part(|part, _| out.put(&part))
     }
 
-    /// Passes the bytes of [`Chunk::write`] to `each`, in order. Large batches are not copied. A
+    /// Passes the bytes of [`Chunk::write`] to `visit`, in order. Large batches are not copied. A
     /// part may come with a cell for its checksum, which all readers of that part share.
     #[doc(hidden)]
     pub fn for_each_part(
         &self,
-        mut each: impl FnMut(Bytes, Option<&OnceLock<u32>>),
+        mut visit: impl FnMut(Bytes, Option<&OnceLock<u32>>),
     ) -> ChunkContent {
         let mut content = ChunkContent {
             first_offset: self.start,
@@ -97,19 +97,19 @@ impl Chunk {
             rest = others;
             let body = contiguous_body(&first.message);
             let wanted = self.skip_entries_before_offset(&body, &mut content);
-            each(body.slice_ref(wanted), None);
+            visit(body.slice_ref(wanted), None);
         }
         while let Some((first, others)) = rest.split_first() {
             if first.is_sent_in_place() {
                 content.count(BatchMetadata::from_message(&first.message));
                 for part in first.message.body_parts() {
-                    each(part, first.checksum.as_deref());
+                    visit(part, first.checksum.as_deref());
                 }
                 rest = others;
             } else {
                 let count = rest.iter().position(LoadedEntry::is_sent_in_place);
                 let (copied, others) = rest.split_at(count.unwrap_or(rest.len()));
-                each(copy_entries(copied, &mut content).into(), None);
+                visit(copy_entries(copied, &mut content).into(), None);
                 rest = others;
             }
         }

@@ -29,8 +29,8 @@ impl DeadLetterReason {
 
     /// Converts the removal reason stored in a journal fact. Returns `None` if it does not cause
     /// dead-lettering.
-    pub(crate) fn from_removal_reason(why: Why) -> Option<Self> {
-        Some(match why {
+    pub(crate) fn from_removal_reason(reason: Why) -> Option<Self> {
+        Some(match reason {
             Why::Expired => Self::Expired,
             Why::Rejected => Self::Rejected,
             Why::Overflow => Self::MaxLength,

@@ -17,37 +17,43 @@ pub(super) const DEATHS_BYTES_MAX: usize = 64 << 10;
 pub(crate) const X_DEATH: &[u8] = b"x-death";
 const CC: &[u8] = b"CC";
 
-/// Builds the headers of a dead letter with at most `remembered` `x-death` entries. With 0, no
+/// Builds the headers of a dead letter with at most `entries_max` `x-death` entries. With 0, no
 /// header is added.
 pub(super) fn build_dead_letter_headers(
     message: &Message,
     death: &DeadLetterEvent<'_>,
-    counts: bool,
-    remembered: usize,
+    trusts_history: bool,
+    entries_max: usize,
 ) -> Vec<u8> {
     let properties = Properties::of_stored(message.properties());
-    let mut ours = Vec::new();
-    if remembered > 0 {
-        let past = x_death_entries(&properties).filter(|_| counts);
-        write_x_death_header(message, &properties, death, past, remembered, &mut ours);
+    let mut added = Vec::new();
+    if entries_max > 0 {
+        let untrusted = Properties::default();
+        let history = if trusts_history {
+            &properties
+        } else {
+            &untrusted
+        };
+        let past = x_death_entries(history);
+        write_x_death_header(message, &properties, death, past, entries_max, &mut added);
     }
     let mut put = |name: &str, value: &[u8]| {
-        ours.put_short_string(name.as_bytes());
-        write_value(&mut ours, Value::LongString(value));
+        added.put_short_string(name.as_bytes());
+        write_value(&mut added, Value::LongString(value));
     };
     let reason = death.reason.header_value();
-    if remembered > 0 && !(counts && has_first_death_header(&properties)) {
+    if entries_max > 0 && !(trusts_history && has_first_death_header(&properties)) {
         put("x-first-death-reason", reason);
         put("x-first-death-queue", death.queue.as_bytes());
         put("x-first-death-exchange", message.exchange());
     }
-    if remembered > 0 {
+    if entries_max > 0 {
         put("x-last-death-reason", reason);
         put("x-last-death-queue", death.queue.as_bytes());
         put("x-last-death-exchange", message.exchange());
     }
     let without = death.routing_key.map(|_| CC);
-    merge_tables(&ours, properties.headers.unwrap_or_default(), without)
+    merge_tables(&added, properties.headers.unwrap_or_default(), without)
 }
 
 fn has_first_death_header(properties: &Properties<'_>) -> bool {
@@ -89,16 +95,19 @@ fn write_x_death_header<'a>(
     properties: &Properties<'_>,
     death: &DeadLetterEvent<'_>,
     past: impl Iterator<Item = Fields<'a>> + Clone,
-    remembered: usize,
+    entries_max: usize,
     out: &mut Vec<u8>,
 ) {
-    let is_this = |fields: &Fields<'_>| is_entry_of(death, *fields);
+    let is_same_cause = |fields: &Fields<'_>| is_entry_of(death, *fields);
     let mut deaths = Vec::new();
-    match past.clone().find(is_this) {
-        Some(again) => put_table(&mut deaths, &increment_death_count(again)),
+    match past.clone().find(is_same_cause) {
+        Some(existing) => put_table(&mut deaths, &increment_death_count(existing)),
         None => put_table(&mut deaths, &new_death_entry(message, properties, death)),
     }
-    for other in past.filter(|fields| !is_this(fields)).take(remembered - 1) {
+    for other in past
+        .filter(|fields| !is_same_cause(fields))
+        .take(entries_max - 1)
+    {
         if deaths.len() + other.rest().len() > DEATHS_BYTES_MAX {
             break;
         }
@@ -153,13 +162,13 @@ fn increment_death_count(fields: Fields<'_>) -> Vec<u8> {
     let mut table = Vec::new();
     for (name, value) in fields {
         table.put_short_string(name);
-        let count = value
-            .as_integer()
-            .filter(|_| name == b"count")
-            .and_then(|count| i64::try_from(count).ok());
-        match count {
-            Some(count) => write_value(&mut table, Value::I64(count.saturating_add(1))),
-            None => write_value(&mut table, value),
+        if name == b"count"
+            && let Some(count) = value.as_integer()
+            && let Ok(count) = i64::try_from(count)
+        {
+            write_value(&mut table, Value::I64(count.saturating_add(1)));
+        } else {
+            write_value(&mut table, value);
         }
     }
     table

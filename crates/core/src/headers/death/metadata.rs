@@ -33,7 +33,7 @@ pub(crate) struct DeadLetterMetadata<'a> {
     /// Whether the broker wrote the `x-death` history.
     pub(super) has_broker_history: bool,
     /// Whether the `x-death` history was omitted because the headers were too large.
-    is_lost: bool,
+    is_history_omitted: bool,
     /// Whether the message was a firehose trace before it was dead-lettered.
     pub(super) is_trace: bool,
     /// See [`UNVERIFIED`].
@@ -53,31 +53,30 @@ impl<'a> DeadLetterMetadata<'a> {
     }
 
     pub(crate) fn from_notes(notes: &'a [u8]) -> Self {
-        let notes = TopicNotes::read(notes).map_or(notes, |of_topic| of_topic.others);
-        match notes.split_first() {
-            Some((flags, rest)) => {
-                let (keys, left) = if *flags & PENDING_QUEUES == 0 {
-                    (rest, &[][..])
-                } else {
-                    split_keys_and_queue_ids(rest).unwrap_or_default()
-                };
-                let (keys, deaths_since_transfer) = match keys.split_last_chunk() {
-                    Some((keys, count)) if *flags & TRANSFERRED != 0 => {
-                        (keys, Some(u16::from_be_bytes(*count)))
-                    }
-                    _ => (keys, None),
-                };
-                Self {
-                    has_broker_history: *flags & BROKER_HISTORY != 0,
-                    is_lost: *flags & HISTORY_OMITTED != 0,
-                    is_trace: *flags & TRACE != 0,
-                    is_unverified: *flags & UNVERIFIED != 0,
-                    deaths_since_transfer,
-                    keys,
-                    pending_queue_ids: left,
-                }
+        let notes = TopicNotes::read(notes).map_or(notes, |mqtt_notes| mqtt_notes.others);
+        let Some((flags, rest)) = notes.split_first() else {
+            return Self::default();
+        };
+
+        let (keys, pending_queue_ids) = if *flags & PENDING_QUEUES == 0 {
+            (rest, &[][..])
+        } else {
+            split_keys_and_queue_ids(rest).unwrap_or_default()
+        };
+        let (keys, deaths_since_transfer) = match keys.split_last_chunk() {
+            Some((keys, count)) if *flags & TRANSFERRED != 0 => {
+                (keys, Some(u16::from_be_bytes(*count)))
             }
-            None => Self::default(),
+            _ => (keys, None),
+        };
+        Self {
+            has_broker_history: *flags & BROKER_HISTORY != 0,
+            is_history_omitted: *flags & HISTORY_OMITTED != 0,
+            is_trace: *flags & TRACE != 0,
+            is_unverified: *flags & UNVERIFIED != 0,
+            deaths_since_transfer,
+            keys,
+            pending_queue_ids,
         }
     }
 
@@ -159,10 +158,14 @@ impl<'a> DeadLetterMetadata<'a> {
         } else {
             0
         };
-        let lost = if self.is_lost { HISTORY_OMITTED } else { 0 };
+        let omitted = if self.is_history_omitted {
+            HISTORY_OMITTED
+        } else {
+            0
+        };
         let trace = if self.is_trace { TRACE } else { 0 };
         let unverified = if self.is_unverified { UNVERIFIED } else { 0 };
-        history | lost | trace | unverified
+        history | omitted | trace | unverified
     }
 
     /// Returns the routing keys of the removed `BCC` header.
@@ -191,7 +194,7 @@ impl<'a> DeadLetterMetadata<'a> {
     /// Whether the message was dead-lettered before, but its `x-death` history was omitted because
     /// the headers were too large.
     pub(crate) fn is_x_death_omitted(&self) -> bool {
-        self.is_lost
+        self.is_history_omitted
     }
 
     pub(super) fn encode(flags: u8, keys: &[u8], deaths_since_transfer: Option<u16>) -> Vec<u8> {

@@ -25,7 +25,8 @@ pub(super) fn routing_keys_in_header<'a>(
 
 /// Whether stored properties fit into a content header.
 pub(crate) fn fits_in_frame(properties: &[u8]) -> bool {
-    Properties::split(properties).1.len() <= PROPERTIES_BYTES_MAX
+    let (_, basic_properties) = Properties::split(properties);
+    basic_properties.len() <= PROPERTIES_BYTES_MAX
 }
 
 /// Returns a copy of the message with a new exchange, routing key and properties, and without its
@@ -54,24 +55,24 @@ pub(crate) fn find_string_field<'a>(mut fields: Fields<'a>, name: &[u8]) -> Opti
 }
 
 /// Adds headers to stored properties, replacing any with the same names.
-pub(crate) fn with_headers(stored: &[u8], ours: &[u8]) -> Vec<u8> {
+pub(crate) fn with_headers(stored: &[u8], added: &[u8]) -> Vec<u8> {
     let mut properties = Properties::of_stored(stored);
-    let headers = merge_tables(ours, properties.headers.unwrap_or_default(), None);
+    let headers = merge_tables(added, properties.headers.unwrap_or_default(), None);
     properties.headers = Some(&headers);
     properties.replacing(stored)
 }
 
 /// Merges two tables, sorted by field name, as RabbitMQ does when it adds to a table. Of fields
 /// with the same name, the first is kept.
-pub(crate) fn merge_tables(ours: &[u8], theirs: &[u8], without: Option<&[u8]>) -> Vec<u8> {
-    let mut fields: Vec<(&[u8], &[u8])> = Fields::of(ours)
+pub(crate) fn merge_tables(added: &[u8], existing: &[u8], without: Option<&[u8]>) -> Vec<u8> {
+    let mut fields: Vec<(&[u8], &[u8])> = Fields::of(added)
         .encoded()
-        .chain(Fields::of(theirs).encoded())
+        .chain(Fields::of(existing).encoded())
         .collect();
     fields.retain(|(name, _)| Some(*name) != without);
     fields.sort_by_key(|(name, _)| *name);
     fields.dedup_by_key(|(name, _)| *name);
-    let mut table = Vec::with_capacity(ours.len() + theirs.len());
+    let mut table = Vec::with_capacity(added.len() + existing.len());
     for (_, field) in fields {
         table.put(field);
     }

@@ -23,11 +23,14 @@ impl RetainedTopics {
     /// The number of topics below a topic, and whether counting stopped at its limit.
     pub(crate) fn count_below(&self, topic: &[u8]) -> (usize, bool) {
         let key = topic_to_sort_key(topic);
-        let [from, until] = [0_u8, 1].map(|last| [&key[..], &[last]].concat());
-        let first = self.block_containing(&from);
-        let first = first.map_or(from.as_slice(), |(first, _)| &first[..]);
+        // The keys of subtopics continue with the separator, which is stored as 0.
+        let from = [&key[..], &[0]].concat();
+        let until = [&key[..], &[1]].concat();
+        let first = self
+            .block_containing(&from)
+            .map_or(from.as_slice(), |(first, _)| &first[..]);
         let range = (Bound::Included(first), Bound::Excluded(until.as_slice()));
-        let mut blocks = self.pages.range::<[u8], _>(range).map(|(_, block)| block);
+        let mut blocks = self.blocks.range::<[u8], _>(range).map(|(_, block)| block);
         let mut count = 0;
         for block in blocks.by_ref().take(COUNTED_BLOCKS_MAX) {
             let before = |end: &[u8]| match block.last() {
@@ -35,7 +38,8 @@ impl RetainedTopics {
                 Some(_) | None => block.partition_point(|(key, _)| **key < *end),
             };
             // Only the first block can have topics that sort before the subtree.
-            count += before(&until) - if count == 0 { before(&from) } else { 0 };
+            let start = if count == 0 { before(&from) } else { 0 };
+            count += before(&until) - start;
         }
         (count, blocks.next().is_some())
     }

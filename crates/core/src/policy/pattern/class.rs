@@ -142,10 +142,8 @@ impl Translator<'_> {
 
     fn parse_unicode_property(&mut self, is_negated: bool) -> ParseResult<CharClassMember> {
         let (is_negated, name) = if self.consume_prefix(b"{") {
-            (
-                is_negated != self.consume_prefix(b"^"),
-                self.read_until(b'}')?,
-            )
+            let has_caret = self.consume_prefix(b"^");
+            (is_negated != has_caret, self.read_until(b'}')?)
         } else {
             (is_negated, self.take_bytes(1))
         };

@@ -61,7 +61,11 @@ impl Engine {
     pub(super) fn try_match(&self, name: &[u8]) -> Option<bool> {
         let mut text = decode_latin1(name);
         if self.marks_newlines && name.contains(&b'\n') {
-            let inner = text.matches('\n').count() - usize::from(text.ends_with('\n'));
+            let inner = text
+                .strip_suffix('\n')
+                .unwrap_or(&text)
+                .matches('\n')
+                .count();
             text = text
                 .replacen('\n', &INNER_NEWLINE.to_string(), inner)
                 .into();

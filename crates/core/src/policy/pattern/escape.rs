@@ -24,14 +24,10 @@ impl Translator<'_> {
                 PatternFragment::any_character(false)
             }
             Some(b'R') => {
-                let [cr, lf, any] =
-                    [&b"\r\r"[..], b"\n\n", b"\n\r\x85\x85"].map(ByteSet::from_ranges);
-                let text = format!(
-                    "(?>{}{}|{})",
-                    cr.to_regex_syntax(),
-                    lf.to_regex_syntax(),
-                    any.to_regex_syntax()
-                );
+                let cr = ByteSet::from_ranges(b"\r\r").to_regex_syntax();
+                let lf = ByteSet::from_ranges(b"\n\n").to_regex_syntax();
+                let line_break = ByteSet::from_ranges(b"\n\r\x85\x85").to_regex_syntax();
+                let text = format!("(?>{cr}{lf}|{line_break})");
                 PatternFragment::atom(self.wrap_with_backtrack_counter(&text))
             }
             Some(b'g') => self.translate_g_backreference()?,
@@ -120,7 +116,10 @@ impl Translator<'_> {
         end: u8,
     ) -> ParseResult<PatternFragment> {
         let name = self.read_until(end)?;
-        let found = self.groups.iter().position(|one| one.name == Some(name));
+        let found = self
+            .groups
+            .iter()
+            .position(|group| group.name == Some(name));
         self.translate_backreference(found.map_or(0, |at| at + 1))
     }
 

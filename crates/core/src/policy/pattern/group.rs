@@ -22,14 +22,14 @@ impl<'a> Translator<'a> {
         }
         for kind in ["=", "!", "<=", "<!", ">"] {
             if self.consume_prefix(kind.as_bytes()) {
-                let mut piece = self.translate_group_body(&format!("(?{kind}"), self.flags)?;
+                let mut fragment = self.translate_group_body(&format!("(?{kind}"), self.flags)?;
                 if self.captures {
                     // Make the group atomic, because PCRE does not backtrack into an assertion to
                     // capture something else.
-                    piece.text = format!("(?>{})", piece.text);
+                    fragment.text = format!("(?>{})", fragment.text);
                 }
-                piece.text = self.wrap_with_backtrack_counter(&piece.text);
-                return Ok(piece);
+                fragment.text = self.wrap_with_backtrack_counter(&fragment.text);
+                return Ok(fragment);
             }
         }
         for (start, end) in [(&b"<"[..], b'>'), (b"P<", b'>'), (b"'", b'\'')] {
@@ -87,14 +87,16 @@ impl<'a> Translator<'a> {
 
     fn translate_capture_group(&mut self, name: Option<&'a [u8]>) -> ParseResult<PatternFragment> {
         let at = self.groups.len();
-        let is_closed = false;
-        self.groups.push(CaptureGroup { name, is_closed });
-        let piece =
-            self.translate_group_body(if self.captures { "(" } else { "(?:" }, self.flags)?;
+        self.groups.push(CaptureGroup {
+            name,
+            is_closed: false,
+        });
+        let opening = if self.captures { "(" } else { "(?:" };
+        let fragment = self.translate_group_body(opening, self.flags)?;
         if let Some(group) = self.groups.get_mut(at) {
             group.is_closed = true;
         }
-        Ok(piece)
+        Ok(fragment)
     }
 
     /// Reads the contents of a group and its `)`.

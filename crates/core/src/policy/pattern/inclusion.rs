@@ -54,21 +54,20 @@ fn search_counterexample(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
     let others = (0..=u8::MAX).filter(|byte| *byte != b'\n' && !byte.is_ascii_lowercase());
     let bytes: Vec<u8> = (b'a'..=b'z').chain(others).collect();
     let mut seen = BTreeSet::new();
-    let mut open = VecDeque::from([((inner.start_state()?, outer.start_state()?), Vec::new())]);
-    while let Some((states, name)) = open.pop_front() {
+    let start = (inner.start_state()?, outer.start_state()?);
+    let mut pending = VecDeque::from([(start, Vec::new())]);
+    while let Some(((inner_state, outer_state), prefix)) = pending.pop_front() {
         for &byte in &bytes {
-            let next = (
-                inner.next_state(states.0, byte)?,
-                outer.next_state(states.1, byte)?,
-            );
-            if next.0.is_dead() || !seen.insert(next) {
+            let inner_next = inner.next_state(inner_state, byte)?;
+            let outer_next = outer.next_state(outer_state, byte)?;
+            if inner_next.is_dead() || !seen.insert((inner_next, outer_next)) {
                 continue;
             }
-            let name = [&name[..], &[byte]].concat();
-            if inner.is_accepting_state(next.0)? && !outer.is_accepting_state(next.1)? {
+            let name = [&prefix[..], &[byte]].concat();
+            if inner.is_accepting_state(inner_next)? && !outer.is_accepting_state(outer_next)? {
                 return is_exact.then_some(Inclusion::Lacks(name));
             }
-            open.push_back((next, name));
+            pending.push_back(((inner_next, outer_next), name));
         }
         if seen.len() > PAIRS_MAX {
             return None;

@@ -74,7 +74,7 @@ fn find_outside_groups(text: &str, wanted: char) -> Option<usize> {
             (_, Some(_)) => {}
             ('[', None) => {
                 let negated = text.get(position + 1..)?.starts_with('^');
-                class = Some(position + 1 + usize::from(negated));
+                class = Some(if negated { position + 2 } else { position + 1 });
             }
             _ if character == wanted && depth == 0 => return Some(position),
             ('(', None) => depth += 1,

@@ -113,7 +113,7 @@ impl ByteSet {
                 .iter()
                 .filter(|(category, _)| category.starts_with(name))
                 .map(|(_, ranges)| Self::from_ranges(ranges))
-                .reduce(|all, one| all.union(&one)),
+                .reduce(|set, category| set.union(&category)),
         }
     }
 

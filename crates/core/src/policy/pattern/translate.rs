@@ -117,24 +117,25 @@ impl<'a> Translator<'a> {
 
     /// Translates alternatives separated by `|`, up to a `)` or the end of the pattern.
     pub(super) fn translate_alternatives(&mut self) -> ParseResult<PatternFragment> {
-        let mut all = PatternFragment::anchor("");
+        let mut translated = PatternFragment::anchor("");
         let mut is_first = true;
         loop {
             self.skip_comments_and_whitespace()?;
             if self.rest.is_empty() || !self.is_quoting && self.rest.starts_with(b")") {
-                return Ok(all);
+                return Ok(translated);
             }
             if self.consume_unless_quoted(b"|") {
-                all.text.push('|');
+                translated.text.push('|');
                 is_first = true;
                 continue;
             }
             let atom = self.translate_atom()?;
-            let is_leading = std::mem::take(&mut is_first) && self.depth == 0;
+            let is_leading = is_first && self.depth == 0;
+            is_first = false;
             let is_leading_set = is_leading && atom.text.starts_with('[');
-            let piece = self.apply_quantifier(atom, is_leading_set)?;
-            all.text.push_str(&piece.text);
-            all.elements = all.elements.saturating_add(piece.elements);
+            let fragment = self.apply_quantifier(atom, is_leading_set)?;
+            translated.text.push_str(&fragment.text);
+            translated.elements = translated.elements.saturating_add(fragment.elements);
         }
     }
 
@@ -167,8 +168,10 @@ impl<'a> Translator<'a> {
         is_leading_set: bool,
     ) -> ParseResult<PatternFragment> {
         self.skip_comments_and_whitespace()?;
-        let is_allowed = atom.is_repeatable && !self.is_quoting;
-        let Some((min, mut max)) = is_allowed.then(|| self.parse_quantifier()).flatten() else {
+        if !atom.is_repeatable || self.is_quoting {
+            return Ok(atom);
+        }
+        let Some((min, mut max)) = self.parse_quantifier() else {
             return Ok(atom);
         };
         let count = max.unwrap_or(min);
@@ -308,7 +311,8 @@ impl<'a> Translator<'a> {
         let digit = |byte: &u8| char::from(*byte).to_digit(radix);
         let count = self.rest.iter().take(digits_max).map_while(digit).count();
         let digits = self.take_bytes(count).iter().filter_map(digit);
-        let number = digits.reduce(|all, one| all.saturating_mul(radix).saturating_add(one))?;
+        let number =
+            digits.reduce(|number, digit| number.saturating_mul(radix).saturating_add(digit))?;
         usize::try_from(number).ok()
     }
 }

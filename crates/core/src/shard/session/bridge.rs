@@ -298,7 +298,8 @@ pub(super) fn to_amqp_properties(
         None
     };
     to_amqp(
-        (publish.qos, publish.expiry),
+        publish.qos,
+        publish.expiry,
         publish.properties,
         settings.translation,
         sender,

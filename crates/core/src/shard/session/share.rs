@@ -268,7 +268,7 @@ impl Sessions {
         };
         self.groups.set_queue(filter, name, id);
         self.tree
-            .add_shared_subscription(plain_filter(filter), (id, slot));
+            .add_shared_subscription(plain_filter(filter), id, slot);
         topology.invalidate_routes();
     }
 
