@@ -725,8 +725,8 @@ impl Host {
             let is_new = letter.deaths.is_empty();
             let number = self.number();
             let of = self.queue(queue);
-            let own = input.expiration.filter(|_| is_new);
-            let ttl = [own, of.settings.ttl].into_iter().flatten().min();
+            let expiration = if is_new { input.expiration } else { None };
+            let ttl = [expiration, of.settings.ttl].into_iter().flatten().min();
             let durable = letter.persists() && of.durable;
             letter.is_stored = durable;
             if let (Some(_), Some(id), true) = (of.arguments.once, input.id, is_new) {
@@ -1364,7 +1364,10 @@ enum Admission {
 impl Queue {
     /// Returns an entry of the same group that is unacknowledged or awaits a retry.
     fn held(&self, entry: &Entry) -> Option<&Entry> {
-        let group = entry.letter.input.group.filter(|_| self.arguments.groups)?;
+        if !self.arguments.groups {
+            return None;
+        }
+        let group = entry.letter.input.group?;
         let resting = self.resting.values().map(|(_, other)| other);
         self.out
             .values()

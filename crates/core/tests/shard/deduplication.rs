@@ -104,8 +104,14 @@ fn send(world: &mut World, input: Input<'_>, body: &str) -> Vec<Seen> {
 }
 
 /// Publishes, and returns whether the confirm is an ack and the journal index that it waits for.
-fn verdict(world: &mut World, input: Input<'_>, routing: (&str, &str), body: &str) -> (bool, u64) {
-    let request = input.publish(routing.0, routing.1, body);
+fn verdict(
+    world: &mut World,
+    input: Input<'_>,
+    exchange: &str,
+    routing_key: &str,
+    body: &str,
+) -> (bool, u64) {
+    let request = input.publish(exchange, routing_key, body);
     let channel = key(1, 1);
     let effects = world.execute(Command::Request { channel, request });
     let mut verdicts = effects.iter().filter_map(|effect| match effect {
@@ -146,10 +152,10 @@ fn restart_from_checkpoint(world: &mut World) {
 #[test]
 fn a_duplicate_is_counted_and_confirmed_when_its_original_is_committed() {
     let mut world = world(&[]);
-    let original = verdict(&mut world, Input::id("a"), ("", "once"), "first");
-    let other = verdict(&mut world, Input::id("b"), ("", "once"), "other");
+    let original = verdict(&mut world, Input::id("a"), "", "once", "first");
+    let other = verdict(&mut world, Input::id("b"), "", "once", "other");
     let records = world.log.records.len();
-    let again = verdict(&mut world, Input::id("a"), ("", "once"), "second");
+    let again = verdict(&mut world, Input::id("a"), "", "once", "second");
     assert_eq!(again, original);
     assert!(other.1 > original.1 && original.1 > 0);
     assert_eq!(world.log.records.len(), records, "nothing is written of it");
@@ -231,13 +237,13 @@ fn a_retry_after_a_partial_nack_reaches_only_the_queue_that_refused() {
         world.bind(queue, "amq.fanout", "");
     }
     world.request(key(1, 1), Input::id("z").publish("", "small", "fills it"));
-    let to = ("amq.fanout", "");
-    assert!(!verdict(&mut world, Input::id("a"), to, "message").0);
-    assert!(!verdict(&mut world, Input::id("a"), to, "message").0);
+
+    assert!(!verdict(&mut world, Input::id("a"), "amq.fanout", "", "message").0);
+    assert!(!verdict(&mut world, Input::id("a"), "amq.fanout", "", "message").0);
     assert_eq!(world.drain("small"), ["fills it"]);
-    assert!(verdict(&mut world, Input::id("a"), to, "message").0);
+    assert!(verdict(&mut world, Input::id("a"), "amq.fanout", "", "message").0);
     // The small queue is full again, but recognizes the duplicate.
-    assert!(verdict(&mut world, Input::id("a"), to, "message").0);
+    assert!(verdict(&mut world, Input::id("a"), "amq.fanout", "", "message").0);
     assert_eq!(world.drain("once"), ["message"]);
     assert_eq!(world.drain("small"), ["message"]);
     assert_eq!(counters(&world, "once").deduplicated, 3);
@@ -257,8 +263,8 @@ fn a_refused_atomic_publish_records_no_key() {
     for queue in ["once", "full"] {
         world.bind(queue, "x", "");
     }
-    assert!(!verdict(&mut world, Input::id("a"), ("x", ""), "no").0);
-    assert!(verdict(&mut world, Input::id("a"), ("", "once"), "yes").0);
+    assert!(!verdict(&mut world, Input::id("a"), "x", "", "no").0);
+    assert!(verdict(&mut world, Input::id("a"), "", "once", "yes").0);
     assert_eq!(
         world.drain("once"),
         ["yes"],
@@ -356,7 +362,7 @@ fn transient_messages_are_deduplicated_until_a_restart() {
     assert_eq!(world.drain("once"), ["1"]);
     assert_eq!(world.drain("memory"), ["1"]);
     // A persistent message is not a duplicate of a transient one, but the reverse holds.
-    assert!(verdict(&mut world, Input::id("a"), ("", "once"), "3").1 > 0);
+    assert!(verdict(&mut world, Input::id("a"), "", "once", "3").1 > 0);
     send(&mut world, Input::id("a").transient(), "4");
     send(&mut world, Input::id("b").transient(), "5");
     assert_eq!(world.drain("once"), ["3", "5"]);
@@ -397,7 +403,7 @@ fn a_transaction_of_duplicates_waits_for_the_originals() {
     let tx = key(1, 2);
     world.open(tx);
     world.request(tx, Request::TxSelect);
-    let (_, original) = verdict(&mut world, Input::id("a"), ("", "once"), "a");
+    let (_, original) = verdict(&mut world, Input::id("a"), "", "once", "a");
     world.request(tx, Input::id("a").publish("", "once", "a"));
     let effects = world.execute(Command::Request {
         channel: tx,

@@ -18,7 +18,8 @@ pub(crate) fn delayed(world: &mut World, kind: &str) {
 impl World {
     pub(crate) fn publish_delayed(
         &mut self,
-        to: (&str, &str),
+        exchange: &str,
+        routing_key: &str,
         headers: &Table,
         body: &str,
         mandatory: bool,
@@ -35,8 +36,8 @@ impl World {
         self.request(
             key(1, 1),
             Request::Publish(Publish {
-                exchange: name(to.0),
-                routing_key: name(to.1),
+                exchange: name(exchange),
+                routing_key: name(routing_key),
                 mandatory,
                 properties: bytes.into(),
                 body: body.map(Bytes::copy_from_slice).collect(),
@@ -69,10 +70,10 @@ fn a_message_is_routed_when_due_with_its_delay_header_negated() {
     delayed(&mut world, "direct");
     world.bind("q", "x", "k");
     world.confirm_select();
-    let seen = world.publish_delayed(("x", "k"), &delay(3000), "late", false);
+    let seen = world.publish_delayed("x", "k", &delay(3000), "late", false);
     assert_eq!(seen, [Seen::Acked(1)]);
-    world.publish_delayed(("x", "k"), &delay(0), "at once", false);
-    world.publish_delayed(("x", "k"), &delay(-5), "at once too", false);
+    world.publish_delayed("x", "k", &delay(0), "at once", false);
+    world.publish_delayed("x", "k", &delay(-5), "at once too", false);
     assert_eq!(world.drain("q"), ["at once", "at once too"]);
     world.tick(2999);
     assert_eq!(world.drain("q"), Vec::<String>::new());
@@ -109,7 +110,7 @@ fn downtime_counts_towards_the_delay() {
     delayed(&mut world, "fanout");
     world.bind("q", "x", "");
     for (milliseconds, body) in [(9000, "c"), (1000, "a"), (5000, "b")] {
-        world.publish_delayed(("x", ""), &delay(milliseconds), body, false);
+        world.publish_delayed("x", "", &delay(milliseconds), body, false);
     }
     world.now += 6000;
     world.restart();
@@ -131,12 +132,12 @@ fn mandatory_is_checked_against_the_bindings_at_publish_time() {
     delayed(&mut world, "topic");
     world.bind("q", "x", "a.*");
     world.confirm_select();
-    let seen = world.publish_delayed(("x", "b"), &delay(10), "nobody", true);
+    let seen = world.publish_delayed("x", "b", &delay(10), "nobody", true);
     assert_eq!(seen, [Seen::Returned("nobody".into()), Seen::Acked(1)]);
     assert_eq!(world.shard.delays()[0].count, 0);
-    let seen = world.publish_delayed(("x", "a.b"), &delay(10), "somebody", true);
+    let seen = world.publish_delayed("x", "a.b", &delay(10), "somebody", true);
     assert_eq!(seen, [Seen::Acked(2)]);
-    let seen = world.publish_delayed(("x", "b"), &delay(10), "later", false);
+    let seen = world.publish_delayed("x", "b", &delay(10), "later", false);
     assert_eq!(seen, [Seen::Acked(3)]);
     world.bind("q", "x", "b");
     world.tick(10);
@@ -152,13 +153,13 @@ fn an_unroutable_due_message_goes_to_the_alternate_exchange_or_is_reported() {
         ("alternate-exchange", Value::LongString(b"amq.fanout")),
     ]);
     world.declare_exchange("x", "x-delayed-message", inner);
-    world.publish_delayed(("x", "k"), &delay(10), "lost", false);
+    world.publish_delayed("x", "k", &delay(10), "lost", false);
     world.tick(10);
     assert_eq!(world.shard.counters().unroutable_delayed, 1);
     let strays = world.shard.take_unroutable_delayed();
     assert_eq!(strays[0].routing_key, name("k"));
     world.bind("q", "amq.fanout", "");
-    world.publish_delayed(("x", "k"), &delay(10), "kept", false);
+    world.publish_delayed("x", "k", &delay(10), "kept", false);
     world.tick(10);
     assert_eq!(world.drain("q"), ["kept"]);
     assert_eq!(world.shard.take_unroutable_delayed(), []);
@@ -185,7 +186,7 @@ fn x_delayed_also_delays_messages_routed_from_another_exchange() {
             arguments: Table::empty(),
         }),
     );
-    world.publish_delayed(("amq.fanout", "k"), &delay(50), "m", false);
+    world.publish_delayed("amq.fanout", "k", &delay(50), "m", false);
     assert_eq!(world.drain("now"), ["m"]);
     assert_eq!(world.drain("then"), Vec::<String>::new());
     world.tick(50);
@@ -206,7 +207,7 @@ fn messages_due_together_reach_waiting_consumers_despite_a_length_limit() {
         world.bind("q", "x", "k");
         world.consume(key(1, 1), "q", "tag");
         for body in ["a", "b", "c"] {
-            world.publish_delayed(("x", "k"), &delay(10), body, false);
+            world.publish_delayed("x", "k", &delay(10), body, false);
         }
         let deliveries: Vec<Seen> = (1..)
             .zip(["a", "b", "c"])
@@ -223,7 +224,7 @@ fn delayed_messages_can_be_listed_and_cancelled() {
     delayed(&mut world, "fanout");
     world.bind("q", "x", "");
     for milliseconds in [300, 100, 200] {
-        world.publish_delayed(("x", ""), &delay(milliseconds), "body", false);
+        world.publish_delayed("x", "", &delay(milliseconds), "body", false);
     }
     assert_eq!(world.shard.list_delays(b"amq.fanout", Sequence(0), 9), None);
     let first = world.shard.list_delays(b"x", Sequence(0), 2).unwrap();
@@ -250,7 +251,7 @@ fn a_large_body_is_not_written_again() {
     delayed(&mut world, "fanout");
     world.bind("q", "x", "");
     let body = "a large body that is written in some chunks, once";
-    world.publish_delayed(("x", ""), &delay(5), body, false);
+    world.publish_delayed("x", "", &delay(5), body, false);
     let written = world.log.records.len();
     world.tick(5);
     assert_eq!(world.log.records.len(), written + 1);
@@ -334,7 +335,7 @@ impl Reference {
         let number = self.published;
         self.published += 1;
         let headers = delay(i64::try_from(milliseconds).unwrap());
-        world.publish_delayed(("x", ""), &headers, &number.to_string(), false);
+        world.publish_delayed("x", "", &headers, &number.to_string(), false);
         if milliseconds == 0 {
             self.arrived.push(number.to_string());
         } else {

@@ -18,7 +18,7 @@ fn limited(world: &mut World, queue: &str, length: i64) {
 }
 
 fn publish(world: &mut World, key: &str, milliseconds: i64, body: &str) {
-    world.publish_delayed(("x", key), &delay(milliseconds), body, false);
+    world.publish_delayed("x", key, &delay(milliseconds), body, false);
 }
 
 /// Creates a queue of length 1 bound to a delayed exchange.
@@ -384,7 +384,7 @@ fn a_publish_refused_by_an_atomic_exchange_is_not_counted_as_delayed() {
         arguments: Table::empty(),
     };
     world.request(key(1, 1), Request::ExchangeBind(bind));
-    world.publish_delayed(("front", ""), &delay(10), "m", false);
+    world.publish_delayed("front", "", &delay(10), "m", false);
     assert_eq!(waiting(&world), (0, 0));
     assert_eq!(world.shard.counters().delayed, 0);
 }

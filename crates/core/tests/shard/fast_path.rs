@@ -172,8 +172,10 @@ impl Limits {
             "priority" => TableBuilder::new().field("x-max-priority", Value::U8(9)),
             kind => TableBuilder::new().field("x-queue-type", text(kind)),
         };
-        for (name, value) in settings.iter().filter(|_| !self.by_policy) {
-            table = table.field(&format!("x-{name}"), *value);
+        if !self.by_policy {
+            for (name, value) in &settings {
+                table = table.field(&format!("x-{name}"), *value);
+            }
         }
         let declared = world.declare_with(queue, true, table.build());
         assert!(matches!(declared[..], [Seen::Reply(_)]), "{declared:?}");
@@ -384,7 +386,7 @@ fn world_with(queues: &[(Limits, Prefetch); 2]) -> World {
             let urgent = [("urgent", Value::Bool(true))];
             let is_selective = exchange == "headers" && at == 1;
             let table = arguments(if is_selective { &urgent } else { &[] });
-            world.bind_with(key(1, 1), (queue, exchange, queue), table);
+            world.bind_with(key(1, 1), queue, exchange, queue, table);
         }
         if let Some(prefetch) = *prefetch {
             world.open(channel_of(at));

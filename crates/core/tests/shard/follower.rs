@@ -218,7 +218,8 @@ struct Started {
 }
 
 fn started(mut shard: Shard, log: &Records, now: u64) -> Started {
-    let (mut log, length) = (log.clone(), log.records.len());
+    let mut log = log.clone();
+    let length = log.records.len();
     log.references = references_of(&shard, length);
     shard.set_replicated();
     shard.start(now, &name("/"), &mut log);

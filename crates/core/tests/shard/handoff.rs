@@ -55,7 +55,7 @@ fn send(leader: &mut Leader, queue: &str, body: &str, delivery_mode: u8) -> Vec<
         delivery_mode: Some(delivery_mode),
         ..Properties::default()
     };
-    leader.request((1, 1), publish(("", queue), body, &properties))
+    leader.request((1, 1), publish("", queue, body, &properties))
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn a_message_in_several_queues_is_sent_once() {
             send(&mut leader, queue, "first", 1);
         }
         let body = "x".repeat(10_000);
-        leader.request((1, 1), publish(("all", ""), &body, &Properties::default()));
+        leader.request((1, 1), publish("all", "", &body, &Properties::default()));
         assert!(leader.shard.handoff_bytes(u64::MAX) > 10_000);
         assert!(leader.shard.handoff_bytes(0) < 10_000);
         let export = leader.shard.export(&[], &mut leader.log);

@@ -315,9 +315,8 @@ fn replay(world: &mut World, history: bool, queue: &str, from: u8, count: u64) {
         2 => Value::LongString(b"1s"),
         number => Value::U8(number),
     };
-    let ends = (queue, exchange, &*count.to_string());
     let table = arguments(&[("x-replay-from", from)]);
-    let seen = world.bind_with(key(1, 2), ends, table);
+    let seen = world.bind_with(key(1, 2), queue, exchange, &count.to_string(), table);
     if seen.iter().any(|seen| matches!(seen, Seen::Refused(_))) {
         world.open(key(1, 2));
     }

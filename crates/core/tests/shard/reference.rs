@@ -286,9 +286,10 @@ impl Reference {
     /// Closes the channel if a `basic.get` delivery has timed out. Returns whether it did.
     fn time_out_gets(&mut self) -> bool {
         let is_due = |held: &Held| {
-            self.timeout
-                .filter(|_| held.consumer.is_none())
-                .is_some_and(|timeout| held.since + timeout <= self.now)
+            held.consumer.is_none()
+                && self
+                    .timeout
+                    .is_some_and(|timeout| held.since + timeout <= self.now)
         };
         let is_late = self.held.iter().any(is_due);
         if is_late {

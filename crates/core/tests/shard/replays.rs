@@ -22,8 +22,8 @@ fn from(value: Value<'_>) -> Table {
 
 const FIRST: Value<'_> = Value::LongString(b"first");
 
-fn replay(world: &mut World, ends: (&str, &str, &str), value: Value<'_>) {
-    let seen = world.bind_with(key(1, 1), ends, from(value));
+fn replay(world: &mut World, queue: &str, exchange: &str, binding_key: &str, value: Value<'_>) {
+    let seen = world.bind_with(key(1, 1), queue, exchange, binding_key, from(value));
     assert_eq!(seen, [Seen::Reply(Reply::QueueBindOk)]);
 }
 
@@ -77,35 +77,33 @@ fn a_replay_selects_matching_messages_for_every_exchange_type() {
                 world.publish(kind, routing_key, &body);
             }
         }
-        let mut first_of = |ends: (&str, &str, &str), table: Table| -> Vec<String> {
-            world.declare(ends.0);
-            let seen = world.bind_with(key(1, 1), ends, table);
-            assert_eq!(seen, [Seen::Reply(Reply::QueueBindOk)]);
-            let bodies = world.drain(ends.0);
-            bodies.iter().map(|body| body[..1].to_owned()).collect()
-        };
-        assert_eq!(first_of(("d", "direct", "a.b"), from(FIRST)), ["0", "2"]);
+        let mut first_of =
+            |queue: &str, exchange: &str, binding_key: &str, table: Table| -> Vec<String> {
+                world.declare(queue);
+                let seen = world.bind_with(key(1, 1), queue, exchange, binding_key, table);
+                assert_eq!(seen, [Seen::Reply(Reply::QueueBindOk)]);
+                let bodies = world.drain(queue);
+                bodies.iter().map(|body| body[..1].to_owned()).collect()
+            };
+        assert_eq!(first_of("d", "direct", "a.b", from(FIRST)), ["0", "2"]);
+        assert_eq!(first_of("t", "topic", "a.*", from(FIRST)), ["0", "1", "2"]);
         assert_eq!(
-            first_of(("t", "topic", "a.*"), from(FIRST)),
-            ["0", "1", "2"]
-        );
-        assert_eq!(
-            first_of(("f", "fanout", ""), from(FIRST)),
+            first_of("f", "fanout", "", from(FIRST)),
             ["0", "1", "2", "3"]
         );
         let last = from(Value::LongString(b"last"));
-        assert_eq!(first_of(("l", "direct", "a.b"), last), ["2"]);
+        assert_eq!(first_of("l", "direct", "a.b", last), ["2"]);
         assert_eq!(
-            first_of(("2", "topic", "#.b"), from(Value::I32(2))),
+            first_of("2", "topic", "#.b", from(Value::I32(2))),
             ["2", "3"]
         );
-        assert_eq!(first_of(("0", "fanout", ""), from(Value::I32(0))), [""; 0]);
+        assert_eq!(first_of("0", "fanout", "", from(Value::I32(0))), [""; 0]);
         assert_eq!(
-            first_of(("9", "fanout", ""), from(Value::I32(9))),
+            first_of("9", "fanout", "", from(Value::I32(9))),
             ["0", "1", "2", "3"]
         );
         assert_eq!(
-            first_of(("n", "fanout", ""), Table::empty()),
+            first_of("n", "fanout", "", Table::empty()),
             [""; 0],
             "none asked for"
         );
@@ -138,7 +136,7 @@ fn x_replay_from_is_ignored_in_header_matching() {
             ("region", Value::LongString(b"eu")),
             ("x-replay-from", FIRST),
         ]);
-        world.bind_with(key(1, 1), (&queue, "x", ""), table);
+        world.bind_with(key(1, 1), &queue, "x", "", table);
         assert_eq!(world.drain(&queue), ["1", "3"], "{matching}");
     }
 }
@@ -152,9 +150,9 @@ fn a_hash_exchange_replays_only_the_keys_of_the_new_queue() {
     }
     world.declare("a");
     world.declare("b");
-    replay(&mut world, ("a", "x", "1"), FIRST);
+    replay(&mut world, "a", "x", "1", FIRST);
     assert_eq!(world.drain("a"), numbers(0..40), "the only one");
-    replay(&mut world, ("b", "x", "1"), FIRST);
+    replay(&mut world, "b", "x", "1", FIRST);
     let of_b = world.drain("b");
     assert!(!of_b.is_empty() && of_b.len() < 40, "{of_b:?}");
     for number in numbers(0..40) {
@@ -182,7 +180,7 @@ fn a_replay_by_time_uses_the_time_of_routing() {
         ("f", Value::LongString(b"0s"), 0..0),
     ] {
         world.declare(queue);
-        replay(&mut world, (queue, "x", "k"), value);
+        replay(&mut world, queue, "x", "k", value);
         assert_eq!(world.drain(queue), numbers(expected), "{value:?}");
     }
 }
@@ -272,7 +270,7 @@ fn a_slow_replay_does_not_extend_retention_for_another_replay() {
         world.publish("x", "k", &body);
     }
     world.answer_fetches = true;
-    replay(&mut world, ("late", "x", "k"), FIRST);
+    replay(&mut world, "late", "x", "k", FIRST);
     let answers = answer_all(&mut world, slow);
     assert_eq!(answers, [Seen::Reply(Reply::QueueBindOk)]);
     assert_eq!(world.drain("late"), numbers(3..6));
@@ -288,7 +286,7 @@ fn a_long_replay_is_sliced() {
     keep_all(&mut world, "x", "fanout");
     world.fill("x", "", &numbers(0..5000));
     world.declare("q");
-    let seen = world.bind_with(key(1, 1), ("q", "x", ""), from(FIRST));
+    let seen = world.bind_with(key(1, 1), "q", "x", "", from(FIRST));
     assert_eq!(seen, []);
     world.now += 1;
     assert_eq!(world.shard.deadline(), Some(0));
@@ -409,7 +407,7 @@ fn a_replay_to_an_exchange_is_routed_through_it() {
     assert_eq!(world.drain("qb"), ["2"]);
     // The second exchange also retained the replayed messages.
     world.declare("late");
-    replay(&mut world, ("late", "x", "a"), FIRST);
+    replay(&mut world, "late", "x", "a", FIRST);
     world.restart();
     assert_eq!(world.drain("late"), ["1", "3"]);
     check_references(&world);
@@ -424,13 +422,13 @@ fn a_replay_respects_the_length_limit_and_ttl_of_the_queue() {
     }
     let limit = ("x-max-length", Value::I32(4));
     world.declare_with("drop", true, arguments(&[limit]));
-    replay(&mut world, ("drop", "x", "k"), FIRST);
+    replay(&mut world, "drop", "x", "k", FIRST);
     let refuse = ("x-overflow", Value::LongString(b"reject-publish"));
     world.declare_with("refuse", true, arguments(&[limit, refuse]));
     world.publish("", "refuse", "before");
-    replay(&mut world, ("refuse", "x", "k"), FIRST);
+    replay(&mut world, "refuse", "x", "k", FIRST);
     world.declare_with("ttl", true, arguments(&[("x-message-ttl", Value::I32(50))]));
-    replay(&mut world, ("ttl", "x", "k"), FIRST);
+    replay(&mut world, "ttl", "x", "k", FIRST);
     world.restart();
     assert_eq!(world.drain("drop"), numbers(6..10));
     assert_eq!(world.drain("refuse"), ["before", "0", "1", "2"]);
@@ -479,7 +477,7 @@ fn message_groups_apply_to_replayed_messages_of_higher_priority() {
     };
     world.request(key(1, 2), qos);
     let mut delivered = world.consume(key(1, 2), "q", "one");
-    replay(&mut world, ("q", "x", ""), FIRST);
+    replay(&mut world, "q", "x", "", FIRST);
     for tag in 1..=4 {
         delivered.extend(world.ack(key(1, 2), tag));
     }
@@ -501,7 +499,7 @@ fn a_replay_keeps_the_expiry_time_but_recent_history_restarts_it() {
     }
     world.tick(60);
     world.declare("q");
-    replay(&mut world, ("q", "x", ""), FIRST);
+    replay(&mut world, "q", "x", "", FIRST);
     world.bind("q", "h", "");
     world.tick(40);
     assert_eq!(world.shard.queues()[0].ready, 1);
@@ -520,9 +518,9 @@ fn transient_messages_are_replayed_from_memory() {
         world.publish_as("x", "k", &number.to_string(), false, Some(mode), None);
     }
     world.declare("q");
-    replay(&mut world, ("q", "x", "k"), FIRST);
+    replay(&mut world, "q", "x", "k", FIRST);
     world.declare_with("t", false, Table::empty());
-    replay(&mut world, ("t", "x", "k"), FIRST);
+    replay(&mut world, "t", "x", "k", FIRST);
     check_references(&world);
     assert_eq!(world.drain("t"), numbers(0..6), "in order");
     world.restart();
@@ -539,7 +537,7 @@ fn a_binding_and_its_replay_are_atomic_in_a_crash() {
     }
     world.declare("q");
     let before = world.log.records.len();
-    replay(&mut world, ("q", "x", "k"), FIRST);
+    replay(&mut world, "q", "x", "k", FIRST);
     assert_eq!(
         world.log.records.len(),
         before + 1,
@@ -564,7 +562,7 @@ fn replayed_entries_outlive_the_retention_of_the_exchange() {
         world.publish("x", "", &body);
     }
     world.declare("q");
-    replay(&mut world, ("q", "x", ""), FIRST);
+    replay(&mut world, "q", "x", "", FIRST);
     for body in numbers(3..6) {
         world.publish("x", "", &body);
     }
@@ -592,7 +590,7 @@ fn an_invalid_x_replay_from_is_refused_and_changes_nothing() {
         ("x", Value::I32(-1), &wanted("-1")),
         ("x", Value::Void, &wanted("void")),
     ] {
-        let seen = world.bind_with(key(1, 1), ("q", exchange, ""), from(value));
+        let seen = world.bind_with(key(1, 1), "q", exchange, "", from(value));
         let refusal = Refusal::InvalidArgument {
             object: Object::Exchange(name(exchange)),
             argument: Name::from("x-replay-from"),
@@ -611,11 +609,11 @@ fn a_replay_is_refused_on_a_full_disk() {
     world.publish("x", "k", "1");
     world.declare("q");
     world.log.full = true;
-    let seen = world.bind_with(key(1, 1), ("q", "x", "k"), from(FIRST));
+    let seen = world.bind_with(key(1, 1), "q", "x", "k", from(FIRST));
     assert_eq!(seen, [Seen::Refused(Refusal::NoRoom)]);
     world.open(key(1, 1));
     world.log.full = false;
-    replay(&mut world, ("q", "x", "k"), FIRST);
+    replay(&mut world, "q", "x", "k", FIRST);
     assert_eq!(world.drain("q"), ["1"]);
 }
 
@@ -743,7 +741,7 @@ proptest! {
                         count => Value::U8(count),
                     };
                     let pattern = PATTERNS[routing_key];
-                    replay(&mut world, (&queue, "x", pattern), value);
+                    replay(&mut world, &queue, "x", pattern, value);
                     check_references(&world);
                     let expected = expected_replay(&kept, pattern, begin, world.now, priorities);
                     let is_there = |one: &&Kept| !durable || one.persistent;

@@ -63,7 +63,7 @@ fn bind_exchange(world: &mut World, destination: &str, source: &str, arguments: 
 
 fn replay(world: &mut World, queue: &str) {
     let from = arguments(&[("x-replay-from", Value::LongString(b"first"))]);
-    world.bind_with(key(1, 1), (queue, "kept", ""), from);
+    world.bind_with(key(1, 1), queue, "kept", "", from);
 }
 
 #[test]

@@ -23,7 +23,7 @@ fn publish_each(world: &mut World, exchange: &str, bodies: &[&str]) {
 fn replayed(world: &mut World, queue: &str, exchange: &str) -> Vec<String> {
     world.declare(queue);
     let from = arguments(&[("x-replay-from", FIRST)]);
-    let seen = world.bind_with(key(1, 1), (queue, exchange, "#"), from);
+    let seen = world.bind_with(key(1, 1), queue, exchange, "#", from);
     assert_eq!(seen, [Seen::Reply(Reply::QueueBindOk)]);
     world.drain(queue)
 }
@@ -31,7 +31,7 @@ fn replayed(world: &mut World, queue: &str, exchange: &str) -> Vec<String> {
 fn keeps_nothing(world: &mut World, queue: &str, exchange: &str) -> bool {
     world.declare(queue);
     let from = arguments(&[("x-replay-from", FIRST)]);
-    let seen = world.bind_with(key(1, 1), (queue, exchange, "#"), from);
+    let seen = world.bind_with(key(1, 1), queue, exchange, "#", from);
     world.open(key(1, 1));
     matches!(
         seen.as_slice(),

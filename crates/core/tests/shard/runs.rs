@@ -243,7 +243,8 @@ fn acknowledgements_wait_behind_a_pending_get() {
 fn consume_backlog(
     settings: &ShardSettings,
     messages: &[(bool, bool)],
-    (prefetch, no_ack): (u16, bool),
+    prefetch: u16,
+    no_ack: bool,
     is_tracing: bool,
 ) -> (Vec<String>, Vec<Vec<u8>>) {
     let mut world = World::with(settings.clone());
@@ -269,7 +270,11 @@ fn consume_backlog(
         all.extend(effects.iter().map(|effect| format!("{effect:?}")));
         let seen = crate::support::seen(&effects);
         all.push(format!("{seen:?}"));
-        let tags: Vec<_> = tags(&seen).filter(|_| !no_ack).map(DeliveryTag).collect();
+        let tags: Vec<_> = if no_ack {
+            Vec::new()
+        } else {
+            tags(&seen).map(DeliveryTag).collect()
+        };
         let mut next: Vec<Effect> = Vec::new();
         world
             .shard
@@ -291,7 +296,7 @@ proptest! {
     #[test]
     fn runs_of_deliveries_equal_single_deliveries(
         messages in prop::collection::vec((prop::bool::weighted(0.9), prop::bool::weighted(0.05)), 1..120),
-        consumer in (prop::sample::select(&[0, 2, 7, 70][..]), prop::bool::weighted(0.3)),
+        (prefetch, no_ack) in (prop::sample::select(&[0, 2, 7, 70][..]), prop::bool::weighted(0.3)),
         content_bytes_max in prop::sample::select(&[0, 8000, 1 << 20][..]),
         credit_bytes in prop::sample::select(&[700, 1 << 20][..]),
         index_page_entries in prop::sample::select(&[4, 256][..]),
@@ -303,8 +308,8 @@ proptest! {
             ..ShardSettings::default()
         };
         prop_assert_eq!(
-            consume_backlog(&settings, &messages, consumer, false),
-            consume_backlog(&settings, &messages, consumer, true)
+            consume_backlog(&settings, &messages, prefetch, no_ack, false),
+            consume_backlog(&settings, &messages, prefetch, no_ack, true)
         );
     }
 }

@@ -317,8 +317,7 @@ fn amqp_clients_can_consume_a_group_queue_but_not_modify_it() {
     let seen = clients.connect(102, lasting());
     assert_eq!(copies(&seen).len(), 2);
     let world = &mut clients.world;
-    let ends = (name, "amq.topic", "x");
-    let refused = world.bind_with(key(1, 1), ends, Table::empty());
+    let refused = world.bind_with(key(1, 1), name, "amq.topic", "x", Table::empty());
     assert!(matches!(refused.as_slice(), [Seen::Refused(_)]));
     world.open(key(1, 1));
     let refused = world.declare_with("mqtt.share/x", true, Table::empty());

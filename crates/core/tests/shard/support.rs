@@ -144,7 +144,9 @@ pub(crate) struct World {
 
 impl Drop for World {
     fn drop(&mut self) {
-        if let Some(follower) = self.follower.take().filter(|_| !std::thread::panicking()) {
+        if let Some(follower) = self.follower.take()
+            && !std::thread::panicking()
+        {
             self.shard.finish(&mut self.log);
             follower.check_promotion(&self.shard, &self.log, self.now);
         }
@@ -507,8 +509,7 @@ impl World {
     }
 
     pub(crate) fn bind(&mut self, queue: &str, exchange: &str, routing_key: &str) {
-        let ends = (queue, exchange, routing_key);
-        let seen = self.bind_with(key(1, 1), ends, Table::empty());
+        let seen = self.bind_with(key(1, 1), queue, exchange, routing_key, Table::empty());
         assert_eq!(seen, [Seen::Reply(Reply::QueueBindOk)]);
     }
 
@@ -516,7 +517,9 @@ impl World {
     pub(crate) fn bind_with(
         &mut self,
         channel: ChannelKey,
-        (queue, exchange, routing_key): (&str, &str, &str),
+        queue: &str,
+        exchange: &str,
+        routing_key: &str,
         arguments: Table,
     ) -> Vec<Seen> {
         let bind = QueueBind {

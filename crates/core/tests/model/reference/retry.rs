@@ -14,7 +14,10 @@ impl Settings {
             Retry::Failed => has_failed,
             Retry::Returned => !has_failed,
         };
-        let shortest = self.retry_min.filter(|_| waits)?;
+        if !waits {
+            return None;
+        }
+        let shortest = self.retry_min?;
         let longest = self.retry_max.unwrap_or(shortest);
         Some(longest.min(shortest * failed.max(1)))
     }

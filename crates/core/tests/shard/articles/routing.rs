@@ -260,7 +260,9 @@ fn headers_match_modes_and_x_prefixed_headers() {
     let queues = ["all", "any", "all-x", "any-x", "default", "present"];
     let mut of =
         |headers: &[(&str, Value<'_>)]| reached_with(&mut world, "x", "ignored", headers, &queues);
-    let (a, other, x) = (("a", text("1")), ("a", text("9")), ("x-b", text("2")));
+    let a = ("a", text("1"));
+    let other = ("a", text("9"));
+    let x = ("x-b", text("2"));
     assert_eq!(of(&[a]), ["all", "any", "any-x", "default", "present"]);
     assert_eq!(of(&[a, x]), queues);
     assert_eq!(of(&[x]), ["any-x"]);

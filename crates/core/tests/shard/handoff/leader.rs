@@ -282,7 +282,8 @@ pub(super) fn consume(queue: &str, tag: &str) -> Consume {
 pub(super) const CHUNK_BYTES: usize = 256;
 
 pub(super) fn publish(
-    (exchange, key): (&str, &str),
+    exchange: &str,
+    key: &str,
     body: &str,
     properties: &Properties<'_>,
 ) -> Request {

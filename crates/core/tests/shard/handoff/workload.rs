@@ -270,7 +270,8 @@ impl Workload {
             _ if self.below(4) == 0 => ("all", ""),
             _ => ("", queue),
         };
-        let request = publish(to, &self.body(), &properties);
+        let (exchange, routing_key) = to;
+        let request = publish(exchange, routing_key, &self.body(), &properties);
         self.request(client, &request);
     }
 
@@ -332,7 +333,10 @@ impl Workload {
     fn settlement(&mut self, client: Client) -> Option<Request> {
         let count = self.tags.get(&client)?.len() as u64;
         let at = self.below(count.max(1)) as usize;
-        let tags = self.tags.get_mut(&client).filter(|_| count > 0)?;
+        if count == 0 {
+            return None;
+        }
+        let tags = self.tags.get_mut(&client)?;
         let delivery_tag = DeliveryTag(tags.remove(at));
         let reject = |requeue, method| Request::Reject {
             delivery_tag,
@@ -368,11 +372,11 @@ impl Workload {
             reply_to: Some(DIRECT_REPLY_TO),
             ..Properties::default()
         };
-        self.request((3, 1), &publish(("", queue), "request", &properties));
+        self.request((3, 1), &publish("", queue, "request", &properties));
         if let Some(address) = self.reply_address.clone() {
             self.request(
                 (1, 1),
-                &publish(("", &address), "reply", &Properties::default()),
+                &publish("", &address, "reply", &Properties::default()),
             );
         }
     }
