@@ -36,7 +36,7 @@ const START_TYPES: [(&str, bool); 2] = [("automatic", true), ("once", false)];
 #[derive(Clone, PartialEq)]
 pub(crate) struct Bridge {
     addresses: Vec<Address>,
-    /// Without it, the bridge returns to the first address when that is reachable again.
+    /// If false, the bridge returns to the first address when that is reachable again.
     is_round_robin: bool,
     bind_address: Option<String>,
     tls: Option<BridgeTls>,
@@ -51,9 +51,9 @@ pub(crate) struct Bridge {
     session_expiry_seconds: u32,
     keepalive_seconds: u16,
     receive_max: Option<u16>,
-    /// Of the packets that it sends.
+    /// The size limit of the packets that the bridge sends.
     packet_bytes_max: u32,
-    /// It tells the broker that it is a bridge, and so gets no echo of its own messages.
+    /// Whether the bridge identifies itself as one, so that its messages are not echoed back.
     is_private: bool,
     keeps_retain: bool,
     unsubscribes: bool,
@@ -61,7 +61,7 @@ pub(crate) struct Bridge {
     /// The topic of the retained `1` or `0`, and whether the other broker has it too.
     state_topic: Option<(String, bool)>,
     reconnects: bool,
-    /// Between attempts to connect.
+    /// The shortest and longest pause between attempts to connect.
     pause_min: Duration,
     pause_max: Duration,
     /// Messages per second, in each direction.
@@ -69,21 +69,22 @@ pub(crate) struct Bridge {
 }
 
 impl Bridge {
-    /// Its keys have `-` for `_`.
+    /// Parses a definition, whose keys are mosquitto's with `-` in place of `_`.
     pub(crate) fn read(value: &Value, name: &str, host: &str) -> Result<Self, String> {
-        let mut all = Keys::of(value)?;
-        let keys = &mut all;
+        let mut definition = Keys::of(value)?;
+        let keys = &mut definition;
         let client_id = text(keys, "remote-clientid")?.unwrap_or_else(|| format!("{host}.{name}"));
         let local_client_id =
             text(keys, "local-clientid")?.unwrap_or_else(|| format!("local.{client_id}"));
         if client_id.is_empty() || local_client_id.is_empty() {
             return Err("remote-clientid: a client identifier must not be empty".to_owned());
         }
+
         let tls = tls(keys)?;
         let addresses = keys.take("address", |value| {
             texts(value)?
                 .into_iter()
-                .map(|one| Address::read(one, tls.is_some()))
+                .map(|address| Address::read(address, tls.is_some()))
                 .collect()
         })?;
         let lines: Option<Vec<_>> = keys.take("topic", |value| {
@@ -93,11 +94,13 @@ impl Bridge {
             addresses.ok_or_else(|| keys.missing("address", "it is required, as HOST:PORT"))?;
         let lines = lines
             .ok_or_else(|| keys.missing("topic", "it is required, such as \"sensors/# out 1\""))?;
+
         let pauses = keys.take("restart-timeout", pauses)?;
         let [pause_min, pause_max] = pauses.unwrap_or([0, 30]).map(Duration::from_secs);
         let is_clean = keys.flag_or("cleansession", false)?;
         let expiry = keys.number("bridge-session-expiry-interval", 0, u32::MAX)?;
         let packet_bytes_max = keys.number("bridge-max-packet-size", 0, u32::MAX)?;
+
         let bridge = Self {
             addresses,
             is_round_robin: keys.flag_or("round-robin", false)?,
@@ -127,21 +130,31 @@ impl Bridge {
             pause_max,
             rate_limit: keys.number("rate-limit", 1, u32::MAX)?,
         };
-        all.finish("a bridge")?;
+        definition.finish("a bridge")?;
         Ok(bridge)
     }
 
     /// The local end and the remote one.
     pub(crate) fn endpoints(&self) -> [Endpoint; 2] {
-        let first = self.addresses.first().map(|one| one.shown.clone());
-        [(Direction::Out, None), (Direction::In, first)].map(|(direction, uri)| Endpoint {
-            uri: uri.unwrap_or_default(),
-            topics: self
-                .routes(direction)
-                .map(|one| one.filter.clone())
-                .collect(),
+        let filters = |direction| {
+            self.routes(direction)
+                .map(|route| route.filter.clone())
+                .collect()
+        };
+        let local = Endpoint {
+            topics: filters(Direction::Out),
             ..Endpoint::default()
-        })
+        };
+        let remote = Endpoint {
+            uri: self
+                .addresses
+                .first()
+                .map(|address| address.shown.clone())
+                .unwrap_or_default(),
+            topics: filters(Direction::In),
+            ..Endpoint::default()
+        };
+        [local, remote]
     }
 
     pub(crate) fn remote_topic(&self, topic: &[u8]) -> Option<Vec<u8>> {
@@ -162,7 +175,7 @@ impl Bridge {
     fn is_state_topic(&self, topic: &[u8]) -> bool {
         self.state_topic
             .as_ref()
-            .is_some_and(|(own, _)| own.as_bytes() == topic)
+            .is_some_and(|(state_topic, _)| state_topic.as_bytes() == topic)
     }
 }
 
@@ -205,16 +218,19 @@ fn state_topic(keys: &mut Keys, client_id: &str) -> Result<Option<(String, bool)
 
 /// The shortest and the longest pause, in seconds.
 fn pauses(value: &Value) -> Result<[u64; 2], String> {
-    let seconds = |value: &Value| value.as_u64().filter(|one| u32::try_from(*one).is_ok());
-    let pair = match value.as_array().map(Vec::as_slice) {
-        Some([min, max]) => seconds(min).zip(seconds(max)),
-        _ => seconds(value).map(|max| (0, max)),
+    let seconds = |value: &Value| {
+        value
+            .as_u64()
+            .filter(|seconds| u32::try_from(*seconds).is_ok())
     };
-    pair.filter(|(min, max)| min <= max && *max > 0)
-        .map(<[u64; 2]>::from)
-        .ok_or_else(|| {
-            "write the longest pause in seconds, or the shortest and the longest".to_owned()
-        })
+    let bounds = match value.as_array().map(Vec::as_slice) {
+        Some([min, max]) => (seconds(min), seconds(max)),
+        _ => (Some(0), seconds(value)),
+    };
+    match bounds {
+        (Some(min), Some(max)) if min <= max && max > 0 => Ok([min, max]),
+        _ => Err("write the longest pause in seconds, or the shortest and the longest".to_owned()),
+    }
 }
 
 fn text(keys: &mut Keys, key: &str) -> Result<Option<String>, String> {
@@ -232,10 +248,10 @@ fn short(keys: &mut Keys, key: &str, min: u32) -> Result<Option<u16>, String> {
 }
 
 fn texts(value: &Value) -> Result<Vec<&str>, &'static str> {
-    let all = value
+    let values = value
         .as_array()
         .map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
-    let texts: Option<Vec<_>> = all.iter().map(Value::as_str).collect();
+    let texts: Option<Vec<_>> = values.iter().map(Value::as_str).collect();
     texts
         .filter(|texts| !texts.is_empty())
         .ok_or("it must be a string, or a list of them")

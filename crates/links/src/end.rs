@@ -1,5 +1,5 @@
 //! One end of a link: a channel on this node, on another node of its cluster or on another broker.
-//! All speak in the requests of AMQP 0-9-1.
+//! Every kind of end takes the requests of AMQP 0-9-1.
 
 mod amqp091;
 mod amqp10;
@@ -32,7 +32,7 @@ pub(crate) enum End {
     Amqp10(Box<amqp10::Remote>),
 }
 
-/// Who opens an end.
+/// The node and the user on whose behalf an end is opened.
 #[derive(Clone)]
 pub(crate) struct Opener {
     pub(crate) node: Arc<Node>,
@@ -254,7 +254,7 @@ impl End {
             Self::Local(end) => Ok(end.client.room()?.try_into().unwrap_or(usize::MAX)),
             Self::Tunnel(end) => end.room(),
             Self::Amqp091(end) => match end.channel.blocked() {
-                Some(why) => Err(why),
+                Some(reason) => Err(reason),
                 None => Ok(if end.channel.is_full() { 0 } else { usize::MAX }),
             },
             Self::Amqp10(end) => Ok(end.room()),
@@ -264,9 +264,9 @@ impl End {
     pub(crate) async fn publish(&mut self, messages: Vec<&Publish>) -> Result<(), Fault> {
         match self {
             Self::Local(end) => end.publish(messages.into_iter().cloned().collect()).await,
-            Self::Tunnel(end) => messages.iter().try_for_each(|one| end.publish(one)),
-            Self::Amqp091(end) => messages.iter().try_for_each(|one| end.publish(one)),
-            Self::Amqp10(end) => messages.iter().try_for_each(|one| end.publish(one)),
+            Self::Tunnel(end) => messages.iter().try_for_each(|message| end.publish(message)),
+            Self::Amqp091(end) => messages.iter().try_for_each(|message| end.publish(message)),
+            Self::Amqp10(end) => messages.iter().try_for_each(|message| end.publish(message)),
         }
     }
 
@@ -302,7 +302,7 @@ impl End {
         Ok(())
     }
 
-    /// `Ok` means that the broker has read all that was sent.
+    /// Closes the end. `Ok` means that the broker has read all that was sent.
     pub(crate) async fn close(self) -> Result<(), Fault> {
         let close = Box::pin(async {
             match self {

@@ -98,7 +98,8 @@ impl Endpoints {
     }
 }
 
-/// A stream's messages after the link's stored offset. Without one, only the start `first` is known.
+/// Counts a stream's messages after the link's stored offset. Without an offset, the count is known
+/// only if the link starts at `first`.
 fn unread(shard: &Shard, stream: &[u8], consumer: &Consumer) -> Option<u64> {
     let queue = shard.view_queue(stream)?;
     let text = |key: &str| match consumer.arguments.find(key.as_bytes()) {
@@ -145,12 +146,19 @@ fn destination_of(spec: &Spec) -> Endpoint {
         .as_ref()
         .map(|queue| queue.name.clone());
     let end = Endpoint::at(&spec.destination_uris);
-    match declared.or_else(|| key.clone().filter(|_| is_default)) {
-        queue @ Some(_) => Endpoint { queue, ..end },
-        None => Endpoint {
+    if declared.is_some() {
+        Endpoint {
+            queue: declared,
+            ..end
+        }
+    } else if is_default && key.is_some() {
+        // The default exchange routes to the queue that the key names.
+        Endpoint { queue: key, ..end }
+    } else {
+        Endpoint {
             exchange,
             key,
             ..end
-        },
+        }
     }
 }

@@ -59,11 +59,13 @@ pub(crate) fn binding(queue: &Name, exchange: &Name, key: &Name) -> QueueBind {
 }
 
 impl Bound {
-    /// The queue must exist.
+    /// Creates the unused internal exchange with its bindings, and deletes the other. The queue
+    /// must exist.
     pub(crate) async fn set_up(
         end: &mut End,
         opener: &Opener,
-        (upstream, peer): (&Upstream, &Peer),
+        upstream: &Upstream,
+        peer: &Peer,
         queue: &Name,
         bindings: &Bindings,
     ) -> Result<Self, Fault> {
@@ -71,10 +73,11 @@ impl Bound {
         if end.try_call(declare(true), NOT_FOUND).await?.is_none() {
             end.call(declare(false)).await?;
         }
+
         let [mut suffix, mut old] = SUFFIXES;
         let check = declare_internal(upstream, internal_name(queue, suffix), true);
         if end.try_call(check, NOT_FOUND).await?.is_some() {
-            (suffix, old) = (old, suffix);
+            std::mem::swap(&mut suffix, &mut old);
         }
         let internal = internal_name(queue, suffix);
         create_internal(end, opener, upstream, peer, &internal).await?;
@@ -84,13 +87,13 @@ impl Bound {
             &Name::empty(),
         )))
         .await?;
+
         let mut bound = Self {
             internal,
             suffix,
             bindings: BTreeSet::new(),
         };
-        end.call_all(bound.update((upstream, peer), bindings))
-            .await?;
+        end.call_all(bound.update(upstream, peer, bindings)).await?;
         end.call(delete_exchange(internal_name(queue, old))).await?;
         Ok(bound)
     }
@@ -101,7 +104,7 @@ impl Bound {
         let binds = self
             .bindings
             .iter()
-            .filter_map(|one| self.bind(upstream, one));
+            .filter_map(|binding| self.bind(upstream, binding));
         let check = declare_internal(upstream, self.internal.clone(), true);
         [check]
             .into_iter()
@@ -124,12 +127,19 @@ impl Bound {
     }
 
     /// The requests that make the upstream have these bindings. Additions come first.
-    pub(crate) fn update(&mut self, link: (&Upstream, &Peer), bindings: &Bindings) -> Vec<Request> {
+    pub(crate) fn update(
+        &mut self,
+        upstream: &Upstream,
+        peer: &Peer,
+        bindings: &Bindings,
+    ) -> Vec<Request> {
         let wanted: BTreeSet<_> = bindings
             .iter()
-            .filter_map(|(key, arguments)| Some((key.clone(), self.forwarded(link, arguments)?)))
+            .filter_map(|(key, arguments)| {
+                Some((key.clone(), self.forwarded(upstream, peer, arguments)?))
+            })
             .collect();
-        let bind = |one| self.bind(link.0, one);
+        let bind = |binding| self.bind(upstream, binding);
         let added = wanted
             .difference(&self.bindings)
             .filter_map(bind)
@@ -145,34 +155,39 @@ impl Bound {
     }
 
     /// The arguments of a binding on the upstream, unless it has used its hops or comes from there.
-    fn forwarded(&self, (upstream, peer): (&Upstream, &Peer), arguments: &[u8]) -> Option<Vec<u8>> {
-        let own = &upstream.downstream;
+    fn forwarded(&self, upstream: &Upstream, peer: &Peer, arguments: &[u8]) -> Option<Vec<u8>> {
+        let downstream = &upstream.downstream;
         let mut arguments = Headers(arguments.to_vec());
         let path = arguments.items(BOUND_FROM);
-        let mut hops = i128::from(own.hops_max);
+        let mut hops = i128::from(downstream.hops_max);
         if let Some(last) = path.first() {
-            let there = peer
-                .cluster
-                .as_ref()
-                .map(|name| [name.as_bytes(), peer.uri.vhost.as_bytes()]);
             // A namesake's bindings have one hop, so the path names this broker.
-            let there = there.filter(|_| !peer.is_namesake);
-            if there.is_some_and(|there| has_visited(path.iter().copied(), there)) {
+            if !peer.is_namesake
+                && let Some(cluster) = &peer.cluster
+                && has_visited(
+                    path.iter().copied(),
+                    [cluster.as_bytes(), peer.uri.vhost.as_bytes()],
+                )
+            {
                 return None;
             }
             hops = hops.min(field(last, "hops")?.as_integer()? - 1);
         }
         let hops = i16::try_from(hops).ok().filter(|hops| *hops > 0)?;
+
         let exchange = [
-            own.vhost.as_bytes(),
+            downstream.vhost.as_bytes(),
             b":",
-            own.exchange.as_bytes(),
+            downstream.exchange.as_bytes(),
             self.suffix.as_bytes(),
         ]
         .concat();
         let entry = TableBuilder::new()
-            .field("cluster-name", Value::LongString(own.cluster.as_bytes()))
-            .field("vhost", Value::LongString(own.vhost.as_bytes()))
+            .field(
+                "cluster-name",
+                Value::LongString(downstream.cluster.as_bytes()),
+            )
+            .field("vhost", Value::LongString(downstream.vhost.as_bytes()))
             .field("exchange", Value::LongString(&exchange))
             .field("hops", Value::I16(hops));
         arguments.prepend(BOUND_FROM, &entry.build(), |_| true);
@@ -207,7 +222,7 @@ async fn create_internal(
         }
         _ => return Err(fault),
     };
-    if let (true, Request::ExchangeDeclare(declare)) = (lacks_type, &mut declare) {
+    if lacks_type && let Request::ExchangeDeclare(declare) = &mut declare {
         let purpose = Value::LongString(b"federation");
         declare.kind = "fanout".into();
         declare.arguments = TableBuilder::new()
@@ -219,19 +234,19 @@ async fn create_internal(
 }
 
 pub(crate) fn declare_internal(upstream: &Upstream, exchange: Name, passive: bool) -> Request {
-    let own = &upstream.downstream;
+    let downstream = &upstream.downstream;
     // The exchange would take a namesake for this broker, so the link itself cuts such loops.
-    let name = if own.is_named || own.hops_max == 1 {
-        own.cluster.as_bytes()
+    let name = if downstream.is_named || downstream.hops_max == 1 {
+        downstream.cluster.as_bytes()
     } else {
         b""
     };
     let arguments = TableBuilder::new()
-        .field("x-max-hops", Value::I64(own.hops_max.into()))
+        .field("x-max-hops", Value::I64(downstream.hops_max.into()))
         .field("x-downstream-name", Value::LongString(name))
         .field(
             "x-downstream-vhost",
-            Value::LongString(own.vhost.as_bytes()),
+            Value::LongString(downstream.vhost.as_bytes()),
         )
         .field("x-internal-purpose", Value::LongString(b"federation"));
     Request::ExchangeDeclare(ExchangeDeclare {

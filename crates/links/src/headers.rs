@@ -59,7 +59,7 @@ impl Headers {
         if self.get(name).is_some() {
             let others = Fields::of(&self.0)
                 .encoded()
-                .filter(|(own, _)| *own != name.as_bytes());
+                .filter(|(key, _)| *key != name.as_bytes());
             self.0 = others.flat_map(|(_, field)| field).copied().collect();
         }
     }
@@ -67,7 +67,7 @@ impl Headers {
 
 pub(crate) fn find<'a>(mut fields: Fields<'a>, name: &str) -> Option<Value<'a>> {
     fields
-        .find(|(own, _)| *own == name.as_bytes())
+        .find(|(key, _)| *key == name.as_bytes())
         .map(|(_, value)| value)
 }
 

@@ -30,13 +30,14 @@ impl History {
     pub(crate) fn record(&mut self, state: State, error: Option<&str>) {
         let error = error.and_then(|text| text.get(..text.floor_char_boundary(ERROR_BYTES_MAX)));
         let now_ms = clock::system_ms();
-        let mut current = self.0.iter_mut().take_while(|one| one.state == state);
-        let is_same = |own: Option<&str>| {
-            own == error || state != State::Failed && own.is_some() && error.is_some()
+        let mut current = self.0.iter_mut().take_while(|change| change.state == state);
+        let is_same = |recorded: Option<&str>| {
+            recorded == error || state != State::Failed && recorded.is_some() && error.is_some()
         };
-        if let Some(same) = current.find(|one| is_same(one.error.as_deref())) {
+        if let Some(same) = current.find(|change| is_same(change.error.as_deref())) {
             same.error = error.map(str::to_owned);
-            (same.last_ms, same.count) = (now_ms, same.count + 1);
+            same.last_ms = now_ms;
+            same.count += 1;
             return;
         }
         self.0.truncate(CHANGES_MAX - 1);

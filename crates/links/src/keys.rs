@@ -41,7 +41,7 @@ impl Keys {
             .as_ref()
             .map(read)
             .transpose()
-            .map_err(|why| format!("{key}: {why}"))
+            .map_err(|reason| format!("{key}: {reason}"))
     }
 
     pub(crate) fn name(&mut self, key: &str) -> Result<Option<Name>, String> {
@@ -126,7 +126,7 @@ impl Keys {
     pub(crate) fn table(&mut self, key: &str) -> Result<Table, String> {
         let table = self.take(key, |value| match value {
             Value::Object(fields) => table_of(fields),
-            // RabbitMQ exports an empty object so.
+            // RabbitMQ exports an empty object as an empty list.
             Value::Array(items) if items.is_empty() => Ok(Table::empty()),
             _ => Err("it must be an object".to_owned()),
         });
@@ -140,10 +140,10 @@ impl Keys {
         vhost: &str,
     ) -> Result<Vec<Uri>, String> {
         let uris = self.take(key, |value| {
-            let all = value
+            let values = value
                 .as_array()
                 .map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
-            let texts: Option<Vec<_>> = all.iter().map(Value::as_str).collect();
+            let texts: Option<Vec<_>> = values.iter().map(Value::as_str).collect();
             let texts = texts
                 .filter(|texts| (1..=URIS_MAX).contains(&texts.len()))
                 .ok_or_else(|| format!("it must be a URI, or a list of 1 to {URIS_MAX}"))?;
@@ -172,11 +172,12 @@ impl Keys {
     /// Refuses the keys that are left.
     pub(crate) fn finish(self, what: &str) -> Result<(), String> {
         let mut left = self.0.iter().filter(|(_, value)| !value.is_null());
-        left.next().map_or(Ok(()), |(key, _)| {
-            Err(format!(
+        match left.next() {
+            Some((key, _)) => Err(format!(
                 "{key}: it is not a key of {what}: check its spelling, or remove it"
-            ))
-        })
+            )),
+            None => Ok(()),
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tells this broker from another that also has the default cluster name.
+//! Distinguishes this broker from a namesake: another broker with the same default cluster name.
 //!
 //! The name of a link's internal exchanges has the upstream's random identifier, which is in the
 //! catalog, and every connection replaces one of them. So the link's URI leads back to this broker
@@ -17,11 +17,11 @@ pub(crate) const OTHER_BROKER: &str = "other-broker";
 
 /// Whether the peer could be taken for another virtual host of this broker.
 pub(crate) fn is_ambiguous(upstream: &Upstream, peer: &Peer) -> bool {
-    let own = &upstream.downstream;
-    !own.is_named
+    let downstream = &upstream.downstream;
+    !downstream.is_named
         && peer.uri.protocol != Protocol::Local
-        && peer.cluster.as_ref() == Some(&own.cluster)
-        && peer.uri.vhost != own.vhost
+        && peer.cluster.as_ref() == Some(&downstream.cluster)
+        && peer.uri.vhost != downstream.vhost
 }
 
 /// Which of the link's internal exchanges exist in this broker's virtual host of the peer's name.
@@ -29,7 +29,8 @@ pub(crate) fn is_ambiguous(upstream: &Upstream, peer: &Peer) -> bool {
 /// causes a duplicate.
 pub(crate) async fn local_exchanges(
     opener: &Opener,
-    (upstream, peer): (&Upstream, &Peer),
+    upstream: &Upstream,
+    peer: &Peer,
     queue: &Name,
 ) -> Option<Vec<bool>> {
     // The link's creator need not have access here, and the result is not shown.

@@ -22,16 +22,19 @@ impl Pace {
 
     /// When the next message may go, if that is not now.
     pub(crate) fn pause(&self) -> Option<Instant> {
-        let at = self.rate.map(|_| self.used_until);
-        at.filter(|at| *at > Instant::now())
+        if self.rate.is_some() && self.used_until > Instant::now() {
+            Some(self.used_until)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn batch_max(&self) -> usize {
-        let burst = self
-            .rate
-            .map(|rate| u128::from(rate) * BURST.as_millis() / 1000)
-            .and_then(|burst| usize::try_from(burst).ok());
-        burst.unwrap_or(usize::MAX).max(1)
+        let Some(rate) = self.rate else {
+            return usize::MAX;
+        };
+        let burst = u128::from(rate) * BURST.as_millis() / 1000;
+        usize::try_from(burst).unwrap_or(usize::MAX).max(1)
     }
 
     pub(crate) fn spend(&mut self, messages: usize) {

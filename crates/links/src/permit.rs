@@ -39,8 +39,8 @@ pub fn permit(
     if component == SHOVEL {
         let spec = shovel::read(value, &shovel::Origin::default()).map_err(Denial::Refused)?;
         if spec.rewrite.import_into.is_some() && !node.has_feature_level(3) {
-            let why = "dest-import needs feature level 3: upgrade every node of the cluster";
-            return Err(Denial::Refused(why.to_owned()));
+            let reason = "dest-import needs feature level 3: upgrade every node of the cluster";
+            return Err(Denial::Refused(reason.to_owned()));
         }
         check_uris(owner, &spec.source_uris, settings)?;
         return check_uris(owner, &spec.destination_uris, settings);
@@ -155,14 +155,13 @@ fn check_uris(owner: &Owner, uris: &[Uri], settings: &Settings) -> Result<(), De
     local_vhosts(uris).try_for_each(|vhost| owner.check_enters(vhost))?;
     let restrictions = Restrictions::of_user(settings);
     let mut files = uris.iter().flat_map(Uri::files);
-    files
-        .find(|file| !restrictions.permits_name(file))
-        .map_or(Ok(()), |file| {
-            Err(owner.refuse(format_args!(
+    match files.find(|file| !restrictions.permits_name(file)) {
+        Some(file) => Err(owner.refuse(format_args!(
             "is not an administrator, and so may not use the file {file:?}: put it in a directory \
              that the setting link_file_directories lists"
-        )))
-        })
+        ))),
+        None => Ok(()),
+    }
 }
 
 fn local_vhosts(uris: &[Uri]) -> impl Iterator<Item = &[u8]> {

@@ -27,7 +27,7 @@ use crate::upstream::{Site, Upstream, read_set};
 /// The error of a link begins with this while its creator lacks a right that it needs.
 pub const SUSPENDED: &str = "it is suspended";
 
-/// A link restarts when its plan changes.
+/// Everything that a link's task starts from. A link restarts when its plan changes.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Plan {
     /// An import or an earlier release may have stored a definition that is not valid.
@@ -36,7 +36,7 @@ pub(crate) struct Plan {
     pub(crate) definition: Value,
     pub(crate) route: Map<String, Value>,
     pub(crate) creator: Option<Name>,
-    /// It stands for those of the creator's rights whose change needs a restart.
+    /// An encoding of the creator's rights, as far as a change to them needs a restart.
     rights: String,
     /// Why it must not connect.
     pub(crate) suspension: Option<String>,
@@ -62,7 +62,7 @@ impl Plan {
     }
 }
 
-/// A shard is replaced when its leadership ends.
+/// A shard that is compared by identity, because a shard is replaced when its leadership ends.
 #[derive(Clone)]
 pub(crate) struct Leadership(pub(crate) Arc<ShardDriver>);
 
@@ -94,29 +94,21 @@ pub(crate) struct Planner<'a> {
 impl Planner<'_> {
     pub(crate) fn plans(&self, configured: &[StaticLink]) -> Plans {
         let mut plans = self.shovels(self.parameters(SHOVEL).map(|(name, _)| name));
-        for one in configured.iter().filter(|one| one.vhost == self.shard.name) {
-            if one.is_bridge {
-                let state = self.state(BRIDGE, &one.name);
-                let host = menzil_node::auth::sessions::bridges::host_name(self.node);
-                let bridge = Bridge::read(&one.definition, &text_of(one.name.as_bytes()), host);
-                let plan = Plan {
-                    work: bridge.map(|bridge| Work::Bridge(Arc::new(bridge))),
-                    is_paused: state.is_some_and(|state| state.is_paused),
-                    ..self.plan(Err(String::new()), state, Map::new())
-                };
-                plans.insert(
-                    self.named(Kind::Bridge, &one.name),
-                    (plan, Bindings::default()),
+        for link in configured
+            .iter()
+            .filter(|link| link.vhost == self.shard.name)
+        {
+            if link.is_bridge {
+                self.add_bridge(link, &mut plans);
+            } else {
+                self.add_shovel(
+                    Kind::StaticShovel,
+                    &link.name,
+                    &link.definition,
+                    self.state(STATIC_SHOVEL, &link.name),
+                    &mut plans,
                 );
-                continue;
             }
-            self.add_shovel(
-                Kind::StaticShovel,
-                &one.name,
-                &one.definition,
-                self.state(STATIC_SHOVEL, &one.name),
-                &mut plans,
-            );
         }
         if self.has_upstreams() {
             self.add_federation(&mut plans);
@@ -124,7 +116,7 @@ impl Planner<'_> {
         plans
     }
 
-    /// The plans of those of these dynamic shovels that exist.
+    /// The plans of the named dynamic shovels. Unknown names are skipped.
     pub(crate) fn shovels<'n>(&self, names: impl IntoIterator<Item = &'n Name>) -> Plans {
         let mut plans = Plans::new();
         for name in names {
@@ -141,8 +133,9 @@ impl Planner<'_> {
     }
 
     fn parameters(&self, wanted: &'static str) -> impl Iterator<Item = (&Name, &Value)> {
-        let all = self.catalog.parameters.under(self.shard.name.as_bytes());
-        all.filter(move |([_, component, _], _)| component.as_bytes() == wanted.as_bytes())
+        let parameters = self.catalog.parameters.under(self.shard.name.as_bytes());
+        parameters
+            .filter(move |([_, component, _], _)| component.as_bytes() == wanted.as_bytes())
             .map(|([.., name], value)| (name, value))
     }
 
@@ -176,10 +169,10 @@ impl Planner<'_> {
             .map(|user| self.rights(user.as_bytes(), spec.as_ref().ok()))
             .unwrap_or_default();
         Plan {
-            suspension: denial.map(|why| format!("{SUSPENDED}: {why}")),
+            suspension: denial.map(|reason| format!("{SUSPENDED}: {reason}")),
             work: spec
                 .map(|spec| Work::Pump(Arc::new(spec)))
-                .map_err(|why| format!("its definition is not valid: {why}")),
+                .map_err(|reason| format!("its definition is not valid: {reason}")),
             definition: Value::Null,
             route,
             rights,
@@ -205,16 +198,31 @@ impl Planner<'_> {
             .catalog
             .permissions
             .under(user)
-            .map(|([_, vhost], one)| (vhost.to_string(), one))
+            .map(|([_, vhost], permission)| (vhost.to_string(), permission))
             .collect();
         let topics: Vec<_> = self
             .catalog
             .topic_permissions
             .under(user)
-            .map(|(key, one)| (format!("{key:?}"), one))
+            .map(|(key, permission)| (format!("{key:?}"), permission))
             .collect();
         let rules = format!("{:?}", self.node.users.topics.rights_of(user));
         json!([tags, permissions, topics, rules]).to_string()
+    }
+
+    fn add_bridge(&self, link: &StaticLink, plans: &mut Plans) {
+        let state = self.state(BRIDGE, &link.name);
+        let host = menzil_node::auth::sessions::bridges::host_name(self.node);
+        let bridge = Bridge::read(&link.definition, &text_of(link.name.as_bytes()), host);
+        let plan = Plan {
+            work: bridge.map(|bridge| Work::Bridge(Arc::new(bridge))),
+            is_paused: state.is_some_and(|state| state.is_paused),
+            ..self.plan(Err(String::new()), state, Map::new())
+        };
+        plans.insert(
+            self.link_key(Kind::Bridge, &link.name),
+            (plan, Bindings::default()),
+        );
     }
 
     fn add_shovel(
@@ -243,6 +251,7 @@ impl Planner<'_> {
                 route.insert(key.replace('-', "_"), text.into());
             }
         }
+
         let spec = shovel::read(value, &origin).and_then(shovel::runnable);
         let mut plan = Plan {
             definition: value.clone(),
@@ -252,10 +261,10 @@ impl Planner<'_> {
             plan.work = Ok(Work::Register);
             plan.is_paused = false;
         }
-        plans.insert(self.named(kind, name), (plan, Bindings::default()));
+        plans.insert(self.link_key(kind, name), (plan, Bindings::default()));
     }
 
-    fn named(&self, kind: Kind, name: &Name) -> Key {
+    fn link_key(&self, kind: Kind, name: &Name) -> Key {
         Key {
             vhost: self.shard.name.clone(),
             kind,
@@ -280,22 +289,26 @@ impl Planner<'_> {
             } else {
                 self.bindings(&exchange.name)
             };
-            for one in selected {
-                let (key, plan) =
-                    self.link(Kind::Exchange, &exchange.name, &one, |upstream, site| {
-                        upstream.of_exchange(site, exchange)
-                    });
+            for selection in selected {
+                let (key, plan) = self.link(
+                    Kind::Exchange,
+                    &exchange.name,
+                    &selection,
+                    |upstream, site| upstream.of_exchange(site, exchange),
+                );
                 plans.insert(key, (plan, Arc::clone(&bindings)));
             }
         }
-        let is_own = |queue: &&menzil_model::fact::QueueDefinition| {
+
+        let is_link_queue = |queue: &&menzil_model::fact::QueueDefinition| {
             queue.arguments.find(b"x-internal-purpose").is_some()
         };
-        for queue in outline.queues.iter().filter(|queue| !is_own(queue)) {
-            for one in self.select(&policies.of_queue(queue)) {
-                let (key, plan) = self.link(Kind::Queue, &queue.name, &one, |upstream, site| {
-                    upstream.of_queue(site, queue)
-                });
+        for queue in outline.queues.iter().filter(|queue| !is_link_queue(queue)) {
+            for selection in self.select(&policies.of_queue(queue)) {
+                let (key, plan) =
+                    self.link(Kind::Queue, &queue.name, &selection, |upstream, site| {
+                        upstream.of_queue(site, queue)
+                    });
                 plans.insert(key, (plan, Bindings::default()));
             }
         }
@@ -303,9 +316,9 @@ impl Planner<'_> {
 
     fn bindings(&self, exchange: &Name) -> Bindings {
         let which = menzil_core::Bindings::From(exchange.clone());
-        let all = views::bindings_at_least_once(self.shard, &which)
-            .map(|one| (one.key, one.arguments.as_bytes().to_vec()));
-        Arc::new(all.collect::<BTreeSet<_>>())
+        let bindings = views::bindings_at_least_once(self.shard, &which)
+            .map(|binding| (binding.key, binding.arguments.as_bytes().to_vec()));
+        Arc::new(bindings.collect::<BTreeSet<_>>())
     }
 
     fn select(&self, policy: &Applied) -> Vec<Selected<'_>> {
@@ -313,53 +326,58 @@ impl Planner<'_> {
             Some(Field::LongString(text)) => Some(text),
             _ => None,
         };
-        let named = |wanted: &dyn Fn(&[u8]) -> bool| -> Vec<_> {
-            self.parameters(UPSTREAM)
-                .filter(|(name, _)| wanted(name.as_bytes()))
-                .map(|(name, _)| Selected {
-                    name,
-                    overrides: Map::new(),
-                    is_paused: false,
-                    set: None,
-                })
-                .collect()
-        };
+
         match (
             key("federation-upstream"),
             key("federation-upstream-pattern"),
             key("federation-upstream-set"),
         ) {
-            (Some(wanted), ..) => named(&|name| name == wanted),
+            (Some(wanted), ..) => self.select_by_name(&|name| name == wanted),
             (_, Some(pattern), _) => {
                 let pattern = Pattern::stored(pattern);
-                named(&|name| pattern.is_match(name))
+                self.select_by_name(&|name| pattern.is_match(name))
             }
-            (.., Some(b"all")) => named(&|_| true),
-            (.., Some(set)) => {
-                let set = Name::cut(set);
-                let is_paused = self
-                    .state(UPSTREAM_SET, &set)
-                    .is_some_and(|state| state.is_paused);
-                let members = self
-                    .catalog
-                    .parameters
-                    .get(self.key(UPSTREAM_SET, &set))
-                    .and_then(|value| read_set(value).ok())
-                    .unwrap_or_default();
-                let creator = self.catalog.creator(self.key(UPSTREAM_SET, &set));
-                let select = |(wanted, overrides): (String, _)| {
-                    let plain = named(&|name| name == wanted.as_bytes()).pop()?;
-                    Some(Selected {
-                        overrides,
-                        is_paused,
-                        set: creator.map(|creator| (set.clone(), creator)),
-                        ..plain
-                    })
-                };
-                members.into_iter().filter_map(select).collect()
-            }
+            (.., Some(b"all")) => self.select_by_name(&|_| true),
+            (.., Some(set)) => self.select_set(&Name::cut(set)),
             (None, None, None) => Vec::new(),
         }
+    }
+
+    fn select_by_name(&self, wanted: &dyn Fn(&[u8]) -> bool) -> Vec<Selected<'_>> {
+        self.parameters(UPSTREAM)
+            .filter(|(name, _)| wanted(name.as_bytes()))
+            .map(|(name, _)| Selected {
+                name,
+                overrides: Map::new(),
+                is_paused: false,
+                set: None,
+            })
+            .collect()
+    }
+
+    fn select_set(&self, set: &Name) -> Vec<Selected<'_>> {
+        let is_paused = self
+            .state(UPSTREAM_SET, set)
+            .is_some_and(|state| state.is_paused);
+        let members = self
+            .catalog
+            .parameters
+            .get(self.key(UPSTREAM_SET, set))
+            .and_then(|value| read_set(value).ok())
+            .unwrap_or_default();
+        let creator = self.catalog.creator(self.key(UPSTREAM_SET, set));
+        let select = |(wanted, overrides): (String, _)| {
+            let plain = self
+                .select_by_name(&|name| name == wanted.as_bytes())
+                .pop()?;
+            Some(Selected {
+                overrides,
+                is_paused,
+                set: creator.map(|creator| (set.clone(), creator)),
+                ..plain
+            })
+        };
+        members.into_iter().filter_map(select).collect()
     }
 
     fn link(
@@ -378,6 +396,7 @@ impl Planner<'_> {
         if let Some(keys) = value.as_object_mut() {
             keys.extend(selected.overrides.clone());
         }
+
         let state = self.state(UPSTREAM, selected.name);
         let site = Site {
             cluster: self.catalog.cluster_name(),
@@ -388,9 +407,10 @@ impl Planner<'_> {
         };
         let upstream = Upstream::read(&value, &text_of(self.shard.name.as_bytes()));
         let mut spec = upstream.and_then(|upstream| spec(&upstream, &site));
-        let of_set = selected.set.as_ref().and_then(|(set, creator)| {
+
+        let set_suspension = selected.set.as_ref().and_then(|(set, creator)| {
             let owner = Owner::stored(&self.node.users, Some(creator));
-            let why = admit_member(
+            let reason = admit_member(
                 &owner,
                 &self.shard.name,
                 &selected.overrides,
@@ -399,32 +419,40 @@ impl Planner<'_> {
             )
             .err()?;
             Some(format!(
-                "{SUSPENDED}: set '{set}' replaces keys of the upstream, and {why}"
+                "{SUSPENDED}: set '{set}' replaces keys of the upstream, and {reason}"
             ))
         });
-        let mut route = Map::new();
-        let mut add =
-            |key: &str, name: &Name| route.insert(key.to_owned(), text_of(name.as_bytes()).into());
-        add(kind.name(), name);
-        match spec.as_ref().map(|spec| (&spec.source, &spec.consumer.tag)) {
-            Ok((Source::Upstream(upstream), _)) => {
-                add("upstream_exchange", &upstream.exchange.name)
-            }
-            Ok((Source::Queue(queue), tag)) => {
-                add("upstream_queue", &queue.name);
-                add("consumer_tag", tag)
-            }
-            Ok((Source::Exchange { .. }, _)) | Err(_) => None,
-        };
+
+        let route = federation_route(kind, name, spec.as_ref().ok());
         let remote_name = selected.overrides.get(kind.name()).and_then(Value::as_str);
         let key = Key {
             upstream: selected.name.clone(),
             remote_name: Name::cut(remote_name.unwrap_or_default().as_bytes()),
-            ..self.named(kind, name)
+            ..self.link_key(kind, name)
         };
         let mut plan = self.plan(spec, state, route);
         plan.is_paused |= selected.is_paused;
-        plan.suspension = plan.suspension.or(of_set);
+        plan.suspension = plan.suspension.or(set_suspension);
         (key, plan)
     }
+}
+
+/// The names that the status of a federation link shows.
+fn federation_route(kind: Kind, name: &Name, spec: Option<&Spec>) -> Map<String, Value> {
+    let mut route = Map::new();
+    let mut add = |key: &str, name: &Name| {
+        route.insert(key.to_owned(), text_of(name.as_bytes()).into());
+    };
+    add(kind.name(), name);
+    if let Some(spec) = spec {
+        match &spec.source {
+            Source::Upstream(upstream) => add("upstream_exchange", &upstream.exchange.name),
+            Source::Queue(queue) => {
+                add("upstream_queue", &queue.name);
+                add("consumer_tag", &spec.consumer.tag);
+            }
+            Source::Exchange { .. } => {}
+        }
+    }
+    route
 }

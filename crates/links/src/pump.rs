@@ -25,7 +25,7 @@ use crate::pace::Pace;
 use crate::rewrite::{Delivered, Peer};
 use crate::shovel::DROP_UNROUTABLE;
 use crate::spec::{Count, Queue, Source, Unroutable, Upstream};
-use crate::status::State;
+use crate::status::{Sample, State};
 use crate::task::{Backoff, Context, Order, Side, until};
 use crate::window::{Refusal, Window};
 
@@ -43,7 +43,8 @@ const ALARM_POLL: Duration = Duration::from_secs(1);
 /// How often a busy link measures its rate and lag, and how often an idle one checks its source.
 const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
 const IDLE_SAMPLE_PERIOD: Duration = Duration::from_secs(10);
-/// Bindings are made again after that period, or after this much for each if that is longer.
+/// Bindings are made again after [`IDLE_SAMPLE_PERIOD`], or after this time per binding if that is
+/// longer.
 const REPAIR_PAUSE: Duration = Duration::from_millis(10);
 /// A source delivers as many messages as are acknowledged. Small steps keep both ends busy.
 const ACKS_AT_ONCE: u64 = 250;
@@ -72,7 +73,7 @@ pub(crate) struct Pump {
     queue: Queue,
     bound: Option<Bound>,
     is_consuming: bool,
-    /// Unless the source says otherwise of a message, it may have it on disk.
+    /// Whether the source may have any message on disk that it does not mark as transient.
     may_store_all: bool,
     /// The first delivery has been examined for the signs of a stream.
     has_delivered: bool,
@@ -91,14 +92,14 @@ pub(crate) struct Pump {
     acked_tag: u64,
     /// Deliveries that the link may still take, if it deletes itself after a count.
     wanted: Option<u64>,
-    /// The time of the last sample, and the count of forwarded messages then.
-    sample: (Instant, u64),
+    sample: Sample,
     is_busy: bool,
     repair_at: Instant,
 }
 
 impl Destination {
-    /// Returns whether it has just connected. It is cancel safe.
+    /// Waits for the connection or for events. Returns whether it has just connected. It is cancel
+    /// safe.
     async fn progress(&mut self, events: &mut Vec<Event>) -> Result<bool, Fault> {
         match self {
             Self::Up(end) => end.events(events, true).await.map(|()| false),
@@ -133,8 +134,9 @@ async fn open_first_destination(cx: &Arc<Context>) -> Result<End, Fault> {
     loop {
         let end = open_destination(Arc::clone(cx), pause).await?;
         match end.room() {
-            Err(why) if cx.spec.imports_from_remote_source() => {
-                cx.link.fail(&cx.describe(Side::Destination, &why.into()));
+            Err(reason) if cx.spec.imports_from_remote_source() => {
+                cx.link
+                    .fail(&cx.describe(Side::Destination, &reason.into()));
             }
             Ok(_) | Err(_) => return Ok(end),
         }
@@ -151,13 +153,16 @@ async fn bind(
     queue: &Name,
 ) -> Result<Bound, Fault> {
     peer.is_namesake = namesake::is_ambiguous(upstream, peer);
-    let link = (upstream, &*peer);
-    let look = || Box::pin(namesake::local_exchanges(&cx.opener, link, queue));
-    let before = if peer.is_namesake { look().await } else { None };
+    let local_exchanges = || Box::pin(namesake::local_exchanges(&cx.opener, upstream, peer, queue));
+    let before = if peer.is_namesake {
+        local_exchanges().await
+    } else {
+        None
+    };
     let bindings = Arc::clone(&cx.bindings.borrow());
-    let bound = Bound::set_up(source, &cx.opener, link, queue, &bindings).await?;
+    let bound = Bound::set_up(source, &cx.opener, upstream, peer, queue, &bindings).await?;
     if let Some(before) = before {
-        let after = look().await;
+        let after = local_exchanges().await;
         peer.is_namesake = after.is_none_or(|after| after == before);
     }
     Ok(bound)
@@ -211,6 +216,7 @@ impl Pump {
         };
         let queue = spec.source.queue(&uri.vhost);
         let length = streams::ensure(cx, Side::Source, &mut source, &queue).await?;
+
         let mut bound = None;
         match &spec.source {
             Source::Queue(_) => {}
@@ -223,6 +229,7 @@ impl Pump {
                 bound = Some(bind(cx, &mut source, upstream, &mut peer, &queue.name).await?);
             }
         }
+
         let wanted_of = |length: u32| match spec.lifetime.messages {
             Some(Count::QueueLength) => Some(u64::from(length)),
             Some(Count::Exactly(_)) | None => remaining,
@@ -238,6 +245,7 @@ impl Pump {
                 global: false,
             })
             .await?;
+
         // The wait comes last, so that no other request separates it from `basic.consume`.
         let length = handover::wait_until_unused(cx, &mut source, &queue)
             .await?
@@ -264,7 +272,10 @@ impl Pump {
             pace: Pace::new(spec.options.rate_limit),
             acked_tag: 0,
             wanted: wanted_of(length),
-            sample: (Instant::now(), status.forwarded),
+            sample: Sample {
+                at: Instant::now(),
+                forwarded: status.forwarded,
+            },
             is_busy: length > 0,
             repair_at: Instant::now(),
         })
@@ -295,7 +306,7 @@ impl Pump {
         ending
     }
 
-    /// An error is the source's.
+    /// Moves messages until the link is to disconnect. An error means that the source has failed.
     async fn pump(&mut self) -> Result<Ending, Fault> {
         let cx = Arc::clone(&self.cx);
         let mut bindings = cx.bindings.clone();
@@ -304,6 +315,7 @@ impl Pump {
         if cx.spec.consumer.on_demand_of.is_some() {
             cx.link.enter(State::Running);
         }
+
         let mut deliveries = Vec::new();
         let mut answers = Vec::new();
         loop {
@@ -311,6 +323,7 @@ impl Pump {
                 return Ok(Ending::Finished);
             }
             self.consume_if_wanted().await?;
+
             let before = self.window.in_flight();
             let sent = self.send().await;
             let send_at = match sent {
@@ -320,13 +333,20 @@ impl Pump {
                     None => None,
                 },
             };
+
             // A batch is written first, so that the destination works while the source delivers.
             let has_sent = self.window.in_flight() > before;
             let is_behind = self
                 .acknowledge(if has_sent { 0 } else { ACKS_AT_ONCE })
                 .await?;
-            let wake_at = self.report(is_behind.then(Instant::now).or(send_at));
+            let resume_at = if is_behind {
+                Some(Instant::now())
+            } else {
+                send_at
+            };
+            let wake_at = self.report(resume_at);
             let reads = self.may_read();
+
             tokio::select! {
                 biased;
                 ending = &mut interrupted => return Ok(ending),
@@ -354,7 +374,8 @@ impl Pump {
         }
     }
 
-    /// A Menzil source can wait, because it counts no return by a link as a failed delivery.
+    /// Whether there is memory to read more from the source. A Menzil source gets none of the
+    /// shared memory: it can wait, because it counts no return by a link as a failed delivery.
     fn may_read(&mut self) -> bool {
         let bytes = self.window.excess_bytes();
         if bytes > 0 && self.source.has_ids() {
@@ -377,31 +398,31 @@ impl Pump {
         }
         self.is_consuming = is_wanted;
         let consumer_tag = consumer.tag.clone();
-        let nowait = false;
         if !is_wanted {
             return self
                 .source
                 .send(Request::Cancel {
                     consumer_tag,
-                    nowait,
+                    nowait: false,
                 })
                 .await;
         }
+
         let mut arguments = Headers(consumer.arguments.as_bytes().to_vec());
         if self.source.has_ids() {
             let name = Value::LongString(consumer.name.as_bytes());
             arguments.set(forwarding::ARGUMENT, name);
             streams::set_start(&self.cx, &self.queue, &mut arguments);
         }
-        let arguments = Table::new(arguments.0.into());
-        let arguments = arguments.map_err(|_| "the consumer arguments are invalid")?;
+        let arguments =
+            Table::new(arguments.0.into()).map_err(|_| "the consumer arguments are invalid")?;
         let consume = Consume {
             queue: self.queue.name.clone(),
             consumer_tag,
             no_local: false,
             no_ack: false,
             exclusive: false,
-            nowait,
+            nowait: false,
             arguments,
             entropy: fastrand::u128(..),
             reply_entropy: 0,
@@ -421,16 +442,23 @@ impl Pump {
                 is_too_large,
                 mut message,
             } => {
-                if !std::mem::replace(&mut self.has_delivered, true) {
+                if !self.has_delivered {
+                    self.has_delivered = true;
                     streams::note_delivery(cx, &self.source, &self.queue, &message);
                 }
                 self.order_check.note_delivery(cx, is_redelivered);
-                if let (None, Some(id)) = (self.link_id, id) {
+                if self.link_id.is_none()
+                    && let Some(id) = id
+                {
                     let key = &cx.link.key;
                     let names = [&key.vhost, &key.name, &key.upstream, &key.remote_name];
                     self.link_id = Some(forwarding::link_id(id.source, &names.map(Name::as_bytes)));
                 }
-                let id = id.map_or(0, |id| id.number) | if is_redelivered { RESENT } else { 0 };
+                let mut id_number = id.map_or(0, |id| id.number);
+                if is_redelivered {
+                    id_number |= RESENT;
+                }
+
                 self.wanted = self.wanted.map(|wanted| wanted - 1);
                 self.is_busy = true;
                 message.mandatory = cx.spec.destination.unroutable != Unroutable::Ignored;
@@ -442,9 +470,9 @@ impl Pump {
                 match &message {
                     Ok(_) if is_too_large => self.window.close(),
                     Ok(_) => {}
-                    Err(why) => self.report_drop(why),
+                    Err(reason) => self.report_drop(reason),
                 }
-                self.window.push(tag, id, message.ok());
+                self.window.push(tag, id_number, message.ok());
             }
             Event::Consuming if matches!(self.destination, Destination::Up(_)) => {
                 cx.link.enter(State::Running);
@@ -461,28 +489,31 @@ impl Pump {
         }
     }
 
-    fn report_drop(&mut self, why: &'static str) {
+    fn report_drop(&mut self, reason: &'static str) {
         let link = &self.cx.link;
         link.status.lock().dropped += 1;
-        if !self.logged_drops.contains(&why) {
-            self.logged_drops.push(why);
+        if !self.logged_drops.contains(&reason) {
+            self.logged_drops.push(reason);
             let message = "a federation link drops messages";
-            link.log(log::info, message, Some(("why", &why)));
+            link.log(log::info, message, Some(("why", &reason)));
         }
     }
 
     /// Publishes one batch. Returns when to try again if messages are left that no event will send.
     async fn send(&mut self) -> Result<Option<Instant>, Fault> {
         let now = Instant::now();
-        if self.retry_at.take_if(|at| *at <= now).is_some() {
+        if self.retry_at.is_some_and(|at| at <= now) {
+            self.retry_at = None;
             self.window.retry();
         }
         if self.window.is_at_end() && matches!(self.destination, Destination::Up(_)) {
             self.cx.link.fail(TOO_LARGE);
         }
-        let (Destination::Up(end), true) = (&mut self.destination, self.window.can_send()) else {
-            return Ok(self.retry_at);
+        let end = match &mut self.destination {
+            Destination::Up(end) if self.window.can_send() => end,
+            _ => return Ok(self.retry_at),
         };
+
         let room = end.room();
         self.cx.link.status.lock().blocked = room.err().map(str::to_owned);
         let count = match room {
@@ -493,13 +524,18 @@ impl Pump {
         if let Some(at) = self.pace.pause() {
             return Ok(Some(at));
         }
-        let link = self.link_id.filter(|_| end.has_ids());
-        let (batch, ids) = self.window.take(link.map_or(count, |_| count.min(IDS_MAX)));
-        if let Some(link) = link {
-            let prefetch = self.cx.spec.options.prefetch;
+
+        let link_id = if end.has_ids() { self.link_id } else { None };
+        let batch_max = if link_id.is_some() {
+            count.min(IDS_MAX)
+        } else {
+            count
+        };
+        let (batch, ids) = self.window.take(batch_max);
+        if let Some(link) = link_id {
             let identify = Identify {
                 link,
-                prefetch,
+                prefetch: self.cx.spec.options.prefetch,
                 ids,
             };
             end.send(Request::Identify(identify)).await?;
@@ -537,6 +573,8 @@ impl Pump {
         }
     }
 
+    /// Schedules a retry or a new connection if the destination has refused messages. Returns an
+    /// ending if the link must stop.
     fn after_answers(&mut self, has_connected: bool) -> Option<Ending> {
         let link = &self.cx.link;
         let spec = &self.cx.spec;
@@ -547,6 +585,7 @@ impl Pump {
         if self.window.in_flight() > 0 || self.retry_at.is_some() {
             return None;
         }
+
         let fault = match self.window.refusal.as_ref()? {
             // A new connection declares the queue again.
             Refusal::Unroutable(..) if spec.destination.queue.is_some() => {
@@ -562,7 +601,7 @@ impl Pump {
                 link.fail(&self.cx.describe(Side::Destination, &fault.into()));
                 None
             }
-            // Its outcomes do not reliably say which it is.
+            // The outcomes of AMQP 1.0 do not reliably distinguish these two causes.
             Refusal::Rejected if matches!(self.destination, Destination::Up(End::Amqp10(_))) => {
                 Some(
                     "the destination refuses messages: a queue is full, or the exchange has no binding for them",
@@ -572,8 +611,8 @@ impl Pump {
                 Some("the destination refuses messages, for example because a queue is full")
             }
         };
-        if let Some(why) = fault {
-            link.status.lock().blocked = Some(why.to_owned());
+        if let Some(reason) = fault {
+            link.status.lock().blocked = Some(reason.to_owned());
         }
         self.retry_at = Some(Instant::now() + self.backoff.pause());
         None
@@ -581,7 +620,7 @@ impl Pump {
 
     /// Connects again, unless the link does not reconnect.
     fn replace_destination(&mut self, fault: &Fault) -> Option<Ending> {
-        let why = self.cx.describe(Side::Destination, fault);
+        let reason = self.cx.describe(Side::Destination, fault);
         let connecting = open_destination(Arc::clone(&self.cx), self.backoff.pause());
         self.destination = Destination::Connecting(Box::pin(connecting));
         self.retry_at = None;
@@ -589,22 +628,21 @@ impl Pump {
         // The new leader's shovel waits for this one, and the supervisor's next poll can be late.
         let is_replaced = handover::check_leadership(&self.cx).is_err();
         if is_replaced || self.cx.spec.options.reconnect_delay.is_zero() {
-            return Some(Ending::Failed(why));
+            return Some(Ending::Failed(reason));
         }
-        self.cx.link.fail(&why);
+        self.cx.link.fail(&reason);
         None
     }
 
-    /// Returns whether more messages are left to acknowledge.
+    /// Acknowledges up to `count_max` messages at the source. Returns whether more are left.
     async fn acknowledge(&mut self, count_max: u64) -> Result<bool, Fault> {
         let last = self.window.ack_tag(self.cx.spec.options.acks_early);
         let tag = last.min(self.acked_tag.saturating_add(count_max));
         if tag > self.acked_tag {
             self.acked_tag = tag;
-            let delivery_tag = DeliveryTag(tag);
             self.source
                 .send(Request::Ack {
-                    delivery_tag,
+                    delivery_tag: DeliveryTag(tag),
                     multiple: true,
                 })
                 .await?;
@@ -621,21 +659,24 @@ impl Pump {
         if pending == 0 {
             status.blocked = None;
         }
-        let polls = self.cx.spec.consumer.on_demand_of.is_some();
-        let demand_at = polls.then(|| Instant::now() + DEMAND_POLL);
-        [send_at, demand_at]
-            .into_iter()
-            .flatten()
-            .fold(self.sample_at(), Instant::min)
+
+        let mut wake_at = self.sample_at();
+        if let Some(send_at) = send_at {
+            wake_at = wake_at.min(send_at);
+        }
+        if self.cx.spec.consumer.on_demand_of.is_some() {
+            wake_at = wake_at.min(Instant::now() + DEMAND_POLL);
+        }
+        wake_at
     }
 
     fn sample_at(&self) -> Instant {
-        self.sample.0
-            + if self.is_busy {
-                SAMPLE_PERIOD
-            } else {
-                IDLE_SAMPLE_PERIOD
-            }
+        let period = if self.is_busy {
+            SAMPLE_PERIOD
+        } else {
+            IDLE_SAMPLE_PERIOD
+        };
+        self.sample.at + period
     }
 
     /// Measures the rate and asks for the lag, if that is due. Returns whether the link became idle.
@@ -645,8 +686,13 @@ impl Pump {
             return Ok(false);
         }
         let forwarded = self.cx.link.status.lock().forwarded;
-        let (since, before) = std::mem::replace(&mut self.sample, (now, forwarded));
-        self.cx.link.status.lock().set_rate(before, now - since);
+        let before = self.sample.forwarded;
+        self.cx
+            .link
+            .status
+            .lock()
+            .set_rate(before, now - self.sample.at);
+        self.sample = Sample { at: now, forwarded };
         self.is_busy = forwarded > before || self.window.len() > 0;
         // Replies pile up while the source is not read.
         if self.may_read() {
@@ -663,7 +709,8 @@ impl Pump {
         Ok(!self.is_busy)
     }
 
-    /// Nothing tells a link that the exchange that it is bound to was deleted and declared again.
+    /// Makes the link's bindings again, because nothing tells a link that its source exchange was
+    /// deleted and declared again.
     async fn repair(&mut self) -> Result<(), Fault> {
         let requests = match (&self.cx.spec.source, &self.bound) {
             (Source::Upstream(upstream), Some(bound)) => bound.repair(upstream),
@@ -673,7 +720,7 @@ impl Pump {
             _ => Vec::new(),
         };
         let count = u32::try_from(requests.len()).unwrap_or(u32::MAX);
-        self.repair_at = self.sample.0 + IDLE_SAMPLE_PERIOD.max(REPAIR_PAUSE * count);
+        self.repair_at = self.sample.at + IDLE_SAMPLE_PERIOD.max(REPAIR_PAUSE * count);
         for request in requests {
             self.source.send(request).await?;
         }
@@ -683,7 +730,7 @@ impl Pump {
     async fn update_bindings(&mut self) -> Result<(), Fault> {
         if let (Some(bound), Source::Upstream(upstream)) = (&mut self.bound, &self.cx.spec.source) {
             let bindings = Arc::clone(&self.cx.bindings.borrow());
-            for request in bound.update((upstream, &self.peer), &bindings) {
+            for request in bound.update(upstream, &self.peer, &bindings) {
                 self.source.send(request).await?;
             }
         }
@@ -708,6 +755,7 @@ impl Pump {
         if is_final {
             self.source.release_source().await?;
         }
+
         // A successor starts when the consumer is gone. Closing the channel returns the messages in
         // the same step, but can count toward the delivery limit of another broker's quorum queue.
         // Without a limit, RabbitMQ's quorum queue requeues at the back after a nack.
@@ -727,16 +775,17 @@ impl Pump {
                 })
                 .await?;
         }
+
         self.acknowledge(u64::MAX).await?;
         for tag in self.window.done_tags().filter(|tag| *tag > self.acked_tag) {
-            let delivery_tag = DeliveryTag(tag);
             self.source
                 .send(Request::Ack {
-                    delivery_tag,
+                    delivery_tag: DeliveryTag(tag),
                     multiple: false,
                 })
                 .await?;
         }
+
         // Menzil does not count this against a delivery limit. RabbitMQ 4.2 counts every return.
         let requeue = Request::Reject {
             delivery_tag: DeliveryTag(0),
@@ -747,11 +796,13 @@ impl Pump {
         if !returns_by_closing {
             self.source.send(requeue).await?;
         }
+
         let destination = async {
             if let Destination::Up(end) = self.destination {
                 let _ = end.close().await;
             }
         };
-        tokio::join!(self.source.close(), destination).0
+        let (closed, ()) = tokio::join!(self.source.close(), destination);
+        closed
     }
 }

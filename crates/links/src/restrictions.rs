@@ -15,7 +15,8 @@ use menzil_node::auth::users::GUEST;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The default is that of an administrator's link, for which only the limits on files apply.
+/// The restrictions of one link. The default is for an administrator's link, to which only the
+/// limits on the type and size of files apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Restrictions {
     /// `link_file_directories`, if the link is restricted.
@@ -25,7 +26,7 @@ pub(crate) struct Restrictions {
 }
 
 impl Restrictions {
-    /// Those of a link that a user other than an administrator has defined.
+    /// The restrictions of a link that a user other than an administrator has defined.
     pub(crate) fn of_user(settings: &Settings) -> Self {
         Self {
             directories: Some(settings.link_file_directories.as_slice().into()),
@@ -38,7 +39,9 @@ impl Restrictions {
         let path = Path::new(file);
         self.directories.as_ref().is_none_or(|directories| {
             path.components().all(|part| part != Component::ParentDir)
-                && directories.iter().any(|one| path.starts_with(one))
+                && directories
+                    .iter()
+                    .any(|directory| path.starts_with(directory))
         })
     }
 }
@@ -51,8 +54,8 @@ impl menzil_client::raw::Restrictions for Restrictions {
         let is_inside = |path: &PathBuf| {
             directories
                 .iter()
-                .filter_map(|one| one.canonicalize().ok())
-                .any(|one| path.starts_with(one))
+                .filter_map(|directory| directory.canonicalize().ok())
+                .any(|directory| path.starts_with(directory))
         };
         let path = Some(file)
             .filter(|file| self.permits_name(file))

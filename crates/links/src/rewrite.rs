@@ -1,4 +1,4 @@
-//! What a link changes in a message: its route, its properties and the headers of its journey.
+//! What a link changes in a message: its route, its properties and its forwarding headers.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use crate::uri::Uri;
 
 #[derive(Clone, PartialEq)]
 pub(crate) struct Rewrite {
-    /// They replace the message's own.
+    /// The exchange and routing key that replace those of the message.
     pub(crate) exchange: Option<Name>,
     pub(crate) key: Option<Name>,
-    /// Encoded, or empty.
+    /// The encoded properties that replace those of the message. Empty if there are none.
     pub(crate) properties: Vec<u8>,
     pub(crate) mark: Option<Mark>,
     pub(crate) adds_timestamp: bool,
@@ -67,7 +67,7 @@ pub(crate) struct Delivered {
 }
 
 impl Rewrite {
-    /// An error says why federation drops the message.
+    /// Returns the message to publish, or the reason why federation drops it.
     pub(crate) fn apply(
         &self,
         mut message: Publish,
@@ -75,21 +75,23 @@ impl Rewrite {
         peer: &Peer,
     ) -> Result<Publish, &'static str> {
         let mut properties = Properties::of_stored(&message.properties);
-        if let Some(Mark::Exchange(_, to)) = &self.mark {
-            check_path(&properties, to)?;
+        if let Some(Mark::Exchange(_, downstream)) = &self.mark {
+            check_path(&properties, downstream)?;
         }
+
         // On the default exchange, `CC` would send copies to the queues that it names.
-        let has_copies = self.exchange.as_ref().is_some_and(Name::is_empty)
+        let has_cc = self.exchange.as_ref().is_some_and(Name::is_empty)
             && properties.header_fields().any(|(name, _)| name == b"CC");
-        let persists =
+        let makes_persistent =
             delivered.is_durable && !properties.is_persistent() && self.import_into.is_none();
-        if persists {
+        if makes_persistent {
             properties.delivery_mode = Some(2);
         }
+
         let is_edited = self.mark.is_some() || self.adds_timestamp || !self.properties.is_empty();
-        if has_copies || persists || is_edited {
+        if has_cc || makes_persistent || is_edited {
             let mut headers = Headers(properties.headers.unwrap_or_default().to_vec());
-            if has_copies {
+            if has_cc {
                 headers.rename("CC", "x-original-cc");
             }
             if let Some(mark) = &self.mark {
@@ -106,7 +108,11 @@ impl Rewrite {
             if !headers.0.is_empty() && check_table(&headers.0, 1).is_ok() {
                 properties.headers = Some(&headers.0);
             }
-            let drops_user = !self.keeps_user_id && properties.user_id.take().is_some();
+
+            let drops_user = !self.keeps_user_id && properties.user_id.is_some();
+            if drops_user {
+                properties.user_id = None;
+            }
             let mut encoded = Vec::new();
             if self.properties.is_empty() && !drops_user {
                 encoded = properties.replacing(&message.properties);
@@ -115,6 +121,7 @@ impl Rewrite {
             }
             message.properties = encoded.into();
         }
+
         if let Some(target) = &self.import_into {
             return Ok(import_of(message, target));
         }
@@ -128,9 +135,9 @@ impl Rewrite {
     }
 
     fn annotate(&self, headers: &mut Headers) {
-        if let Some(Mark::Shovel(own)) = &self.mark {
+        if let Some(Mark::Shovel(shovel)) = &self.mark {
             for name in ["shovelled-by", "shovel-type", "shovel-name"] {
-                if let Some(value) = own.find(name.as_bytes()) {
+                if let Some(value) = shovel.find(name.as_bytes()) {
                     headers.set(&format!("x-opt-{name}"), value);
                 }
             }
@@ -154,10 +161,11 @@ impl Mark {
                 .field(kind, text(name));
             entry.field("redelivered", Value::Bool(is_redelivered))
         };
+
         match self {
-            Self::Shovel(own) => {
+            Self::Shovel(shovel) => {
                 let start = TableBuilder::new().field("src-uri", uri).build();
-                let entry = Table::copy_from(&[own.as_bytes(), start.as_bytes()].concat());
+                let entry = Table::copy_from(&[shovel.as_bytes(), start.as_bytes()].concat());
                 headers.prepend("x-shovelled", &entry.unwrap_or_default(), |_| true);
             }
             Self::Exchange(name, _) => {
@@ -176,9 +184,9 @@ impl Mark {
                     headers.set("x-original-exchange", text(&message.exchange));
                     headers.set("x-original-routing-key", text(&message.routing_key));
                 }
-                let has = |hop: &Value<'_>, key, text: &[u8]| matches!(field(hop, key), Some(Value::LongString(own)) if own == text);
                 let is_same = |hop: &Value<'_>| {
-                    has(hop, "uri", peer.uri.shown.as_bytes()) && has(hop, "queue", name.as_bytes())
+                    has_text(hop, "uri", peer.uri.shown.as_bytes())
+                        && has_text(hop, "queue", name.as_bytes())
                 };
                 let before = headers.items(RECEIVED_FROM).into_iter().find(is_same);
                 let visits = before
@@ -192,7 +200,8 @@ impl Mark {
     }
 }
 
-/// Every message is stored on disk, whatever its delivery mode, because the source deletes its copy.
+/// Wraps a message for an import. It is stored on disk whatever its delivery mode, because the
+/// source deletes its copy.
 fn import_of(message: Publish, target: &ImportTarget) -> Publish {
     let import = Import {
         earlier_bytes: 0,
@@ -208,21 +217,29 @@ fn import_of(message: Publish, target: &ImportTarget) -> Publish {
 }
 
 /// Applies the hop limit and the loop detection of exchange federation.
-fn check_path(properties: &Properties<'_>, to: &Downstream) -> Result<(), &'static str> {
+fn check_path(properties: &Properties<'_>, downstream: &Downstream) -> Result<(), &'static str> {
     let Some(Value::Array(hops)) = find(properties.header_fields(), RECEIVED_FROM) else {
         return Ok(());
     };
-    if hops.count() as u64 >= u64::from(to.hops_max) {
+    if hops.count() as u64 >= u64::from(downstream.hops_max) {
         return Err("x-received-from already has max-hops entries");
     }
-    let hops = hops.filter(|hop| to.is_named || field(hop, OTHER_BROKER).is_none());
-    if has_visited(hops, [to.cluster.as_bytes(), to.vhost.as_bytes()]) {
+    let hops = hops.filter(|hop| downstream.is_named || field(hop, OTHER_BROKER).is_none());
+    if has_visited(
+        hops,
+        [downstream.cluster.as_bytes(), downstream.vhost.as_bytes()],
+    ) {
         return Err(
             "x-received-from has this cluster name and virtual host; unless that is a loop, give \
              each broker its own name with `menzil ctl set_cluster_name NAME`",
         );
     }
     Ok(())
+}
+
+/// Whether an entry of `x-received-from` has this text under `key`.
+fn has_text(hop: &Value<'_>, key: &str, text: &[u8]) -> bool {
+    matches!(field(hop, key), Some(Value::LongString(found)) if found == text)
 }
 
 fn merged<'a>(new: &Properties<'a>, old: &Properties<'a>) -> Properties<'a> {

@@ -31,12 +31,12 @@ impl StaticLink {
 
 /// Checks and returns the links of the settings. In their keys, `_` and `-` are the same.
 pub fn static_links(settings: &Settings) -> Result<Vec<StaticLink>, String> {
-    let mut all: Vec<StaticLink> = Vec::new();
+    let mut links: Vec<StaticLink> = Vec::new();
     for (setting, tables, is_bridge) in [
         ("shovels", &settings.shovels, false),
         ("mqtt_bridges", &settings.mqtt_bridges, true),
     ] {
-        let first = all.len();
+        let first = links.len();
         for (number, table) in (1..).zip(tables) {
             let keys = table.iter().map(|(key, value)| {
                 (
@@ -44,29 +44,42 @@ pub fn static_links(settings: &Settings) -> Result<Vec<StaticLink>, String> {
                     serde_json::to_value(value).unwrap_or_default(),
                 )
             });
-            let one = read(keys.collect(), settings, is_bridge).and_then(|one| {
-                let is_taken = all
-                    .iter()
-                    .skip(first)
-                    .any(|other| (&other.vhost, &other.name) == (&one.vhost, &one.name));
-                if is_taken {
-                    Err("name: another entry has it".to_owned())
-                } else {
-                    Ok(one)
-                }
-            });
-            all.push(one.map_err(|why| {
-                let (key, why) = why.split_once(':').unwrap_or((&why, ""));
-                let key = if is_bridge {
-                    key.replace('-', "_")
-                } else {
-                    key.to_owned()
-                };
-                format!("{setting}: entry {number}: {key}:{why}")
-            })?);
+            let describe = |error: &str| {
+                format!(
+                    "{setting}: entry {number}: {}",
+                    respell_key(error, is_bridge)
+                )
+            };
+            let link =
+                read(keys.collect(), settings, is_bridge).map_err(|error| describe(&error))?;
+            let is_taken = links
+                .iter()
+                .skip(first)
+                .any(|other| other.vhost == link.vhost && other.name == link.name);
+            if is_taken {
+                return Err(describe("name: another entry has it"));
+            }
+            links.push(link);
         }
     }
-    Ok(all)
+    Ok(links)
+}
+
+/// Spells the key at the start of an error with `_` if it is a bridge's, as mosquitto does.
+fn respell_key(error: &str, is_bridge: bool) -> String {
+    let (key, reason) = error.split_once(':').unwrap_or((error, ""));
+    if is_bridge {
+        format!("{}:{reason}", key.replace('-', "_"))
+    } else {
+        format!("{key}:{reason}")
+    }
+}
+
+fn default_bridge_vhost(settings: &Settings) -> &str {
+    std::iter::once(&settings.mqtt_virtual_host)
+        .chain(&settings.virtual_hosts)
+        .find(|name| !name.is_empty())
+        .map_or("/", String::as_str)
 }
 
 fn read(
@@ -81,11 +94,13 @@ fn read(
             .ok_or_else(|| format!("{key}: it must be a string of 1 to 255 bytes"))
     };
     let name = take("name", None)?;
-    let mut of_mqtt = [&settings.mqtt_virtual_host]
-        .into_iter()
-        .chain(&settings.virtual_hosts);
-    let of_mqtt = of_mqtt.find(|name| is_bridge && !name.is_empty());
-    let vhost = take("vhost", Some(of_mqtt.map_or("/", String::as_str)))?;
+    let default_vhost = if is_bridge {
+        default_bridge_vhost(settings)
+    } else {
+        "/"
+    };
+    let vhost = take("vhost", Some(default_vhost))?;
+
     let definition = Value::Object(keys);
     if is_bridge {
         Bridge::read(&definition, &text_of(name.as_bytes()), "host")?;

@@ -65,14 +65,9 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     for (old, new) in OLD_NAMES {
         keys.rename(old, new);
     }
-    let mut protocol = |key| {
-        Ok::<_, String>(
-            keys.choice(key, &Protocol::NAMES)?
-                .unwrap_or(Protocol::Amqp091),
-        )
-    };
-    let from = protocol("src-protocol")?;
-    let to = protocol("dest-protocol")?;
+
+    let from = read_protocol(&mut keys, "src-protocol")?;
+    let to = read_protocol(&mut keys, "dest-protocol")?;
     let source_uris = keys.uris("src-uri", from, "/")?;
     let destination_uris = keys.uris("dest-uri", to, "/")?;
     let source = read_source(&mut keys, from, origin)?;
@@ -84,6 +79,7 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
         arguments: keys.table("src-consumer-args")?,
         on_demand_of: None,
     };
+
     let queue = read_queue(&mut keys, "dest", to, origin)?;
     let import_into = read_import(&mut keys, queue.as_ref(), &source_uris, &destination_uris)?;
     let (exchange, key) = if import_into.is_some() {
@@ -91,12 +87,14 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     } else {
         read_route(&mut keys, queue.as_ref(), to)?
     };
+
     let is_loop =
         matches!((&source, &queue), (Source::Queue(from), Some(to)) if from.name == to.name);
     let lifetime = read_lifetime(&mut keys, from, origin.is_static)?;
     if is_loop && source_uris == destination_uris && lifetime == Lifetime::default() {
         return Err("dest-queue: it is the source, so messages would circle forever".to_owned());
     }
+
     let rewrite = Rewrite {
         exchange,
         key,
@@ -113,6 +111,7 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     };
     let unroutable = read_unroutable(&mut keys, queue.as_ref())?;
     let options = Options::read(&mut keys, "src-prefetch-count")?;
+
     let ignored_keys = IGNORED_AMQP10_KEYS
         .into_iter()
         .filter(|key| to == Protocol::Amqp10 && keys.ignore(key))
@@ -170,6 +169,12 @@ fn read_route(
         }
         (Some(queue), ..) => Ok((Some(Name::empty()), Some(queue.name.clone()))),
     }
+}
+
+fn read_protocol(keys: &mut Keys, key: &str) -> Result<Protocol, String> {
+    Ok(keys
+        .choice(key, &Protocol::NAMES)?
+        .unwrap_or(Protocol::Amqp091))
 }
 
 fn read_import(
@@ -280,35 +285,29 @@ fn read_properties(value: &Value) -> Result<Vec<u8>, String> {
         return Ok(Vec::new());
     }
     let mut keys = Keys::of(value).map_err(|_| "it must be an object")?;
-    let mut names = Vec::new();
-    for key in [
-        "content_type",
-        "content_encoding",
-        "correlation_id",
-        "reply_to",
-        "expiration",
-        "message_id",
-        "type",
-        "user_id",
-        "app_id",
-        "cluster_id",
-    ] {
-        names.push(keys.name(key)?);
-    }
-    let mut names = names.iter().map(|name| name.as_ref().map(Name::as_bytes));
-    let mut next = || names.next().flatten();
+    let content_type = keys.name("content_type")?;
+    let content_encoding = keys.name("content_encoding")?;
+    let correlation_id = keys.name("correlation_id")?;
+    let reply_to = keys.name("reply_to")?;
+    let expiration = keys.name("expiration")?;
+    let message_id = keys.name("message_id")?;
+    let kind = keys.name("type")?;
+    let user_id = keys.name("user_id")?;
+    let app_id = keys.name("app_id")?;
+    let cluster_id = keys.name("cluster_id")?;
+
     let octet = |number: Option<u32>| number.and_then(|number| number.try_into().ok());
     let properties = Properties {
-        content_type: next(),
-        content_encoding: next(),
-        correlation_id: next(),
-        reply_to: next(),
-        expiration: next(),
-        message_id: next(),
-        kind: next(),
-        user_id: next(),
-        app_id: next(),
-        cluster_id: next(),
+        content_type: content_type.as_ref().map(Name::as_bytes),
+        content_encoding: content_encoding.as_ref().map(Name::as_bytes),
+        correlation_id: correlation_id.as_ref().map(Name::as_bytes),
+        reply_to: reply_to.as_ref().map(Name::as_bytes),
+        expiration: expiration.as_ref().map(Name::as_bytes),
+        message_id: message_id.as_ref().map(Name::as_bytes),
+        kind: kind.as_ref().map(Name::as_bytes),
+        user_id: user_id.as_ref().map(Name::as_bytes),
+        app_id: app_id.as_ref().map(Name::as_bytes),
+        cluster_id: cluster_id.as_ref().map(Name::as_bytes),
         delivery_mode: octet(keys.number("delivery_mode", 1, 2)?),
         priority: octet(keys.number("priority", 0, 255)?),
         timestamp: keys.long_number("timestamp", 0, u64::MAX)?,
@@ -321,7 +320,7 @@ fn read_properties(value: &Value) -> Result<Vec<u8>, String> {
 }
 
 fn forward_header(value: &Value, origin: &Origin<'_>, destinations: &[Uri]) -> Table {
-    let own = [
+    let identity = [
         ("shovelled-by", origin.cluster),
         (
             "shovel-type",
@@ -342,9 +341,9 @@ fn forward_header(value: &Value, origin: &Origin<'_>, destinations: &[Uri]) -> T
         [only] => Some(("dest-uri", only.shown.as_str())),
         _ => None,
     };
-    let fields = own.into_iter().chain(destination).chain(route);
-    let add = |table: TableBuilder, (key, text): (&str, &str)| {
-        table.field(key, Field::LongString(text.as_bytes()))
-    };
-    fields.fold(TableBuilder::new(), add).build()
+    let mut table = TableBuilder::new();
+    for (key, text) in identity.into_iter().chain(destination).chain(route) {
+        table = table.field(key, Field::LongString(text.as_bytes()));
+    }
+    table.build()
 }

@@ -1,4 +1,4 @@
-//! Tells the shards which of their queues defined links read, so that they keep them (ADR 0043).
+//! Tells each shard which of its queues are sources of links, so that it keeps them (ADR 0043).
 //!
 //! Every node derives the sources of all shovels from the catalog, so a new leader knows them before
 //! it serves. Federation links depend on policies, which only their own leader knows. It reports
@@ -44,7 +44,8 @@ pub(crate) struct Sources {
 }
 
 impl Sources {
-    /// Parses only the definitions that have changed.
+    /// Derives the sources from a catalog. Only the dynamic shovels that have changed are parsed
+    /// again.
     pub(crate) fn update_shovels(
         &mut self,
         node: &Node,
@@ -55,12 +56,14 @@ impl Sources {
         if old.as_ref().is_some_and(|old| Arc::ptr_eq(old, catalog)) {
             return;
         }
+
         self.configured.clear();
         for link in configured.iter().filter(|link| !link.is_bridge) {
             let key = [link.vhost.clone(), STATIC_SHOVEL.into(), link.name.clone()];
             self.configured
                 .extend(of_shovel(catalog, &key, &link.definition));
         }
+
         let old = old.filter(|old| old.cluster_name() == catalog.cluster_name());
         let mut known = std::mem::take(&mut self.shovels);
         let mut shovels = Vec::new();
@@ -79,6 +82,7 @@ impl Sources {
             shovels.push((key.clone(), claims));
         }
         self.shovels = shovels.into_iter().collect();
+
         self.upstreams = local_upstreams(catalog);
         self.reports
             .retain(|vhost, _| self.upstreams.contains_key(vhost));
@@ -99,7 +103,8 @@ impl Sources {
         }
     }
 
-    /// A source counts while its link's creator may read it, and is put on hold when that ends.
+    /// Gives the shards their sources. A source counts while its link's creator may read it, and is
+    /// put on hold when that ends.
     fn publish(&mut self, node: &Node) {
         let mut new = LinkSources::default();
         let mut refused = BTreeSet::new();
@@ -122,9 +127,13 @@ impl Sources {
                 refused.insert(claim.clone());
             }
         }
+
         for ((vhost, queue), _) in refused.difference(&self.refused) {
-            let is_in =
-                |all: &LinkSources| all.get(vhost).is_some_and(|one| one.names.contains(queue));
+            let is_in = |sources: &LinkSources| {
+                sources
+                    .get(vhost)
+                    .is_some_and(|queues| queues.names.contains(queue))
+            };
             let was_kept = is_in(&node.link_sources.lock());
             if was_kept
                 && !is_in(&new)
@@ -134,6 +143,7 @@ impl Sources {
             }
         }
         self.refused = refused;
+
         for (downstream, vhosts) in &self.upstreams {
             if !self.reports.contains_key(downstream) && node.has_feature_level(3) {
                 for vhost in vhosts {
@@ -143,6 +153,7 @@ impl Sources {
                 }
             }
         }
+
         let old = std::mem::replace(&mut *node.link_sources.lock(), new.clone());
         for shard in node.shards.all() {
             if old.get(&shard.name) != new.get(&shard.name) {
@@ -153,21 +164,22 @@ impl Sources {
 }
 
 fn local_upstreams(catalog: &Catalog) -> BTreeMap<Name, BTreeSet<Name>> {
-    let mut all = BTreeMap::<Name, BTreeSet<Name>>::new();
+    let mut upstreams = BTreeMap::<Name, BTreeSet<Name>>::new();
     for ([vhost, component, _], value) in catalog.parameters.iter() {
         if component.as_bytes() == UPSTREAM.as_bytes()
             && let Ok(upstream) = Upstream::read(value, &text_of(vhost.as_bytes()))
         {
             for uri in upstream.uris() {
                 if uri.protocol == Protocol::Local {
-                    all.entry(vhost.clone())
+                    upstreams
+                        .entry(vhost.clone())
                         .or_default()
                         .insert(uri.vhost.clone());
                 }
             }
         }
     }
-    all
+    upstreams
 }
 
 fn id_of(catalog: &Catalog, key: &[Name; 3]) -> u32 {
@@ -191,7 +203,7 @@ fn of_shovel(catalog: &Catalog, key: &[Name; 3], definition: &Value) -> Vec<Clai
     match shovel::read(definition, &origin).and_then(shovel::runnable) {
         Ok(spec) => of_spec(&spec)
             .into_iter()
-            .map(|one| (one, creator.clone()))
+            .map(|address| (address, creator.clone()))
             .collect(),
         Err(_) => Vec::new(),
     }

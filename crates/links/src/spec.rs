@@ -10,7 +10,7 @@ use crate::keys::Keys;
 use crate::rewrite::Rewrite;
 use crate::uri::{Protocol, Uri};
 
-/// A link restarts when this changes.
+/// The ends and options of a shovel or federation link. The link restarts when they change.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Spec {
     pub(crate) source_uris: Vec<Uri>,
@@ -59,7 +59,7 @@ pub(crate) struct Upstream {
     pub(crate) queue_arguments: Table,
     /// The federated exchange.
     pub(crate) downstream: Downstream,
-    /// This site in the name of the queue.
+    /// The text that identifies this broker in the name of the upstream queue.
     pub(crate) site: String,
     pub(crate) cleans_up: bool,
     /// Whether `max-hops` is reduced, because loops cannot be detected without a cluster name.
@@ -82,7 +82,7 @@ pub(crate) struct Queue {
     pub(crate) arguments: Table,
     pub(crate) durable: bool,
     pub(crate) auto_delete: bool,
-    /// It is an error if it is missing.
+    /// Whether a missing queue is an error, instead of being declared.
     pub(crate) is_predeclared: bool,
 }
 
@@ -165,7 +165,7 @@ impl Source {
         matches!(self, Self::Upstream(upstream) if upstream.is_limited_to_one_hop)
     }
 
-    /// The queue that the link consumes from, in that virtual host.
+    /// The queue that the link consumes from in the given virtual host.
     pub(crate) fn queue(&self, vhost: &Name) -> Queue {
         match self {
             Self::Queue(queue) | Self::Exchange { queue, .. } => queue.clone(),
@@ -190,7 +190,7 @@ impl Upstream {
     /// The name is RabbitMQ's, so that a link takes over what RabbitMQ's link has left.
     fn queue(&self, vhost: &Name) -> Queue {
         let source = &self.exchange.name;
-        let own = &self.downstream;
+        let downstream = &self.downstream;
         let mut name = [
             b"federation: ",
             source.as_bytes(),
@@ -198,11 +198,11 @@ impl Upstream {
             self.site.as_bytes(),
         ]
         .concat();
-        if *vhost != own.vhost {
-            name.extend([b":", own.vhost.as_bytes()].concat());
+        if *vhost != downstream.vhost {
+            name.extend([b":", downstream.vhost.as_bytes()].concat());
         }
-        if *vhost != own.vhost || *source != own.exchange {
-            name.extend([b":", own.exchange.as_bytes()].concat());
+        if *vhost != downstream.vhost || *source != downstream.exchange {
+            name.extend([b":", downstream.exchange.as_bytes()].concat());
         }
         Queue::new(shortened(&name), self.queue_arguments.clone())
     }

@@ -21,7 +21,7 @@ pub const REFUSED_SUBSCRIPTION: &str = "the broker refuses the subscription";
 pub struct Key {
     pub vhost: Name,
     pub kind: Kind,
-    /// Of the shovel or bridge, or of the federated exchange or queue.
+    /// The name of the shovel or bridge, or of the federated exchange or queue.
     pub name: Name,
     /// Empty unless it is a federation link.
     pub upstream: Name,
@@ -81,7 +81,7 @@ impl Key {
         }
     }
 
-    /// It stays the same across restarts and nodes.
+    /// An identifier that stays the same across restarts and nodes.
     pub fn id(&self) -> String {
         format!("{:016x}", self.number())
     }
@@ -130,18 +130,18 @@ pub enum State {
 #[derive(Clone, Debug, Default)]
 pub struct Status {
     pub state: State,
-    /// When the state began, in milliseconds of the calendar.
+    /// When the state began, in milliseconds since 1970.
     pub since_ms: u64,
     /// Why the destination takes no messages now.
     pub blocked: Option<String>,
-    /// It stays after the link has recovered. With its time.
+    /// The latest error and its time. It stays after the link has recovered.
     pub last_error: Option<(String, u64)>,
     pub errors: u64,
     /// How often a connection to the source has ended, which returns the messages in transit.
     pub source_disconnects: u64,
     /// Messages that the destination has confirmed.
     pub forwarded: u64,
-    /// Of them per second.
+    /// Confirmed messages per second.
     pub rate: u64,
     /// Messages that it has dropped: unroutable ones, federation's loops, and what a bridge cannot
     /// send.
@@ -159,8 +159,16 @@ pub struct Status {
     pub is_limited_to_one_hop: bool,
 }
 
+/// The start of the period over which a link's rate is measured.
+pub(crate) struct Sample {
+    pub(crate) at: tokio::time::Instant,
+    /// The count of forwarded messages at that time.
+    pub(crate) forwarded: u64,
+}
+
 impl Status {
-    /// From the count of forwarded messages that long ago.
+    /// Computes the rate, given that the count of forwarded messages was `before` at the start of
+    /// `elapsed`.
     pub(crate) fn set_rate(&mut self, before: u64, elapsed: std::time::Duration) {
         let ms = u64::try_from(elapsed.as_millis())
             .unwrap_or(u64::MAX)
@@ -180,7 +188,7 @@ pub struct Link {
     pub(crate) route: Mutex<Map<String, Value>>,
     pub(crate) endpoints: Mutex<Arc<Endpoints>>,
     pub(crate) status: Mutex<Status>,
-    /// It is locked after `status`.
+    /// This lock is taken after that of `status`.
     history: Mutex<History>,
     pub(crate) restart: Notify,
     pub(crate) streams: Mutex<KnownStreams>,
@@ -205,7 +213,8 @@ impl Link {
         }
     }
 
-    /// A link that moves no messages does not ask its source for the lag, so a local one is read here.
+    /// Returns the current status. A link that moves no messages does not ask its source for the
+    /// lag, so the length of a local source is read here.
     pub fn status(&self) -> Status {
         let mut status = self.status.lock().clone();
         if status.state != State::Running || status.blocked.is_some() {
@@ -249,21 +258,22 @@ impl Link {
     }
 
     /// Records an error after which the link keeps its state.
-    pub(crate) fn record_error(&self, why: &str) {
-        self.note_error(&mut self.status.lock(), why);
+    pub(crate) fn record_error(&self, reason: &str) {
+        self.note_error(&mut self.status.lock(), reason);
     }
 
-    fn note_error(&self, status: &mut Status, why: &str) {
-        status.last_error = Some((why.to_owned(), clock::system_ms()));
+    fn note_error(&self, status: &mut Status, reason: &str) {
+        status.last_error = Some((reason.to_owned(), clock::system_ms()));
         status.errors += 1;
-        self.history.lock().record(status.state, Some(why));
+        self.history.lock().record(status.state, Some(reason));
     }
 
     /// Enters the failed state. An error that repeats is logged once.
-    pub(crate) fn fail(&self, why: &str) {
+    pub(crate) fn fail(&self, reason: &str) {
         let mut status = self.status.lock();
-        let has_failed = std::mem::replace(&mut status.state, State::Failed) == State::Failed;
+        let has_failed = status.state == State::Failed;
         if !has_failed {
+            status.state = State::Failed;
             status.since_ms = clock::system_ms();
         }
         status.blocked = None;
@@ -271,11 +281,11 @@ impl Link {
             && status
                 .last_error
                 .as_ref()
-                .is_some_and(|(text, _)| text == why);
-        self.note_error(&mut status, why);
+                .is_some_and(|(text, _)| text == reason);
+        self.note_error(&mut status, reason);
         drop(status);
         if !repeats {
-            self.log(log::warn, "link failed", Some(("why", &why)));
+            self.log(log::warn, "link failed", Some(("why", &reason)));
         }
     }
 

@@ -33,8 +33,9 @@ use crate::task::{self, Order};
 /// How often leaderships, policies and bindings are compared while any link is defined. A
 /// comparison that takes long is repeated less often.
 const POLL: Duration = Duration::from_millis(100);
+/// The pause after a comparison is this many times its duration.
 const POLL_SHARE: u32 = 20;
-/// A comparison also seems long if the process was paused during it.
+/// The longest pause. A comparison also seems long if the process was suspended during it.
 const POLL_MAX: Duration = Duration::from_secs(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const REPORT_SERVICE: &str = "federation-sources";
@@ -153,7 +154,8 @@ impl Links {
         }
     }
 
-    /// Ignores the reports of a former leader. It blocks.
+    /// Stores another node's reports, except for virtual hosts that it no longer leads. This blocks
+    /// the thread.
     fn accept_reports(&self, sender: u64, mut reports: Reports) {
         let mut planned = self.planned.lock();
         if let Some(cluster) = &self.node.cluster
@@ -177,20 +179,20 @@ impl Links {
 
     /// Whether the settings have the link with that virtual host, component and name.
     pub fn is_configured(&self, key: [&str; 3]) -> bool {
-        self.configured.iter().any(|one| {
-            let component = if one.is_bridge { BRIDGE } else { SHOVEL };
+        self.configured.iter().any(|link| {
+            let component = if link.is_bridge { BRIDGE } else { SHOVEL };
             [
-                one.vhost.as_bytes(),
+                link.vhost.as_bytes(),
                 component.as_bytes(),
-                one.name.as_bytes(),
+                link.name.as_bytes(),
             ] == key.map(str::as_bytes)
         })
     }
 
     /// The virtual hosts and names of the links of the settings whose virtual host does not exist.
     pub fn without_vhost(&self) -> impl Iterator<Item = (&Name, &Name)> {
-        let all = self.configured.iter().map(|one| (&one.vhost, &one.name));
-        all.filter(|(vhost, _)| !self.node.has_vhost(vhost.as_bytes()))
+        let names = self.configured.iter().map(|link| (&link.vhost, &link.name));
+        names.filter(|(vhost, _)| !self.node.has_vhost(vhost.as_bytes()))
     }
 
     /// Returns once the links reflect all earlier changes.
@@ -212,8 +214,8 @@ impl Links {
         let running = self.running.lock();
         running
             .values()
-            .filter(|one| one.plan.is_some())
-            .map(|one| Arc::clone(&one.link))
+            .filter(|entry| entry.plan.is_some())
+            .map(|entry| Arc::clone(&entry.link))
             .collect()
     }
 
@@ -221,13 +223,13 @@ impl Links {
     /// serves.
     pub async fn stop(&self) {
         self.planned.lock().is_stopped = true;
-        let all = std::mem::take(&mut *self.running.lock());
-        for one in all.values().filter(|one| one.plan.is_some()) {
-            one.order.send_replace(Order::Stop);
+        let running = std::mem::take(&mut *self.running.lock());
+        for entry in running.values().filter(|entry| entry.plan.is_some()) {
+            entry.order.send_replace(Order::Stop);
         }
         let deadline = Instant::now() + STOP_TIMEOUT;
-        for one in all.into_values() {
-            let _ = tokio::time::timeout_at(deadline, one.task).await;
+        for entry in running.into_values() {
+            let _ = tokio::time::timeout_at(deadline, entry.task).await;
         }
     }
 
@@ -238,10 +240,11 @@ impl Links {
         }
         let node = &self.node;
         let catalog = self.node.catalog.read();
-        // First, so that a deleted shovel takes its auto-delete source with it.
+        // Sources come first, so that a deleted shovel takes its auto-delete source with it.
         planned
             .sources
             .update_shovels(node, &catalog, &self.configured);
+
         let mut before = std::mem::take(&mut planned.inputs);
         for shard in node.shards.all().filter(|shard| !shard.marks.is_over()) {
             let planner = Planner {
@@ -269,6 +272,7 @@ impl Links {
             }
             planned.inputs.insert(shard.name.clone(), inputs);
         }
+
         for vhost in before.keys() {
             let has_moved = node.has_vhost(vhost.as_bytes());
             self.apply(
@@ -282,8 +286,9 @@ impl Links {
                 },
             );
         }
+
         let mut running = self.running.lock();
-        running.retain(|_, one| one.plan.is_some() || !one.task.is_finished());
+        running.retain(|_, entry| entry.plan.is_some() || !entry.task.is_finished());
         drop(running);
         self.report_sources(&mut planned);
     }
@@ -295,8 +300,8 @@ impl Links {
             .filter(|vhost| planned.sources.has_local_upstreams(vhost))
             .map(|vhost| (vhost.clone(), Vec::new()))
             .collect();
-        for (key, one) in &*self.running.lock() {
-            if let Some(plan) = &one.plan
+        for (key, entry) in &*self.running.lock() {
+            if let Some(plan) = &entry.plan
                 && let Some(sources) = reports.get_mut(&key.vhost)
             {
                 sources.extend(report::of_link(key, plan));
@@ -312,25 +317,29 @@ impl Links {
     /// the dynamic shovels of those names are affected.
     fn apply(&self, vhost: &Name, shovels: Option<&BTreeSet<Name>>, plans: Plans, order: Order) {
         let mut running = self.running.lock();
-        for (key, one) in &mut *running {
-            let is_meant = |names: &BTreeSet<Name>| {
+        for (key, entry) in &mut *running {
+            let is_selected = |names: &BTreeSet<Name>| {
                 key.kind == Kind::DynamicShovel && names.contains(&key.name)
             };
-            if shovels.is_none_or(is_meant)
+            if shovels.is_none_or(is_selected)
                 && key.vhost == *vhost
                 && !plans.contains_key(key)
-                && one.plan.take().is_some()
+                && entry.plan.is_some()
             {
-                one.order.send_replace(order);
+                entry.plan = None;
+                entry.order.send_replace(order);
             }
         }
+
         for (key, (plan, bindings)) in plans {
-            if let Some(one) = running
+            if let Some(entry) = running
                 .get(&key)
-                .filter(|one| one.plan.as_ref() == Some(&plan))
+                .filter(|entry| entry.plan.as_ref() == Some(&plan))
             {
-                one.bindings.send_if_modified(|own| {
-                    *std::mem::replace(own, Arc::clone(&bindings)) != *bindings
+                entry.bindings.send_if_modified(|current| {
+                    let is_changed = **current != *bindings;
+                    *current = Arc::clone(&bindings);
+                    is_changed
                 });
             } else {
                 let previous = running.remove(&key);
@@ -348,39 +357,49 @@ impl Links {
     ) -> Running {
         let mut link = Arc::new(Link::new(key));
         if let Some(Running {
-            link: same,
+            link: existing,
             plan: Some(old),
             order,
             ..
         }) = &previous
         {
-            let sources = old.spec().zip(plan.spec());
-            order.send_replace(sources.map_or(Order::Stop, |(old, new)| {
-                handover(&old.source, &new.source, &same.key.vhost)
-            }));
-            link = Arc::clone(same);
+            order.send_replace(match (old.spec(), plan.spec()) {
+                (Some(old), Some(new)) => handover(&old.source, &new.source, &existing.key.vhost),
+                _ => Order::Stop,
+            });
+            link = Arc::clone(existing);
         }
         link.route.lock().clone_from(&plan.route);
         *link.endpoints.lock() = Arc::new(Endpoints::of(&self.node, &plan));
+
         let order = watch::Sender::new(Order::Run);
         let bindings = watch::Sender::new(bindings);
-        let inputs = (order.subscribe(), bindings.subscribe());
+        let order_receiver = order.subscribe();
+        let bindings_receiver = bindings.subscribe();
         let opener = Opener {
             node: Arc::clone(&self.node),
             creator: plan.creator.clone(),
             title: link.key.title(),
         };
         if previous.is_none() {
-            show(&link, &plan);
+            set_initial_status(&link, &plan);
         }
-        let own = Arc::clone(&link);
-        let own_plan = plan.clone();
+
+        let task_link = Arc::clone(&link);
+        let task_plan = plan.clone();
         let task = tokio::spawn(async move {
             if let Some(previous) = previous {
                 let _ = previous.task.await;
-                show(&own, &own_plan);
+                set_initial_status(&task_link, &task_plan);
             }
-            task::run(own, own_plan, opener, inputs).await;
+            task::run(
+                task_link,
+                task_plan,
+                opener,
+                order_receiver,
+                bindings_receiver,
+            )
+            .await;
         });
         Running {
             link,
@@ -402,7 +421,7 @@ fn handover(old: &Source, new: &Source, vhost: &Name) -> Order {
 }
 
 /// Sets the status with which a plan begins.
-fn show(link: &Link, plan: &Plan) {
+fn set_initial_status(link: &Link, plan: &Plan) {
     if let Some(spec) = plan.spec() {
         let first = |uris: &[crate::uri::Uri]| {
             uris.first()
@@ -416,7 +435,7 @@ fn show(link: &Link, plan: &Plan) {
     }
     match (&plan.work, &plan.suspension) {
         _ if plan.is_paused => link.enter(State::Paused),
-        (Err(why), _) | (_, Some(why)) => link.fail(why),
+        (Err(reason), _) | (_, Some(reason)) => link.fail(reason),
         (Ok(_), None) => link.enter(State::Starting),
     }
 }
@@ -457,14 +476,20 @@ impl Inputs {
         if !is_same {
             return None;
         }
+
         let mut keys = catalog
             .parameters
             .changed_since(&old.catalog.parameters, vhost);
         keys.extend(catalog.links.changed_since(&old.catalog.links, vhost));
-        let is = |component: &Name, wanted: &str| component.as_bytes() == wanted.as_bytes();
-        keys.retain(|[_, component, _]| !is(component, INGEST_RULE) && !is(component, CAPTURE));
-        keys.into_iter()
-            .map(|[_, component, name]| is(component, SHOVEL).then(|| name.clone()))
-            .collect()
+        let mut shovels = BTreeSet::new();
+        for [_, component, name] in keys {
+            let component = component.as_bytes();
+            if component == SHOVEL.as_bytes() {
+                shovels.insert(name.clone());
+            } else if component != INGEST_RULE.as_bytes() && component != CAPTURE.as_bytes() {
+                return None;
+            }
+        }
+        Some(shovels)
     }
 }

@@ -32,7 +32,7 @@ pub(crate) enum Order {
     Stop,
     /// Stop, and remove the bindings of the link's own queue, which its successor uses.
     Unbind,
-    /// The same if no link uses the queue any more. It is deleted unless it has messages.
+    /// As `Unbind`, but no link uses the queue any more. It is deleted unless it has messages.
     Retire,
     /// Stop, and delete the link's own queue with its messages.
     Remove,
@@ -91,11 +91,8 @@ impl Context {
             Side::Source => (&self.spec.source_uris, source),
             Side::Destination => (&self.spec.destination_uris, destination),
         };
-        let mut round = uris
-            .iter()
-            .cycle()
-            .skip(attempts.fetch_add(1, Ordering::Relaxed) % uris.len());
-        let uri = round.next().ok_or("there is no URI")?;
+        let attempt = attempts.fetch_add(1, Ordering::Relaxed);
+        let uri = uris.get(attempt % uris.len()).ok_or("there is no URI")?;
         match side {
             Side::Source => uri
                 .shown
@@ -140,7 +137,7 @@ pub(crate) async fn interrupted(
     }
 }
 
-/// Never completes without a time.
+/// Sleeps until `time`, or forever if it is `None`.
 pub(crate) async fn until(time: Option<Instant>) {
     match time {
         Some(time) => sleep_until(time).await,
@@ -152,30 +149,34 @@ pub(crate) async fn run(
     link: Arc<Link>,
     plan: Plan,
     opener: Opener,
-    (mut order, bindings): (watch::Receiver<Order>, watch::Receiver<Bindings>),
+    mut order: watch::Receiver<Order>,
+    bindings: watch::Receiver<Bindings>,
 ) {
     let spec = match &plan.work {
         Ok(Work::Pump(spec)) => spec,
         Ok(Work::Bridge(bridge)) => {
             return Box::pin(bridge::run(
                 &link,
-                (bridge, plan.is_paused),
-                (&opener.node, &plan.shard.0),
+                bridge,
+                plan.is_paused,
+                &opener.node,
+                &plan.shard.0,
                 &order,
             ))
             .await;
         }
         Ok(Work::Register) => {
-            let register = move |[vhost, name]: [&str; 2]| {
+            let register = move |vhost: &str, name: &str| {
                 let key = [vhost, STATIC_SHOVEL, name];
                 let by = Name::from(SHOVEL);
                 changes::change(&opener.node, &by, |draft| draft.set_static_link(key, None))
-                    .map_err(|why| why.to_string())
+                    .map_err(|reason| reason.to_string())
             };
             return persist(&link, &order, "its state cannot be stored", register).await;
         }
         Err(_) => return,
     };
+
     let cx = Arc::new(Context {
         link,
         spec: Arc::clone(spec),
@@ -189,9 +190,13 @@ pub(crate) async fn run(
             .map(|duration| Instant::now() + duration),
         attempts: Default::default(),
     });
-    if !plan.is_paused && plan.suspension.is_none() && work(&cx).await {
-        delete_definition(&cx, &plan).await;
+    if !plan.is_paused && plan.suspension.is_none() {
+        let has_finished = keep_connected(&cx).await;
+        if has_finished {
+            delete_definition(&cx, &plan).await;
+        }
     }
+
     let order = order
         .wait_for(|order| *order != Order::Run)
         .await
@@ -202,20 +207,20 @@ pub(crate) async fn run(
         && has_own_queue
     {
         let cleaned = match &plan.suspension {
-            Some(why) => Ok(Err(why.as_str().into())),
+            Some(reason) => Ok(Err(reason.as_str().into())),
             None => tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(clean_up(&cx, order))).await,
         };
         if let Err(fault) = cleaned.unwrap_or_else(|_| Err("no answer".into())) {
-            let why = cx.describe(Side::Source, &fault);
+            let reason = cx.describe(Side::Source, &fault);
             let message =
                 "a link could not remove its queue or bindings: delete them on the source";
-            cx.link.log(log::warn, message, Some(("why", &why)));
+            cx.link.log(log::warn, message, Some(("why", &reason)));
         }
     }
 }
 
-/// Returns whether the link has reached the end of its lifetime.
-async fn work(cx: &Arc<Context>) -> bool {
+/// Connects and pumps until the link stops. Returns whether it has reached the end of its lifetime.
+async fn keep_connected(cx: &Arc<Context>) -> bool {
     let link = &cx.link;
     let delay = cx.spec.options.reconnect_delay;
     let clock = &cx.opener.node.clock;
@@ -233,6 +238,7 @@ async fn work(cx: &Arc<Context>) -> bool {
             ending = cx.interrupted() => Err(ending),
             pump = Box::pin(Pump::connect(cx, remaining)) => pump.map_err(Ending::Failed),
         };
+
         let started_ms = clock.now_ms();
         let before = link.status.lock().forwarded;
         let mut ending = match connected {
@@ -247,16 +253,17 @@ async fn work(cx: &Arc<Context>) -> bool {
         if clock.since(started_ms) > delay || link.status.lock().forwarded > before {
             backoff.reset();
         }
-        if let Ending::Failed(why) = &ending {
+
+        if let Ending::Failed(reason) = &ending {
             let is_exhausted = connections_left == Some(0);
             if is_exhausted {
                 link.fail(&format!(
                     "src-disconnects-max is reached, and the source could discard messages that are \
                      returned again; give its queue a dead-letter exchange or no delivery limit, and \
-                     restart the shovel (last error: {why})"
+                     restart the shovel (last error: {reason})"
                 ));
             } else {
-                link.fail(why);
+                link.fail(reason);
             }
             ending = tokio::select! {
                 ending = cx.interrupted() => ending,
@@ -297,19 +304,20 @@ async fn delete_definition(cx: &Arc<Context>, plan: &Plan) {
         "shovel finished",
         Some(("forwarded", &forwarded)),
     );
-    let own = Arc::clone(cx);
+
+    let context = Arc::clone(cx);
     let definition = plan.definition.clone();
-    let delete = move |[vhost, name]: [&str; 2]| {
-        let node = &own.opener.node;
+    let delete = move |vhost: &str, name: &str| {
+        let node = &context.opener.node;
         // A shovel that is deleted must not have its last acknowledgements undone by a crash.
-        let synced = node.log.sync_blocking(&own.shard.marks);
-        synced.map_err(|why| why.to_string())?;
+        let synced = node.log.sync_blocking(&context.shard.marks);
+        synced.map_err(|reason| reason.to_string())?;
         let deleted = changes::change(node, &Name::from(SHOVEL), |draft| {
             let key = [vhost, SHOVEL, name];
             Ok(draft.catalog.parameters.get(key) == Some(&definition)
                 && draft.remove_parameter(key))
         });
-        deleted.map(drop).map_err(|why| why.to_string())
+        deleted.map(drop).map_err(|reason| reason.to_string())
     };
     let failure = "it has finished, but cannot be deleted";
     persist(&cx.link, &cx.order, failure, delete).await;
@@ -321,15 +329,16 @@ async fn persist(
     link: &Link,
     order: &watch::Receiver<Order>,
     failure: &str,
-    change: impl Fn([&str; 2]) -> Result<(), String> + Send + Sync + 'static,
+    change: impl Fn(&str, &str) -> Result<(), String> + Send + Sync + 'static,
 ) {
-    let [vhost, name] = [&link.key.vhost, &link.key.name].map(|name| text_of(name.as_bytes()));
-    let change = Arc::new(move || change([&vhost, &name]));
+    let vhost = text_of(link.key.vhost.as_bytes());
+    let name = text_of(link.key.name.as_bytes());
+    let change = Arc::new(move || change(&vhost, &name));
     let mut backoff = Backoff::new(Duration::from_secs(5));
     while *order.borrow() == Order::Run {
         let change = Arc::clone(&change);
         match tokio::task::spawn_blocking(move || change()).await {
-            Ok(Err(why)) => link.fail(&format!("{failure}: {why}")),
+            Ok(Err(reason)) => link.fail(&format!("{failure}: {reason}")),
             Ok(Ok(())) | Err(_) => return,
         }
         tokio::select! {
@@ -347,6 +356,7 @@ async fn clean_up(cx: &Context, order: Order) -> Result<(), Fault> {
         }
     }
     let (mut end, uri) = opened?;
+
     let queue = cx.spec.source.queue(&uri.vhost);
     let unbind = match &cx.spec.source {
         Source::Exchange { exchange, key, .. } => {
@@ -360,6 +370,7 @@ async fn clean_up(cx: &Context, order: Order) -> Result<(), Fault> {
     for request in unbind {
         end.try_call(request, NOT_FOUND).await?;
     }
+
     let length = end
         .try_call(Request::QueueDeclare(queue.declare(true)), NOT_FOUND)
         .await?;

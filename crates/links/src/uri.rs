@@ -33,7 +33,7 @@ pub(crate) struct Uri {
     /// `Local` also for a URI without a host.
     pub(crate) protocol: Protocol,
     pub(crate) vhost: Name,
-    /// Without the login and the query.
+    /// The URI without the login and the query.
     pub(crate) shown: String,
     /// For AMQP 1.0: the SASL mechanism, and the `hostname` of `open` if it is not the host.
     pub(crate) mechanism: &'static str,
@@ -44,7 +44,7 @@ pub(crate) struct Uri {
     pub(crate) restrictions: Restrictions,
     /// Present for `amqps`.
     tls: Option<Box<LinkTls>>,
-    /// With the parameters that `menzil-client` reads.
+    /// The URL for `menzil-client`, with the parameters that it reads.
     url: String,
 }
 
@@ -67,6 +67,7 @@ impl Uri {
         } else {
             decode(path)?
         };
+
         let escaped = utf8_percent_encode(&vhost, NON_ALPHANUMERIC);
         let mut uri = Self {
             protocol,
@@ -84,6 +85,7 @@ impl Uri {
             tls: (scheme == "amqps").then(Box::default),
             url: format!("{scheme}://{login}{host}/{escaped}?"),
         };
+
         if host.is_empty() && protocol == Protocol::Amqp10 {
             return Err(
                 "an AMQP 1.0 end needs a host; for this broker, use the protocol local".to_owned(),
@@ -100,7 +102,8 @@ impl Uri {
             let path = rest.strip_prefix(host).unwrap_or_default();
             return Self::parse(&format!("amqp://{path}"), protocol, default_vhost);
         }
-        for parameter in query.split('&').filter(|one| !one.is_empty()) {
+
+        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             uri.set(parameter)?;
         }
         uri.options()?;

@@ -11,7 +11,7 @@ use menzil_core::Publish;
 use menzil_core::forwarding::RESENT;
 use menzil_model::Properties;
 
-/// What a link may hold regardless of other links.
+/// The bytes that a link may hold regardless of other links.
 const BYTES_MAX: u64 = 16 << 20;
 /// What one batch holds at most, besides its last message.
 const BATCH_BYTES_MAX: u64 = 256 << 10;
@@ -30,7 +30,8 @@ pub(crate) struct Window {
     sent: VecDeque<Option<u64>>,
     first_sequence: u64,
     in_flight: usize,
-    /// It is 1 after a refusal, and grows with each confirm, so that little overtakes.
+    /// The limit is 1 after a refusal and grows with each confirm, so that few messages overtake a
+    /// refused one.
     in_flight_max: usize,
     /// The delivery tags of the last entry that has left, and of the last that was sent.
     done_tag: u64,
@@ -163,7 +164,7 @@ impl Window {
         (batch, ids)
     }
 
-    /// Returns how many messages the destination has taken with it.
+    /// Applies a confirm. Returns the number of messages that the destination has newly accepted.
     pub(crate) fn confirm(&mut self, sequence: u64, multiple: bool, is_accepted: bool) -> u64 {
         let last = if multiple && sequence == 0 {
             u64::MAX
@@ -176,7 +177,8 @@ impl Window {
         let last = usize::try_from(last).unwrap_or(usize::MAX);
         let end = self.sent.len().min(last.saturating_add(1));
         let mut completed = 0;
-        for index in if multiple { 0 } else { last }..end {
+        let first = if multiple { 0 } else { last };
+        for index in first..end {
             let Some(position) = self.sent.get_mut(index).and_then(Option::take) else {
                 continue;
             };
@@ -195,67 +197,29 @@ impl Window {
             if let Some(message) = entry.message.take() {
                 self.bytes -= size(&message);
                 self.in_flight_max = self.count_max.min(self.in_flight_max + 1);
-                self.dropped += u64::from(is_dropped);
-                completed += u64::from(!is_dropped);
+                if is_dropped {
+                    self.dropped += 1;
+                } else {
+                    completed += 1;
+                }
             }
         }
-        while self
-            .sent
-            .pop_front_if(|position| position.is_none())
-            .is_some()
-        {
+
+        while self.sent.front() == Some(&None) {
+            self.sent.pop_front();
             self.first_sequence += 1;
         }
         self.trim();
         completed
     }
 
-    /// A return does not say which publish it answers. It stands for the oldest that is the same in
-    /// everything, or else for all with its route and body: a duplicate is better than a loss.
-    /// With `drops`, the message is dropped if it is the only one that the return can stand for.
-    /// That is unknown while an earlier return is in doubt.
+    /// Records a return, which does not say which publish it answers. With `drops`, the message is
+    /// dropped if it is the only candidate. That is unknown while an earlier return is in doubt.
     pub(crate) fn returned(&mut self, returned: &Publish, drops: bool) {
-        let body = returned.body.concat();
-        let entries = self.sent.iter().flatten().filter_map(|position| {
-            let entry = self
-                .entries
-                .get(usize::try_from(position - self.start).ok()?)?;
-            Some((
-                *position,
-                entry
-                    .message
-                    .as_ref()
-                    .filter(|_| entry.returned.is_none())?,
-            ))
-        });
-        let mut alike = Vec::new();
-        let mut all = Vec::new();
-        for (position, message) in entries {
-            all.push(position);
-            if message.routing_key != returned.routing_key
-                || message.exchange != returned.exchange
-                || message.borrowed().body_bytes() != body.len() as u64
-                || !message.body.iter().flatten().eq(&body)
-            {
-                continue;
-            }
-            let plain = |message: &Publish| {
-                message
-                    .properties
-                    .slice_ref(Properties::split(&message.properties).1)
-            };
-            if plain(message) == plain(returned) {
-                alike = vec![position];
-                break;
-            }
-            alike.push(position);
-        }
-        let candidates = if alike.is_empty() { all } else { alike };
-        let is_in_doubt = self.sent.iter().flatten().any(|position| {
-            let index = usize::try_from(position - self.start).ok();
-            let entry = index.and_then(|index| self.entries.get(index));
-            entry.is_some_and(|entry| matches!(entry.returned, Some(Returned::Resent)))
-        });
+        let candidates = self.candidates_for(returned);
+        let is_in_doubt = self
+            .sent_entries()
+            .any(|(_, entry)| matches!(entry.returned, Some(Returned::Resent)));
         let outcome = if drops && candidates.len() == 1 && !is_in_doubt {
             Returned::Dropped
         } else {
@@ -269,14 +233,56 @@ impl Window {
         if drops {
             return;
         }
-        let route = [&returned.exchange, &returned.routing_key].map(ToString::to_string);
-        let [exchange, key] = route;
-        self.refusal = Some(Refusal::Unroutable(exchange, key));
+        self.refusal = Some(Refusal::Unroutable(
+            returned.exchange.to_string(),
+            returned.routing_key.to_string(),
+        ));
+    }
+
+    /// The positions of the publishes that a return may answer: the oldest identical one, or else
+    /// those with its route and body, or else all. A duplicate is better than a loss.
+    fn candidates_for(&self, returned: &Publish) -> Vec<u64> {
+        let body = returned.body.concat();
+        let mut alike = Vec::new();
+        let mut unreturned = Vec::new();
+        for (position, entry) in self.sent_entries() {
+            let Some(message) = &entry.message else {
+                continue;
+            };
+            if entry.returned.is_some() {
+                continue;
+            }
+            unreturned.push(position);
+            if message.routing_key != returned.routing_key
+                || message.exchange != returned.exchange
+                || message.borrowed().body_bytes() != body.len() as u64
+                || !message.body.iter().flatten().eq(&body)
+            {
+                continue;
+            }
+            let (_, sent_properties) = Properties::split(&message.properties);
+            let (_, returned_properties) = Properties::split(&returned.properties);
+            if sent_properties == returned_properties {
+                return vec![position];
+            }
+            alike.push(position);
+        }
+        if alike.is_empty() { unreturned } else { alike }
+    }
+
+    /// The entries that wait for a confirm, with their positions.
+    fn sent_entries(&self) -> impl Iterator<Item = (u64, &Entry)> {
+        self.sent.iter().flatten().filter_map(|position| {
+            let index = usize::try_from(position - self.start).ok()?;
+            Some((*position, self.entries.get(index)?))
+        })
     }
 
     /// Sends all that is unconfirmed again. Nothing may be in flight.
     pub(crate) fn retry(&mut self) {
-        (self.refusal, self.next, self.in_flight_max) = (None, self.start, 1);
+        self.refusal = None;
+        self.next = self.start;
+        self.in_flight_max = 1;
     }
 
     /// As [`Window::retry`], on a new channel.

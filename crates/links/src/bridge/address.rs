@@ -13,20 +13,24 @@ use crate::end::Fault;
 pub(super) struct Address {
     host: String,
     port: u16,
-    /// As a URI.
+    /// The address as a URI, for the status and the log.
     pub(super) shown: String,
 }
 
 impl Address {
-    /// mosquitto writes an IPv6 address without brackets, and then always with a port.
+    /// Parses `HOST` or `HOST:PORT`. Mosquitto writes an IPv6 address without brackets, and then
+    /// always with a port.
     pub(super) fn read(text: &str, is_tls: bool) -> Result<Self, String> {
         let (host, port) = text
             .rsplit_once(':')
             .filter(|(_, port)| !port.ends_with(']'))
             .unwrap_or((text, "1883"));
-        let bracketed = host.strip_prefix('[').and_then(|one| one.strip_suffix(']'));
+        let bracketed = host
+            .strip_prefix('[')
+            .and_then(|rest| rest.strip_suffix(']'));
         let host = bracketed.unwrap_or(host);
-        let is_allowed = |one: char| one.is_ascii_alphanumeric() || ".-_:%".contains(one);
+        let is_allowed =
+            |character: char| character.is_ascii_alphanumeric() || ".-_:%".contains(character);
         let port = port
             .parse::<u16>()
             .ok()
@@ -59,8 +63,8 @@ impl Address {
     }
 
     async fn connect_from(&self, source: &str) -> io::Result<TcpStream> {
-        let unusable = |why: &dyn std::fmt::Display| {
-            io::Error::other(format!("cannot use bridge_bind_address {source}: {why}"))
+        let unusable = |reason: &dyn std::fmt::Display| {
+            io::Error::other(format!("cannot use bridge_bind_address {source}: {reason}"))
         };
         let sources: Vec<SocketAddr> = lookup_host((source, 0))
             .await
@@ -68,7 +72,10 @@ impl Address {
             .collect();
         let mut failure = unusable(&"the broker has no address of the same IP version");
         for peer in lookup_host((self.host.as_str(), self.port)).await? {
-            let Some(source) = sources.iter().find(|one| one.is_ipv4() == peer.is_ipv4()) else {
+            let Some(source) = sources
+                .iter()
+                .find(|address| address.is_ipv4() == peer.is_ipv4())
+            else {
                 continue;
             };
             let socket = if peer.is_ipv4() {

@@ -20,9 +20,10 @@ const IN_FLIGHT_MAX: u16 = 100;
 pub(super) const IN_FLIGHT_QOS_2_MAX: u16 = 20;
 const PING: [u8; 2] = [0xC0, 0];
 /// The CONNACK of MQTT 3 that refuses the protocol version.
-const VERSION_REFUSED: [u8; 4] = [0x20, 2, 0, 1];
+const VERSION_REFUSED: [u8; 4] = [0x20, 2, 0, UNACCEPTABLE_VERSION];
+const UNACCEPTABLE_VERSION: u8 = 1;
 
-/// What applies to one connection.
+/// The limits and features that were negotiated for one connection.
 pub(super) struct Limits {
     pub(super) version: Version,
     pub(super) in_flight_max: u16,
@@ -57,7 +58,7 @@ pub(super) struct Handshake<'a> {
     retains: bool,
     client_id: ClientId,
     has_connected: bool,
-    /// Those of the last connection, which are not logged again.
+    /// The warnings of the last connection, which are not logged again.
     warnings: Vec<String>,
 }
 
@@ -84,7 +85,8 @@ impl<'a> Handshake<'a> {
         }
     }
 
-    /// It tries again at once only after it has given up a feature, so the attempts are few.
+    /// Connects and waits for CONNACK. It retries immediately only after giving up a feature, so
+    /// the attempts are few.
     pub(super) async fn connect(
         &mut self,
         link: &Link,
@@ -103,19 +105,21 @@ impl<'a> Handshake<'a> {
                 self.version = Version::V3_1_1;
                 continue;
             }
+
             let packet = decode(transport.input(), self.version, node)?;
-            let Some((Packet::ConnAck(answer), bytes)) = packet else {
+            let Some((Packet::ConnAck(connack), bytes)) = packet else {
                 return Err("the broker did not answer with CONNACK".into());
             };
-            if self.adapt(&answer) {
+            if self.adapt(&connack) {
                 continue;
             }
-            if answer.code != 0 {
-                return Err(refusal(&answer));
+            if connack.code != 0 {
+                return Err(refusal(&connack));
             }
-            let limits = self.limits(&answer);
-            self.warn(link, &answer, &limits);
-            let keepalive = short(&answer, PropertyId::ServerKeepAlive)
+
+            let limits = self.limits(&connack);
+            self.warn(link, &connack, &limits);
+            let keepalive = short(&connack, PropertyId::ServerKeepAlive)
                 .filter(|seconds| *seconds > 0)
                 .unwrap_or(self.bridge.keepalive_seconds);
             transport.input().advance(bytes);
@@ -134,14 +138,15 @@ impl<'a> Handshake<'a> {
     fn encode(&self, node: &Node, out: &mut Vec<u8>) -> Result<(), Fault> {
         let bridge = self.bridge;
         let mut properties = PropertyList::default();
-        let usual = IN_FLIGHT_MAX.min(node.settings.mqtt_receive_max);
-        let receive_max = bridge.receive_max.unwrap_or(usual);
+        let default_max = IN_FLIGHT_MAX.min(node.settings.mqtt_receive_max);
+        let receive_max = bridge.receive_max.unwrap_or(default_max);
         properties.push(Property::Short(PropertyId::ReceiveMaximum, receive_max));
         properties.push(Property::REPEATS_REFUSED);
         if bridge.session_expiry_seconds > 0 {
             let seconds = bridge.session_expiry_seconds;
             properties.push(Property::Long(PropertyId::SessionExpiryInterval, seconds));
         }
+
         let will = |topic| Will {
             qos: self.will_qos,
             retain: self.retains,
@@ -164,6 +169,8 @@ impl<'a> Handshake<'a> {
         Ok(())
     }
 
+    /// Describes a missing CONNACK.
+    ///
     /// A broker before MQTT 5.0 can refuse a CONNECT only by closing the socket, and with TLS 1.3 it
     /// refuses a certificate after the handshake.
     fn unanswered(&self, error: &str) -> String {
@@ -179,12 +186,12 @@ impl<'a> Handshake<'a> {
     }
 
     /// Changes the next CONNECT as the answer demands. Returns whether to send it now.
-    fn adapt(&mut self, answer: &ConnAck<'_>) -> bool {
-        let assigned = answer
+    fn adapt(&mut self, connack: &ConnAck<'_>) -> bool {
+        let assigned = connack
             .properties
             .bytes(PropertyId::AssignedClientIdentifier)
             .filter(|id| !id.is_empty() && *id != self.client_id());
-        let reason = ReasonCode::new(answer.code);
+        let reason = ReasonCode::new(connack.code);
         let is_id_unusable = assigned.is_some() || reason == Some(ReasonCode::ClientIdNotValid);
         match (&self.client_id, assigned) {
             (ClientId::Assigned(_), _) if is_id_unusable => {
@@ -194,26 +201,33 @@ impl<'a> Handshake<'a> {
             (ClientId::Configured, Some(id)) => self.client_id = ClientId::Assigned(id.to_vec()),
             _ => {}
         }
+
         match reason {
             Some(ReasonCode::RetainNotSupported) => std::mem::take(&mut self.retains),
             Some(ReasonCode::QosNotSupported) => {
-                std::mem::replace(&mut self.will_qos, Qos::AtMostOnce) != Qos::AtMostOnce
+                let is_lowered = self.will_qos != Qos::AtMostOnce;
+                self.will_qos = Qos::AtMostOnce;
+                is_lowered
             }
             // Only some brokers know the protocol level of a bridge.
-            _ => answer.code == 1 && std::mem::take(&mut self.is_private),
+            _ if connack.code == UNACCEPTABLE_VERSION && self.is_private => {
+                self.is_private = false;
+                true
+            }
+            _ => false,
         }
     }
 
-    fn limits(&self, answer: &ConnAck<'_>) -> Limits {
+    fn limits(&self, connack: &ConnAck<'_>) -> Limits {
         let bridge = self.bridge;
-        let number = |id| answer.properties.number(id);
+        let number = |id| connack.properties.number(id);
         let qos_max = match number(PropertyId::MaximumQos) {
             None => Qos::ExactlyOnce,
             Some(0) => Qos::AtMostOnce,
             Some(_) => Qos::AtLeastOnce,
         };
         let mut routes = bridge.routes(Direction::Out);
-        let usual = if routes.any(|route| route.qos.min(qos_max) == Qos::ExactlyOnce) {
+        let default_max = if routes.any(|route| route.qos.min(qos_max) == Qos::ExactlyOnce) {
             IN_FLIGHT_QOS_2_MAX
         } else {
             IN_FLIGHT_MAX
@@ -221,21 +235,21 @@ impl<'a> Handshake<'a> {
         let bytes_max = number(PropertyId::MaximumPacketSize).unwrap_or(u32::MAX);
         Limits {
             version: self.version,
-            in_flight_max: short(answer, PropertyId::ReceiveMaximum)
-                .map_or(usual, |count| count.clamp(1, IN_FLIGHT_MAX)),
+            in_flight_max: short(connack, PropertyId::ReceiveMaximum)
+                .map_or(default_max, |count| count.clamp(1, IN_FLIGHT_MAX)),
             qos_max,
             packet_bytes_max: bytes_max.min(bridge.packet_bytes_max) as usize,
             retains: self.retains && number(PropertyId::RetainAvailable) != Some(0),
             has_wildcards: number(PropertyId::WildcardSubscriptionAvailable) != Some(0),
             has_shared_subscriptions: number(PropertyId::SharedSubscriptionAvailable) != Some(0),
-            is_session_present: answer.is_session_present,
-            may_be_resumed: answer.is_session_present
+            is_session_present: connack.is_session_present,
+            may_be_resumed: connack.is_session_present
                 || self.version == Version::V3_1 && !bridge.is_clean,
         }
     }
 
     /// Logs where the connection gives less than the settings ask for.
-    fn warn(&mut self, link: &Link, answer: &ConnAck<'_>, limits: &Limits) {
+    fn warn(&mut self, link: &Link, connack: &ConnAck<'_>, limits: &Limits) {
         let bridge = self.bridge;
         let mut warnings = Vec::new();
         let receives = bridge.routes(Direction::In).next().is_some();
@@ -248,16 +262,22 @@ impl<'a> Handshake<'a> {
         if bridge.keeps_retain && !limits.retains {
             warnings.push("it retains no messages".to_owned());
         }
-        let expiry = answer.properties.number(PropertyId::SessionExpiryInterval);
-        if let Some(seconds) = expiry.filter(|one| receives && *one < bridge.session_expiry_seconds)
+        let expiry = connack.properties.number(PropertyId::SessionExpiryInterval);
+        if let Some(seconds) = expiry
+            && receives
+            && seconds < bridge.session_expiry_seconds
         {
             warnings.push(format!(
                 "it keeps messages for a disconnected bridge for only {seconds} seconds"
             ));
         }
-        for why in warnings.iter().filter(|one| !self.warnings.contains(one)) {
+
+        for reason in warnings
+            .iter()
+            .filter(|warning| !self.warnings.contains(warning))
+        {
             let message = "the other broker limits a bridge";
-            link.log(log::warn, message, Some(("why", why)));
+            link.log(log::warn, message, Some(("why", reason)));
         }
         if self.has_connected && receives && !bridge.is_clean && !limits.may_be_resumed {
             let message = "the other broker has lost a bridge's session, and any messages in it";
@@ -268,12 +288,13 @@ impl<'a> Handshake<'a> {
     }
 }
 
-fn short(answer: &ConnAck<'_>, id: PropertyId) -> Option<u16> {
-    answer.properties.number(id)?.try_into().ok()
+fn short(connack: &ConnAck<'_>, id: PropertyId) -> Option<u16> {
+    connack.properties.number(id)?.try_into().ok()
 }
 
-fn refusal(answer: &ConnAck<'_>) -> Fault {
-    let advice = match answer.code {
+fn refusal(connack: &ConnAck<'_>) -> Fault {
+    // Codes below 0x80 are those of MQTT 3, and the others are those of MQTT 5.0.
+    let advice = match connack.code {
         1 | 0x84 => "check bridge_protocol_version",
         2 | 0x85 => "check remote_clientid",
         4 | 5 | 0x86 | 0x87 => "check remote_username and remote_password",
@@ -281,7 +302,7 @@ fn refusal(answer: &ConnAck<'_>) -> Fault {
         0x9C | 0x9D => "change address",
         _ => "see its log",
     };
-    let code = answer.code;
-    let details = explanation(&answer.properties);
+    let code = connack.code;
+    let details = explanation(&connack.properties);
     format!("the broker refused the connection with code {code}{details}: {advice}").into()
 }

@@ -52,12 +52,19 @@ impl<'a> Local<'a> {
     pub(super) fn open(&mut self, receive_max: u16) -> Session {
         let bridge = self.bridge;
         let client_id = bridge.local_client_id.as_bytes();
-        let old = self
+        let mut stored = self
             .shard
-            .inspect(|shard| shard.view_subscriptions(client_id, usize::MAX))
-            .filter(|_| !bridge.is_locally_clean);
-        self.is_new |= old.is_none();
-        let mut old: Vec<Bytes> = old.into_iter().flatten().map(|one| one.filter).collect();
+            .inspect(|shard| shard.view_subscriptions(client_id, usize::MAX));
+        if bridge.is_locally_clean {
+            stored = None;
+        }
+        self.is_new |= stored.is_none();
+        let mut old_filters: Vec<Bytes> = stored
+            .into_iter()
+            .flatten()
+            .map(|subscription| subscription.filter)
+            .collect();
+
         let session = Session::open(
             Arc::clone(self.node),
             Arc::clone(self.shard),
@@ -65,17 +72,21 @@ impl<'a> Local<'a> {
             bridge.is_locally_clean,
             receive_max,
         );
+
         let summary = self.shard.inspect(|shard| shard.view_session(client_id));
         let dropped = summary.map_or(0, |summary| summary.dropped_offline);
         let routes = || bridge.routes(Direction::Out);
         let is_for = |route: &Route, filter: &Bytes| route.filter.as_bytes() == filter;
-        self.is_remote_behind |= std::mem::replace(&mut self.dropped_offline, dropped) != dropped
-            || routes().any(|route| !old.iter().any(|filter| is_for(route, filter)));
-        old.retain(|filter| !routes().any(|route| is_for(route, filter)));
-        if !old.is_empty() {
+        let has_new_route =
+            routes().any(|route| !old_filters.iter().any(|filter| is_for(route, filter)));
+        self.is_remote_behind |= dropped != self.dropped_offline || has_new_route;
+        self.dropped_offline = dropped;
+
+        old_filters.retain(|filter| !routes().any(|route| is_for(route, filter)));
+        if !old_filters.is_empty() {
             session.send([SessionRequest::Unsubscribe {
                 packet_id: 1,
-                filters: old,
+                filters: old_filters,
             }]);
         }
         subscribe(&session, routes(), RetainHandling::Keep);

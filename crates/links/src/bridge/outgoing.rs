@@ -71,6 +71,7 @@ impl<'a> Outgoing<'a> {
         let Ok(topic) = topic_name(&topic) else {
             return self.discard(session, &copy, "the prefixes leave no valid topic");
         };
+
         let mut properties = notes.properties.to_vec();
         if let Some(seconds) = copy.expiry {
             Property::Long(PropertyId::MessageExpiryInterval, seconds).write(&mut properties);
@@ -81,20 +82,25 @@ impl<'a> Outgoing<'a> {
         let qos = Qos::new(copy.qos)
             .unwrap_or(Qos::AtLeastOnce)
             .min(self.limits.qos_max);
-        let is_answered = qos != Qos::AtMostOnce;
+        let needs_ack = qos != Qos::AtMostOnce;
         let packet = Packet::Publish(Publish {
-            dup: copy.dup && is_answered,
+            dup: copy.dup && needs_ack,
             qos,
             retain: copy.retain && self.limits.retains,
             topic,
-            packet_id: PacketId::new(copy.packet_id).filter(|_| is_answered),
+            packet_id: if needs_ack {
+                PacketId::new(copy.packet_id)
+            } else {
+                None
+            },
             properties: properties.unwrap_or(Properties::EMPTY),
             payload: &payload,
         });
+
         let encoded = packet.encode(self.limits.version, out);
         if !encoded.is_ok_and(|bytes| self.limits.keeps_packet(out, bytes)) {
             self.discard_oversized(session, &copy);
-        } else if is_answered {
+        } else if needs_ack {
             self.unanswered.insert(copy.packet_id, copy);
         } else {
             self.link.status.lock().forwarded += 1;
@@ -150,11 +156,14 @@ impl<'a> Outgoing<'a> {
             }
             None => {}
         }
-        self.link.status.lock().forwarded += u64::from(copy.is_some() && !ack.reason.is_error());
+        if copy.is_some() && !ack.reason.is_error() {
+            self.link.status.lock().forwarded += 1;
+        }
         None
     }
 
-    /// Before MQTT 5.0, a broker refuses a message by closing the connection, so name the suspect.
+    /// Adds the first unanswered message to a connection error, because before MQTT 5.0 a broker
+    /// refuses a message by closing the connection.
     pub(super) fn explain(&self, error: String) -> Fault {
         match self.unanswered.values().next() {
             Some(copy) if !self.has_answers => format!(
@@ -167,31 +176,32 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// RabbitMQ takes a message of QoS 2 as one of QoS 1, and cannot say so before MQTT 5.0.
+    /// Warns once about a PUBACK for QoS 2. RabbitMQ treats QoS 2 as QoS 1, and cannot announce
+    /// that before MQTT 5.0.
     fn check_qos(&mut self, copy: &OwnedCopy) {
         if copy.qos == 2 && self.limits.qos_max == Qos::ExactlyOnce && !self.lacks_qos_2 {
             self.lacks_qos_2 = true;
-            let why = "it answers QoS 2 with PUBACK, so its maximum QoS is 1";
+            let reason = "it answers QoS 2 with PUBACK, so its maximum QoS is 1";
             let message = "the other broker limits a bridge";
-            self.link.log(log::warn, message, Some(("why", &why)));
+            self.link.log(log::warn, message, Some(("why", &reason)));
         }
     }
 
     fn discard_oversized(&mut self, session: &Session, copy: &OwnedCopy) {
         session.report_oversized();
-        let why = "it exceeds the broker's size limit or bridge_max_packet_size";
-        self.discard(session, copy, why);
+        let reason = "it exceeds the broker's size limit or bridge_max_packet_size";
+        self.discard(session, copy, reason);
     }
 
-    fn discard(&mut self, session: &Session, copy: &OwnedCopy, why: &str) {
-        let why = format!("dropped {}: {why}", describe(copy));
+    fn discard(&mut self, session: &Session, copy: &OwnedCopy, reason: &str) {
+        let reason = format!("dropped {}: {reason}", describe(copy));
         if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_PERIOD) {
             self.logged_at = Some(Instant::now());
             let message = "a bridge cannot send a message";
-            self.link.log(log::warn, message, Some(("why", &why)));
+            self.link.log(log::warn, message, Some(("why", &reason)));
         }
         self.link.status.lock().dropped += 1;
-        self.link.record_error(&why);
+        self.link.record_error(&reason);
         settle(session, copy);
     }
 }

@@ -1,5 +1,7 @@
 //! Decodes the other broker's packets, and checks the parts of a bridge's own.
 
+use std::fmt::Write as _;
+
 use menzil_model::text_of;
 use menzil_mqtt::codec::{
     self, Ack, Decoded, Oversize, Packet, PacketId, Peer, Properties, PropertyId, ReasonCode, Rule,
@@ -12,6 +14,11 @@ use crate::end::Fault;
 
 /// The most characters of a topic, or of the other broker's text, that an error quotes.
 const QUOTED_CHARACTERS_MAX: usize = 200;
+/// The first byte of each of these packets.
+const PUBACK: u8 = 0x40;
+const PUBREC: u8 = 0x50;
+/// The reason code "Packet too large".
+const TOO_LARGE: u8 = 0x95;
 
 impl From<Oversize> for Fault {
     fn from(_: Oversize) -> Self {
@@ -34,24 +41,21 @@ pub(super) fn topic_name(topic: &[u8]) -> Result<TopicName<'_>, Fault> {
 }
 
 pub(super) fn shared_state_topic(bridge: &Bridge) -> Result<Option<TopicName<'_>>, Fault> {
-    let topic = bridge
-        .state_topic
-        .as_ref()
-        .filter(|(_, is_shared)| *is_shared);
-    topic
-        .map(|(topic, _)| topic_name(topic.as_bytes()))
-        .transpose()
+    match &bridge.state_topic {
+        Some((topic, is_shared)) if *is_shared => topic_name(topic.as_bytes()).map(Some),
+        _ => Ok(None),
+    }
 }
 
 /// The reason string and the server reference of a packet, each in parentheses after a space.
 pub(super) fn explanation(properties: &Properties<'_>) -> String {
-    let texts = [PropertyId::ReasonString, PropertyId::ServerReference];
-    let texts = texts.map(|id| {
-        properties
-            .bytes(id)
-            .map(|text| format!(" ({})", quoted(text)))
-    });
-    texts.into_iter().flatten().collect()
+    let mut details = String::new();
+    for id in [PropertyId::ReasonString, PropertyId::ServerReference] {
+        if let Some(text) = properties.bytes(id) {
+            let _ = write!(details, " ({})", quoted(text));
+        }
+    }
+    details
 }
 
 /// The first packet of the input, and its size.
@@ -72,7 +76,7 @@ pub(super) fn decode<'a>(
         Err(violation) => violation,
     };
     // For `message_size_limit`, mosquitto uses a reason code that PUBACK and PUBREC do not have.
-    if let [0x40 | 0x50, length @ 3..0x80, high, low, 0x95, ..] = *input
+    if let [PUBACK | PUBREC, length @ 3..0x80, high, low, TOO_LARGE, ..] = *input
         && input.len() >= 2 + usize::from(length)
     {
         let mut ack = Ack::success(id(u16::from_be_bytes([high, low]))?);

@@ -25,7 +25,7 @@ use super::waiting::Waiting;
 use super::{Bridge, Direction};
 use crate::end::Fault;
 use crate::pump::Ending;
-use crate::status::{Link, State};
+use crate::status::{Link, Sample, State};
 use crate::task::until;
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,7 +71,11 @@ impl<'a, 'b> Relay<'a, 'b> {
         let bridge = local.bridge;
         let session = local.open(limits.in_flight_max);
         local.is_remote_behind |= !limits.is_session_present;
-        let delay = SAMPLE_PERIOD * u32::from(local.delays_retained);
+        let delay = if local.delays_retained {
+            SAMPLE_PERIOD
+        } else {
+            Duration::ZERO
+        };
         Self {
             bridge,
             link,
@@ -94,7 +98,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         }
     }
 
-    /// Also returns whether it ended because a message was refused.
+    /// Relays until `stop` completes or the connection fails. Returns the ending, and whether a
+    /// refused message caused it.
     pub(super) async fn run(
         mut self,
         stop: &mut (impl Future<Output = Ending> + Unpin),
@@ -109,6 +114,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             },
             Err(fault) => Err(fault),
         };
+
         let is_refused = matches!(relayed, Ok(Ending::Failed(_)));
         self.local.delays_retained =
             (is_refused || self.outgoing.in_flight() > 0) && started.elapsed() < SAMPLE_PERIOD;
@@ -118,6 +124,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             self.waiting_in.lift_limit();
             let _ = timeout(DRAIN_TIMEOUT, self.disconnect()).await;
         }
+
         self.local.announce(&self.session, b"0");
         let mut status = self.link.status.lock();
         status.pending = 0;
@@ -144,11 +151,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         if self.is_stopping {
             return Ok(None);
         }
-        if self
-            .retained_at
-            .take_if(|at| *at <= Instant::now())
-            .is_some()
-        {
+        if self.retained_at.is_some_and(|at| at <= Instant::now()) {
+            self.retained_at = None;
             self.local.send_retained(&self.session);
         }
         let is_in_use = |packet_id| self.outgoing.uses(packet_id);
@@ -169,15 +173,13 @@ impl<'a, 'b> Relay<'a, 'b> {
         let Some(topic) = shared_state_topic(self.bridge)? else {
             return Ok(());
         };
-        let qos = Qos::AtMostOnce;
-        let properties = Properties::EMPTY;
         self.send(&Packet::Publish(Publish {
             dup: false,
-            qos,
+            qos: Qos::AtMostOnce,
             retain: self.limits.retains,
             topic,
             packet_id: None,
-            properties,
+            properties: Properties::EMPTY,
             payload,
         }))
     }
@@ -189,10 +191,13 @@ impl<'a, 'b> Relay<'a, 'b> {
         Ok(())
     }
 
-    /// Returns without a fault after a refusal, or when it is stopping and nothing is in flight. It
-    /// is cancel safe.
+    /// Moves packets in both directions. Returns `Ok` after a refusal, or when the bridge is
+    /// stopping and nothing is in flight. It is cancel safe.
     async fn relay(&mut self) -> Result<(), Fault> {
-        let mut sample = (Instant::now(), self.link.status.lock().forwarded);
+        let mut sample = Sample {
+            at: Instant::now(),
+            forwarded: self.link.status.lock().forwarded,
+        };
         loop {
             self.session.wait_for_turn().await;
             self.read()?;
@@ -205,6 +210,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             if self.refusal.is_some() && !self.is_stopping {
                 return Ok(());
             }
+
             let subscribe_at = self.subscribe()?;
             let (blocked, publish_at) = self.publish_waiting()?;
             let forward_at = self.forward_waiting()?;
@@ -212,18 +218,21 @@ impl<'a, 'b> Relay<'a, 'b> {
             if self.is_stopping && in_flight == 0 && self.waiting_out.len() == 0 {
                 return Ok(());
             }
-            let reads = self.waiting_in.has_room();
+
+            let may_read = self.waiting_in.has_room();
             // The input may hold packets for which there was no room.
-            if reads && decode(self.transport.input(), self.limits.version, self.node)?.is_some() {
+            if may_read && decode(self.transport.input(), self.limits.version, self.node)?.is_some()
+            {
                 continue;
             }
+
             let report_at = self.report(&mut sample, blocked);
             let times = [report_at, subscribe_at, publish_at, forward_at];
             let wake_at = times.into_iter().flatten().min();
-            let takes = self.waiting_out.has_room() && !self.transport.is_full();
+            let may_take_output = self.waiting_out.has_room() && !self.transport.is_full();
             let transport = &mut self.transport;
             let transfer = async {
-                if reads {
+                if may_read {
                     transport.transfer().await
                 } else {
                     Err(transport.hold().await)
@@ -231,30 +240,27 @@ impl<'a, 'b> Relay<'a, 'b> {
             };
             tokio::select! {
                 result = transfer => result.map_err(|error| self.outgoing.explain(error.text))?,
-                output = self.session.next(), if takes => self.on_output(output?)?,
+                output = self.session.next(), if may_take_output => self.on_output(output?)?,
                 () = until(wake_at) => {}
             }
         }
     }
 
     /// Updates the status, and returns when to do so again.
-    fn report(
-        &self,
-        (since, before): &mut (Instant, u64),
-        blocked: Option<&str>,
-    ) -> Option<Instant> {
+    fn report(&self, sample: &mut Sample, blocked: Option<&str>) -> Option<Instant> {
         let now = Instant::now();
         let mut status = self.link.status.lock();
         let waiting = self.waiting_out.len() + self.waiting_in.len();
         status.pending = self.outgoing.in_flight() + self.incoming + waiting as u64;
         let blocked = blocked.or_else(|| self.subscriptions.problem());
         status.blocked = blocked.map(str::to_owned);
-        if now >= *since + SAMPLE_PERIOD {
-            let before = std::mem::replace(before, status.forwarded);
-            status.set_rate(before, now - std::mem::replace(since, now));
+        if now >= sample.at + SAMPLE_PERIOD {
+            status.set_rate(sample.forwarded, now - sample.at);
+            sample.at = now;
+            sample.forwarded = status.forwarded;
         }
-        let is_busy = status.rate > 0 || status.forwarded > *before;
-        is_busy.then(|| *since + SAMPLE_PERIOD)
+        let is_busy = status.rate > 0 || status.forwarded > sample.forwarded;
+        is_busy.then(|| sample.at + SAMPLE_PERIOD)
     }
 
     async fn disconnect(&mut self) -> Result<(), Fault> {
@@ -288,11 +294,12 @@ impl<'a, 'b> Relay<'a, 'b> {
         Ok(())
     }
 
-    /// Returns why this node takes no messages, if it does not, and when to go on.
+    /// Publishes the incoming messages that wait. Returns the reason if this node blocks
+    /// publishers, and the time at which to continue.
     fn publish_waiting(&mut self) -> Result<(Option<&'static str>, Option<Instant>), Fault> {
         while self.waiting_in.len() > 0 && !self.awaits_release() {
-            if let Some(why) = self.session.why_blocked() {
-                return Ok((Some(why), Some(Instant::now() + BLOCKED_POLL)));
+            if let Some(reason) = self.session.why_blocked() {
+                return Ok((Some(reason), Some(Instant::now() + BLOCKED_POLL)));
             }
             if self.session.must_wait_for_turn() {
                 return Ok((None, Some(Instant::now())));
@@ -310,6 +317,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         Ok((None, None))
     }
 
+    /// Whether incoming messages must wait for the PUBREL of earlier ones.
+    ///
     /// A restarted mosquitto knows only 20 messages as in flight, and publishes the others again,
     /// even those that it has released. Without room, the bridge cannot read up to the PUBREL.
     fn awaits_release(&self) -> bool {
@@ -318,7 +327,8 @@ impl<'a, 'b> Relay<'a, 'b> {
             && !self.is_stopping
     }
 
-    /// Returns when to go on, if the rate limit stops it.
+    /// Sends the outgoing messages that wait. Returns when to continue if the rate limit is
+    /// reached.
     fn forward_waiting(&mut self) -> Result<Option<Instant>, Fault> {
         // A message could have the packet identifier of an unanswered SUBSCRIBE.
         while self.subscriptions.is_settled()
@@ -352,7 +362,9 @@ impl<'a, 'b> Relay<'a, 'b> {
             Packet::PubAck(ack) | Packet::PubRec(ack) => {
                 let is_pubrec = matches!(packet, Packet::PubRec(_));
                 let refusal = self.outgoing.on_answer(&self.session, ack, is_pubrec);
-                self.refusal = self.refusal.take().or(refusal);
+                if self.refusal.is_none() {
+                    self.refusal = refusal;
+                }
                 return Ok(());
             }
             Packet::PubRel(ack) => SessionRequest::Release {
@@ -364,9 +376,9 @@ impl<'a, 'b> Relay<'a, 'b> {
             Packet::SubAck(answer) | Packet::UnsubAck(answer) => {
                 return self.subscriptions.on_answer(answer);
             }
-            Packet::Disconnect(why) => {
-                let reason = why.reason.name();
-                let details = explanation(&why.properties);
+            Packet::Disconnect(disconnect) => {
+                let reason = disconnect.reason.name();
+                let details = explanation(&disconnect.properties);
                 let error = format!("the broker disconnected: {reason}{details}");
                 return Err(self.outgoing.explain(error));
             }
@@ -384,6 +396,7 @@ impl<'a, 'b> Relay<'a, 'b> {
         if self.incoming > u16::MAX.into() || publish.topic.is_aliased() {
             return Err("the broker ignores the limits of the connection".into());
         }
+
         // A message keeps its topic if no line maps it to a valid one.
         let topic = publish.topic.as_bytes();
         let mapped = self
@@ -397,6 +410,7 @@ impl<'a, 'b> Relay<'a, 'b> {
         } else {
             publish.payload
         };
+
         let mut properties = Vec::new();
         publish.properties.write_forwarded(&mut properties);
         let chunks = payload.chunks(self.node.settings.chunk_bytes());
@@ -418,6 +432,7 @@ impl<'a, 'b> Relay<'a, 'b> {
                 Body::Parts(&parts)
             },
         });
+
         match publish.packet_id {
             Some(packet_id) => {
                 self.incoming += 1;

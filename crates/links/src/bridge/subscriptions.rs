@@ -25,7 +25,7 @@ pub(super) struct Subscriptions<'a> {
     limits: &'a Limits,
     /// The local broker may have none of the other's retained messages.
     wants_all_retained: bool,
-    /// By packet identifier; `None` for an UNSUBSCRIBE.
+    /// The route of each unanswered request by packet identifier, or `None` for an UNSUBSCRIBE.
     unanswered: BTreeMap<u16, Option<&'a Route>>,
     /// The lines to request at `due_at`.
     due: Vec<&'a Route>,
@@ -71,8 +71,13 @@ impl<'a> Subscriptions<'a> {
         }
         let filters = bridge.routes(Direction::Out).map(Route::destination_filter);
         for (number, text) in (1..=u16::MAX).zip(filters) {
-            let is_wanted = bridge.routes(Direction::In).any(|one| one.filter == text);
-            let Some(filter) = self.filter(&text).ok().filter(|_| !is_wanted) else {
+            let is_wanted = bridge
+                .routes(Direction::In)
+                .any(|route| route.filter == text);
+            if is_wanted {
+                continue;
+            }
+            let Ok(filter) = self.filter(&text) else {
                 continue;
             };
             let version = self.limits.version;
@@ -91,23 +96,28 @@ impl<'a> Subscriptions<'a> {
         is_in_use: impl Fn(u16) -> bool,
         out: &mut Vec<u8>,
     ) -> Result<Option<Instant>, Fault> {
-        if self.due_at.take_if(|at| *at <= Instant::now()).is_none() {
+        if self.due_at.is_none_or(|at| at > Instant::now()) {
             return Ok(self.due_at);
         }
+        self.due_at = None;
+
         for route in std::mem::take(&mut self.due) {
             let filter = match self.filter(&route.filter) {
                 Ok(filter) => filter,
-                Err(why) => {
-                    self.fail(route, why)?;
+                Err(reason) => {
+                    self.fail(route, reason)?;
                     continue;
                 }
             };
-            let is_free = |one: &u16| !is_in_use(*one) && !self.unanswered.contains_key(one);
+            let is_free = |packet_id: &u16| {
+                !is_in_use(*packet_id) && !self.unanswered.contains_key(packet_id)
+            };
             let number = (1..=u16::MAX).find(is_free).unwrap_or_default();
             let options = self.options(route, &filter);
-            let all = [Subscription { filter, options }];
+            let subscriptions = [Subscription { filter, options }];
             let version = self.limits.version;
-            let bytes = codec::subscribe(id(number)?, &Properties::EMPTY, all, version, out)?;
+            let bytes =
+                codec::subscribe(id(number)?, &Properties::EMPTY, subscriptions, version, out)?;
             if self.limits.keeps_packet(out, bytes) {
                 self.unanswered.insert(number, Some(route));
             } else {
@@ -162,20 +172,23 @@ impl<'a> Subscriptions<'a> {
     }
 
     /// Records that a line has no subscription. That is an error if no other line is left.
-    fn fail(&mut self, route: &'a Route, why: &str) -> Result<(), Fault> {
+    fn fail(&mut self, route: &'a Route, reason: &str) -> Result<(), Fault> {
         let filter = quoted(route.filter.as_bytes());
-        let why = format!("{REFUSED_SUBSCRIPTION} {filter}: {why}");
-        let is_new = self.problems.insert(&route.filter, why.clone()).is_none();
-        let has_failed = |one: &Route| {
-            one.direction == Direction::In && self.problems.contains_key(one.filter.as_str())
+        let reason = format!("{REFUSED_SUBSCRIPTION} {filter}: {reason}");
+        let is_new = self
+            .problems
+            .insert(&route.filter, reason.clone())
+            .is_none();
+        let has_failed = |route: &Route| {
+            route.direction == Direction::In && self.problems.contains_key(route.filter.as_str())
         };
         if self.bridge.needs_all_subscriptions || self.bridge.routes.iter().all(has_failed) {
-            return Err(why.into());
+            return Err(reason.into());
         }
         if is_new {
             let message = "a bridge runs without one of its subscriptions";
-            self.link.log(log::warn, message, Some(("why", &why)));
-            self.link.record_error(&why);
+            self.link.log(log::warn, message, Some(("why", &reason)));
+            self.link.record_error(&reason);
         }
         Ok(())
     }

@@ -23,8 +23,10 @@ const PRIMARY_PERIOD: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(
     link: &Link,
-    (bridge, is_paused): (&Bridge, bool),
-    (node, shard): (&Arc<Node>, &Arc<ShardDriver>),
+    bridge: &Bridge,
+    is_paused: bool,
+    node: &Arc<Node>,
+    shard: &Arc<ShardDriver>,
     order: &watch::Receiver<Order>,
 ) {
     let bridge = &Box::new(Bridge {
@@ -44,14 +46,14 @@ pub(crate) async fn run(
     }
 }
 
-/// Only the outgoing messages can be counted. It never returns.
+/// Keeps the lag in the status current, and never returns. Only outgoing messages can be counted.
 async fn measure_lag(link: &Link, bridge: &Bridge, shard: &ShardDriver) {
     loop {
         sleep(SAMPLE_PERIOD).await;
         let session = shard.inspect(|shard| shard.view_session(bridge.local_client_id.as_bytes()));
         let mut status = link.status.lock();
         status.source_length =
-            session.map(|one| one.ready + one.in_flight.saturating_sub(status.pending));
+            session.map(|session| session.ready + session.in_flight.saturating_sub(status.pending));
     }
 }
 
@@ -67,10 +69,11 @@ async fn keep_connected(
     let session = local.open(1);
     local.announce(&session, b"0");
     drop(session);
+
     let mut handshakes: Vec<_> = bridge
         .addresses
         .iter()
-        .map(|one| Handshake::new(bridge, one))
+        .map(|address| Handshake::new(bridge, address))
         .collect();
     let mut backoff = Backoff::new(bridge.pause_max);
     let mut next = 0;
@@ -79,17 +82,19 @@ async fn keep_connected(
         let is_primary = next == 0;
         next = (next + 1) % bridge.addresses.len();
         uri.clone_into(&mut link.status.lock().destination_uri);
+
         let mut stop = Box::pin(interrupted(link, order, None));
         let round = node.clock.begin_round();
         let connected = tokio::select! {
             biased;
             ending = &mut stop => Err(ending),
-            done = timeout(CONNECT_TIMEOUT, Box::pin(handshake.connect(link, node))) => {
-                let done = done.unwrap_or_else(|_| Err("no answer to CONNECT".into()));
-                done.map_err(|fault| Ending::Failed(fault.text))
+            result = timeout(CONNECT_TIMEOUT, Box::pin(handshake.connect(link, node))) => {
+                let result = result.unwrap_or_else(|_| Err("no answer to CONNECT".into()));
+                result.map_err(|fault| Ending::Failed(fault.text))
             }
         };
         drop(round);
+
         let mut ending = match connected {
             Ok((transport, limits)) => {
                 let mut leave = Box::pin(async {
@@ -112,13 +117,14 @@ async fn keep_connected(
             }
             Err(ending) => ending,
         };
-        if let Ending::Failed(why) = &ending {
+
+        if let Ending::Failed(reason) = &ending {
             let note = if bridge.reconnects {
                 ""
             } else {
                 "; start_type is once, so pause and resume the bridge to connect again"
             };
-            link.fail(&format!("{uri}: {why}{note}"));
+            link.fail(&format!("{uri}: {reason}{note}"));
             let pause = backoff.pause().max(bridge.pause_min);
             ending = tokio::select! {
                 ending = &mut stop => ending,

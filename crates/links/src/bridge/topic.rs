@@ -15,7 +15,7 @@ pub(super) struct Route {
     /// The line is `both`.
     pub(super) is_two_way: bool,
     pub(super) qos: Qos,
-    /// With the source's prefix.
+    /// The topic filter, including the source's prefix.
     pub(super) filter: String,
     /// The length of `$share/GROUP/` in the filter.
     share_bytes: usize,
@@ -25,9 +25,9 @@ pub(super) struct Route {
 
 impl Route {
     pub(super) fn read(line: &str) -> Result<Vec<Self>, String> {
-        let wrong = |why: &str| {
+        let invalid = |reason: &str| {
             format!(
-                "{line:?}: {why}; write PATTERN [out|in|both [QOS [LOCAL-PREFIX REMOTE-PREFIX]]]"
+                "{line:?}: {reason}; write PATTERN [out|in|both [QOS [LOCAL-PREFIX REMOTE-PREFIX]]]"
             )
         };
         let mut words = words(line).into_iter();
@@ -36,7 +36,7 @@ impl Route {
             None | Some("out") => Some(Direction::Out),
             Some("in") => Some(Direction::In),
             Some("both") => None,
-            Some(_) => return Err(wrong("the direction is unknown")),
+            Some(_) => return Err(invalid("the direction is unknown")),
         };
         let qos = words
             .next()
@@ -44,14 +44,16 @@ impl Route {
             .parse()
             .ok()
             .and_then(Qos::new)
-            .ok_or_else(|| wrong("the QoS must be 0, 1 or 2"))?;
+            .ok_or_else(|| invalid("the QoS must be 0, 1 or 2"))?;
         let local = words.next().unwrap_or_default();
         let remote = words.next().unwrap_or_default();
+
         let route = |direction, prefix: &str, new_prefix: &str| {
             let filter = format!("{prefix}{pattern}");
             let parsed = TopicFilter::parse(filter.as_bytes(), TextPolicy::default(), u16::MAX);
-            let Some(parsed) = parsed.ok().filter(|_| !prefix.contains(['+', '#'])) else {
-                return Err(wrong(&format!("{filter:?} is not a topic filter")));
+            let parsed = match parsed {
+                Ok(parsed) if !prefix.contains(['+', '#']) => parsed,
+                _ => return Err(invalid(&format!("{filter:?} is not a topic filter"))),
             };
             Ok(Self {
                 direction,
@@ -63,6 +65,7 @@ impl Route {
                 new_prefix: new_prefix.to_owned(),
             })
         };
+
         let mut routes = vec![
             route(Direction::Out, local, remote)?,
             route(Direction::In, remote, local)?,
@@ -82,7 +85,7 @@ impl Route {
         menzil_core::matches(filter.unwrap_or_default(), topic)
     }
 
-    /// mosquitto applies no prefixes to a shared subscription.
+    /// Whether the route changes topics. Mosquitto applies no prefixes to a shared subscription.
     fn is_remapping(&self) -> bool {
         self.share_bytes == 0 && (self.prefix_bytes > 0 || !self.new_prefix.is_empty())
     }

@@ -44,7 +44,7 @@ impl<T> Waiting<T> {
         self.pace.pause()
     }
 
-    /// The oldest, which counts against the rate limit if it `is_message`.
+    /// Removes the oldest item, which counts against the rate limit if it `is_message`.
     pub(super) fn pop(&mut self, is_message: impl FnOnce(&T) -> bool) -> Option<T> {
         let (item, bytes) = self.items.pop_front()?;
         self.bytes -= bytes;
@@ -52,7 +52,8 @@ impl<T> Waiting<T> {
         Some(item)
     }
 
-    /// For a bridge that stops: the messages of QoS 0 that wait here are nowhere else.
+    /// Removes the rate limit when the bridge stops, because waiting messages of QoS 0 are stored
+    /// nowhere else.
     pub(super) fn lift_limit(&mut self) {
         self.pace = Pace::new(None);
     }

@@ -133,7 +133,8 @@ impl Remote {
         Ok(())
     }
 
-    /// RabbitMQ handles a channel's methods in order, but may close the connection before them.
+    /// Closes the channel before the connection. RabbitMQ handles a channel's methods in order, but
+    /// may close the connection before it has handled them.
     pub(super) async fn close(mut self) -> Result<(), Fault> {
         let close = m::ChannelClose {
             reply_code: 200,
@@ -174,24 +175,27 @@ fn message(
         },
     };
     match raw::decode(method)? {
-        Method::BasicDeliver(one) => Ok(Event::Delivery {
-            tag: one.delivery_tag,
-            is_redelivered: one.redelivered,
-            id: MessageId::of_tag(one.consumer_tag),
-            is_transient: is_transient(one.consumer_tag),
+        Method::BasicDeliver(deliver) => Ok(Event::Delivery {
+            tag: deliver.delivery_tag,
+            is_redelivered: deliver.redelivered,
+            id: MessageId::of_tag(deliver.consumer_tag),
+            is_transient: is_transient(deliver.consumer_tag),
             is_too_large,
-            message: message(one.exchange, one.routing_key),
+            message: message(deliver.exchange, deliver.routing_key),
         }),
         // Without its body, a return could be matched with the wrong publish.
         Method::BasicReturn(_) if is_too_large => {
             Err("a returned message is too large: raise message_bytes_max".into())
         }
-        Method::BasicReturn(one) => Ok(Event::Returned(message(one.exchange, one.routing_key))),
+        Method::BasicReturn(returned) => Ok(Event::Returned(message(
+            returned.exchange,
+            returned.routing_key,
+        ))),
         other => Err(format!("{} has no content", other.id()).into()),
     }
 }
 
-/// The requests that links make. All expect a reply.
+/// Converts a link's request to a method. No method has `nowait` set.
 pub(super) fn method(request: &Request) -> Result<Method<'_>, Fault> {
     let ticket = 0;
     let nowait = false;
@@ -208,16 +212,16 @@ pub(super) fn method(request: &Request) -> Result<Method<'_>, Fault> {
         };
     }
     Ok(match request {
-        Request::ExchangeDeclare(one) => Method::ExchangeDeclare(m::ExchangeDeclare {
+        Request::ExchangeDeclare(declare) => Method::ExchangeDeclare(m::ExchangeDeclare {
             ticket,
-            exchange: one.exchange.as_bytes(),
-            kind: one.kind.as_bytes(),
-            passive: one.passive,
-            durable: one.durable,
-            auto_delete: one.auto_delete,
-            internal: one.internal,
+            exchange: declare.exchange.as_bytes(),
+            kind: declare.kind.as_bytes(),
+            passive: declare.passive,
+            durable: declare.durable,
+            auto_delete: declare.auto_delete,
+            internal: declare.internal,
             nowait,
-            arguments: one.arguments.as_bytes(),
+            arguments: declare.arguments.as_bytes(),
         }),
         Request::ExchangeDelete {
             exchange,
@@ -231,30 +235,30 @@ pub(super) fn method(request: &Request) -> Result<Method<'_>, Fault> {
         }),
         Request::ExchangeBind(bind) => binding!(ExchangeBind, bind),
         Request::ExchangeUnbind(bind) => binding!(ExchangeUnbind, bind),
-        Request::QueueDeclare(one) => Method::QueueDeclare(m::QueueDeclare {
+        Request::QueueDeclare(declare) => Method::QueueDeclare(m::QueueDeclare {
             ticket,
-            queue: one.queue.as_bytes(),
-            passive: one.passive,
-            durable: one.durable,
-            exclusive: one.exclusive,
-            auto_delete: one.auto_delete,
+            queue: declare.queue.as_bytes(),
+            passive: declare.passive,
+            durable: declare.durable,
+            exclusive: declare.exclusive,
+            auto_delete: declare.auto_delete,
             nowait,
-            arguments: one.arguments.as_bytes(),
+            arguments: declare.arguments.as_bytes(),
         }),
-        Request::QueueBind(one) => Method::QueueBind(m::QueueBind {
+        Request::QueueBind(bind) => Method::QueueBind(m::QueueBind {
             ticket,
-            queue: one.queue.as_bytes(),
-            exchange: one.exchange.as_bytes(),
-            routing_key: one.routing_key.as_bytes(),
+            queue: bind.queue.as_bytes(),
+            exchange: bind.exchange.as_bytes(),
+            routing_key: bind.routing_key.as_bytes(),
             nowait,
-            arguments: one.arguments.as_bytes(),
+            arguments: bind.arguments.as_bytes(),
         }),
-        Request::QueueUnbind(one) => Method::QueueUnbind(m::QueueUnbind {
+        Request::QueueUnbind(bind) => Method::QueueUnbind(m::QueueUnbind {
             ticket,
-            queue: one.queue.as_bytes(),
-            exchange: one.exchange.as_bytes(),
-            routing_key: one.routing_key.as_bytes(),
-            arguments: one.arguments.as_bytes(),
+            queue: bind.queue.as_bytes(),
+            exchange: bind.exchange.as_bytes(),
+            routing_key: bind.routing_key.as_bytes(),
+            arguments: bind.arguments.as_bytes(),
         }),
         Request::QueueDelete {
             queue,
@@ -277,15 +281,15 @@ pub(super) fn method(request: &Request) -> Result<Method<'_>, Fault> {
             prefetch_count,
             global,
         }),
-        Request::Consume(one) => Method::BasicConsume(m::BasicConsume {
+        Request::Consume(consume) => Method::BasicConsume(m::BasicConsume {
             ticket,
-            queue: one.queue.as_bytes(),
-            consumer_tag: one.consumer_tag.as_bytes(),
-            no_local: one.no_local,
-            no_ack: one.no_ack,
-            exclusive: one.exclusive,
+            queue: consume.queue.as_bytes(),
+            consumer_tag: consume.consumer_tag.as_bytes(),
+            no_local: consume.no_local,
+            no_ack: consume.no_ack,
+            exclusive: consume.exclusive,
             nowait,
-            arguments: one.arguments.as_bytes(),
+            arguments: consume.arguments.as_bytes(),
         }),
         Request::Cancel { consumer_tag, .. } => Method::BasicCancel(m::BasicCancel {
             consumer_tag: consumer_tag.as_bytes(),

@@ -16,7 +16,7 @@ use menzil_amqp1_codec::{
 };
 use menzil_client::raw::Transport;
 use menzil_core::forwarding::{ARGUMENT, Identify, MessageId, is_transient};
-use menzil_core::{Publish, Request};
+use menzil_core::{Consume, Publish, Request};
 use menzil_model::{Name, Properties, Value as Field};
 
 use self::frames::{Frame, Opened, Performative, number};
@@ -54,7 +54,7 @@ pub(crate) struct Remote {
 }
 
 enum Role {
-    /// With the first delivery count that the credit excludes.
+    /// Holds the first delivery count that the credit excludes.
     Sender(u32),
     Receiver(Receiver),
 }
@@ -75,7 +75,7 @@ struct Receiver {
     tag: Vec<u8>,
 }
 
-/// Serial numbers wrap.
+/// Converts a count to a serial number, which wraps around.
 #[expect(clippy::cast_possible_truncation, reason = "serial arithmetic")]
 fn serial(count: u64) -> u32 {
     count as u32
@@ -87,7 +87,9 @@ fn ahead(end: u32, next: u32) -> u32 {
 }
 
 fn is_first_acquirer(message: &[u8]) -> bool {
-    let header = Sections::read(message).ok().and_then(|all| all.header);
+    let header = Sections::read(message)
+        .ok()
+        .and_then(|sections| sections.header);
     let [_, _, _, first_acquirer] = header.unwrap_or_default().fields();
     first_acquirer == Value::Bool(true)
 }
@@ -98,7 +100,8 @@ async fn begin(transport: &mut Transport) -> Result<(u32, u32), Fault> {
     Performative::of(code::BEGIN, &[Value::Null, Value::U32(0), window, window])
         .write(transport.output());
     let begin = frames::expect(transport, code::BEGIN).await?;
-    let [_, first, window] = begin.fields()?.0.fields().map(number);
+    let (fields, _) = begin.fields()?;
+    let [_, first, window] = fields.fields().map(number);
     Ok((first.unwrap_or(0), window.unwrap_or(0).min(WINDOW)))
 }
 
@@ -131,7 +134,7 @@ impl Remote {
     /// session, so another begins.
     pub(super) async fn ensure(&mut self, queue: &Queue) -> Result<(), Fault> {
         let address = queue.name.as_bytes();
-        let is_queue = Address::parse(address).is_some_and(|one| one.exchange.is_empty());
+        let is_queue = Address::parse(address).is_some_and(|address| address.exchange.is_empty());
         if queue.is_predeclared || !is_queue || !self.has_management {
             return Ok(());
         }
@@ -147,10 +150,11 @@ impl Remote {
     pub(super) async fn attach_sender(&mut self, address: Option<&Name>) -> Result<(), Fault> {
         let name = format!("shovel-{:016x}", fastrand::u64(..));
         let target = [Value::String(address.map_or(b"", Name::as_bytes))];
-        Self::attach(name.as_bytes(), false, [&[], &target]).write(self.transport.output());
+        Self::attach(name.as_bytes(), false, &[], &target).write(self.transport.output());
         let attached = async {
             let attach = frames::expect(&mut self.transport, code::ATTACH).await?;
-            let [.., target] = attach.fields()?.0.fields::<7>();
+            let (fields, _) = attach.fields()?;
+            let [.., target] = fields.fields::<7>();
             if target == Value::Null {
                 // The error follows in a detach.
                 frames::expect(&mut self.transport, code::ATTACH).await?;
@@ -161,7 +165,12 @@ impl Remote {
         attached.unwrap_or_else(|_| Err("the broker did not answer the attach".into()))
     }
 
-    fn attach(name: &[u8], is_receiver: bool, [source, target]: [&[Value<'_>]; 2]) -> Performative {
+    fn attach(
+        name: &[u8],
+        is_receiver: bool,
+        source: &[Value<'_>],
+        target: &[Value<'_>],
+    ) -> Performative {
         let unsettled = Value::U8(0);
         let first = Value::U8(0);
         let start = [
@@ -186,22 +195,7 @@ impl Remote {
                     ..Receiver::default()
                 });
             }
-            (Request::Consume(consume), _) => {
-                let filters = filters::of_arguments(&consume.arguments);
-                let mut source = [Value::Null; 8];
-                let [address, .., filter] = &mut source;
-                *address = Value::String(consume.queue.as_bytes());
-                *filter = filters.as_deref().map_or(Value::Null, Value::encoded);
-                let mut attach =
-                    Self::attach(consume.consumer_tag.as_bytes(), true, [&source, &[]]);
-                if let Some(Field::LongString(name)) = consume.arguments.find(ARGUMENT.as_bytes()) {
-                    attach = attach
-                        .values(&[Value::Null; 3])
-                        .property(ARGUMENT, Value::String(name));
-                }
-                attach.write(self.transport.output());
-                self.is_consuming = true;
-            }
+            (Request::Consume(consume), _) => self.attach_receiver(consume),
             (Request::Identify(identify), _) => self.identify(identify),
             (
                 Request::Ack {
@@ -223,12 +217,28 @@ impl Remote {
                     .write(self.transport.output());
                 if *multiple {
                     receiver.settled = last;
-                    self.grant();
+                    self.grant_credit();
                 }
             }
             // The end of the link releases what is unsettled.
             _ => {}
         }
+    }
+
+    fn attach_receiver(&mut self, consume: &Consume) {
+        let filters = filters::of_arguments(&consume.arguments);
+        let mut source = [Value::Null; 8];
+        let [address, .., filter] = &mut source;
+        *address = Value::String(consume.queue.as_bytes());
+        *filter = filters.as_deref().map_or(Value::Null, Value::encoded);
+        let mut attach = Self::attach(consume.consumer_tag.as_bytes(), true, &source, &[]);
+        if let Some(Field::LongString(name)) = consume.arguments.find(ARGUMENT.as_bytes()) {
+            attach = attach
+                .values(&[Value::Null; 3])
+                .property(ARGUMENT, Value::String(name));
+        }
+        attach.write(self.transport.output());
+        self.is_consuming = true;
     }
 
     pub(super) fn release_source(&mut self) {
@@ -237,22 +247,21 @@ impl Remote {
         }
     }
 
-    fn grant(&mut self) {
+    fn grant_credit(&mut self) {
         let Role::Receiver(receiver) = &self.role else {
             return;
         };
-        let fields = [
-            receiver.first_count.wrapping_add(serial(self.count)),
-            receiver
-                .prefetch
-                .saturating_sub(serial(self.count - receiver.settled)),
-        ];
+        let delivery_count = receiver.first_count.wrapping_add(serial(self.count));
+        let credit = receiver
+            .prefetch
+            .saturating_sub(serial(self.count - receiver.settled));
         self.flow()
-            .values(&fields.map(Value::U32))
+            .values(&[Value::U32(delivery_count), Value::U32(credit)])
             .write(self.transport.output());
     }
 
-    /// No transfer waits, because there is [room](Remote::room).
+    /// Sends the identifiers of the next messages. They cannot overtake a transfer, because none
+    /// waits while there is [room](Remote::room).
     fn identify(&mut self, identify: &Identify) {
         self.flow()
             .values(&[Value::U32(serial(self.count))])
@@ -261,7 +270,7 @@ impl Remote {
             .write(self.transport.output());
     }
 
-    /// A flow up to the link's handle.
+    /// Starts a flow performative, with its fields up to the link's handle.
     fn flow(&self) -> Performative {
         let fields = [self.next_incoming, WINDOW, self.next_outgoing, WINDOW, 0];
         Performative::of(code::FLOW, &fields.map(Value::U32))
@@ -301,19 +310,21 @@ impl Remote {
             )
             .into());
         }
+
         let id = Value::U32(serial(self.count));
         let tag = self.count.to_be_bytes();
         let mut parts = encoded
             .chunks(self.frame_bytes_max - TRANSFER_BYTES)
             .peekable();
         while let Some(part) = parts.next() {
-            let zero = Value::U32(0);
+            let handle = Value::U32(0);
+            let message_format = Value::U32(0);
             let more = Value::Bool(parts.peek().is_some());
             let fields = [
-                zero,
+                handle,
                 id,
                 Value::Binary(&tag),
-                zero,
+                message_format,
                 Value::Bool(false),
                 more,
             ];
@@ -342,7 +353,7 @@ impl Remote {
         self.take(events).map(drop)
     }
 
-    /// Returns whether there was a frame.
+    /// Handles the frames that have arrived, and returns whether there were any.
     fn take(&mut self, events: &mut Vec<Event>) -> Result<bool, Fault> {
         let mut has_frame = false;
         while let Some(frame) = frames::next(&mut self.transport)? {
@@ -360,7 +371,7 @@ impl Remote {
                 if source != Value::Null {
                     receiver.first_count = number(count).unwrap_or(0);
                     events.push(Event::Consuming);
-                    self.grant();
+                    self.grant_credit();
                 }
             }
             (code::FLOW, Role::Sender(end)) => {
@@ -386,13 +397,16 @@ impl Remote {
                         return Err("the broker's delivery ids are not consecutive".into());
                     }
                     receiver.tag.clear();
-                    if let (Value::Binary(tag), true) = (tag, self.has_ids) {
+                    if self.has_ids
+                        && let Value::Binary(tag) = tag
+                    {
                         receiver.tag.extend(tag);
                     }
                 }
                 if aborted == Value::Bool(true) {
                     return Err("the broker aborted a delivery".into());
                 }
+
                 let partial = receiver.partial.get_or_insert_default();
                 receiver.partial_bytes = receiver.partial_bytes.saturating_add(payload.len());
                 let is_discarded = receiver.partial_bytes > self.message_bytes_max;
@@ -401,7 +415,10 @@ impl Remote {
                 } else {
                     partial.extend(payload);
                 }
-                if let Some(whole) = receiver.partial.take_if(|_| more != Value::Bool(true)) {
+
+                if more != Value::Bool(true)
+                    && let Some(whole) = receiver.partial.take()
+                {
                     self.count += 1;
                     receiver.partial_bytes = 0;
                     let message = publish_of(&to_basic(&whole, b""), None);
@@ -436,14 +453,17 @@ impl Remote {
         if state == Some(code::RECEIVED) {
             return Ok(());
         }
+
         let sequence = |id: u32| {
             self.count
                 .checked_sub(serial(self.count).wrapping_sub(id).into())
         };
-        let (from, to) = number(first)
-            .and_then(sequence)
-            .zip(number(last).or_else(|| number(first)).and_then(sequence))
-            .ok_or("the broker settled a delivery that was not sent")?;
+        let from = number(first).and_then(sequence);
+        let to = number(last).or_else(|| number(first)).and_then(sequence);
+        let (Some(from), Some(to)) = (from, to) else {
+            return Err("the broker settled a delivery that was not sent".into());
+        };
+
         // No link has more deliveries in flight.
         let from = from.max(to.saturating_sub(u16::MAX.into()));
         let is_accepted = state == Some(code::ACCEPTED);
@@ -463,7 +483,8 @@ impl Remote {
     pub(super) async fn close(mut self) -> Result<(), Fault> {
         // Unlike the end of its session, a detach does not count against a delivery limit.
         if self.is_consuming {
-            let is_released = matches!(&self.role, Role::Receiver(one) if one.is_released);
+            let is_released =
+                matches!(&self.role, Role::Receiver(receiver) if receiver.is_released);
             let fields = [Value::U32(0), Value::Bool(is_released || !self.has_ids)];
             Performative::of(code::DETACH, &fields).write(self.transport.output());
         }

@@ -34,7 +34,7 @@ impl From<Failure> for Fault {
                     code: Some(code),
                 }
             }
-            Failure::Unavailable(why) => why.into(),
+            Failure::Unavailable(reason) => reason.into(),
         }
     }
 }
@@ -98,8 +98,9 @@ impl Local {
 
     pub(super) async fn publish(&mut self, mut messages: Vec<Publish>) -> Result<(), Fault> {
         // A shovel that imports from another broker does not restart when permissions change.
-        let is_import =
-            |one: &Publish| one.exchange.as_bytes() == menzil_core::import::EXCHANGE.as_bytes();
+        let is_import = |message: &Publish| {
+            message.exchange.as_bytes() == menzil_core::import::EXCHANGE.as_bytes()
+        };
         if messages.first().is_some_and(is_import) {
             let identity = self.identity()?;
             self.client.reload_permissions(&identity);
@@ -126,7 +127,7 @@ impl Local {
 
     pub(super) async fn events(&mut self, events: &mut Vec<Event>) -> Result<(), Fault> {
         let mut is_cancelled = false;
-        let each = |output| match output {
+        let on_output = |output| match output {
             Output::Deliver {
                 consumer_tag,
                 delivery_tag,
@@ -159,7 +160,7 @@ impl Local {
             Output::Cancelled { .. } => is_cancelled = true,
             _ => {}
         };
-        self.client.next_batch(each).await?;
+        self.client.next_batch(on_output).await?;
         if is_cancelled {
             Err(CANCELLED.into())
         } else {
@@ -185,7 +186,8 @@ fn current_identity(node: &Node, creator: Option<&Name>, vhost: &Name) -> Result
     Ok(identity)
 }
 
-/// The empty announcement tells the shard that this is a link, which keeps returned messages.
+/// Opens a client. The empty `Identify` tells the shard that the client is a link, which keeps
+/// returned messages.
 async fn open_client(
     node: &Arc<Node>,
     shard: &Arc<ShardDriver>,

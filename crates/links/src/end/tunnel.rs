@@ -32,7 +32,7 @@ pub(crate) struct Tunnel {
 }
 
 impl Tunnel {
-    /// `None` unless another node leads the virtual host.
+    /// Connects to the leader of the virtual host. Returns `None` unless that is another node.
     pub(super) async fn open(vhost: &Name, opener: &Opener) -> Result<Option<Self>, Fault> {
         let node = &opener.node;
         let Some(cluster) = &node.cluster else {
@@ -42,7 +42,7 @@ impl Tunnel {
         let leader = match found.await {
             Ok(leader) if leader != cluster.me() => leader,
             Ok(_) | Err(Unavailable::NoVirtualHost) => return Ok(None),
-            Err(why) => return Err(why.to_string().into()),
+            Err(reason) => return Err(reason.to_string().into()),
         };
         if !node.has_feature_level(2) {
             return Err(format!(
@@ -51,11 +51,12 @@ impl Tunnel {
             )
             .into());
         }
+
         let stream = cluster
             .peers
             .open(leader, SERVICE)
             .await
-            .map_err(|why| format!("cannot reach the leader of vhost '{vhost}': {why}"))?;
+            .map_err(|reason| format!("cannot reach the leader of vhost '{vhost}': {reason}"))?;
         let mut tunnel = Self {
             pipe: Pipe::new(cluster, leader, stream),
             cluster_name: Name::cut(node.catalog.read().cluster_name().as_bytes()),
@@ -81,7 +82,7 @@ impl Tunnel {
         let declared = declared_queue(&request);
         let (count, is_stream) = self.ask(&Order::Call(request)).await?;
         if declared.is_some() {
-            self.stream = declared.filter(|_| is_stream);
+            self.stream = if is_stream { declared } else { None };
         }
         Ok(count)
     }
@@ -104,7 +105,7 @@ impl Tunnel {
     pub(super) fn room(&self) -> Result<usize, &str> {
         let room = UNCONFIRMED_MAX.saturating_sub(self.unconfirmed);
         match &self.blocked {
-            Some(why) => Err(why),
+            Some(reason) => Err(reason),
             None if self.pipe.is_full() => Ok(0),
             None => Ok(room.try_into().unwrap_or(usize::MAX)),
         }
@@ -133,11 +134,12 @@ impl Tunnel {
         while let Some(answer) = self.pipe.take(Answer::decode)? {
             match answer {
                 Answer::Event(event) => {
-                    let is_confirm = matches!(event, Event::Confirm { .. });
-                    self.unconfirmed = self.unconfirmed.saturating_sub(is_confirm.into());
+                    if matches!(event, Event::Confirm { .. }) {
+                        self.unconfirmed = self.unconfirmed.saturating_sub(1);
+                    }
                     events.push(event);
                 }
-                Answer::Blocked(why) => self.blocked = why,
+                Answer::Blocked(reason) => self.blocked = reason,
                 Answer::Failed(fault) => return Err(fault),
                 Answer::Done { .. } => {}
             }

@@ -63,7 +63,7 @@ fn is_stream(cx: &Context, side: Side, queue: &Queue) -> bool {
         || matches!(side, Side::Source) && arguments.any(|(name, _)| name.starts_with(b"x-stream-"))
 }
 
-/// A remote stream is known by the header that it adds.
+/// Records whether a remote source is a stream, which adds an offset header to its messages.
 pub(super) fn note_delivery(cx: &Context, source: &End, queue: &Queue, message: &Publish) {
     if source.is_stream(&queue.name).is_none() {
         let headers = Properties::of_stored(&message.properties).header_fields();
@@ -71,7 +71,7 @@ pub(super) fn note_delivery(cx: &Context, source: &End, queue: &Queue, message: 
     }
 }
 
-/// Call it when the source has failed.
+/// Records that the source stream is gone, if the source's fault shows that.
 pub(super) fn note_fault(cx: &Context, queue: &Queue, fault: &Fault) {
     let is_gone = fault.code == Some(NOT_FOUND) || fault.text == CANCELLED;
     if is_gone && is_stream(cx, Side::Source, queue) {

@@ -16,7 +16,7 @@ impl Uri {
             name.len() <= NAME_BYTES_MAX
                 && name
                     .bytes()
-                    .all(|one| one.is_ascii_alphanumeric() || b"_-.".contains(&one))
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
         };
         let (name, value) = parameter
             .split_once('=')
@@ -26,13 +26,13 @@ impl Uri {
             .decode_utf8()
             .map_err(|_| "is not UTF-8");
         let is_passed_on = value.and_then(|value| self.apply(name, &value));
-        if is_passed_on.map_err(|why| format!("the parameter {name} {why}"))? {
+        if is_passed_on.map_err(|reason| format!("the parameter {name} {reason}"))? {
             self.url.extend([parameter, "&"]);
         }
         Ok(())
     }
 
-    /// Returns whether `menzil-client` must get the parameter.
+    /// Applies a decoded parameter. Returns whether `menzil-client` must also get it.
     fn apply(&mut self, name: &str, value: &str) -> Result<bool, &'static str> {
         let is_amqp10 = self.protocol == Protocol::Amqp10;
         match name {
@@ -69,13 +69,14 @@ impl Uri {
     }
 }
 
-/// Returns whether the value is the name of a file or a host.
+/// Sets a TLS file or the server name. Returns false for the server name `disable`, which names no
+/// host.
 fn set_name(tls: &mut LinkTls, name: &str, value: &str) -> bool {
-    let own = Some(value.to_owned());
+    let file = Some(value.to_owned());
     match name {
-        "cacertfile" => tls.ca = own,
-        "certfile" => tls.certificate = own,
-        "keyfile" => tls.key = own,
+        "cacertfile" => tls.ca = file,
+        "certfile" => tls.certificate = file,
+        "keyfile" => tls.key = file,
         _ => {
             tls.ignores_name = value == "disable";
             return !tls.ignores_name;
@@ -90,7 +91,7 @@ fn set_option(tls: &mut LinkTls, name: &str, value: &str) -> Result<(), &'static
         ("verify", "verify_none") => tls.is_unverified = true,
         ("verify", _) => return Err("must be verify_peer or verify_none"),
         ("versions", _) => {
-            let has = |version| value.split(',').any(|one| one == version);
+            let has = |version| value.split(',').any(|listed| listed == version);
             tls.minor_version = match (has("tlsv1.2"), has("tlsv1.3")) {
                 (true, true) => None,
                 (true, false) => Some(2),

@@ -102,34 +102,28 @@ impl Frame {
 
     /// Why the peer ends the link, the session or the connection, if it does.
     pub(super) fn ending(&self) -> Option<Fault> {
-        let (what, place) = match self.code {
+        let (what, error_index) = match self.code {
             code::DETACH => ("link", 2),
             code::END => ("session", 0),
             code::CLOSE => ("connection", 0),
             _ => return None,
         };
-        let error = || {
-            let (mut fields, _) = self.fields()?;
-            for _ in 0..place {
-                fields.field()?;
-            }
-            let [condition, description] =
-                read_composite(fields.encoded_field()?)?
-                    .1
-                    .fields()
-                    .map(|one| {
-                        let text = one.text().unwrap_or_default();
-                        Escaped(text.get(..ERROR_BYTES_MAX).unwrap_or(text)).to_string()
-                    });
-            Ok::<_, Malformed>(format!(": {condition} {description}"))
-        };
-        Some(
-            format!(
-                "the broker closed the {what}{}",
-                error().unwrap_or_default()
-            )
-            .into(),
-        )
+        let error = self.error_at(error_index).unwrap_or_default();
+        Some(format!("the broker closed the {what}{error}").into())
+    }
+
+    /// Formats the error in the field with this index.
+    fn error_at(&self, index: usize) -> Result<String, Malformed> {
+        let (mut fields, _) = self.fields()?;
+        for _ in 0..index {
+            fields.field()?;
+        }
+        let (_, error, _) = read_composite(fields.encoded_field()?)?;
+        let [condition, description] = error.fields().map(|field| {
+            let text = field.text().unwrap_or_default();
+            Escaped(text.get(..ERROR_BYTES_MAX).unwrap_or(text)).to_string()
+        });
+        Ok(format!(": {condition} {description}"))
     }
 }
 
@@ -164,10 +158,10 @@ pub(super) fn split(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
 /// As [`split`]. A frame that ends something is a fault.
 pub(super) fn next(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
     let frame = split(transport)?;
-    frame
-        .as_ref()
-        .and_then(Frame::ending)
-        .map_or(Ok(frame), Err)
+    match frame.as_ref().and_then(Frame::ending) {
+        Some(fault) => Err(fault),
+        None => Ok(frame),
+    }
 }
 
 pub(super) async fn expect(transport: &mut Transport, code: u16) -> Result<Frame, Fault> {
@@ -214,13 +208,12 @@ pub(super) struct Opened {
     pub(super) has_management: bool,
 }
 
-/// Logs in and opens the connection.
-pub(super) async fn handshake(
+async fn log_in(
     transport: &mut Transport,
     uri: &Uri,
-    title: &str,
-) -> Result<Opened, Fault> {
-    let [host, user, password] = transport.login().map(str::to_owned);
+    user: &str,
+    password: &str,
+) -> Result<(), Fault> {
     exchange_headers(transport, *b"AMQP\x03\x01\x00\x00").await?;
     expect(transport, code::SASL_MECHANISMS).await?;
     let response = if uri.mechanism == "PLAIN" {
@@ -234,12 +227,25 @@ pub(super) async fn handshake(
     ];
     Performative::of(code::SASL_INIT, &init).write(transport.output());
     let outcome = expect(transport, code::SASL_OUTCOME).await?;
-    if outcome.fields()?.0.fields().map(number) != [Some(0)] {
+    let (fields, _) = outcome.fields()?;
+    if fields.fields().map(number) != [Some(0)] {
         return Err(Fault {
             text: format!("the broker refused the login with SASL {}", uri.mechanism),
             code: Some(crate::end::ACCESS_REFUSED),
         });
     }
+    Ok(())
+}
+
+/// Logs in and opens the connection.
+pub(super) async fn handshake(
+    transport: &mut Transport,
+    uri: &Uri,
+    title: &str,
+) -> Result<Opened, Fault> {
+    let [host, user, password] = transport.login().map(str::to_owned);
+    log_in(transport, uri, &user, &password).await?;
+
     exchange_headers(transport, *b"AMQP\x00\x01\x00\x00").await?;
     let container = uri
         .container_id
@@ -257,7 +263,9 @@ pub(super) async fn handshake(
     Performative::of(code::OPEN, &open)
         .values(&[Value::U32(own_idle_ms)])
         .write(transport.output());
-    let open = expect(transport, code::OPEN).await?;
+
+    let reply = expect(transport, code::OPEN).await?;
+    let (fields, _) = reply.fields()?;
     let [
         _,
         _,
@@ -269,8 +277,9 @@ pub(super) async fn handshake(
         capabilities,
         _,
         properties,
-    ] = open.fields()?.0.fields();
+    ] = fields.fields();
     let [frame_bytes, idle_ms] = [frame_bytes, idle_ms].map(number);
+
     let idle_seconds = idle_ms
         .filter(|ms| *ms > 0)
         .and_then(|ms| u16::try_from(ms / 1000).ok());
@@ -278,16 +287,17 @@ pub(super) async fn handshake(
         seconds.clamp(1, HEARTBEAT_SECONDS)
     });
     // With a timeout of zero, the broker may stay silent.
-    let patience = u16::try_from(own_idle_ms.div_ceil(1000))
+    let timeout_seconds = u16::try_from(own_idle_ms.div_ceil(1000))
         .ok()
         .filter(|seconds| *seconds > 0);
-    transport.start_heartbeats(period, patience.unwrap_or(u16::MAX), &HEARTBEAT);
+    transport.start_heartbeats(period, timeout_seconds.unwrap_or(u16::MAX), &HEARTBEAT);
+
     let frame_bytes = frame_bytes.map_or(FRAME_BYTES_MAX, |bytes| {
         bytes.clamp(FRAME_BYTES_MIN, FRAME_BYTES_MAX)
     });
     let has_ids = capabilities.has_symbol(CAPABILITY);
     let is_rabbitmq =
-        matches!(properties, Value::Map(all) if all.get(b"product") == Value::string("RabbitMQ"));
+        matches!(properties, Value::Map(map) if map.get(b"product") == Value::string("RabbitMQ"));
     Ok(Opened {
         frame_bytes_max: frame_bytes as usize,
         has_ids,

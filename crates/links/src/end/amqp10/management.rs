@@ -12,6 +12,26 @@ use crate::end::Fault;
 const SENDER: Value<'_> = Value::U32(0);
 const RECEIVER: Value<'_> = Value::U32(1);
 
+#[derive(Clone, Copy, PartialEq)]
+enum Response {
+    NotFound,
+    /// Any other status, or the end of a link or the session.
+    Other,
+}
+
+impl Response {
+    /// Reads the status, which is the subject in the properties that begin a response.
+    fn of(payload: &[u8]) -> Self {
+        if let Ok((_, properties, _)) = read_composite(payload)
+            && let [_, _, _, Value::String(b"404")] = properties.fields()
+        {
+            Self::NotFound
+        } else {
+            Self::Other
+        }
+    }
+}
+
 struct Session<'a> {
     transport: &'a mut Transport,
     requests: u8,
@@ -31,8 +51,10 @@ pub(super) async fn declare(
         has_peer_ended: false,
     };
     session.attach(next_incoming);
-    if session.wait_for(code::FLOW).await?.is_some() && session.is_missing("GET", address).await? {
-        session.is_missing("PUT", address).await?;
+    if session.wait_for(code::FLOW).await?.is_some()
+        && session.request("GET", address).await? == Response::NotFound
+    {
+        session.request("PUT", address).await?;
     }
     Performative::of(code::END, &[]).write(session.transport.output());
     if !session.has_peer_ended {
@@ -66,8 +88,8 @@ impl Session<'_> {
         .write(self.transport.output());
     }
 
-    /// Makes a request, and returns whether its status is 404.
-    async fn is_missing(&mut self, method: &str, address: &[u8]) -> Result<bool, Fault> {
+    /// Makes a request, and waits for the whole response.
+    async fn request(&mut self, method: &str, address: &[u8]) -> Result<Response, Fault> {
         let id = [self.requests];
         let mut message = Vec::new();
         let to = Value::String(address);
@@ -89,6 +111,7 @@ impl Session<'_> {
         } else {
             write_value(&mut message, Value::Null);
         }
+
         let number = Value::U32(self.requests.into());
         let format = Value::U32(0);
         Performative::of(
@@ -103,20 +126,17 @@ impl Session<'_> {
         )
         .write_with(&message, self.transport.output());
         self.requests += 1;
-        let mut is_missing = None;
+
+        let mut first_part = None;
         while let Some(frame) = self.wait_for(code::TRANSFER).await? {
             let (fields, payload) = frame.fields()?;
-            // A response begins with its properties, whose subject is the status.
-            let is_missing = *is_missing.get_or_insert_with(|| {
-                read_composite(payload).is_ok_and(|(_, properties, _)| {
-                    matches!(properties.fields(), [_, _, _, Value::String(b"404")])
-                })
-            });
-            if !matches!(fields.fields::<6>(), [.., Value::Bool(true)]) {
-                return Ok(is_missing);
+            let response = *first_part.get_or_insert_with(|| Response::of(payload));
+            let [.., more] = fields.fields::<6>();
+            if more != Value::Bool(true) {
+                return Ok(response);
             }
         }
-        Ok(false)
+        Ok(Response::Other)
     }
 
     /// `None` if the broker ends a link or the session first.

@@ -28,7 +28,7 @@ struct Served<'a> {
     /// Publishes that wait for room, and the order that follows them.
     batch: Vec<Publish>,
     next: Option<Order>,
-    /// As the link was last told.
+    /// The reason for blocking publishers that was last sent to the link.
     blocked: Option<&'static str>,
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn serve(node: &Arc<Node>) {
     });
 }
 
-/// Ends when the link closes the end, or at a fault.
+/// Serves one end until the link closes it or a fault occurs.
 async fn run(node: &Arc<Node>, pipe: &mut Pipe) -> Result<(), Fault> {
     let Ok(Ok(Order::Open { vhost, creator })) = timeout(OPEN_TIMEOUT, receive(pipe)).await else {
         return Err("the end was not opened".into());
@@ -99,7 +99,7 @@ impl Served<'_> {
             .log
             .sync(&self.end.shard.marks)
             .await
-            .map_err(|why| why.to_string().into())
+            .map_err(|reason| reason.to_string().into())
     }
 
     /// Carries out the orders that have arrived, until a publish must wait. False after `Close`.
@@ -142,13 +142,14 @@ impl Served<'_> {
         }
     }
 
-    /// Returns whether no publish waits any more.
+    /// Publishes the batch if there is room. Returns false if the batch must still wait.
     async fn publish(&mut self) -> Result<bool, Fault> {
         if self.batch.is_empty() {
             return Ok(true);
         }
         let room = self.end.client.room();
-        if std::mem::replace(&mut self.blocked, room.err()) != room.err() {
+        if self.blocked != room.err() {
+            self.blocked = room.err();
             answer(self.pipe, &Answer::Blocked(room.err().map(str::to_owned)));
         }
         if room.unwrap_or(0) < self.batch.len() as u64 {

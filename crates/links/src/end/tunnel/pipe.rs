@@ -126,8 +126,8 @@ impl Pipe {
             result = read, if reads => result,
             () = lost => Err(io::ErrorKind::HostUnreachable.into()),
         };
-        result.map_err(|why| {
-            format!("the connection to the virtual host's leader failed: {why}").into()
+        result.map_err(|reason| {
+            format!("the connection to the virtual host's leader failed: {reason}").into()
         })
     }
 }

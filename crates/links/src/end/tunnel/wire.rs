@@ -105,9 +105,9 @@ impl Answer {
                 out.put_u16(fault.code.unwrap_or(0));
                 out.put(fault.text.as_bytes());
             }
-            Self::Blocked(why) => {
+            Self::Blocked(reason) => {
                 out.put_u8(BLOCKED);
-                out.put(why.as_deref().unwrap_or_default().as_bytes());
+                out.put(reason.as_deref().unwrap_or_default().as_bytes());
             }
             Self::Event(event) => put_event(event, out),
         }
@@ -220,7 +220,11 @@ fn message(reader: &mut Reader<'_>) -> Option<Publish> {
         routing_key: name(reader)?,
         mandatory: flag(reader)?,
         properties: Bytes::copy_from_slice(reader.long_string().ok()?),
-        body: Vec::from_iter((!reader.is_empty()).then(|| Bytes::copy_from_slice(reader.rest()))),
+        body: if reader.is_empty() {
+            Vec::new()
+        } else {
+            vec![Bytes::copy_from_slice(reader.rest())]
+        },
     })
 }
 
