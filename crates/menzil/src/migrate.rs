@@ -3,6 +3,7 @@
 //!
 //! Invariant: the source's API gets only `GET` requests, and its password is never printed.
 
+mod address;
 mod clients;
 mod limits;
 mod messages;
@@ -88,13 +89,15 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     if arguments.messages {
         let target = target_client(&arguments.target, "--messages")?;
         let source = Source::read(&from).map_err(Failure::new)?;
-        let address = shovel::Address::of(&url, arguments, &source)?;
+        let address = address::Address::of(&url, arguments, &source)?;
         return messages::move_all(&from, source, &address, &target, arguments.allow_discard);
     }
-    let target = arguments
-        .apply
-        .then(|| target_client(&arguments.target, "--apply"))
-        .transpose()?;
+
+    let target = if arguments.apply {
+        Some(target_client(&arguments.target, "--apply")?)
+    } else {
+        None
+    };
     let mut source = Source::read(&from).map_err(Failure::new)?;
     let screened = screen(&mut source.definitions).map_err(Failure::new)?;
     let mut report = Report::new(&source);
@@ -102,11 +105,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     clients::check(&source, &mut report);
 
     let is_blocked = !report.blockers.is_empty() && !arguments.skip_blockers;
-    let done = target
-        .filter(|_| !is_blocked)
-        .map(|target| import(&target, source))
-        .transpose();
-    if let Ok(Some(result)) = &done {
+    let imported = match target {
+        Some(target) if !is_blocked => import(&target, source).map(Some),
+        Some(_) | None => Ok(None),
+    };
+    if let Ok(Some(result)) = &imported {
         report.import = Some(Imported::new(result, &screened));
     }
     if arguments.json {
@@ -114,14 +117,14 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     } else {
         print(&output::text(&report));
     }
-    done?;
+    imported?;
     if is_blocked {
         return Err(blocked(arguments.apply));
     }
     Ok(())
 }
 
-/// Also returns its URL.
+/// Returns a client of the source's management API, and the URL of that API.
 fn source_client(arguments: &Arguments) -> Result<(Client, String), Failure> {
     let url = arguments
         .from
@@ -145,9 +148,10 @@ fn source_client(arguments: &Arguments) -> Result<(Client, String), Failure> {
     Ok((client, url.trim().to_owned()))
 }
 
-/// Refuses a RabbitMQ, which may be the source. It does not have this route.
+/// Returns a client of the target. Refuses a RabbitMQ, which may be the source and is recognized by
+/// its lack of the route `maintenance`.
 fn target_client(target: &Target, flag: &str) -> Result<Client, Failure> {
-    let failure = |why: &dyn std::fmt::Display| Failure::new(format!("{flag}: {why}"));
+    let failure = |reason: &dyn std::fmt::Display| Failure::new(format!("{flag}: {reason}"));
     let client = target.client(TIMEOUT).map_err(|error| failure(&error))?;
     match client.stream("maintenance") {
         Ok(_) => Ok(client),
@@ -160,13 +164,13 @@ fn target_client(target: &Target, flag: &str) -> Result<Client, Failure> {
 
 fn import(target: &Client, source: Source) -> Result<Value, Failure> {
     let content = Value::Object(source.definitions).to_string();
-    let done = menzil_ctl::import_definitions(target, "definitions", "", content.as_bytes());
-    done.map_err(|error| {
-        let why = error.to_string();
+    let imported = menzil_ctl::import_definitions(target, "definitions", "", content.as_bytes());
+    imported.map_err(|error| {
+        let reason = error.to_string();
         // The user has no file to which the line could refer.
         Failure::new(format!(
             "the import failed: {}",
-            why.trim_start_matches("line 1, ")
+            reason.trim_start_matches("line 1, ")
         ))
     })
 }

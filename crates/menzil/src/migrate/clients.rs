@@ -40,7 +40,7 @@ fn nodes(source: &Source, report: &mut Report) {
     if source.nodes.len() > 1 {
         report.difference(
             CLUSTER,
-            source.nodes.iter().map(|one| Object::of("node", one)),
+            source.nodes.iter().map(|node| Object::of("node", node)),
         );
     }
     let mut missing = Vec::new();
@@ -70,20 +70,20 @@ const AMQP1_ADDRESSES: Check = Check {
 };
 
 fn protocols(source: &Source, report: &mut Report) {
-    let unsupported = source.connections.iter().filter_map(|one| {
-        let protocol = text(one, "protocol");
+    let unsupported = source.connections.iter().filter_map(|connection| {
+        let protocol = text(connection, "protocol");
         let is_missing = protocol.to_lowercase().contains("web amqp");
-        let detail = || format!("{protocol}, user '{}'", text(one, "user"));
-        is_missing.then(|| Object::of("connection", one).with(detail()))
+        let detail = || format!("{protocol}, user '{}'", text(connection, "user"));
+        is_missing.then(|| Object::of("connection", connection).with(detail()))
     });
     report.blocker(PROTOCOLS, unsupported);
     let amqp1 = source
         .connections
         .iter()
-        .filter(|one| ["AMQP 1-0", "AMQP 1.0"].contains(&text(one, "protocol")));
+        .filter(|connection| ["AMQP 1-0", "AMQP 1.0"].contains(&text(connection, "protocol")));
     report.difference(
         AMQP1_ADDRESSES,
-        amqp1.map(|one| Object::of("connection", one)),
+        amqp1.map(|connection| Object::of("connection", connection)),
     );
 }
 
@@ -114,19 +114,19 @@ const LISTENER_SETTINGS: [(&str, &str, Option<u64>); 16] = [
 ];
 
 fn listeners(source: &Source, report: &mut Report) {
-    let all = items(&source.overview, "listeners").iter();
-    let settings = all.filter_map(|one| {
-        let (name, setting, usual) = LISTENER_SETTINGS
+    let listeners = items(&source.overview, "listeners").iter();
+    let settings = listeners.filter_map(|listener| {
+        let (name, setting, default_port) = LISTENER_SETTINGS
             .iter()
-            .find(|row| row.0 == text(one, "protocol"))?;
-        let address = text(one, "ip_address");
-        let port = number(one, "port")?;
+            .find(|(protocol, ..)| *protocol == text(listener, "protocol"))?;
+        let address = text(listener, "ip_address");
+        let port = number(listener, "port")?;
         let host = match address {
             "::" | "0.0.0.0" => "*".to_owned(),
             _ if address.contains(':') => format!("[{address}]"),
             _ => address.to_owned(),
         };
-        let is_default = address == "127.0.0.1" && *usual == Some(port);
+        let is_default = address == "127.0.0.1" && *default_port == Some(port);
         (!is_default).then(|| (*name, format!("{setting} = \"{host}:{port}\"")))
     });
     // Each node of a cluster lists its own.
@@ -161,13 +161,16 @@ const NO_GUEST: Check = Check {
 
 fn users(source: &Source, report: &mut Report) {
     let users = source.section("users").iter();
-    let names: BTreeSet<&str> = users.clone().map(|one| text(one, "name")).collect();
+    let names: BTreeSet<&str> = users.clone().map(|user| text(user, "name")).collect();
     // Shovels and federation links connect inside the broker, and need no login.
     let clients = source
         .connections
         .iter()
-        .filter(|one| !text(one, "protocol").starts_with("Direct"));
-    let logins: BTreeSet<&str> = clients.clone().map(|one| text(one, "user")).collect();
+        .filter(|connection| !text(connection, "protocol").starts_with("Direct"));
+    let logins: BTreeSet<&str> = clients
+        .clone()
+        .map(|connection| text(connection, "user"))
+        .collect();
     let external = logins
         .difference(&names)
         .filter(|name| !name.is_empty())
@@ -181,12 +184,16 @@ fn users(source: &Source, report: &mut Report) {
         .map(|name| Object::named("plugin", name));
     report.difference(AUTH_BACKENDS, backends.chain(external));
 
-    let without = users.filter(|one| text(one, "password_hash").is_empty());
-    report.difference(NO_PASSWORD, without.map(|one| Object::of("user", one)));
-    let guests = clients.filter(|one| text(one, "user") == "guest" && is_remote(one));
+    let passwordless = users.filter(|user| text(user, "password_hash").is_empty());
+    report.difference(
+        NO_PASSWORD,
+        passwordless.map(|user| Object::of("user", user)),
+    );
+    let guests =
+        clients.filter(|connection| text(connection, "user") == "guest" && is_remote(connection));
     report.difference(
         REMOTE_GUEST,
-        guests.map(|one| Object::of("connection", one)),
+        guests.map(|connection| Object::of("connection", connection)),
     );
     let added = (!names.contains("guest")).then(|| Object::named("user", "guest"));
     report.difference(NO_GUEST, added);
@@ -208,17 +215,17 @@ fn statistics(source: &Source, report: &mut Report) {
     let nodes = source
         .nodes
         .iter()
-        .filter(|one| one.get("enabled_plugins").is_none())
-        .map(|one| Object::of("node", one).with("its plugins are unknown"));
+        .filter(|node| node.get("enabled_plugins").is_none())
+        .map(|node| Object::of("node", node).with("its plugins are unknown"));
     let queues = source
         .queues
         .iter()
-        .filter(|one| number(one, "messages").is_none())
-        .map(|one| Object::of("queue", one).with("its messages are unknown"));
+        .filter(|queue| number(queue, "messages").is_none())
+        .map(|queue| Object::of("queue", queue).with("its messages are unknown"));
     let clients = source
         .connections
         .iter()
-        .filter(|one| text(one, "protocol").is_empty())
-        .map(|one| Object::of("connection", one).with("its protocol is unknown"));
+        .filter(|connection| text(connection, "protocol").is_empty())
+        .map(|connection| Object::of("connection", connection).with("its protocol is unknown"));
     report.difference(NOT_CHECKED, nodes.chain(clients).chain(queues));
 }

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use menzil_ctl::Client;
 
+use super::address::Address;
 use super::reconciliation::{Attempts, movable_queues};
-use super::shovel::{Address, Moving, Outcome, has_clients, print_leftover_shovels};
-use super::source::{Source, describe, key, number};
+use super::shovel::{Moving, Outcome, has_clients, print_leftover_shovels};
+use super::source::{Source, describe, describe_listed, number};
 use crate::lines::Signals;
 use crate::{Failure, print};
 
@@ -31,27 +32,13 @@ pub(super) fn move_all(
     allows_discard: bool,
 ) -> Result<(), Failure> {
     let is_interrupted = watch_signals()?;
-    let own = target.get(&["overview"]).map_err(Failure::new)?;
-    if ["node", "listeners"]
-        .iter()
-        .all(|key| own.get(key) == source.overview.get(key))
-        || (source.is_menzil && is_same_cluster(from, target))
-    {
-        return Err(Failure::usage(
-            "the source is also the target: select the target with --url or --data-dir",
-        ));
-    }
-    if target.needs_upgrade() {
-        return Err(Failure::new(
-            "--messages needs release 0.4.0 on the target, and feature level 3 in a cluster: \
-             finish upgrading the target; no message was moved",
-        ));
-    }
+    check_target(from, &source, target)?;
+
     let mut total = 0;
     for queue in movable_queues(&source) {
         total += number(queue.listed, "messages").unwrap_or(0);
         if number(queue.listed, "consumers") > Some(0) && has_clients(queue.listed, from, target) {
-            let name = describe(key(queue.listed));
+            let name = describe_listed(queue.listed);
             print(&format!(
                 "Clients use {name}, and may take some of its messages.\n"
             ));
@@ -63,6 +50,7 @@ pub(super) fn move_all(
     {
         bar.set_style(style);
     }
+
     let mut migration = Migration {
         address,
         target,
@@ -74,6 +62,7 @@ pub(super) fn move_all(
     };
     let last = migration.run(from, source);
     migration.attempts.check_transient_queues(target);
+
     let mut moved = HumanCount(migration.bar.position()).to_string();
     if migration.is_lower_bound {
         moved.insert_str(0, "at least ");
@@ -91,7 +80,28 @@ pub(super) fn move_all(
     }
 }
 
-/// A single node has no cluster ID.
+/// Refuses a target that is the source itself, or that needs an upgrade.
+fn check_target(from: &Client, source: &Source, target: &Client) -> Result<(), Failure> {
+    let overview = target.get(&["overview"]).map_err(Failure::new)?;
+    if ["node", "listeners"]
+        .iter()
+        .all(|key| overview.get(key) == source.overview.get(key))
+        || (source.is_menzil && is_same_cluster(from, target))
+    {
+        return Err(Failure::usage(
+            "the source is also the target: select the target with --url or --data-dir",
+        ));
+    }
+    if target.needs_upgrade() {
+        return Err(Failure::new(
+            "--messages needs release 0.4.0 on the target, and feature level 3 in a cluster: \
+             finish upgrading the target; no message was moved",
+        ));
+    }
+    Ok(())
+}
+
+/// Whether both servers report the same cluster ID. A single node has none.
 fn is_same_cluster(from: &Client, target: &Client) -> bool {
     let id_of = |client: &Client| {
         let status = client.get(&["cluster"]).ok()?;
@@ -131,20 +141,22 @@ impl Migration<'_> {
         Ok(source)
     }
 
-    /// Also visits queues that are listed as empty, because only a shovel sees the current length.
+    /// Runs a shovel for each movable queue. That includes queues that are listed as empty, because
+    /// only a shovel sees the current length.
     fn pass(&mut self, from: &Client, source: &Source) -> Result<(), Failure> {
         let mut waiting = movable_queues(source).into_iter();
         let mut moving = Vec::new();
         loop {
             if let Err(failure) = self.check_interruption() {
                 self.is_lower_bound |= !moving.is_empty();
-                for one in &moving {
-                    self.finish(one, Outcome::Failed("it is unfinished".to_owned()));
+                for shovel in &moving {
+                    self.finish(shovel, Outcome::Failed("it is unfinished".to_owned()));
                 }
                 return Err(failure);
             }
+
             if moving.len() < QUEUES_AT_ONCE
-                && let Some(queue) = waiting.find(|one| self.attempts.may_try(key(one.listed)))
+                && let Some(queue) = waiting.find(|queue| self.attempts.may_try(queue.listed))
             {
                 let is_unused = !has_clients(queue.listed, from, self.target);
                 match Moving::start(
@@ -154,20 +166,21 @@ impl Migration<'_> {
                     self.allows_discard,
                     is_unused,
                 ) {
-                    Ok(one) => moving.push(one),
-                    Err(outcome) => self.attempts.record_refusal(key(queue.listed), outcome),
+                    Ok(shovel) => moving.push(shovel),
+                    Err(outcome) => self.attempts.record_refusal(queue.listed, outcome),
                 }
                 continue;
             }
+
             if moving.is_empty() {
                 return Ok(());
             }
             std::thread::sleep(POLL);
-            moving.retain_mut(|one| {
-                let Some(outcome) = one.poll(self.target, &self.bar) else {
+            moving.retain_mut(|shovel| {
+                let Some(outcome) = shovel.poll(self.target, &self.bar) else {
                     return true;
                 };
-                self.finish(one, outcome);
+                self.finish(shovel, outcome);
                 false
             });
         }
@@ -177,11 +190,12 @@ impl Migration<'_> {
     /// shovel is their only evidence, and the command may be killed before its report.
     fn finish(&mut self, moving: &Moving<'_>, outcome: Outcome) {
         let must_stay = moving.must_stay(&outcome, self.target);
-        let is_unbroken = moving.has_stayed_connected(must_stay, self.target);
-        self.is_lower_bound |= moving.has_restarted || !is_unbroken || outcome == Outcome::Busy;
-        if moving.is_quorum && !is_unbroken {
-            let queue = (moving.vhost, moving.queue);
-            self.attempts.record_possible_loss(queue);
+        let stayed_connected = moving.has_stayed_connected(must_stay, self.target);
+        self.is_lower_bound |=
+            moving.progress.has_restarted || !stayed_connected || outcome == Outcome::Busy;
+
+        if moving.is_quorum && !stayed_connected {
+            self.attempts.record_possible_loss(moving);
             let condition = if moving.had_limit {
                 ""
             } else {
@@ -189,20 +203,23 @@ impl Migration<'_> {
             };
             let notice = format!(
                 "Messages of {} may be missing{condition}.\n",
-                describe(queue)
+                describe(moving.vhost, moving.queue)
             );
             self.bar.suspend(|| print(&notice));
         }
-        let was_empty = outcome == Outcome::Drained && is_unbroken && moving.moved == 0;
+
+        let was_empty =
+            outcome == Outcome::Drained && stayed_connected && moving.progress.moved == 0;
         if moving.is_transient && !was_empty {
             self.attempts.record_transient_queue(moving);
             let notice = format!(
                 "The {} was not durable when its move began, so any later restart or failover of \
                  the target loses the moved messages.\n",
-                describe((moving.vhost, moving.queue))
+                describe(moving.vhost, moving.queue)
             );
             self.bar.suspend(|| print(&notice));
         }
+
         let shovel_notice = moving.finish(must_stay, self.target);
         self.attempts.record(moving, outcome, shovel_notice);
     }
@@ -234,10 +251,10 @@ fn watch_signals() -> Result<Arc<AtomicBool>, Failure> {
         .map_err(Failure::new)?;
     let mut signals = runtime.block_on(async { Signals::new() })?;
     let flag = Arc::new(AtomicBool::new(false));
-    let own = Arc::clone(&flag);
+    let shared_flag = Arc::clone(&flag);
     std::thread::spawn(move || {
         runtime.block_on(signals.next());
-        own.store(true, Ordering::Relaxed);
+        shared_flag.store(true, Ordering::Relaxed);
     });
     Ok(flag)
 }

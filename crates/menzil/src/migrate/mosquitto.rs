@@ -84,12 +84,15 @@ struct Counts {
     messages: u64,
 }
 
-pub(super) fn run(all: &super::Arguments, path: &Path) -> Result<(), Failure> {
-    let unread = |why: &dyn std::fmt::Display| {
-        Failure::new(format!("{}: {why}; nothing was imported", path.display()))
+pub(super) fn run(arguments: &super::Arguments, path: &Path) -> Result<(), Failure> {
+    let read_failure = |reason: &dyn std::fmt::Display| {
+        Failure::new(format!(
+            "{}: {reason}; nothing was imported",
+            path.display()
+        ))
     };
-    let file = read(path).map_err(|error| unread(&error))?;
-    let database = Database::parse(&file).map_err(|error| unread(&error))?;
+    let file = read(path).map_err(|error| read_failure(&error))?;
+    let database = Database::parse(&file).map_err(|error| read_failure(&error))?;
     let mut report = Report {
         format: database.format,
         file: Counts::of(&database),
@@ -99,17 +102,17 @@ pub(super) fn run(all: &super::Arguments, path: &Path) -> Result<(), Failure> {
         blockers: Vec::new(),
         differences: findings::of_file(&database, path),
     };
-    if all.apply {
-        let target = target_client(&all.target, "--apply")?;
+    if arguments.apply {
+        let target = target_client(&arguments.target, "--apply")?;
         import(
             &target,
-            &all.mosquitto,
+            &arguments.mosquitto,
             &database,
             digest(&file),
             &mut report,
         )?;
     }
-    if all.json {
+    if arguments.json {
         print(&output::json(&report));
     } else {
         print(&report.text());
@@ -195,8 +198,10 @@ impl Counts {
         Self {
             retained: database.retained.len() as u64,
             sessions: database.sessions.len() as u64,
-            subscriptions: sessions().map(|one| one.subscriptions.len() as u64).sum(),
-            messages: sessions().map(|one| one.queue.len() as u64).sum(),
+            subscriptions: sessions()
+                .map(|session| session.subscriptions.len() as u64)
+                .sum(),
+            messages: sessions().map(|session| session.queue.len() as u64).sum(),
         }
     }
 }

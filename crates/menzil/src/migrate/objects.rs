@@ -49,12 +49,12 @@ const IGNORED: Check = Check {
 
 fn import_rules(screened: &Screened, report: &mut Report) {
     let refused = screened.refused.iter().map(Object::of_objection);
-    let (bindings, others): (Vec<_>, Vec<_>) = refused.partition(|one| one.kind == "binding");
+    let (bindings, others): (Vec<_>, Vec<_>) = refused.partition(|object| object.kind == "binding");
     report.blocker(REFUSED, others);
     report.blocker(REFUSED_BINDINGS, bindings);
     let ignored = screened.ignored.iter().map(Object::of_objection);
     let (inactive, others): (Vec<_>, Vec<_>) =
-        ignored.partition(|one| matches!(one.kind, "parameter" | "policy"));
+        ignored.partition(|object| matches!(object.kind, "parameter" | "policy"));
     report.blocker(INACTIVE, inactive);
     report.difference(IGNORED, others);
 }
@@ -81,9 +81,9 @@ const AUTO_DELETE: Check = Check {
 
 fn contents(source: &Source, report: &mut Report) {
     let holding = |kind, field, noun| {
-        move |one: &Value| {
-            let count = number(one, field).filter(|count| *count > 0)?;
-            Some(Object::of(kind, one).with(counted(count, noun)))
+        move |object: &Value| {
+            let count = number(object, field).filter(|count| *count > 0)?;
+            Some(Object::of(kind, object).with(counted(count, noun)))
         }
     };
     let queues = source.queues.iter();
@@ -93,26 +93,37 @@ fn contents(source: &Source, report: &mut Report) {
         .filter_map(holding("queue", "messages", "message"));
     let delayed = exchanges.filter_map(holding("exchange", "messages_delayed", "delayed message"));
     report.difference(MESSAGES, queued.chain(delayed));
+
     let links = source
         .section("parameters")
         .iter()
-        .filter(|one| is_link(one));
-    report.difference(PAUSED, links.map(|one| Object::of("parameter", one)));
-    let sessions = queues.filter(|one| is_mqtt_session(text(one, "name")));
-    let own = source.sessions.iter().map(|one| {
+        .filter(|parameter| is_link(parameter));
+    report.difference(
+        PAUSED,
+        links.map(|parameter| Object::of("parameter", parameter)),
+    );
+
+    let sessions = queues.filter(|session| is_mqtt_session(text(session, "name")));
+    let menzil_sessions = source.sessions.iter().map(|session| {
         let named =
-            serde_json::json!({"vhost": text(one, "vhost"), "name": text(one, "client_id")});
+            serde_json::json!({"vhost": text(session, "vhost"), "name": text(session, "client_id")});
         Object::of("session", &named)
     });
     report.difference(
         MQTT_SESSIONS,
-        sessions.map(|one| Object::of("queue", one)).chain(own),
+        sessions
+            .map(|session| Object::of("queue", session))
+            .chain(menzil_sessions),
     );
+
     let temporary = source
         .section("queues")
         .iter()
-        .filter(|one| flag(one, "auto_delete") && !text(one, "name").starts_with("amq."));
-    report.difference(AUTO_DELETE, temporary.map(|one| Object::of("queue", one)));
+        .filter(|queue| flag(queue, "auto_delete") && !text(queue, "name").starts_with("amq."));
+    report.difference(
+        AUTO_DELETE,
+        temporary.map(|queue| Object::of("queue", queue)),
+    );
 }
 
 const HASH: Check = Check {
@@ -127,25 +138,32 @@ const EXCHANGE_ARGUMENTS: Check = Check {
 };
 
 fn exchanges(source: &Source, report: &mut Report) {
-    let all = source.section("exchanges").iter();
-    let hashing = all
+    let exchanges = source.section("exchanges").iter();
+    let hashing = exchanges
         .clone()
-        .filter(|one| text(one, "type").ends_with("-hash"));
-    report.difference(HASH, hashing.map(|one| Object::of("exchange", one)));
-    let extended = all.filter_map(|one| {
-        let names = one
+        .filter(|exchange| text(exchange, "type").ends_with("-hash"));
+    report.difference(
+        HASH,
+        hashing.map(|exchange| Object::of("exchange", exchange)),
+    );
+
+    let extended = exchanges.filter_map(|exchange| {
+        let names = exchange
             .get("arguments")?
             .as_object()?
             .keys()
             .map(String::as_str);
-        let own = names.filter(|name| {
+        let extensions = names.filter(|name| {
             name.starts_with("x-retain-")
                 || matches!(
                     *name,
                     "atomic-routing" | "x-delayed" | "x-max-weight" | "x-empty-matches-any"
                 )
         });
-        listed(Object::of("exchange", one), own.map(str::to_owned))
+        listed(
+            Object::of("exchange", exchange),
+            extensions.map(str::to_owned),
+        )
     });
     report.difference(EXCHANGE_ARGUMENTS, extended);
 }
@@ -163,18 +181,21 @@ const SHOVEL_KEYS: Check = Check {
 };
 
 fn shovels(source: &Source, report: &mut Report) {
-    let all = source
+    let shovels = source
         .section("parameters")
         .iter()
-        .filter(|one| text(one, "component") == "shovel")
-        .filter_map(|one| Some((Object::of("parameter", one), one.get("value")?)));
-    let to_exchanges = all.clone().filter(|(_, value)| {
+        .filter(|parameter| text(parameter, "component") == "shovel")
+        .filter_map(|parameter| {
+            Some((Object::of("parameter", parameter), parameter.get("value")?))
+        });
+    let to_exchanges = shovels.clone().filter(|(_, value)| {
         value.get("dest-uri").is_some()
             && text(value, "dest-queue").is_empty()
             && text(value, "dest-address").is_empty()
     });
     report.difference(UNROUTABLE, to_exchanges.map(|(object, _)| object));
-    let with_keys = all.filter_map(|(object, value)| {
+
+    let with_keys = shovels.filter_map(|(object, value)| {
         let keys = [
             "dest-properties",
             "dest-application-properties",
@@ -256,8 +277,8 @@ impl Queue<'_> {
         let found = self
             .settings
             .iter()
-            .find(|one| one.key.as_bytes() == key.as_bytes());
-        found.map(|one| &one.value)
+            .find(|setting| setting.key.as_bytes() == key.as_bytes());
+        found.map(|setting| &setting.value)
     }
 }
 
@@ -271,19 +292,19 @@ fn ignored_settings(queue: &Queue<'_>) -> Option<Object> {
     let ignored = queue
         .settings
         .iter()
-        .filter(|one| match one.key.as_bytes() {
+        .filter(|setting| match setting.key.as_bytes() {
             b"deduplication" | b"group-header" => true,
             b"max-priority" => is_quorum,
             b"overflow" => {
-                is_quorum && one.value == SettingValue::Text("reject-publish-dlx".into())
+                is_quorum && setting.value == SettingValue::Text("reject-publish-dlx".into())
             }
             b"delivery-limit" | b"dead-letter-strategy" | b"delayed-retry-type" => !is_quorum,
             _ => false,
         });
-    let names = ignored.map(|one| match &one.origin {
-        SettingOrigin::Argument => format!("x-{}", one.key),
+    let names = ignored.map(|setting| match &setting.origin {
+        SettingOrigin::Argument => format!("x-{}", setting.key),
         SettingOrigin::Policy(name) | SettingOrigin::OperatorPolicy(name) => {
-            format!("{} of policy '{name}'", one.key)
+            format!("{} of policy '{name}'", setting.key)
         }
     });
     listed(queue.object(), names)
@@ -291,10 +312,13 @@ fn ignored_settings(queue: &Queue<'_>) -> Option<Object> {
 
 fn other_policy(queue: &Queue<'_>) -> Option<Object> {
     let before = text(queue.listed, "policy");
-    let after = queue.settings.iter().find_map(|one| match &one.origin {
-        SettingOrigin::Policy(name) => Some(name),
-        SettingOrigin::Argument | SettingOrigin::OperatorPolicy(_) => None,
-    })?;
+    let after = queue
+        .settings
+        .iter()
+        .find_map(|setting| match &setting.origin {
+            SettingOrigin::Policy(name) => Some(name),
+            SettingOrigin::Argument | SettingOrigin::OperatorPolicy(_) => None,
+        })?;
     let differs = !before.is_empty() && before.as_bytes() != after.as_bytes();
     differs.then(|| {
         queue

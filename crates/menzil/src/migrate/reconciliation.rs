@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::EXIT_BLOCKERS;
 use super::limits::DeliveryLimit;
 use super::shovel::{Moving, NOT_IMPORTED, Outcome, SourceQueue};
-use super::source::{Source, describe, flag, key, number, text};
+use super::source::{Source, describe, describe_listed, flag, key, number, text};
 use crate::{Failure, print};
 
 const RUN_AGAIN: &str = "run the command again for the messages that are still in the source";
@@ -50,22 +50,23 @@ impl Attempts {
         outcome: Outcome,
         shovel_notice: Option<String>,
     ) {
-        let attempt = self.entry((moving.vhost, moving.queue));
+        let attempt = self.entry(moving.vhost, moving.queue);
         attempt.outcome = outcome;
         attempt.expected.get_or_insert(moving.expected);
-        attempt.moved += moving.moved;
+        attempt.moved += moving.progress.moved;
         attempt.had_limit |= moving.had_limit;
         attempt.shovel_notice = shovel_notice;
     }
 
-    pub(super) fn record_possible_loss(&mut self, queue: (&str, &str)) {
-        self.entry(queue).may_have_lost_messages = true;
+    pub(super) fn record_possible_loss(&mut self, moving: &Moving<'_>) {
+        self.entry(moving.vhost, moving.queue)
+            .may_have_lost_messages = true;
     }
 
     pub(super) fn record_limits(&mut self, source: &Source) {
         for queue in movable_queues(source) {
             if text(queue.listed, "type") == "quorum"
-                && let Some(attempt) = self.get_mut(key(queue.listed))
+                && let Some(attempt) = self.get_mut(queue.listed)
             {
                 attempt.had_limit |=
                     DeliveryLimit::of(source, queue.definition, queue.listed, &Value::Null)
@@ -78,7 +79,7 @@ impl Attempts {
     /// known to be newer than every lost connection.
     pub(super) fn rule_out_losses(&mut self, last: &Source) {
         for queue in movable_queues(last) {
-            if let Some(attempt) = self.get_mut(key(queue.listed))
+            if let Some(attempt) = self.get_mut(queue.listed)
                 && !attempt.had_limit
                 && attempt.may_have_lost_messages
             {
@@ -86,14 +87,14 @@ impl Attempts {
                 print(&format!(
                     "No delivery limit is listed for {}. Check for missing messages only if it \
                      had one while its shovel ran.\n",
-                    describe(key(queue.listed))
+                    describe_listed(queue.listed)
                 ));
             }
         }
     }
 
     pub(super) fn record_transient_queue(&mut self, moving: &Moving<'_>) {
-        self.entry((moving.vhost, moving.queue))
+        self.entry(moving.vhost, moving.queue)
             .transient_since
             .get_or_insert_with(|| moving.leadership.clone());
     }
@@ -108,22 +109,24 @@ impl Attempts {
         }
     }
 
-    pub(super) fn record_refusal(&mut self, queue: (&str, &str), outcome: Outcome) {
-        self.entry(queue).outcome = outcome;
+    pub(super) fn record_refusal(&mut self, listed: &Value, outcome: Outcome) {
+        let (vhost, queue) = key(listed);
+        self.entry(vhost, queue).outcome = outcome;
     }
 
-    pub(super) fn may_try(&self, queue: (&str, &str)) -> bool {
-        self.get(queue).is_none_or(|one| {
-            one.shovel_notice.is_none()
-                && matches!(one.outcome, Outcome::Drained | Outcome::NotStarted(_))
+    pub(super) fn may_try(&self, queue: &Value) -> bool {
+        self.get(queue).is_none_or(|attempt| {
+            attempt.shovel_notice.is_none()
+                && matches!(attempt.outcome, Outcome::Drained | Outcome::NotStarted(_))
         })
     }
 
     /// Whether the source has a new queue, or ready messages in one that was drained.
     pub(super) fn has_more_to_move(&self, source: &Source) -> bool {
         movable_queues(source).iter().any(|queue| {
-            self.get(key(queue.listed)).is_none_or(|one| {
-                one.outcome == Outcome::Drained && number(queue.listed, "messages_ready") > Some(0)
+            self.get(queue.listed).is_none_or(|attempt| {
+                attempt.outcome == Outcome::Drained
+                    && number(queue.listed, "messages_ready") > Some(0)
             })
         })
     }
@@ -132,7 +135,7 @@ impl Attempts {
         let empty = source
             .queues
             .iter()
-            .filter(|one| messages_in(one) == Some(0))
+            .filter(|queue| messages_in(queue) == Some(0))
             .map(key)
             .collect();
         let mut result = Reconciliation {
@@ -143,12 +146,12 @@ impl Attempts {
         let exported = exported_queues(source);
         for queue in &source.queues {
             let obstacle = obstacle(queue, exported.contains_key(&key(queue)));
-            result.add_queue(queue, self.get(key(queue)), obstacle);
+            result.add_queue(queue, self.get(queue), obstacle);
         }
         // A list in pages skips a queue if an earlier one is deleted meanwhile.
         let listed: BTreeSet<_> = source.queues.iter().map(key).collect();
-        for queue in exported.keys().filter(|one| !listed.contains(*one)) {
-            result.add_remainder(&describe(*queue), None, NO_COUNT);
+        for (vhost, queue) in exported.keys().filter(|queue| !listed.contains(*queue)) {
+            result.add_remainder(&describe(vhost, queue), None, NO_COUNT);
         }
         for session in &source.sessions {
             result.add_session(session);
@@ -176,18 +179,19 @@ impl Attempts {
         for ((vhost, queue), attempt) in &self.0 {
             // Counts cannot rule this out, because new messages and duplicates hide missing ones.
             if attempt.may_have_lost_messages {
-                lines.push(format!("{}: {CONNECTION_LOST}", describe((vhost, queue))));
+                lines.push(format!("{}: {CONNECTION_LOST}", describe(vhost, queue)));
             }
             if attempt.may_have_lost_transient {
-                lines.push(format!("{}: {TARGET_RESTARTED}", describe((vhost, queue))));
+                lines.push(format!("{}: {TARGET_RESTARTED}", describe(vhost, queue)));
             }
             // After any other failure to start, the shovel of an earlier run has not been checked.
-            let is_absent = matches!(&attempt.outcome, Outcome::Failed(why) if why == NOT_IMPORTED);
+            let is_absent =
+                matches!(&attempt.outcome, Outcome::Failed(reason) if reason == NOT_IMPORTED);
             let had_nothing = attempt.expected.map_or(is_absent, |count| count == 0)
                 && attempt.moved == 0
                 && empty.contains(&(vhost.as_str(), queue.as_str()));
-            if !had_nothing && let Outcome::Failed(why) = &attempt.outcome {
-                lines.push(format!("{}: {why}", describe((vhost, queue))));
+            if !had_nothing && let Outcome::Failed(reason) = &attempt.outcome {
+                lines.push(format!("{}: {reason}", describe(vhost, queue)));
             }
         }
         lines
@@ -196,19 +200,21 @@ impl Attempts {
     fn shovel_notices(&self) -> Vec<String> {
         self.0
             .values()
-            .filter_map(|one| one.shovel_notice.clone())
+            .filter_map(|attempt| attempt.shovel_notice.clone())
             .collect()
     }
 
-    fn get(&self, (vhost, queue): (&str, &str)) -> Option<&Attempt> {
+    fn get(&self, listed: &Value) -> Option<&Attempt> {
+        let (vhost, queue) = key(listed);
         self.0.get(&(vhost.to_owned(), queue.to_owned()))
     }
 
-    fn get_mut(&mut self, (vhost, queue): (&str, &str)) -> Option<&mut Attempt> {
+    fn get_mut(&mut self, listed: &Value) -> Option<&mut Attempt> {
+        let (vhost, queue) = key(listed);
         self.0.get_mut(&(vhost.to_owned(), queue.to_owned()))
     }
 
-    fn entry(&mut self, (vhost, queue): (&str, &str)) -> &mut Attempt {
+    fn entry(&mut self, vhost: &str, queue: &str) -> &mut Attempt {
         self.0
             .entry((vhost.to_owned(), queue.to_owned()))
             .or_default()
@@ -228,12 +234,12 @@ pub(super) struct Reconciliation {
 
 impl Reconciliation {
     fn add_queue(&mut self, queue: &Value, attempt: Option<&Attempt>, obstacle: Option<&str>) {
-        let name = describe(key(queue));
+        let name = describe_listed(queue);
         let count = messages_in(queue);
         if let (Some(attempt), Some(left)) = (attempt, count) {
             self.check_total(&name, attempt, left);
         }
-        let why = match (attempt.map(|one| &one.outcome), count) {
+        let reason = match (attempt.map(|attempt| &attempt.outcome), count) {
             (Some(Outcome::Busy), _) => "it still receives messages; its backlog was moved",
             (Some(Outcome::Drained), Some(0)) => {
                 self.queues_emptied += 1;
@@ -241,16 +247,16 @@ impl Reconciliation {
             }
             (_, Some(0)) => return,
             (Some(Outcome::Failed(_)), _) => "its shovel failed",
-            (Some(Outcome::NotStarted(why)), _) => {
+            (Some(Outcome::NotStarted(reason)), _) => {
                 self.failures
-                    .push(format!("{name}: not started, because {why}"));
+                    .push(format!("{name}: not started, because {reason}"));
                 "its shovel was not started"
             }
             (_, None) => NO_COUNT,
             _ if number(queue, "messages_ready") > Some(0) => "new messages have arrived",
             _ => "its messages are unacknowledged, or wait for a retry or to be dead-lettered",
         };
-        self.add_remainder(&name, count, obstacle.unwrap_or(why));
+        self.add_remainder(&name, count, obstacle.unwrap_or(reason));
     }
 
     fn add_session(&mut self, session: &Value) {
@@ -272,15 +278,19 @@ impl Reconciliation {
         let is_delayed = text(exchange, "type") == "x-delayed-message"
             || exchange
                 .get("arguments")
-                .is_some_and(|all| flag(all, "x-delayed"));
+                .is_some_and(|arguments| flag(arguments, "x-delayed"));
         let count = number(exchange, "messages_delayed");
-        let why = match count {
+        let reason = match count {
             Some(1..) => "its delayed messages have not reached a queue yet",
             None if is_delayed => "the source does not count its delayed messages",
             Some(0) | None => return,
         };
         let (vhost, name) = key(exchange);
-        self.add_remainder(&format!("exchange {name:?} in vhost {vhost:?}"), count, why);
+        self.add_remainder(
+            &format!("exchange {name:?} in vhost {vhost:?}"),
+            count,
+            reason,
+        );
     }
 
     fn check_total(&mut self, name: &str, attempt: &Attempt, left: u64) {
@@ -299,14 +309,14 @@ impl Reconciliation {
         }
     }
 
-    fn add_remainder(&mut self, name: &str, count: Option<u64>, why: &str) {
+    fn add_remainder(&mut self, name: &str, count: Option<u64>, reason: &str) {
         self.messages_left += count.unwrap_or(0);
         let count = count.map_or_else(
             || "unknown".to_owned(),
             |count| HumanCount(count).to_string(),
         );
         self.remainders.push(format!(
-            "Not moved: {name}, because {why}. Messages in it: {count}.\n"
+            "Not moved: {name}, because {reason}. Messages in it: {count}.\n"
         ));
     }
 
@@ -359,8 +369,8 @@ fn exported_queues(source: &Source) -> BTreeMap<(&str, &str), &Value> {
     source
         .section("queues")
         .iter()
-        .filter(|one| !flag(one, "auto_delete"))
-        .map(|one| (key(one), one))
+        .filter(|queue| !flag(queue, "auto_delete"))
+        .map(|queue| (key(queue), queue))
         .collect()
 }
 

@@ -82,13 +82,14 @@ impl Source {
         lists.flatten().filter_map(Value::as_str).collect()
     }
 
-    /// RabbitMQ exports the bindings of internal exchanges without the exchanges.
+    /// Adds the internal exchanges to the definitions, because RabbitMQ exports only their
+    /// bindings.
     fn add_internal_exchanges(&mut self) {
         let exported: BTreeSet<_> = self.section("exchanges").iter().map(key).collect();
-        let is_missing = |one: &&Value| {
-            flag(one, "internal")
-                && !text(one, "name").starts_with("amq.")
-                && !exported.contains(&key(one))
+        let is_missing = |exchange: &&Value| {
+            flag(exchange, "internal")
+                && !text(exchange, "name").starts_with("amq.")
+                && !exported.contains(&key(exchange))
         };
         let missing: Vec<Value> = self.exchanges.iter().filter(is_missing).cloned().collect();
         if let Some(Value::Array(exchanges)) = self.definitions.get_mut("exchanges") {
@@ -96,17 +97,19 @@ impl Source {
         }
     }
 
-    /// The source still runs them, and a second copy would take its messages.
+    /// Marks shovels and upstreams as paused. The source still runs them, and a second copy would
+    /// take their messages.
     fn pause_links(&mut self) {
         if let Some(Value::Array(parameters)) = self.definitions.get_mut("parameters") {
-            let links = parameters.iter_mut().filter(|one| is_link(one));
+            let links = parameters.iter_mut().filter(|parameter| is_link(parameter));
             for link in links.filter_map(Value::as_object_mut) {
                 link.insert("paused".to_owned(), true.into());
             }
         }
     }
 
-    /// Menzil's MQTT sessions would never consume from these queues, so they would only grow.
+    /// Removes the queues of RabbitMQ's MQTT sessions. Menzil's sessions would never consume from
+    /// them, so they would only grow.
     fn remove_mqtt_sessions(&mut self) {
         if let Some(Value::Array(queues)) = self.definitions.get_mut("queues") {
             queues.retain(|queue| !is_mqtt_session(text(queue, "name")));
@@ -128,11 +131,11 @@ fn add_delayed_counts(client: &Client, exchanges: &mut [Value]) -> Result<(), St
         Err(error) if error.status == Some(404) => return Ok(()),
         other => parse(other.map_err(|error| explained(&error))?, PATH)?,
     };
-    for one in &delayed {
+    for entry in &delayed {
         if let Some(Value::Object(exchange)) =
-            exchanges.iter_mut().find(|other| key(other) == key(one))
+            exchanges.iter_mut().find(|other| key(other) == key(entry))
         {
-            let count = number(one, "waiting");
+            let count = number(entry, "waiting");
             exchange.insert("messages_delayed".to_owned(), count.into());
         }
     }
@@ -151,7 +154,12 @@ pub(super) fn key(object: &Value) -> (&str, &str) {
     (text(object, "vhost"), text(object, "name"))
 }
 
-pub(super) fn describe((vhost, queue): (&str, &str)) -> String {
+/// Names an entry of the source's list of queues, for a message.
+pub(super) fn describe_listed(queue: &Value) -> String {
+    describe(text(queue, "vhost"), text(queue, "name"))
+}
+
+pub(super) fn describe(vhost: &str, queue: &str) -> String {
     format!("queue {queue:?} in vhost {vhost:?}")
 }
 
@@ -185,20 +193,20 @@ enum Page {
 }
 
 fn list(client: &Client, path: &str) -> Result<Vec<Value>, String> {
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     for page in 1..=PAGES_MAX {
         let path = format!("{path}&page={page}&page_size={PAGE_SIZE}");
         let response = match client.stream(&path) {
             // The list has become shorter since the previous page.
-            Err(error) if page > 1 && error.status == Some(400) => return Ok(all),
+            Err(error) if page > 1 && error.status == Some(400) => return Ok(entries),
             other => other.map_err(|error| explained(&error))?,
         };
         match parse(response, &path)? {
             Page::Whole(items) => return Ok(items),
             Page::Part { items, page_count } => {
-                all.extend(items);
+                entries.extend(items);
                 if page >= page_count {
-                    return Ok(all);
+                    return Ok(entries);
                 }
             }
         }
@@ -218,7 +226,8 @@ fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
 }
 
 fn parse<T: DeserializeOwned>(response: impl std::io::Read, path: &str) -> Result<T, String> {
-    let failure = |why: &dyn std::fmt::Display| format!("--from: /api/{}: {why}", route(path));
+    let failure =
+        |reason: &dyn std::fmt::Display| format!("--from: /api/{}: {reason}", route(path));
     let mut response = response.take(RESPONSE_BYTES_MAX + 1);
     let mut bytes = Vec::new();
     response
@@ -240,7 +249,7 @@ const NOT_AN_API: &str = "--from: the response is not from RabbitMQ's management
 
 fn explained(error: &menzil_ctl::Error) -> String {
     let message = error.to_string().replace("--ca-file", "--from-ca-file");
-    let (why, fix) = match error.status {
+    let (reason, fix) = match error.status {
         Some(401 | 403) => (
             // The client's own advice is about Menzil.
             message.split("; ").next().unwrap_or_default(),
@@ -252,7 +261,7 @@ fn explained(error: &menzil_ctl::Error) -> String {
         ),
         Some(_) | None => (&*message, ""),
     };
-    format!("--from: {why}{fix}")
+    format!("--from: {reason}{fix}")
 }
 
 /// Whether a parameter is a shovel or a federation upstream.

@@ -121,26 +121,25 @@ const REASONS: [(Check, bool); 13] = [
 
 pub(super) fn of_file(database: &Database<'_>, path: &Path) -> Vec<Finding> {
     let file = || Object::named("file", &path.display().to_string());
-    let unattached = file().with(format!("{} of them", database.unattached));
-    let all = [
-        (!database.is_final, RUNNING, file()),
-        (
-            database.format < 6 && !database.sessions.is_empty(),
-            NO_USERS,
-            file(),
-        ),
-        (database.unattached > 0, UNATTACHED, unattached),
-    ];
-    let found = all
-        .into_iter()
-        .filter(|(applies, ..)| *applies)
-        .filter_map(|(_, check, object)| check.finding([object]));
+    let mut findings = Vec::new();
+    if !database.is_final {
+        findings.extend(RUNNING.finding([file()]));
+    }
+    if database.format < 6 && !database.sessions.is_empty() {
+        findings.extend(NO_USERS.finding([file()]));
+    }
+    if database.unattached > 0 {
+        let detail = format!("{} of them", database.unattached);
+        findings.extend(UNATTACHED.finding([file().with(detail)]));
+    }
+
     let bridges = database
         .sessions
         .values()
-        .filter(|one| is_default_bridge(database, one))
-        .map(|one| Object::named("session", &String::from_utf8_lossy(one.client.id)));
-    found.chain(BRIDGES.finding(bridges)).collect()
+        .filter(|session| is_default_bridge(database, session))
+        .map(|session| Object::named("session", &String::from_utf8_lossy(session.client.id)));
+    findings.extend(BRIDGES.finding(bridges));
+    findings
 }
 
 pub(super) fn is_blocker(reason: &str) -> bool {

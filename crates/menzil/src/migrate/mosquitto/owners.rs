@@ -38,34 +38,38 @@ impl<'a> Owners<'a> {
         let publishers = database
             .messages
             .iter()
-            .map(|one| one.publisher)
-            .filter(|one| database.format < 6 && !one.user.is_empty());
+            .map(|message| message.publisher)
+            .filter(|client| database.format < 6 && !client.user.is_empty());
         let sessions = database.sessions.values();
         Self {
             database,
             arguments,
             // The newest message comes first in the file.
-            publishers: publishers.rev().map(|one| (one.id, one)).collect(),
-            bridges: sessions.filter(|one| is_bridge(database, one)).collect(),
+            publishers: publishers.rev().map(|client| (client.id, client)).collect(),
+            bridges: sessions
+                .filter(|session| is_bridge(database, session))
+                .collect(),
         }
     }
 
     /// The client of a session. An error is a reason to leave the session out.
     pub(super) fn of_session(&self, session: &Session<'_>) -> Result<Owner, &'static str> {
-        let own = session.client;
-        let id = str::from_utf8(own.id).map_err(|_| "invalid")?;
+        let client = session.client;
+        let id = str::from_utf8(client.id).map_err(|_| "invalid")?;
         let given = || self.arguments.session_user.iter();
-        let mut named = given().filter_map(|one| one.rsplit_once('='));
+        let mut named = given().filter_map(|argument| argument.rsplit_once('='));
         let named = named.find_map(|(client_id, user)| (client_id == id).then_some(user));
-        let general = given().find(|one| !one.contains('=')).map(String::as_str);
-        let owner = match (named, self.publishers.get(own.id), general) {
-            _ if !own.user.is_empty() => self.of_publisher(&own),
+        let general = given()
+            .find(|argument| !argument.contains('='))
+            .map(String::as_str);
+        let owner = match (named, self.publishers.get(client.id), general) {
+            _ if !client.user.is_empty() => self.of_publisher(&client),
             (None, Some(publisher), _) => self.of_publisher(publisher),
             (Some(user), ..) | (None, None, Some(user)) => self.of_publisher(&Client {
                 user: user.replace("%c", id).as_bytes(),
-                ..own
+                ..client
             }),
-            (None, None, None) => self.of_publisher(&own),
+            (None, None, None) => self.of_publisher(&client),
         };
         let owner = owner.ok_or("invalid")?;
         let is_named = self.is_named_bridge(id);
@@ -81,7 +85,7 @@ impl<'a> Owners<'a> {
         })
     }
 
-    /// `None` unless its names are UTF-8.
+    /// Describes a client. Returns `None` unless its identifier and user are UTF-8.
     pub(super) fn of_publisher(&self, client: &Client<'_>) -> Option<Owner> {
         let id = str::from_utf8(client.id).ok()?;
         Some(Owner {
@@ -94,12 +98,13 @@ impl<'a> Owners<'a> {
     }
 
     fn is_named_bridge(&self, id: &str) -> bool {
-        self.arguments.bridge.iter().any(|one| one == id)
+        self.arguments.bridge.iter().any(|argument| argument == id)
     }
 
     fn given_port(&self, id: Option<&str>) -> Option<u16> {
         let mut given = self.arguments.session_port.iter();
-        Some(given.find(|one| one.client_id.as_deref() == id)?.port)
+        let found = given.find(|argument| argument.client_id.as_deref() == id)?;
+        Some(found.port)
     }
 
     /// Whether the bridge has a backlog, and seems to have sessions from several host names. The
@@ -114,9 +119,9 @@ impl<'a> Owners<'a> {
                     && other
                         .subscriptions
                         .iter()
-                        .any(|one| session.subscriptions.contains(one))
+                        .any(|subscription| session.subscriptions.contains(subscription))
             })
-            .map(|one| one.queue.len())
+            .map(|bridge| bridge.queue.len())
             .collect();
         backlogs.len() > 1 && backlogs.iter().any(|count| *count > 0)
     }
@@ -139,7 +144,7 @@ fn has_bridge_options(session: &Session<'_>) -> bool {
     session
         .subscriptions
         .iter()
-        .all(|one| one.options.0 & bits == bits)
+        .all(|subscription| subscription.options.0 & bits == bits)
 }
 
 /// The local end of a bridge has no listener, but neither has an offline client.

@@ -99,9 +99,9 @@ impl<'a> Progress<'a> {
     /// Records which sessions exist, before anything is sent.
     pub(super) fn begin(&mut self) -> Result<(), Error> {
         let listed = self.target.get(&["mqtt", "sessions", self.vhost])?;
-        for one in listed.as_array().into_iter().flatten() {
-            let counts = ["queued", "in_flight"].map(|field| number(one, field).unwrap_or(0));
-            let client_id = text(one, "client_id").to_owned();
+        for session in listed.as_array().into_iter().flatten() {
+            let counts = ["queued", "in_flight"].map(|field| number(session, field).unwrap_or(0));
+            let client_id = text(session, "client_id").to_owned();
             self.held.insert(client_id, counts.iter().sum());
         }
         if self.was_interrupted {
@@ -125,7 +125,12 @@ impl<'a> Progress<'a> {
             .sessions
             .iter()
             .enumerate()
-            .map(|(at, (id, one))| (String::from_utf8_lossy(id), (at, one.queue.len() as u64)))
+            .map(|(position, (id, session))| {
+                (
+                    String::from_utf8_lossy(id),
+                    (position, session.queue.len() as u64),
+                )
+            })
             .collect();
         let topics: BTreeMap<_, _> = self
             .database
@@ -147,13 +152,16 @@ impl<'a> Progress<'a> {
             let session = sessions.get(name.as_str());
             let topic = topics.get(name.as_str());
             let (position, (reason, messages)) = match (kind.as_str(), session, topic) {
-                ("retained", _, Some(at)) => (*at, self.explain_retained(reason, *at)),
-                ("session", Some(&(at, queued)), _) => {
-                    (at, self.explain_session(reason, name, at, queued))
+                ("retained", _, Some(position)) => {
+                    (*position, self.explain_retained(reason, *position))
                 }
+                ("session", Some(&(position, queued)), _) => (
+                    position,
+                    self.explain_session(reason, name, position, queued),
+                ),
                 _ if whole.contains(name) => continue,
-                ("message", Some((at, _)), _) => (*at, (reason.as_str(), *count)),
-                ("subscription", Some((at, _)), _) => (*at, (reason.as_str(), 0)),
+                ("message", Some((position, _)), _) => (*position, (reason.as_str(), *count)),
+                ("subscription", Some((position, _)), _) => (*position, (reason.as_str(), 0)),
                 _ => continue,
             };
             if is_blocker(reason) {
@@ -178,7 +186,11 @@ impl<'a> Progress<'a> {
     /// The reason to report, and the number of messages that were left out.
     fn explain_retained<'r>(&self, reason: &'r str, position: usize) -> (&'r str, u64) {
         let is_imported = self.was_interrupted || !self.is_missing(position);
-        (reason, u64::from(reason != "exists" || !is_imported))
+        if reason == "exists" && is_imported {
+            (reason, 0)
+        } else {
+            (reason, 1)
+        }
     }
 
     /// The same for a session. One that appeared during an interrupted run was imported by that
@@ -194,7 +206,7 @@ impl<'a> Progress<'a> {
             .record
             .existing
             .as_ref()
-            .is_some_and(|all| !all.contains(position));
+            .is_some_and(|existing| !existing.contains(position));
         let is_imported = self
             .held
             .get(name)
@@ -208,10 +220,10 @@ impl<'a> Progress<'a> {
     }
 
     fn save(&self) -> Result<(), Error> {
-        let mut all = self.others.clone();
-        all.insert(self.vhost.to_owned(), self.record.clone());
+        let mut records = self.others.clone();
+        records.insert(self.vhost.to_owned(), self.record.clone());
         let path = ["global-parameters", self.parameter.as_str()];
-        self.target.put(&path, &json!({ "value": all }))
+        self.target.put(&path, &json!({ "value": records }))
     }
 }
 

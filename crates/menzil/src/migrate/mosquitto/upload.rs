@@ -58,8 +58,10 @@ impl<'a> Upload<'a> {
         is_wanted: impl Fn(usize) -> bool,
     ) -> Result<(Counts, LeftOut), Error> {
         let database = self.database;
-        for (position, at) in (database.sessions.len()..).zip(database.retained.values()) {
-            if let Some(message) = database.messages.get(*at).filter(|_| is_wanted(position)) {
+        for (position, index) in (database.sessions.len()..).zip(database.retained.values()) {
+            if let Some(message) = database.messages.get(*index)
+                && is_wanted(position)
+            {
                 self.add_retained(message);
                 self.send_if_full()?;
             }
@@ -77,10 +79,11 @@ impl<'a> Upload<'a> {
     fn add_retained(&mut self, message: &Message<'_>) {
         // Format 3 does not have the publisher's user.
         let is_known = self.database.format > 3 && !message.publisher.id.is_empty();
-        let publisher = self
-            .owners
-            .of_publisher(&message.publisher)
-            .filter(|_| is_known);
+        let publisher = if is_known {
+            self.owners.of_publisher(&message.publisher)
+        } else {
+            None
+        };
         let rest = json!({ "qos": message.qos, "publisher": publisher });
         match self.message(message, rest) {
             Ok(item) => self.retained.push(item),
@@ -99,12 +102,15 @@ impl<'a> Upload<'a> {
             }
         };
         let mut subscriptions = Vec::new();
-        for one in &session.subscriptions {
-            self.bytes += ITEM_BYTES + one.filter.len();
-            match str::from_utf8(one.filter) {
-                Ok(filter) => subscriptions
-                    .push(json!({ "filter": filter, "options": one.options.0, "id": one.id })),
-                Err(_) => self.leave_out("invalid", "subscription", id, one.filter),
+        for subscription in &session.subscriptions {
+            self.bytes += ITEM_BYTES + subscription.filter.len();
+            match str::from_utf8(subscription.filter) {
+                Ok(filter) => subscriptions.push(json!({
+                    "filter": filter,
+                    "options": subscription.options.0,
+                    "id": subscription.id,
+                })),
+                Err(_) => self.leave_out("invalid", "subscription", id, subscription.filter),
             }
         }
         let mut queue = session.queue.iter();

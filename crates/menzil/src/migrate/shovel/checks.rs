@@ -1,0 +1,91 @@
+//! The checks that refuse to start or take over a shovel that could lose messages.
+
+use serde_json::Value;
+
+use super::{Outcome, SourceQueue, TRANSIENT_KEY};
+use crate::migrate::address::{Address, UrlParts, split};
+use crate::migrate::limits::{DeliveryLimit, room_of};
+use crate::migrate::source::{flag, number, text};
+
+/// Refuses to take over a shovel that may be connected to another broker.
+pub(super) fn check_address(stored: &Value, address: &Address) -> Result<(), Outcome> {
+    let UrlParts { scheme, host, .. } = split(text(stored, "src-uri"));
+    let new = split(&address.base);
+    if scheme == new.scheme && host == new.host {
+        return Ok(());
+    }
+    Err(Outcome::Failed(format!(
+        "the shovel of an earlier run is connected to {scheme}://{host}, and a restart could lose \
+         messages because of a delivery limit; use that address in --from or --from-amqp"
+    )))
+}
+
+/// Refuses to take over a shovel of 0.3.0 or earlier, which publishes to the default exchange.
+pub(super) fn check_imports(stored: &Value, shovel: &str) -> Result<(), Outcome> {
+    if flag(stored, "dest-import") {
+        return Ok(());
+    }
+    Err(Outcome::Failed(format!(
+        "shovel {shovel:?} of an earlier release lacks dest-import, so its messages lose their \
+         exchange and routing key; it keeps running, because a delivery limit could discard \
+         returned messages; wait until the source queue is empty or has no such limit, and then \
+         delete the shovel with `menzil ctl delete_shovel` and check for missing messages"
+    )))
+}
+
+/// Refuses to start a shovel that could lose messages. Returns the queue's delivery limit.
+pub(super) fn check_quorum_queue(
+    source: SourceQueue<'_>,
+    has_shovel: bool,
+    imported: &Value,
+    allows_discard: bool,
+) -> Result<Option<DeliveryLimit>, Outcome> {
+    let limit = DeliveryLimit::of(source.broker, source.definition, source.listed, imported);
+    if has_shovel {
+        return Ok(limit);
+    }
+    if let Some(room) = room_of(imported)
+        && number(source.listed, "messages") > Some(room)
+    {
+        return Err(Outcome::NotStarted(format!(
+            "the target has room for only {room} of its messages; start its consumers on the \
+             target, or raise its length limit"
+        )));
+    }
+    match limit {
+        Some(limit) if limit.is_too_low() && !allows_discard => Err(Outcome::NotStarted(format!(
+            "its delivery limit of {} could discard the messages that a lost connection returns; \
+             raise the limit on the source if a policy sets it, or give the queue a dead-letter \
+             exchange there and add --allow-discard",
+            limit.count
+        ))),
+        Some(_) | None => Ok(limit),
+    }
+}
+
+/// Whether a shovel may fill, or may have filled, a queue that is not durable. The `stored`
+/// definition of an earlier run counts, because its queues may have been declared again since.
+pub(super) fn allows_transient(
+    source: &Value,
+    target: &Value,
+    stored: Option<&Value>,
+) -> Result<bool, Outcome> {
+    let is_source_durable = flag(source, "durable");
+    let is_target_durable = flag(target, "durable");
+    match stored {
+        Some(stored) if flag(stored, TRANSIENT_KEY) => {
+            if is_source_durable && !is_target_durable {
+                return Err(Outcome::Failed(
+                    "it is durable by now, but the shovel of an earlier run still moves its \
+                     messages to a queue that is not; consume and delete that queue on the \
+                     target, import the definitions with --apply, and check for missing messages"
+                        .to_owned(),
+                ));
+            }
+            Ok(true)
+        }
+        // A shovel of 0.3.0 filled any queue.
+        Some(stored) if !flag(stored, "dest-import") => Ok(!is_source_durable),
+        Some(_) | None => Ok(!is_source_durable && !is_target_durable),
+    }
+}

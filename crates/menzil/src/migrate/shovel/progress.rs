@@ -1,0 +1,153 @@
+//! Follows the status of a shovel, and decides when its queue is drained, busy or stalled.
+
+use std::time::{Duration, Instant};
+
+use indicatif::ProgressBar;
+use serde_json::Value;
+
+use super::{CONSUMER_WAIT_KEY, NOT_IMPORTED, Outcome, STALL_TIMEOUT};
+use crate::migrate::source::{describe, number, text};
+use crate::print;
+
+/// A queue is busy if messages still arrive this long after its backlog was moved.
+const BUSY_DELAY: Duration = Duration::from_secs(3);
+/// The reason for a wait is printed after this long.
+const NOTICE_DELAY: Duration = Duration::from_secs(2);
+
+/// The counts and timers that the polls of one shovel maintain.
+pub(crate) struct Progress {
+    pub(crate) moved: u64,
+    /// The shovel's own count at the last poll. A restart resets it.
+    forwarded: u64,
+    /// Whether that count was reset, so that `moved` may be too low.
+    pub(crate) has_restarted: bool,
+    /// The lowest sum of moved and waiting messages. The lag is sampled, so a single sum may count
+    /// messages twice.
+    backlog: u64,
+    backlog_moved_at: Option<Instant>,
+    moved_at: Instant,
+    /// When the shovel was last seen waiting for a source whose heartbeats may yet time out.
+    silent_at: Instant,
+    /// The longest time that the shovel waits for other consumers.
+    consumer_wait: Duration,
+    /// When such a wait was first seen since `moved_at`.
+    waiting_since: Option<Instant>,
+    /// The last poll found nothing left.
+    was_empty: bool,
+    /// The reason for a wait has been printed.
+    is_explained: bool,
+}
+
+impl Progress {
+    pub(super) fn new(forwarded: u64, consumer_wait: Duration) -> Self {
+        Self {
+            backlog: u64::MAX,
+            backlog_moved_at: None,
+            moved: forwarded,
+            forwarded,
+            has_restarted: false,
+            moved_at: Instant::now(),
+            silent_at: Instant::now(),
+            consumer_wait,
+            waiting_since: None,
+            was_empty: false,
+            is_explained: false,
+        }
+    }
+
+    /// Counts the messages that were moved since the last status. Returns an outcome if the queue
+    /// is drained or busy.
+    pub(super) fn count(&mut self, status: &Value, bar: &ProgressBar) -> Option<Outcome> {
+        let moved = number(status, "forwarded").unwrap_or(self.forwarded);
+        let before = std::mem::replace(&mut self.forwarded, moved);
+        let increase = moved.checked_sub(before).unwrap_or(moved);
+        self.has_restarted |= moved < before;
+        self.moved += increase;
+        bar.inc(increase);
+        bar.set_length(bar.position().max(bar.length().unwrap_or(0)));
+
+        let is_empty = number(status, "lag") == Some(0) && text(status, "state") == "running";
+        let was_empty = self.was_empty;
+        self.was_empty = is_empty;
+        if was_empty && is_empty && moved == before {
+            return Some(Outcome::Drained);
+        }
+
+        if let Some(lag) = number(status, "lag") {
+            self.backlog = self.backlog.min(moved + lag);
+        }
+        if moved != before {
+            self.moved_at = Instant::now();
+            self.waiting_since = None;
+            if moved > self.backlog
+                && self.backlog_moved_at.get_or_insert(self.moved_at).elapsed() > BUSY_DELAY
+            {
+                return Some(Outcome::Busy);
+            }
+        }
+        None
+    }
+
+    /// Prints why the shovel waits. Returns a failure if it has stalled or has no target queue.
+    pub(super) fn check_wait(
+        &mut self,
+        status: &Value,
+        vhost: &str,
+        queue: &str,
+        bar: &ProgressBar,
+    ) -> Option<Outcome> {
+        let reason = ["blocked", "reason"]
+            .into_iter()
+            .find_map(|key| status.get(key).and_then(Value::as_str));
+        if reason.is_some_and(|reason| {
+            reason.contains(": 404 NOT_FOUND") && reason.starts_with("destination")
+        }) {
+            return Some(Outcome::Failed(NOT_IMPORTED.to_owned()));
+        }
+
+        // A connection that is lost without a reset looks like this until its heartbeats time out.
+        if reason.is_none()
+            && self.moved > 0
+            && text(status, "state") == "running"
+            && number(status, "pending") == Some(0)
+            && self.moved_at.elapsed() < self.consumer_wait
+        {
+            self.silent_at = Instant::now();
+        }
+        if self.waiting_since.is_none()
+            && reason.is_some_and(|reason| reason.starts_with(CONSUMER_WAIT_KEY))
+        {
+            self.waiting_since = Some(Instant::now());
+            self.is_explained = false;
+        }
+
+        if let Some(reason) = reason
+            && self.moved_at.elapsed() > NOTICE_DELAY
+            && !self.is_explained
+        {
+            self.is_explained = true;
+            let queue = describe(vhost, queue);
+            bar.suspend(|| print(&format!("Waiting for {queue}: {reason}.\n")));
+        }
+
+        if !self.is_stalled() {
+            return None;
+        }
+        let reason = reason.unwrap_or(
+            "no message arrives, for example because another consumer is the only active one",
+        );
+        let advice = if reason.starts_with("source") {
+            "; check --from-amqp, and the user's permissions in that virtual host"
+        } else {
+            ""
+        };
+        Some(Outcome::Failed(format!("{reason}{advice}")))
+    }
+
+    fn is_stalled(&self) -> bool {
+        match self.waiting_since {
+            Some(since) => since.elapsed() > self.consumer_wait + STALL_TIMEOUT,
+            None => self.moved_at.max(self.silent_at).elapsed() > STALL_TIMEOUT,
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Creates the shovel of a queue, or takes over the one that an earlier run has left.
+
+use std::time::Duration;
+
+use menzil_ctl::Client;
+use serde_json::{Value, json};
+
+use super::checks::{allows_transient, check_address, check_imports, check_quorum_queue};
+use super::progress::Progress;
+use super::{
+    CONSUMER_WAIT_KEY, Moving, NOT_IMPORTED, Outcome, SourceQueue, TRANSIENT_KEY, is_connected,
+    shovel_name,
+};
+use crate::migrate::address::{Address, escaped};
+use crate::migrate::limits::{DISCONNECTS_MAX, prefetch_count};
+use crate::migrate::source::{describe, flag, key, number, text};
+use crate::print;
+
+/// The key of a shovel's definition that stores [`Moving::leadership`]. The server ignores it.
+const LEADERSHIP_KEY: &str = "internal_owner";
+/// The key that only the shovel of a queue with a delivery limit has.
+const DISCONNECTS_KEY: &str = "src-disconnects-max";
+
+impl<'a> Moving<'a> {
+    /// Creates the shovel, or takes over the one that an earlier run has left. A new shovel waits
+    /// for other consumers if the queue `is_unused` by clients.
+    pub(crate) fn start(
+        source: SourceQueue<'a>,
+        address: &Address,
+        target: &Client,
+        allows_discard: bool,
+        is_unused: bool,
+    ) -> Result<Self, Outcome> {
+        let (vhost, queue) = key(source.listed);
+        let kind = text(source.listed, "type");
+        let shovel = shovel_name(queue);
+        let stored = earlier_definition(target, vhost, &shovel)?;
+        if stored
+            .as_ref()
+            .is_some_and(|stored| !flag(stored, "dest-import"))
+        {
+            print(&format!(
+                "An earlier release began to move {}. The upgrade may have lost the moved \
+                 messages that were transient or in a queue that was not durable.\n",
+                describe(vhost, queue)
+            ));
+        }
+
+        // A missing queue is reported by the request for its leadership, or by the shovel.
+        let imported = target.get(&["queues", vhost, queue]).unwrap_or_default();
+        let is_quorum = kind == "quorum";
+        let is_enforced = is_quorum
+            && check_quorum_queue(source, stored.is_some(), &imported, allows_discard)?.is_some();
+        let leadership = match &stored {
+            Some(stored) => text(stored, LEADERSHIP_KEY).to_owned(),
+            None => target
+                .leadership(vhost, queue)
+                .map_err(|error| failure_of(&error))?,
+        };
+
+        // The definition keeps the limit that was listed first, because a change restarts the shovel.
+        let was_enforced = match &stored {
+            Some(stored) if flag(stored, "dest-import") => {
+                number(stored, DISCONNECTS_KEY).is_some()
+            }
+            Some(_) | None => is_enforced,
+        };
+        let had_limit = was_enforced || is_enforced;
+        let is_transient = allows_transient(source.definition, &imported, stored.as_ref())?;
+
+        // Another count would restart the shovel, and reset its count of disconnects.
+        let prefetch = match &stored {
+            Some(stored) => number(stored, "src-prefetch-count"),
+            None => Some(prefetch_count(source.listed, had_limit)),
+        };
+        let wait_seconds = match &stored {
+            Some(stored) => number(stored, CONSUMER_WAIT_KEY),
+            None if is_unused => Some(address.consumer_wait_seconds()),
+            None => None,
+        };
+
+        let value = json!({
+            "src-uri": address.uri(vhost),
+            "src-queue": queue,
+            "src-queue-args": source_arguments(kind, was_enforced),
+            "src-predeclared": true,
+            "src-prefetch-count": prefetch,
+            CONSUMER_WAIT_KEY: wait_seconds,
+            "dest-uri": format!("amqp:///{}", escaped(vhost)),
+            "dest-queue": queue,
+            "dest-predeclared": true,
+            "dest-import": true,
+            TRANSIENT_KEY: is_transient,
+            DISCONNECTS_KEY: was_enforced.then_some(DISCONNECTS_MAX),
+            // A deletion returns the messages in transit, and leaves a later run nothing to check.
+            "internal": is_quorum,
+            LEADERSHIP_KEY: leadership,
+        });
+
+        let forwarded = install(target, source, address, stored.as_ref(), &value)?;
+        let consumer_wait = Duration::from_secs(wait_seconds.unwrap_or(0));
+        Ok(Self {
+            vhost,
+            queue,
+            shovel,
+            is_quorum,
+            had_limit,
+            is_transient,
+            leadership,
+            expected: match number(source.listed, "consumers") {
+                Some(0) | None if had_limit => number(source.listed, "messages").unwrap_or(0),
+                Some(_) | None => 0,
+            },
+            progress: Progress::new(forwarded, consumer_wait),
+        })
+    }
+}
+
+/// Stores the definition `value`, unless the `stored` shovel must keep running. Returns the number
+/// of messages that the shovel has already forwarded.
+fn install(
+    target: &Client,
+    source: SourceQueue<'_>,
+    address: &Address,
+    stored: Option<&Value>,
+    value: &Value,
+) -> Result<u64, Outcome> {
+    let (vhost, queue) = key(source.listed);
+    let shovel = shovel_name(queue);
+    let is_quorum = text(source.listed, "type") == "quorum";
+
+    // What a shovel of an earlier run has moved is not reported again.
+    let earlier = match target.get(&["shovels", "vhost", vhost, &shovel]) {
+        Err(error) if stored.is_some() && is_quorum && error.status != Some(404) => {
+            return Err(failure_of(&error));
+        }
+        status => status.unwrap_or_default(),
+    };
+    match stored {
+        // Another definition or creator would restart the shovel, which returns its messages.
+        Some(stored) if is_quorum && is_connected(&earlier) => {
+            check_address(stored, address)?;
+            check_imports(stored, &shovel)?;
+        }
+        Some(_) | None => {
+            target
+                .put(
+                    &["parameters", "shovel", vhost, &shovel],
+                    &json!({"value": value}),
+                )
+                .map_err(|error| failure_of(&error))?;
+        }
+    }
+    Ok(number(&earlier, "forwarded").unwrap_or(0))
+}
+
+/// The definition of the shovel that an earlier run has left.
+fn earlier_definition(
+    target: &Client,
+    vhost: &str,
+    shovel: &str,
+) -> Result<Option<Value>, Outcome> {
+    match target.get(&["parameters", "shovel", vhost, shovel]) {
+        Ok(parameter) => Ok(parameter.get("value").cloned()),
+        Err(error) if error.status == Some(404) => Ok(None),
+        Err(error) => Err(failure_of(&error)),
+    }
+}
+
+fn failure_of(error: &menzil_ctl::Error) -> Outcome {
+    Outcome::Failed(match error.status {
+        Some(404) => NOT_IMPORTED.to_owned(),
+        Some(400) if error.to_string().contains("vhost_not_found") => NOT_IMPORTED.to_owned(),
+        _ => error.to_string(),
+    })
+}
+
+/// Describes the source queue, because the shovel cannot learn its type and limit over AMQP. They
+/// decide how the shovel returns messages in order.
+fn source_arguments(kind: &str, is_limit_enforced: bool) -> Value {
+    match kind {
+        "classic" => json!({"x-queue-type": "classic"}),
+        "quorum" if !is_limit_enforced => json!({"x-delivery-limit": -1}),
+        _ => json!({}),
+    }
+}
