@@ -58,16 +58,20 @@ fn checked_out_commit() -> Option<String> {
 /// Abbreviates a hash, and leaves any other text as it is.
 fn shorten(commit: &str) -> &str {
     let is_hash = commit.chars().all(|c| c.is_ascii_hexdigit());
-    commit
-        .get(..HASH_DIGITS)
-        .filter(|_| is_hash)
-        .unwrap_or(commit)
+    if is_hash {
+        commit.get(..HASH_DIGITS).unwrap_or(commit)
+    } else {
+        commit
+    }
 }
 
 /// The command's output, or `None` if it fails or Git is not installed.
 fn git(arguments: &[&str]) -> Option<String> {
     let mut command = Command::new("git");
     command.args(["--git-dir", GIT_DIR]).args(arguments);
-    let output = command.output().ok().filter(|it| it.status.success())?;
+    let output = command
+        .output()
+        .ok()
+        .filter(|output| output.status.success())?;
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
 }

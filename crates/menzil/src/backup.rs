@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 use clap::builder::Resettable;
 use menzil_cluster::Logs;
-use menzil_ctl::Target;
+use menzil_ctl::{Client, Target};
 use menzil_ingest::backup::{self as collections, Saved};
 use menzil_journal::OsDisk;
 use menzil_journal::backup::{self, BackupError, Receiver, Span, Until};
@@ -103,18 +103,21 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     let client = server
         .client(Duration::from_mins(1))
         .map_err(Failure::new)?;
-    let directory = archive
-        .as_ref()
-        .map_or(Some(folder.as_path()), |one| one.directory());
-    if directory
-        .zip(client.folder())
-        .is_some_and(|(folder, data)| lies_in(folder, data))
+
+    let directory = match &archive {
+        Some(archive) => archive.directory(),
+        None => Some(folder.as_path()),
+    };
+    if let Some(directory) = directory
+        && let Some(data_dir) = client.folder()
+        && is_inside(directory, data_dir)
     {
         return Err(failed(
             folder,
             "a backup inside the server's data directory would be lost with it; choose a directory outside",
         ));
     }
+
     // A single node of release 0.1.0 lacks this route, and the next request reports other errors.
     let cluster = client.get(&["cluster"]).unwrap_or_default();
     if let Some(names) = journal::quoted_names(&vhosts_elsewhere(&cluster)) {
@@ -129,12 +132,23 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
             print(&format!("warning: {lack}\n"));
         }
     }
+
     let mut stream = client
         .stream(&format!("backup?follow={follow}&collections=true"))
         .map_err(Failure::new)?;
     if let Some(archive) = archive {
         return archive::backup(&archive, &client, &mut stream, &cluster);
     }
+    copy_to_directory(folder, &client, stream, *follow)
+}
+
+/// Stores a backup stream in a plain directory. With `follow`, continues until the server stops.
+fn copy_to_directory(
+    folder: &Path,
+    client: &Client,
+    mut stream: impl io::Read,
+    follow: bool,
+) -> Result<(), Failure> {
     let disk = OsDisk::new(folder).map_err(|error| failed(folder, error))?;
     let mut receiver = Receiver::new(&disk).map_err(|error| failed(folder, error))?;
     let mut documents = collections::Receiver::new(folder);
@@ -143,8 +157,9 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
             .stream("whoami")
             .is_err_and(|error| error.is_unanswered)
     };
+
     let bytes = round(&mut stream, &mut documents, &mut receiver).map_err(|error| {
-        ended(
+        stream_failure(
             folder,
             &error,
             is_gone,
@@ -159,6 +174,7 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     if !follow {
         return journal::check(folder);
     }
+
     for damage in documents.damage() {
         print(&format!(
             "warning: the backup may lack documents, because on the server {damage}\n"
@@ -167,7 +183,7 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     print("following new writes; it is safe to stop this command at any time\n");
     while !receiver.is_finished() {
         round(&mut stream, &mut documents, &mut receiver).map_err(|error| {
-            ended(
+            stream_failure(
                 folder,
                 &error,
                 is_gone,
@@ -193,7 +209,7 @@ fn vhosts_elsewhere(cluster: &Value) -> Vec<Name> {
     vhosts
         .iter()
         .filter(is_elsewhere)
-        .filter_map(|one| one.get("name")?.as_str())
+        .filter_map(|vhost| vhost.get("name")?.as_str())
         .map(|name| Name::cut(name.as_bytes()))
         .collect()
 }
@@ -207,13 +223,16 @@ fn round(
     journal.round(&mut documents.round(stream)?)
 }
 
-/// Of a folder that need not be there yet.
-fn lies_in(folder: &Path, other: &Path) -> bool {
+/// Whether `folder`, which need not exist yet, is inside `other`.
+fn is_inside(folder: &Path, other: &Path) -> bool {
     let folder = Path::new(".").join(folder);
-    let nearest = folder.ancestors().find_map(|one| one.canonicalize().ok());
-    nearest
-        .zip(other.canonicalize().ok())
-        .is_some_and(|(nearest, other)| nearest.starts_with(other))
+    let nearest = folder
+        .ancestors()
+        .find_map(|ancestor| ancestor.canonicalize().ok());
+    match (nearest, other.canonicalize()) {
+        (Some(nearest), Ok(other)) => nearest.starts_with(other),
+        _ => false,
+    }
 }
 
 pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
@@ -235,6 +254,7 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         ));
         return Ok(());
     };
+
     let until = arguments.until();
     let logs = Logs::read(&source).unwrap_or_default();
     if logs.is_replicated() && arguments.to_position.is_some() {
@@ -243,6 +263,7 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
             "a cluster's backup cannot end at every record: use --before or --to-time",
         ));
     }
+
     let saved = Saved::open(folder).map_err(|error| failed(folder, error))?;
     let target = OsDisk::new(data_dir).map_err(|error| failed(data_dir, error))?;
     let mut warnings = Vec::new();
@@ -253,6 +274,7 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         }
         Ok(())
     });
+
     let last = match restored {
         Ok(last) => last.map(|seconds| format!("; the last write was at {}", time(seconds))),
         Err(BackupError::Outside(span)) => {
@@ -293,7 +315,7 @@ fn print_cluster_step(data_dir: &Path) {
 
 fn choices(backup: &OsDisk, span: &Span) -> String {
     let mut names = journal::Names::default();
-    // It was just read; and positions hold without their names.
+    // An error is ignored: the backup was just read, and positions are valid without names.
     let _ = menzil_journal::dump_unlocked(backup, &mut |dumped| drop(names.follow(dumped)));
     let mut lines = "\n  the end of the backup".to_owned();
     if let Some(seconds) = &span.seconds {
@@ -349,18 +371,23 @@ fn parse_position(text: &str) -> Result<Position, &'static str> {
         .ok_or("expected SHARD:INDEX, such as 1:1042")
 }
 
-fn ended(folder: &Path, error: &BackupError, is_gone: impl Fn() -> bool, outcome: &str) -> Failure {
+fn stream_failure(
+    folder: &Path,
+    error: &BackupError,
+    is_gone: impl Fn() -> bool,
+    outcome: &str,
+) -> Failure {
     if matches!(error, BackupError::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof) {
-        let why = if is_gone() {
+        let reason = if is_gone() {
             "the server was stopped or killed, or cannot be reached"
         } else {
             "the server aborted the backup (see its log)"
         };
-        return failed(folder, format!("{why}; {outcome}"));
+        return failed(folder, format!("{reason}; {outcome}"));
     }
     failed(folder, format!("{error}; {outcome}"))
 }
 
-fn failed(folder: &Path, why: impl Display) -> Failure {
-    Failure::new(format!("{}: {why}", folder.display()))
+fn failed(folder: &Path, reason: impl Display) -> Failure {
+    Failure::new(format!("{}: {reason}", folder.display()))
 }

@@ -23,14 +23,19 @@ pub(crate) fn run(words: Vec<String>) -> Result<(), Failure> {
 /// The added flags come first, because the last occurrence of a flag wins.
 fn with_server(words: Vec<String>) -> Result<Vec<String>, Failure> {
     let command = menzil_bench::command();
-    let has_url = |one: &&clap::Command| one.get_arguments().any(|arg| arg.get_id() == "url");
+    let has_url =
+        |command: &&clap::Command| command.get_arguments().any(|arg| arg.get_id() == "url");
     let subcommand = words.first().and_then(|name| command.find_subcommand(name));
     let is_help = words
         .iter()
         .any(|word| matches!(word.as_str(), "help" | "--help" | "-h"));
-    let Some(subcommand) = subcommand.filter(has_url).filter(|_| !is_help) else {
+    if is_help {
+        return Ok(words);
+    }
+    let Some(subcommand) = subcommand.filter(has_url) else {
         return Ok(words);
     };
+
     let name = subcommand.get_name();
     let options = Options::parse(subcommand, words.into_iter().skip(1));
     if options.has("--url") && options.value("--url").is_none() {
@@ -38,12 +43,13 @@ fn with_server(words: Vec<String>) -> Result<Vec<String>, Failure> {
             "--url needs a value, such as http://HOST:15672",
         ));
     }
+
     let mut words = vec![name.to_owned()];
     if !options.has("--uri") && !options.has("--connect") {
         words.extend(server_flags(name, &options)?);
     }
-    let own = options.0.into_iter().filter(|(name, _)| name != "--url");
-    words.extend(own.flat_map(|(name, value)| std::iter::once(name).chain(value)));
+    let given = options.0.into_iter().filter(|(name, _)| name != "--url");
+    words.extend(given.flat_map(|(name, value)| std::iter::once(name).chain(value)));
     Ok(words)
 }
 
@@ -62,6 +68,7 @@ fn server_flags(subcommand: &str, options: &Options) -> Result<Vec<String>, Fail
     let Some(endpoint) = endpoint else {
         return Ok(Vec::new());
     };
+
     let mut flags = Vec::new();
     if subcommand == "amqp" {
         flags.push(format!("--uri={}", uri(&endpoint)));
@@ -72,6 +79,7 @@ fn server_flags(subcommand: &str, options: &Options) -> Result<Vec<String>, Fail
             flags.push(format!("--password={}", endpoint.password));
         }
     }
+
     match (subcommand, endpoint.is_tls) {
         ("amqp1" | "stomp" | "stream", true) => {
             return Err(Failure::usage(format!(
@@ -83,8 +91,11 @@ fn server_flags(subcommand: &str, options: &Options) -> Result<Vec<String>, Fail
         ("mqtt", true) => flags.push("--tls".to_owned()),
         _ => {}
     }
-    let ca_file = endpoint.ca_file.filter(|_| endpoint.is_tls);
-    flags.extend(ca_file.map(|file| format!("--ca-file={file}")));
+    if endpoint.is_tls
+        && let Some(file) = endpoint.ca_file
+    {
+        flags.push(format!("--ca-file={file}"));
+    }
     Ok(flags)
 }
 

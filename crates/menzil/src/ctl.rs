@@ -9,7 +9,7 @@ use crate::cli::Cli;
 use crate::lines::without_password;
 use crate::{Failure, hash_password};
 
-/// The command line. Where it is wrong the process ends, for `ctl` with rabbitmqctl's code.
+/// Parses the command line. An error ends the process, for `ctl` with rabbitmqctl's exit code.
 pub(crate) fn parse() -> Cli {
     let mut words: Vec<OsString> = std::env::args_os().collect();
     if words.get(1).is_some_and(|word| word == "ctl") {
@@ -24,7 +24,7 @@ pub(crate) fn parse() -> Cli {
     }
     Cli::try_parse_from(&words).unwrap_or_else(|error| {
         if error.use_stderr() && words.get(1).is_some_and(|word| word == "ctl") {
-            // With stderr closed there is nobody left to tell.
+            // The error cannot be reported if standard error is closed.
             let _ = error.print();
             std::process::exit(Exit::Usage as i32);
         }

@@ -18,17 +18,19 @@ pub(crate) fn run(command: &ExplainCommand) -> Result<(), Failure> {
     }
     let answer = ask(arguments, &question)?;
     for note in &answer.notes {
-        // Apart from the answer, which a program may read.
+        // Notes go to standard error, because a program may read standard output.
         let _ = writeln!(std::io::stderr(), "menzil: note: {note}");
     }
     print(&answer.text);
-    answer.failure.map_or(Ok(()), |why| Err(Failure::new(why)))
+    answer
+        .failure
+        .map_or(Ok(()), |reason| Err(Failure::new(reason)))
 }
 
 fn ask(arguments: &RouteArguments, question: &Question) -> Result<Answer, Failure> {
     if let Some(file) = &arguments.definitions {
-        let told = of_definitions(&read(file)?, question);
-        return told.map_err(|why| Failure::new(format!("{}: {why}", file.display())));
+        let answer = of_definitions(&read(file)?, question);
+        return answer.map_err(|reason| Failure::new(format!("{}: {reason}", file.display())));
     }
     let client = arguments.server.named_or_local().map_err(Failure::new)?;
     let answer = client.post(&["explain"], &json!(question));
@@ -41,7 +43,8 @@ fn read(file: &Path) -> Result<Vec<u8>, Failure> {
 }
 
 fn text(file: &Path) -> Result<String, Failure> {
-    keys_of_file(&read(file)?).map_err(|why| Failure::new(format!("{}: {why}", file.display())))
+    keys_of_file(&read(file)?)
+        .map_err(|reason| Failure::new(format!("{}: {reason}", file.display())))
 }
 
 /// The message that the command line describes.
@@ -58,7 +61,7 @@ fn question(arguments: &RouteArguments) -> Result<Question, String> {
         ..Question::default()
     };
     for header in &arguments.headers {
-        question.headers.push(field(header)?);
+        question.headers.push(parse_header(header)?);
     }
     for property in &arguments.properties {
         let (name, value) = property
@@ -68,10 +71,10 @@ fn question(arguments: &RouteArguments) -> Result<Question, String> {
             "message_id" => question.message_id = Some(value.to_owned()),
             "correlation_id" => question.correlation_id = Some(value.to_owned()),
             "timestamp" => {
-                let why = |_| {
+                let reason = |_| {
                     format!("--property timestamp={value}: must be an integer number of seconds")
                 };
-                question.timestamp = Some(value.parse().map_err(why)?);
+                question.timestamp = Some(value.parse().map_err(reason)?);
             }
             other => {
                 return Err(format!(
@@ -83,10 +86,10 @@ fn question(arguments: &RouteArguments) -> Result<Question, String> {
     Ok(question)
 }
 
-/// `NAME=VALUE`, a text, or `NAME:=JSON`.
-fn field(header: &str) -> Result<(String, Json), String> {
-    let wanted = || format!("--header {header}: expected NAME=VALUE or NAME:=JSON");
-    let (name, value) = header.split_once('=').ok_or_else(wanted)?;
+/// Parses a header: `NAME=VALUE` for a string, or `NAME:=JSON` for any type.
+fn parse_header(header: &str) -> Result<(String, Json), String> {
+    let syntax_error = || format!("--header {header}: expected NAME=VALUE or NAME:=JSON");
+    let (name, value) = header.split_once('=').ok_or_else(syntax_error)?;
     let Some(name) = name.strip_suffix(':') else {
         return Ok((name.to_owned(), Json::String(value.to_owned())));
     };

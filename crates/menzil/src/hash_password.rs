@@ -27,7 +27,7 @@ pub(crate) fn run(arguments: &HashPasswordArguments) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The first line of standard input; a person is asked twice and sees nothing.
+/// Reads the first line of standard input. On a terminal, prompts twice without echo.
 pub(crate) fn read_password() -> Result<Secret, Failure> {
     if !std::io::stdin().is_terminal() {
         return read_line();
@@ -39,7 +39,7 @@ pub(crate) fn read_password() -> Result<Secret, Failure> {
     Ok(first)
 }
 
-/// Reads a line that is not shown. The terminal shows again what is typed however this ends.
+/// Reads a line without echo. Restores the terminal's settings even after an error or a signal.
 fn ask(prompt: &str) -> Result<Secret, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -47,14 +47,14 @@ fn ask(prompt: &str) -> Result<Secret, Failure> {
         .map_err(Failure::new)?;
     let terminal = std::io::stdin();
     let before = tcgetattr(&terminal).map_err(Failure::new)?;
-    let mut silent = before.clone();
-    silent.local_modes.remove(LocalModes::ECHO);
+    let mut without_echo = before.clone();
+    without_echo.local_modes.remove(LocalModes::ECHO);
     let line = runtime.block_on(async {
-        // Before the terminal is silent: a signal from here on is ours.
+        // Signals are caught first, so that none can end the process while echo is off.
         let mut interruption = Interruption::new().map_err(Failure::new)?;
         // A prompt on stderr leaves stdout for the entry.
         let _ = write!(std::io::stderr(), "{prompt}");
-        tcsetattr(&terminal, OptionalActions::Flush, &silent).map_err(Failure::new)?;
+        tcsetattr(&terminal, OptionalActions::Flush, &without_echo).map_err(Failure::new)?;
         let (done, line) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || done.send(read_line()));
         tokio::select! {

@@ -72,7 +72,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
     } else if needed.is_member && !member::is_repairable(&report, &missing) {
         return Err(member::damaged(dir));
     }
-    sound(dir, &report, missing.len())
+    require_intact(dir, &report, missing.len())
 }
 
 fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, Needed), Failure> {
@@ -84,8 +84,8 @@ fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, Needed), Failure> {
 
 /// Repairs, then verifies the result.
 fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
-    // Afterwards nothing of what is lost can be read any more. A directory that cannot be verified
-    // may still be repaired.
+    // Damaged records are described first, because the repair makes them unreadable. A directory
+    // that cannot be verified may still be repaired.
     let mut lost = Lost::new();
     let mut refusals = Vec::new();
     let verified = verify(dir, disk);
@@ -104,11 +104,12 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
             if !collections::repair(dir, &needed)? {
                 print("nothing to repair; nothing was changed\n");
             }
-            return sound(dir, &before, missing.len());
+            return require_intact(dir, &before, missing.len());
         }
         lost = needed.names().lost(disk, &before);
         refusals = before.refusals;
     }
+
     menzil_backup::forget_identity(dir)
         .map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
     let mut summaries = Vec::new();
@@ -122,6 +123,7 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
         // Only these include what the contents of the records reveal.
         report.refusals = refusals;
     }
+
     let (after, needed) = verify(dir, disk)?;
     let missing = needed.missing(&after);
     print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
@@ -131,6 +133,7 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
     if after.refusals.is_empty() {
         collections::repair(dir, &needed)?;
     }
+
     if !report.refusals.is_empty() && after.refusals.is_empty() {
         print(
             "The server can start now. Lost records may have included changes to users and \
@@ -155,7 +158,7 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A folder that is to be looked at is never made.
+/// Opens a data directory. A missing directory is an error, and is not created.
 fn disk(dir: &Path) -> Result<OsDisk, Failure> {
     if !dir.is_dir() {
         return Err(Failure::usage(format!(
@@ -175,7 +178,8 @@ fn failed(dir: &Path, error: &OpenError) -> Failure {
     Failure::new(format!("{}: {error}{advice}", dir.display()))
 }
 
-fn sound(dir: &Path, report: &Report, missing: usize) -> Result<(), Failure> {
+/// Fails with advice if the report shows damage, or if records are `missing`.
+fn require_intact(dir: &Path, report: &Report, missing: usize) -> Result<(), Failure> {
     if report.is_sound() && missing == 0 {
         return Ok(());
     }

@@ -65,9 +65,10 @@ pub(crate) fn without_password(word: &str) -> String {
 
 /// Parses an exchange name, a routing key or a queue name.
 fn short_string(text: &str) -> Result<String, &'static str> {
-    (text.len() <= 255)
-        .then(|| text.to_owned())
-        .ok_or("the limit is 255 bytes")
+    if text.len() > 255 {
+        return Err("the limit is 255 bytes");
+    }
+    Ok(text.to_owned())
 }
 
 /// Parses the name of a queue.

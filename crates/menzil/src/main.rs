@@ -22,12 +22,12 @@ use std::process::ExitCode;
 
 /// Wrong arguments or settings.
 const EXIT_USAGE: u8 = 2;
-/// Ended by a signal, as shells have it for SIGINT.
+/// A signal ended the command. Shells use this code for SIGINT.
 const EXIT_INTERRUPTED: u8 = 130;
 /// Anything else that failed.
 const EXIT_FAILURE: u8 = 1;
 
-/// Why a command failed: a text for people and the code the process ends with.
+/// The error message and exit code of a failed command.
 pub(crate) struct Failure {
     text: String,
     code: u8,
@@ -58,10 +58,10 @@ impl Failure {
 
 fn main() -> ExitCode {
     menzil_ctl::set_settings_reader(server::configured_data_dir);
-    if let Some(done) = aliases::run() {
-        return exit_code(done);
+    if let Some(result) = aliases::run() {
+        return exit_code(result);
     }
-    let done = match ctl::parse().command {
+    let result = match ctl::parse().command {
         cli::Command::Server(arguments) => server::run(&arguments, &aliases::Launcher::menzil()),
         cli::Command::Demo(arguments) => demo::run(&arguments),
         cli::Command::Ctl(arguments) => ctl::run(*arguments),
@@ -84,14 +84,14 @@ fn main() -> ExitCode {
         cli::Command::Tls(command) => tls::run(&command),
         cli::Command::HashPassword(arguments) => hash_password::run(&arguments),
     };
-    exit_code(done)
+    exit_code(result)
 }
 
-fn exit_code(done: Result<(), Failure>) -> ExitCode {
-    match done {
+fn exit_code(result: Result<(), Failure>) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            // With stderr closed there is nobody left to tell.
+            // The error cannot be reported if standard error is closed.
             let _ = writeln!(std::io::stderr(), "menzil: {}", failure.text);
             ExitCode::from(failure.code)
         }
@@ -108,7 +108,7 @@ fn top(arguments: menzil_ctl::Top) -> Result<(), Failure> {
     })
 }
 
-/// Prints to standard output; a reader that went away is no failure.
+/// Prints to standard output, and ignores errors such as a closed pipe.
 pub(crate) fn print(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = out.write_all(text.as_bytes());

@@ -1,4 +1,4 @@
-//! `menzil completions` and `menzil man`: both are made of the command line's own description.
+//! `menzil completions` and `menzil man`, which are generated from the command line's definition.
 
 use std::io::{self, Write as _};
 
@@ -27,7 +27,7 @@ pub(crate) fn man() -> Result<(), Failure> {
     Ok(())
 }
 
-/// One page with all commands, in which a search finds any verb.
+/// Renders all commands on one page, so that a search finds any of them.
 fn page() -> io::Result<Vec<u8>> {
     let man = Man::new(definition());
     let mut page = Vec::new();

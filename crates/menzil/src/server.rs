@@ -23,6 +23,7 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
         print(&settings.to_toml());
         return Ok(());
     }
+
     // The log exporter and a standby connect before the node starts.
     menzil_base::tls::allow_expired_ca(settings.tls_allow_expired_ca);
     menzil_server::log::init(&settings).map_err(Failure::usage)?;
@@ -36,6 +37,7 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
         let message = format!("{} {}", notice.key, notice.what).replace(char::is_control, " ");
         report(&message, &[("source", &notice.place)]);
     }
+
     let data_dir = settings.data_dir.clone();
     let standing_by = |metrics: Option<SocketAddr>| {
         let metrics = metrics.map_or_else(|| "off".to_owned(), |address| address.to_string());
@@ -52,16 +54,17 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
         }
         started => started.map_err(Failure::new)?,
     };
+
     let _pid_file = launcher.write_pid_file();
-    let ready = |ready: &Ready| {
+    let on_ready = |ready: &Ready| {
         launcher.announce();
-        say_ready(ready);
+        print_ready_line(ready);
     };
-    server.run(&sources, ready).map_err(Failure::new)
+    server.run(&sources, on_ready).map_err(Failure::new)
 }
 
 /// The one line on standard output, for scripts that wait for it.
-fn say_ready(ready: &Ready) {
+fn print_ready_line(ready: &Ready) {
     let word = |(setting, address): &(String, Option<SocketAddr>)| {
         let name = match setting.split_once('.') {
             Some((_, name)) => format!("mqtt.{name}"),

@@ -1,6 +1,6 @@
-//! `menzil tls dev`: an authority, a server's certificate and clients', to try TLS with.
+//! `menzil tls dev`: creates a CA and server and client certificates for development.
 //!
-//! The authority's key is never written: who trusts it trusts these certificates and no others.
+//! The CA's key is never written, so the CA cannot sign any other certificate.
 
 use std::error::Error;
 use std::fs::OpenOptions;
@@ -43,7 +43,7 @@ pub(crate) struct DevArguments {
 
 pub(crate) fn run(TlsCommand::Dev(arguments): &TlsCommand) -> Result<(), Failure> {
     let failed = |error: &dyn Error| Failure::new(format!("{}: {error}", arguments.dir.display()));
-    let files = make(arguments)
+    let files = generate(arguments)
         .map_err(|error| Failure::usage(format!("cannot create certificates: {error}")))?;
     let dir = std::path::absolute(&arguments.dir).map_err(|error| failed(&error))?;
     if let Some((name, _)) = files.iter().find(|(name, _)| dir.join(name).exists()) {
@@ -53,7 +53,8 @@ pub(crate) fn run(TlsCommand::Dev(arguments): &TlsCommand) -> Result<(), Failure
         )));
     }
     write(&dir, &files).map_err(|error| failed(&error))?;
-    // A text of JSON is one of TOML.
+
+    // The paths are quoted as JSON strings, which TOML also accepts.
     let [certificate, key, authority] = ["server.pem", "server.key", "ca.pem"]
         .map(|name| serde_json::Value::from(dir.join(name).to_string_lossy()));
     print(&format!(
@@ -68,21 +69,13 @@ pub(crate) fn run(TlsCommand::Dev(arguments): &TlsCommand) -> Result<(), Failure
     Ok(())
 }
 
-/// Names of files, and their texts.
-fn make(arguments: &DevArguments) -> Result<Vec<(String, String)>, rcgen::Error> {
-    let parameters = |name: &str, hosts: Vec<String>| {
-        let mut parameters = CertificateParams::new(hosts)?;
-        parameters.distinguished_name.push(DnType::CommonName, name);
-        // Clocks differ.
-        parameters.not_before = (SystemTime::now() - DAY).into();
-        parameters.not_after = (SystemTime::now() + DAY * arguments.days).into();
-        parameters.use_authority_key_identifier_extension = true;
-        Ok::<_, rcgen::Error>(parameters)
-    };
-    let mut authority = parameters("Menzil development CA", Vec::new())?;
+/// Generates the certificates and keys. Returns the name and content of each file.
+fn generate(arguments: &DevArguments) -> Result<Vec<(String, String)>, rcgen::Error> {
+    let mut authority = new_parameters("Menzil development CA", Vec::new(), arguments.days)?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     authority.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
+
     let mut files = vec![("ca.pem".to_owned(), authority.pem())];
     let mut issue = |stem: &str, mut parameters: CertificateParams, purpose| {
         parameters.is_ca = IsCa::ExplicitNoCa;
@@ -96,21 +89,36 @@ fn make(arguments: &DevArguments) -> Result<Vec<(String, String)>, rcgen::Error>
         files.push((format!("{stem}.key"), key.serialize_pem()));
         Ok::<_, rcgen::Error>(())
     };
+
     let mut hosts = arguments.hosts.clone();
     hosts.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
     issue(
         "server",
-        parameters("localhost", hosts)?,
+        new_parameters("localhost", hosts, arguments.days)?,
         ExtendedKeyUsagePurpose::ServerAuth,
     )?;
     for user in &arguments.clients {
         issue(
             &format!("client-{user}"),
-            parameters(user, Vec::new())?,
+            new_parameters(user, Vec::new(), arguments.days)?,
             ExtendedKeyUsagePurpose::ClientAuth,
         )?;
     }
     Ok(files)
+}
+
+fn new_parameters(
+    name: &str,
+    hosts: Vec<String>,
+    days: u32,
+) -> Result<CertificateParams, rcgen::Error> {
+    let mut parameters = CertificateParams::new(hosts)?;
+    parameters.distinguished_name.push(DnType::CommonName, name);
+    // The certificate is backdated, because a peer's clock may be behind.
+    parameters.not_before = (SystemTime::now() - DAY).into();
+    parameters.not_after = (SystemTime::now() + DAY * days).into();
+    parameters.use_authority_key_identifier_extension = true;
+    Ok(parameters)
 }
 
 fn write(dir: &Path, files: &[(String, String)]) -> std::io::Result<()> {

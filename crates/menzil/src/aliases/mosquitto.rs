@@ -68,8 +68,13 @@ pub(super) fn run() -> Result<(), Failure> {
 
 impl Arguments {
     fn for_server(&self) -> ServerArguments {
-        let level = self.verbose.then_some("debug");
-        let level = self.quiet.then_some("error").or(level);
+        let level = if self.quiet {
+            Some("error")
+        } else if self.verbose {
+            Some("debug")
+        } else {
+            None
+        };
         ServerArguments {
             config: self.config_file.clone(),
             mqtt: self.listener(),

@@ -155,6 +155,7 @@ impl Arguments {
         if text.is_empty() {
             text.push_str("Plugin configuration unchanged.\n");
         }
+
         for name in before.changed_listeners(&after) {
             let verb = if after.state(name) == State::Off {
                 "close"
@@ -170,6 +171,7 @@ impl Arguments {
                 warn(&format!("{name} is built into Menzil and stays available"));
             }
         }
+
         let value = json!({"mode": "offline", "enabled": added, "disabled": removed, "set": names});
         self.result(&value, &text);
         Ok(())
@@ -188,14 +190,18 @@ impl Arguments {
             names.insert(name);
         }
         names.retain(|name| pattern.is_match(name) && is_wanted(enabled.state(name)));
+
         let mut lines = Vec::new();
         if !self.quiet {
             lines.push(format!(
                 "Listing plugins with pattern {:?} ...\n",
                 list.pattern
             ));
-            lines.extend((!list.minimal).then(|| LEGEND.to_owned()));
+            if !list.minimal {
+                lines.push(LEGEND.to_owned());
+            }
         }
+
         let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
         let mut objects = Vec::new();
         for name in names {

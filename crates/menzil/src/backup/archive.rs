@@ -33,7 +33,8 @@ impl Access {
         menzil_backup::is_archive(location) || self.key_file.is_some() && !location.exists()
     }
 
-    /// A plain backup directory has neither a key nor several backups.
+    /// Refuses the flags for a plain backup directory, which has neither a key nor several backups.
+    /// Also refuses a directory that is one backup of an archive.
     pub(super) fn refuse_for(&self, directory: &Path) -> Result<(), Failure> {
         if let Some((store, id)) = directory.parent().zip(directory.file_name())
             && let store = Path::new(".").join(store)
@@ -41,8 +42,8 @@ impl Access {
             && menzil_backup::is_archive(&store)
         {
             let fix = format!("use `{} --from {}`", store.display(), id.display());
-            let why = format!("it is one of the backups in its parent directory: {fix}");
-            return Err(failed(directory, &why));
+            let reason = format!("it is one of the backups in its parent directory: {fix}");
+            return Err(failed(directory, &reason));
         }
         if self.key_file.is_none() && self.from.is_none() || !directory.exists() {
             return Ok(());
@@ -70,8 +71,9 @@ pub(super) fn destination(
         return Ok(None);
     }
     if follows {
-        let why = "--follow writes only to a plain directory: set backup_url on the server instead";
-        return Err(Failure::usage(why));
+        let reason =
+            "--follow writes only to a plain directory: set backup_url on the server instead";
+        return Err(Failure::usage(reason));
     }
     open(location, key_file).map(Some)
 }
@@ -103,7 +105,7 @@ pub(super) fn backup(
         key_file: None,
         from: Some(id),
     };
-    run(archive, (Until::End, false), &|_| (), |restore| {
+    run(archive, Until::End, false, &|_| (), |restore| {
         restore.verify(&access.select(restore)?)
     })?;
     if !damage.is_empty() {
@@ -126,21 +128,22 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         ));
         return Ok(());
     }
-    let goal = (arguments.until(), arguments.partial);
+
+    let until = arguments.until();
     let note = |line: &str| {
         print(&format!("{line}\n"));
     };
     let Some(data_dir) = &arguments.data_dir else {
-        run(&archive, goal, &note, |restore| {
+        run(&archive, until, arguments.partial, &note, |restore| {
             restore.verify(&access.select(restore)?)
         })?;
         print("no damage was found\n");
         return Ok(());
     };
     let mark = |directory: &Path| {
-        menzil_server::refounding::mark_restored(directory).map_err(|why| why.to_string())
+        menzil_server::refounding::mark_restored(directory).map_err(|reason| reason.to_string())
     };
-    let restored = run(&archive, goal, &note, |restore| {
+    let restored = run(&archive, until, arguments.partial, &note, |restore| {
         restore.into_directory(&access.select(restore)?, data_dir, &mark)
     })?;
     print(&format!(
@@ -177,8 +180,8 @@ pub(crate) fn with_directory(
     let archive = open(location, access.key_file.as_deref())?;
     let parent = tempfile::tempdir().map_err(|error| failed(&std::env::temp_dir(), error))?;
     let note = |line: &str| drop(writeln!(std::io::stderr(), "{line}"));
-    let goal = (to_time.map_or(Until::End, Until::Time), false);
-    work(&run(&archive, goal, &note, |restore| {
+    let until = to_time.map_or(Until::End, Until::Time);
+    work(&run(&archive, until, false, &note, |restore| {
         restore.into_backup(&access.select(restore)?, parent.path())
     })?)
 }
@@ -193,7 +196,8 @@ fn open(location: &Path, key_file: Option<&Path>) -> Result<Archive, Failure> {
 
 fn run<T>(
     archive: &Archive,
-    (until, is_partial): (Until, bool),
+    until: Until,
+    is_partial: bool,
     note: &dyn Fn(&str),
     work: impl FnOnce(&Restore<'_>) -> Result<T, Error>,
 ) -> Result<T, Failure> {
@@ -236,7 +240,7 @@ fn no_backup(archive: &Archive) -> Error {
     Error::Other([vec![advice], unfinished].concat().join("\n"))
 }
 
-/// The bar is drawn only on a terminal.
+/// Runs `work` with a progress bar, which is drawn only on a terminal.
 fn with_bar<T>(
     template: &str,
     work: impl FnOnce(&Progress, &ProgressBar) -> Result<T, Error>,
@@ -259,6 +263,7 @@ fn with_bar<T>(
                 }
             }
         });
+        // Dropping the sender ends the drawing thread.
         let _running = running;
         work(progress, bar)
     });

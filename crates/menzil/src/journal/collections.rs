@@ -64,18 +64,18 @@ fn verify_backup(dir: &Path) -> Result<(), Failure> {
     if damage.is_empty() {
         return Ok(());
     }
-    let why = format!(
+    let reason = format!(
         "the backup may lack documents, because on the server {}. Everything else can be \
          restored. Keep your earlier backups, and run `menzil doctor`",
         damage.join(", and ")
     );
-    Err(failed(dir, why))
+    Err(failed(dir, reason))
 }
 
 fn files(dir: &Path, needed: &Needed) -> Result<Files, Failure> {
     Files::open(dir, needed.is_member, needed.backlogs()).map_err(|error| failed(dir, error))
 }
 
-fn failed(dir: &Path, why: impl Display) -> Failure {
-    Failure::new(format!("{}: {why}", dir.display()))
+fn failed(dir: &Path, reason: impl Display) -> Failure {
+    Failure::new(format!("{}: {reason}", dir.display()))
 }

@@ -1,6 +1,6 @@
-//! A fact as one line for people: names escaped, numbers plain, bodies left out.
+//! Formats a fact as one readable line, with escaped names.
 //!
-//! Bodies may be large, and they are nobody's business who looks at structure.
+//! Message bodies are left out, because they may be large or confidential.
 
 use std::fmt::Write as _;
 
@@ -36,7 +36,7 @@ pub(crate) fn fact_line(class: Option<Class>, payload: &[u8]) -> String {
     format!("{class} {} bytes {text}", payload.len())
 }
 
-/// What a fact says, bodies aside.
+/// Describes a fact without its message body.
 pub(crate) fn describe(fact: &Fact) -> String {
     match fact {
         Fact::VirtualHostCreated { name } => {
@@ -55,10 +55,12 @@ pub(crate) fn describe(fact: &Fact) -> String {
         Fact::ExchangeDeleted { id } => format!("ExchangeDeleted exchange={id}"),
         Fact::QueueDeclared(queue) if queue.id.is_backlog() => format!(
             "BacklogDeclared {} collection={}",
-            named(queue.id),
+            queue_field(queue.id),
             quoted(queue.name.as_bytes())
         ),
-        Fact::QueueDeleted { id } if id.is_backlog() => format!("BacklogDeleted {}", named(*id)),
+        Fact::QueueDeleted { id } if id.is_backlog() => {
+            format!("BacklogDeleted {}", queue_field(*id))
+        }
         Fact::QueueDeclared(queue) => format!(
             "QueueDeclared queue={} name={}{}{}{}{}",
             queue.id,
@@ -86,7 +88,7 @@ pub(crate) fn describe(fact: &Fact) -> String {
             flag(*is_operator, " operator")
         ),
         Fact::VirtualHostDeleted => "VirtualHostDeleted".to_owned(),
-        // Not the value, which may be a password's hash.
+        // The value is left out, because it may be a password hash.
         Fact::Catalogued {
             section,
             key,
@@ -108,19 +110,19 @@ pub(crate) fn describe(fact: &Fact) -> String {
                     quoted(message.routing_key())
                 )
             });
-            let keys = published.keys.as_deref().map(known_by);
+            let keys = published.keys.as_deref().map(key_list);
             format!(
                 "Published{}{} entries={}{}",
                 envelope.unwrap_or_default(),
                 size(&published.extent),
-                places(&published.entries),
+                entry_list(&published.entries),
                 keys.unwrap_or_default()
             )
         }
         Fact::Settled { queue, ranges, why } => {
             format!(
                 "Settled {} {}={}",
-                named(*queue),
+                queue_field(*queue),
                 reason(*why),
                 spans(ranges)
             )
@@ -143,23 +145,27 @@ pub(crate) fn describe(fact: &Fact) -> String {
             )
         }
         Fact::Session { session, change } => {
-            format!("Session session={session} {}", changed(change))
+            format!("Session session={session} {}", session_change(change))
         }
         Fact::Retained { topic, kept } => {
-            let kept = kept
-                .map(|kept| format!(" qos={}{}", kept.qos, size(&kept.extent)))
-                .unwrap_or_else(|| " none".to_owned());
+            let kept = match kept {
+                Some(kept) => format!(" qos={}{}", kept.qos, size(&kept.extent)),
+                None => " none".to_owned(),
+            };
             format!("Retained topic={}{kept}", quoted(topic))
         }
         Fact::Group(facts) => {
-            let all: Vec<String> = facts.iter().map(describe).collect();
-            format!("Group of {}: {}", all.len(), all.join("; "))
+            let parts: Vec<String> = facts.iter().map(describe).collect();
+            format!("Group of {}: {}", parts.len(), parts.join("; "))
         }
         Fact::Numbering { exchange, queue } => {
             format!("Numbering next-exchange={exchange} next-queue={queue}")
         }
         Fact::QueueState { queue, next, below } => {
-            format!("QueueState {} next={next} below={below}", named(*queue))
+            format!(
+                "QueueState {} next={next} below={below}",
+                queue_field(*queue)
+            )
         }
         Fact::Page { queue, entries } => format!("Page {}", packed(*queue, entries)),
         Fact::Copied { queue, entries } => format!("Copied {}", packed(*queue, entries)),
@@ -179,7 +185,7 @@ pub(crate) fn describe(fact: &Fact) -> String {
 
 fn stream_change(change: &StreamChange) -> String {
     let shown =
-        |number: Option<u64>| number.map_or_else(|| "none".to_owned(), |one| one.to_string());
+        |number: Option<u64>| number.map_or_else(|| "none".to_owned(), |number| number.to_string());
     match change {
         StreamChange::Offsets { first, last_entry } => {
             format!("first={first} last-entry={last_entry}")
@@ -203,7 +209,7 @@ fn stream_change(change: &StreamChange) -> String {
 }
 
 /// What happened to a session.
-fn changed(change: &SessionChange) -> String {
+fn session_change(change: &SessionChange) -> String {
     match change {
         SessionChange::Opened {
             client_id,
@@ -241,7 +247,8 @@ fn changed(change: &SessionChange) -> String {
         SessionChange::DeliveryReceived { sequence } => format!("delivery received={sequence}"),
         SessionChange::Lent { group, entries } => {
             let entries = entries.iter();
-            let entries = listed(entries.map(|lent| format!("{} as {}", lent.there, lent.here)));
+            let entries =
+                comma_separated(entries.map(|lent| format!("{} as {}", lent.there, lent.here)));
             format!("lent group={group} entries={entries}")
         }
         SessionChange::GivenBack { entries } => {
@@ -249,7 +256,7 @@ fn changed(change: &SessionChange) -> String {
                 let sent = if given.was_sent { " sent" } else { "" };
                 format!("{}{sent}", given.sequence)
             });
-            format!("given back={}", listed(entries))
+            format!("given back={}", comma_separated(entries))
         }
         SessionChange::RetainedBehind { filter, topic, .. } => format!(
             "retained filter={} behind={}",
@@ -260,7 +267,7 @@ fn changed(change: &SessionChange) -> String {
             let shifts = shifts
                 .iter()
                 .map(|shift| format!("by {} from {}", shift.by, shift.from));
-            format!("renumbered shifts={}", listed(shifts))
+            format!("renumbered shifts={}", comma_separated(shifts))
         }
         SessionChange::RetainedCame { filter } => {
             format!("retained filter={} all", quoted(filter))
@@ -269,7 +276,7 @@ fn changed(change: &SessionChange) -> String {
 }
 
 fn returns(entries: &[Returned]) -> String {
-    listed(entries.iter().map(|returned| {
+    comma_separated(entries.iter().map(|returned| {
         let until = returned.ready_at.map(|at| format!(" until {at}"));
         format!(
             "{} failed {} of {}{}",
@@ -285,7 +292,7 @@ fn packed(queue: QueueId, entries: &Packed) -> String {
     let summary = entries.summary();
     format!(
         "{} entries={} sequences={}..{} body-bytes={}",
-        named(queue),
+        queue_field(queue),
         summary.count,
         summary.first,
         summary.last,
@@ -294,7 +301,7 @@ fn packed(queue: QueueId, entries: &Packed) -> String {
 }
 
 /// A queue or a collection's backlog, as a field.
-fn named(queue: QueueId) -> String {
+fn queue_field(queue: QueueId) -> String {
     if queue.is_backlog() {
         return format!("backlog={}", queue.number());
     }
@@ -327,9 +334,9 @@ fn size(extent: &Extent) -> String {
     text
 }
 
-/// `queue:sequence`, and when it expires or, in a backlog, arrived.
-fn places(entries: &Entries) -> String {
-    listed(entries.iter().map(|entry| {
+/// Lists each entry as `queue:sequence`, with its expiry time or, in a backlog, its arrival time.
+fn entry_list(entries: &Entries) -> String {
+    comma_separated(entries.iter().map(|entry| {
         if entry.queue.is_backlog() {
             let at = Receipt::decode(entry.expires_at.unwrap_or_default()).received_at;
             let backlog = entry.queue.number();
@@ -346,15 +353,15 @@ fn places(entries: &Entries) -> String {
     }))
 }
 
-/// `queue:key`, and when that was.
-fn known_by(keys: &Keys) -> String {
+/// Lists each `queue:key`, followed by the time of the keys.
+fn key_list(keys: &Keys) -> String {
     let of = keys.of.iter();
-    let of = listed(of.map(|(queue, key)| format!("{queue}:{:032x}", key.0)));
+    let of = comma_separated(of.map(|(queue, key)| format!("{queue}:{:032x}", key.0)));
     format!(" keys={of} at={}", keys.at)
 }
 
 fn spans(ranges: &Ranges) -> String {
-    listed(ranges.iter().map(|range| {
+    comma_separated(ranges.iter().map(|range| {
         if range.first == range.last {
             range.first.to_string()
         } else {
@@ -363,7 +370,7 @@ fn spans(ranges: &Ranges) -> String {
     }))
 }
 
-fn listed(parts: impl Iterator<Item = String>) -> String {
+fn comma_separated(parts: impl Iterator<Item = String>) -> String {
     parts.collect::<Vec<_>>().join(",")
 }
 
@@ -395,7 +402,7 @@ fn field(name: &[u8], value: Value<'_>) -> String {
     format!("{bare}={}", shown(value))
 }
 
-/// A checked table nests a bounded depth.
+/// Formats a field value. The recursion is bounded, because a checked table has a limited depth.
 fn shown(value: Value<'_>) -> String {
     match value {
         Value::Bool(value) => value.to_string(),
@@ -410,7 +417,7 @@ fn shown(value: Value<'_>) -> String {
         Value::F64(number) => number.to_string(),
         Value::Decimal(places, number) => format!("{number}e-{places}"),
         Value::LongString(text) => quoted(text),
-        Value::Array(items) => format!("[{}]", listed(items.map(shown))),
+        Value::Array(items) => format!("[{}]", comma_separated(items.map(shown))),
         Value::Timestamp(seconds) => format!("timestamp({seconds})"),
         Value::Table(fields) => format!("{{{}}}", inner(fields)),
         Value::Void => "void".to_owned(),
@@ -419,7 +426,7 @@ fn shown(value: Value<'_>) -> String {
 }
 
 fn inner(fields: Fields<'_>) -> String {
-    listed(fields.map(|(name, value)| field(name, value)))
+    comma_separated(fields.map(|(name, value)| field(name, value)))
 }
 
 fn quoted(bytes: &[u8]) -> String {

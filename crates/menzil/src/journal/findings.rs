@@ -1,4 +1,4 @@
-//! What verifying and repairing found, and what it means for who runs the broker.
+//! Describes the findings of a verification or repair, and their effects, for the operator.
 
 use menzil_journal::{Quarantined, Report};
 use menzil_model::{Class, Position, ShardId};
@@ -27,35 +27,39 @@ pub(crate) fn describe(
         report.dropped,
         counted(report.checkpoints.len() as u64, "checkpoint"),
     );
-    let mut tell = |line: String| {
+    let mut add_line = |line: String| {
         text.push_str(&line);
         text.push('\n');
     };
     if let Some(torn) = &report.torn {
-        tell(torn.to_string());
+        add_line(torn.to_string());
     }
     for name in &report.checkpoints_damaged {
-        tell(format!("{name} is damaged"));
+        add_line(format!("{name} is damaged"));
     }
     for line in &report.segments_damaged {
-        tell(line.clone());
+        add_line(line.clone());
     }
     for damage in &report.harmless {
-        tell(format!("{damage}; no record is lost"));
+        add_line(format!("{damage}; no record is lost"));
     }
     for quarantined in &report.quarantined {
-        tell(damaged(quarantined, names, lost));
+        add_line(damaged(quarantined, names, lost));
     }
     for class in [Class::Topology, Class::Message, Class::Session] {
-        if report.quarantined.iter().any(|one| one.class == class) {
-            tell(format!("effect: {}", effect(class)));
+        if report
+            .quarantined
+            .iter()
+            .any(|record| record.class == class)
+        {
+            add_line(format!("effect: {}", effect(class)));
         }
     }
     for (first, last) in runs(missing) {
-        tell(gone(first, last, names));
+        add_line(missing_range(first, last, names));
     }
     if !missing.is_empty() {
-        tell(format!(
+        add_line(format!(
             "effect: {} that queues need {} missing, lost with a file or removed by a repair. \
              Each held a message or a whole transaction, which is lost from every queue it was \
              in. The server logs and drops such a message when it is due for delivery",
@@ -64,18 +68,18 @@ pub(crate) fn describe(
         ));
     }
     for refusal in &report.refusals {
-        tell(format!("prevents the server from starting: {refusal}"));
+        add_line(format!("prevents the server from starting: {refusal}"));
     }
     for action in &report.actions {
-        tell(format!("done: {action}"));
+        add_line(format!("done: {action}"));
     }
     for what in &report.unmended {
-        tell(format!("cannot be repaired: {what}"));
+        add_line(format!("cannot be repaired: {what}"));
     }
     text
 }
 
-/// A number and what it counts.
+/// Formats a count with its noun, as in `1 batch` or `2 batches`.
 pub(crate) fn counted(count: u64, what: &str) -> String {
     match count {
         1 => format!("1 {what}"),
@@ -99,7 +103,7 @@ fn damaged(quarantined: &Quarantined, names: &VirtualHosts, lost: &Lost) -> Stri
     )
 }
 
-fn gone(first: Position, last: Position, names: &VirtualHosts) -> String {
+fn missing_range(first: Position, last: Position, names: &VirtualHosts) -> String {
     let host = host(first.shard, names);
     if first == last {
         return format!("message record {first} of {host} is missing");

@@ -1,7 +1,7 @@
-//! What a damaged record was, as far as its bytes still tell.
+//! Describes damaged records from their remaining bytes.
 //!
-//! Lacks certainty: at least one byte is wrong, so everything is told as a guess. Names are
-//! those of sound records where a damaged one only has numbers.
+//! At least one byte is wrong, so each description is worded as a guess. Where a damaged record
+//! has only IDs, the names come from intact records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +13,10 @@ use menzil_model::{Class, Escaped, ExchangeId, Fact, Name, Position, QueueId, Sh
 
 use super::fact_line::describe;
 
-/// A text for each damaged record that still says something.
+/// A description of each damaged record that is partly readable.
 pub(crate) type Lost = BTreeMap<Position, String>;
 
-/// The names of what was declared, and not deleted since or all the same.
+/// The names of all declared objects, including those that were deleted later.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     queues: BTreeMap<(ShardId, QueueId), Name>,
@@ -28,7 +28,7 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// Learns from a sound fact.
+    /// Records the names that an intact fact declares.
     pub(crate) fn learn(&mut self, shard: ShardId, fact: &Fact) {
         match fact {
             Fact::QueueDeclared(queue) => {
@@ -73,7 +73,8 @@ impl Names {
         }
     }
 
-    /// Learns from what a dump has come to. Returns words for what that deletes.
+    /// Records the names in one item of a dump. Returns descriptions of the objects that it
+    /// deletes.
     pub(crate) fn follow(&mut self, dumped: &Dumped<'_>) -> Vec<String> {
         let read = |bytes| Fact::decode(bytes, Content::Skip).ok();
         if let Dumped::Checkpoint { shard, payload, .. } = *dumped {
@@ -128,7 +129,7 @@ impl Names {
         })
     }
 
-    /// Whose records those of a shard are.
+    /// Describes the virtual host or catalog that a shard stores.
     pub(crate) fn of_shard(&self, shard: ShardId) -> String {
         match self.virtual_hosts.get(&shard) {
             Some(names) => {
@@ -145,18 +146,21 @@ impl Names {
         report
             .quarantined
             .iter()
-            .filter_map(|one| {
-                let payload = damaged_payload(disk, &one.damage)?;
-                let text = self.guess(one.position.shard, one.class, &payload)?;
-                Some((one.position, text))
+            .filter_map(|record| {
+                let payload = damaged_payload(disk, &record.damage)?;
+                let text = self.guess(record.position.shard, record.class, &payload)?;
+                Some((record.position, text))
             })
             .collect()
     }
 
     fn guess(&self, shard: ShardId, class: Class, payload: &[u8]) -> Option<String> {
         let Ok(fact) = Fact::decode(payload, Content::Keep) else {
-            // Bodies are nobody's business who looks at structure.
-            let texts = (class == Class::Topology).then(|| texts(payload))?;
+            // Other records may contain message bodies, which must not be shown.
+            if class != Class::Topology {
+                return None;
+            }
+            let texts = texts(payload);
             return (!texts.is_empty())
                 .then(|| format!("its remaining bytes contain {}", texts.join(", ")));
         };
@@ -164,7 +168,7 @@ impl Names {
             return None;
         }
         let mut ids = Ids::default();
-        ids.of(&fact);
+        ids.add(&fact);
         let queues = ids
             .queues
             .into_iter()
@@ -191,7 +195,7 @@ struct Ids {
 }
 
 impl Ids {
-    fn of(&mut self, fact: &Fact) {
+    fn add(&mut self, fact: &Fact) {
         match fact {
             Fact::Published(published) => {
                 self.queues
@@ -221,7 +225,7 @@ impl Ids {
                     Destination::Exchange(id) => self.exchanges.insert(id),
                 };
             }
-            Fact::Group(facts) => facts.iter().for_each(|fact| self.of(fact)),
+            Fact::Group(facts) => facts.iter().for_each(|fact| self.add(fact)),
             Fact::VirtualHostCreated { .. }
             | Fact::ExchangeDeclared(_)
             | Fact::QueueDeclared(_)

@@ -1,7 +1,7 @@
-//! Which records the state of each virtual host still needs, told from the facts in the folder.
+//! Finds the records that each virtual host still needs, by replaying a data directory.
 //!
-//! Lacks content and judgement of bytes, which is the journal's. Invariant: facts are applied as
-//! a server applies them at its start, so what is missing here is missing there.
+//! Message content is skipped, and the journal checks the bytes. Invariant: facts are applied as a
+//! starting server applies them, so both find the same records missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +43,7 @@ impl Needed {
         if !needed.is_member {
             return Ok((first, needed));
         }
-        // It may hold the directory's lock.
+        // The first result may hold the directory's lock.
         drop(first);
         needed = Self {
             is_member: true,
@@ -97,7 +97,7 @@ impl Needed {
             .map(|shard| (shard.name().clone(), shard.backlogs()))
     }
 
-    /// The names that sound records give to numbers.
+    /// The names of objects, from the intact records.
     pub(crate) fn names(&self) -> &Names {
         &self.names
     }
@@ -117,14 +117,14 @@ impl Needed {
     /// A damaged record that a queue needs is a message, even if its header is gone.
     pub(crate) fn classify(&self, damaged: &mut [Quarantined]) {
         let mut of_shards = BTreeMap::new();
-        for one in damaged
+        for record in damaged
             .iter_mut()
-            .filter(|one| one.class == Class::Topology)
+            .filter(|record| record.class == Class::Topology)
         {
-            let Position { shard, index } = one.position;
+            let Position { shard, index } = record.position;
             let indexes = of_shards.entry(shard).or_insert_with(|| self.needed(shard));
             if indexes.binary_search(&index).is_ok() {
-                one.class = Class::Message;
+                record.class = Class::Message;
             }
         }
     }

@@ -1,4 +1,4 @@
-//! `menzil journal stats`: what a folder holds, in numbers.
+//! `menzil journal stats`: counts the files and records of a data directory.
 
 use std::fmt::Write as _;
 
@@ -17,6 +17,7 @@ pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
         records += count;
         found += inspection.need(shard, first, count, references);
     });
+
     let files = inspection.files();
     let mut text = String::from(
         "file                    bytes        used   records    needed  needed bytes\n",
@@ -24,6 +25,7 @@ pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
     for file in &files {
         line(&mut text, file);
     }
+
     let sum = |of: fn(&SegmentUse) -> u64| files.iter().map(of).sum::<u64>();
     let length = sum(|file| file.length);
     let live = sum(|file| file.live_bytes);
@@ -40,6 +42,7 @@ pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
     );
     let dead = length.saturating_sub(live);
     let _ = writeln!(text, "about {live} bytes are needed, {dead} are not");
+
     for (class, (records, bytes)) in &inspection.classes {
         let class = class_word(*class);
         let records = counted(*records, "record");

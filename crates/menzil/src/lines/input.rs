@@ -240,7 +240,7 @@ impl Splitter {
                     let object = self.read_object(number)?;
                     let text = object.get().as_bytes();
                     self.push(number, bytes + text.len() as u64, text)?;
-                    number = number + 1;
+                    number += 1;
                     bytes = 0;
                     continue;
                 }

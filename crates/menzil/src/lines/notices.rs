@@ -42,7 +42,9 @@ pub(super) fn note(text: &str) {
 
 /// The causes that were reported since the connection last worked.
 #[derive(Default)]
-struct Outage(Vec<String>);
+struct Outage {
+    causes: Vec<String>,
+}
 
 impl Outage {
     fn describe(&mut self, event: Event) -> Option<String> {
@@ -51,8 +53,8 @@ impl Outage {
             reason = "the others are about messages"
         )]
         let cause = match event {
-            Event::Connected { address, .. } if !self.0.is_empty() => {
-                self.0.clear();
+            Event::Connected { address, .. } if !self.causes.is_empty() => {
+                self.causes.clear();
                 return Some(format!("connected to {address}"));
             }
             Event::Blocked { reason, .. } => {
@@ -72,9 +74,10 @@ impl Outage {
             Event::ConnectFailed { error, .. } => format!("{error}; retrying"),
             _ => return None,
         };
-        (self.0.len() < NOTICES_MAX as usize && !self.0.contains(&cause)).then(|| {
-            self.0.push(cause.clone());
-            cause
-        })
+        if self.causes.len() >= NOTICES_MAX as usize || self.causes.contains(&cause) {
+            return None;
+        }
+        self.causes.push(cause.clone());
+        Some(cause)
     }
 }

@@ -62,6 +62,7 @@ pub(super) async fn publish(
         .await
         .map_err(Failure::new)?;
     totals.rows.set(earlier);
+
     let (sender, receiver) = mpsc::unbounded_channel();
     // The relay shares this thread, so the channel holds the events of about one batch.
     let relay = outbox
@@ -80,6 +81,7 @@ pub(super) async fn publish(
         totals: &totals,
         adding: None,
     };
+
     let result = tokio::select! {
         biased;
         stop = run.watch(&mut signals) => Err(stop),
@@ -87,6 +89,7 @@ pub(super) async fn publish(
         never = rows.follow() => match never {},
         never = totals.show(run, &relay) => match never {},
     };
+
     let added = writer.finish_adding().await;
     run.close(&result).await;
     // After an early end, the relay's error is only that its publisher has stopped.
@@ -188,7 +191,7 @@ impl Writer<'_> {
         let mut bytes = 0;
         for line in lines {
             next_line = line.number + 1;
-            bytes = bytes + line.bytes;
+            bytes += line.bytes;
             match line.content.and_then(row_of) {
                 Ok(row) => rows.push(row.with_number(line.number)),
                 Err(reason) => invalid.push((line.number, reason + "; not in the outbox")),
@@ -204,16 +207,18 @@ impl Writer<'_> {
     }
 
     async fn finish_adding(&mut self) -> Result<(), String> {
-        let result = match &mut self.adding {
-            Some(adding) => Some((&mut adding.task).await),
-            None => None,
+        // The transaction stays in `self.adding` during the wait, which may be cancelled.
+        let Some(adding) = &mut self.adding else {
+            return Ok(());
         };
-        let Some((result, added)) = result.zip(self.adding.take()) else {
+        let result = (&mut adding.task).await;
+        let Some(added) = self.adding.take() else {
             return Ok(());
         };
         let row_ids = result
             .map_err(|error| error.to_string())?
             .map_err(|error| error.text)?;
+
         let totals = self.totals;
         if !row_ids.is_empty() {
             totals
@@ -224,6 +229,7 @@ impl Writer<'_> {
             .rows
             .update(|rows| rows + row_ids.end.abs_diff(row_ids.start));
         totals.input_bytes.update(|bytes| bytes + added.bytes);
+
         let mut report = self.run.report.borrow_mut();
         for (line, reason) in added.invalid {
             report.fail(line, &reason);

@@ -78,7 +78,7 @@ pub(crate) struct Arguments {
     server: AmqpTarget,
 }
 
-/// What the ways of sending share.
+/// The state of one run, with or without an outbox.
 pub(super) struct Run {
     pub(super) publisher: Publisher,
     pub(super) report: RefCell<Report>,
@@ -113,6 +113,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             "the input must be a file: pass a URL with --url",
         ));
     }
+
     let importer = match &arguments.queue {
         Some(queue) if arguments.format == Format::Json && arguments.outbox.is_none() => {
             arguments.server.local_importer(queue, arguments.timeout)
@@ -121,14 +122,16 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     };
     let urls = match arguments.server.urls(broker::Probe::open) {
         Ok(urls) => urls,
+        Err(error) if error.is_unanswered => return Err(broker::selection_failure(error)),
         Err(error) => {
-            let Some(importer) = importer.filter(|_| !error.is_unanswered) else {
+            let Some(importer) = importer else {
                 return Err(broker::selection_failure(error));
             };
             let input = open_input(arguments, &[], true)?;
             return block_on(local_import::run(input, importer, error.to_string()));
         }
     };
+
     let broker = broker::options_of(&urls, "menzil publish")?;
     let input = open_input(arguments, &urls, importer.is_some())?;
     block_on(async {
@@ -159,12 +162,16 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
 
 fn open_input(arguments: &Arguments, urls: &[String], uses_socket: bool) -> Result<Input, Failure> {
     let key = arguments.queue.as_ref().or(arguments.key.as_ref());
-    let exchange = arguments.queue.as_ref().map(|_| "");
+    let uses_default_exchange =
+        arguments.queue.is_some() || arguments.exchange.as_deref() == Some("amq.default");
+    let exchange = if uses_default_exchange {
+        Some("")
+    } else {
+        arguments.exchange.as_deref()
+    };
     let decoder = Decoder {
         format: arguments.format,
-        exchange: exchange
-            .or(arguments.exchange.as_deref())
-            .map(|name| if name == "amq.default" { "" } else { name }.into()),
+        exchange: exchange.map(Into::into),
         key: key.map(Into::into),
         skips_empty: arguments.skip_empty,
         line_bytes_max: arguments.line_bytes_max,
@@ -218,21 +225,26 @@ impl Run {
             let counts = self.publisher.counts();
             let mut report = self.report.borrow_mut();
             report.draw();
+
             // An outbox sends a rejected message again, so that is no progress.
             let repeated = if self.has_outbox { counts.rejected } else { 0 };
             let latest = counts.confirmed + counts.failed() - repeated;
-            if std::mem::replace(&mut outcomes, latest) != latest {
+            if outcomes != latest {
+                outcomes = latest;
                 outcome_at = now;
                 waiting_since = now;
             } else if now - outcome_at >= QUIET {
                 report.flush();
             }
+
             // After the input has ended, the run may still wait for its first connection.
             let open = counts.waiting + counts.pending + counts.unknown;
             let is_waiting = open > 0 || self.has_input_ended.get();
-            if !(std::mem::replace(&mut was_waiting, is_waiting) && is_waiting) {
+            if !was_waiting || !is_waiting {
                 waiting_since = now;
             }
+            was_waiting = is_waiting;
+
             // An outbox takes the whole input, however long the broker is down.
             let is_storing = self.has_outbox && !self.has_input_ended.get();
             if now - waiting_since >= self.timeout && !is_storing {
@@ -302,6 +314,7 @@ impl Run {
             note(&text);
         }
         report.advice.iter().for_each(|text| note(text));
+
         let mut summary = format!("{} confirmed", counted(report.delivered, noun));
         if report.failed > 0 {
             summary = format!("{summary}, {} failed", report.failed);

@@ -43,7 +43,7 @@ struct Group {
 impl Report {
     pub(super) fn new(input: &Input) -> Self {
         let (bar, template) = match input.bytes {
-            // It would overwrite what is being typed.
+            // A bar would overwrite what is being typed.
             _ if input.is_terminal => (ProgressBar::hidden(), ""),
             Some(bytes) => (
                 ProgressBar::new(bytes),
@@ -69,7 +69,9 @@ impl Report {
     pub(super) fn draw(&self) {
         let mut parts = vec![format!("{} confirmed", HumanCount(self.delivered))];
         for (count, state) in [(self.failed, "failed"), (self.in_outbox, "in the outbox")] {
-            parts.extend((count > 0).then(|| format!("{} {state}", HumanCount(count))));
+            if count > 0 {
+                parts.push(format!("{} {state}", HumanCount(count)));
+            }
         }
         self.bar.set_message(parts.join(", "));
         self.bar.set_position(self.bytes);
@@ -82,7 +84,7 @@ impl Report {
 
     pub(super) fn fail_as(&mut self, label: Label, number: u64, reason: &str) {
         self.failed += 1;
-        let is_same = |one: &&mut Group| one.label == label && one.reason == reason;
+        let is_same = |group: &&mut Group| group.label == label && group.reason == reason;
         if let Some(group) = self.groups.iter_mut().find(is_same) {
             match group.ranges.last_mut() {
                 Some(last) if *last.end() + 1 == number => *last = *last.start()..=number,

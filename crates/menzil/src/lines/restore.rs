@@ -39,7 +39,8 @@ impl Restore {
         }
     }
 
-    /// Asks the broker once. One that is down is taken to import, since it would refuse otherwise.
+    /// Whether the broker can import. It is asked once. An unreachable broker is assumed to support
+    /// imports, because it would refuse them otherwise.
     pub(super) fn is_supported(&self) -> bool {
         *self.is_supported.get_or_init(|| {
             let probe = self
@@ -70,7 +71,8 @@ impl Restore {
         // A connection can outlive a leader, so the command cannot warn at the time of the loss.
         let is_durable = parsed.mark.as_ref().is_some_and(|mark| mark.durable)
             || parsed.message.properties.delivery_mode == Some(2);
-        if !is_durable && !self.has_transient.replace(true) {
+        if !is_durable && !self.has_transient.get() {
+            self.has_transient.set(true);
             note(
                 "warning: the input has transient messages, and this command cannot detect a \
                  restart or failover that loses them; `menzil messages import` can",

@@ -71,7 +71,7 @@ impl<'a> Rows<'a> {
                 .map_err(|error| error.text)?;
             let Some(last) = page.last() else { break };
             after = last.row_id;
-            waiting = waiting + page.len() as u64;
+            waiting += page.len() as u64;
             for row in page {
                 let reason = if unrecorded > 0 || self.unanswered.contains(&row.row_id) {
                     unrecorded = unrecorded.saturating_sub(1);
@@ -94,9 +94,10 @@ impl<'a> Rows<'a> {
                 return self.fail(row.row_id, row.number, &reason);
             }
             RelayEvent::Postponed { row_id, error, .. } if error.failure == Failure::Closed => {
-                return self
-                    .unanswered
-                    .extend(error.may_be_stored.then_some(row_id));
+                if error.may_be_stored {
+                    self.unanswered.insert(row_id);
+                }
+                return;
             }
             RelayEvent::Postponed { error, .. } => format!("{error}; retrying"),
             RelayEvent::Database(error) => {

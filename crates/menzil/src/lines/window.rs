@@ -122,8 +122,10 @@ impl<'a> Window<'a> {
 
     /// Imports the waiting lines after the open ones are confirmed, so that they keep their order.
     async fn send_exports(&mut self) -> Result<(), String> {
-        let count = self.exports.numbers().len();
-        let Some(mut importer) = self.importer.take_if(|_| count > 0) else {
+        if self.exports.numbers().is_empty() {
+            return Ok(());
+        }
+        let Some(mut importer) = self.importer.take() else {
             return Ok(());
         };
         self.drain().await;

@@ -85,12 +85,11 @@ impl Server {
             let (_, rest) = ready.split_once(&format!(" {protocol}=127.0.0.1:"))?;
             rest.split(' ').next()?.parse().ok()
         };
-        let (port, mqtt_port) = (port("amqp").unwrap_or(0), port("mqtt").unwrap_or(0));
         Self {
             child,
+            port: port("amqp").unwrap_or(0),
+            mqtt_port: port("mqtt").unwrap_or(0),
             ready,
-            port,
-            mqtt_port,
         }
     }
 
@@ -246,13 +245,14 @@ impl Client {
 
     /// A persistent message through the default exchange.
     pub(crate) fn publish(&mut self, queue: &str, body: &[u8]) {
-        self.publish_with(("", queue), &Properties::default(), body);
+        self.publish_with("", queue, &Properties::default(), body);
     }
 
     /// A persistent message to an exchange with a routing key.
     pub(crate) fn publish_with(
         &mut self,
-        (exchange, routing_key): (&str, &str),
+        exchange: &str,
+        routing_key: &str,
         properties: &Properties<'_>,
         body: &[u8],
     ) {

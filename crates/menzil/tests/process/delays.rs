@@ -44,14 +44,20 @@ impl Client {
         self.expect(QueueBindOk::ID);
     }
 
-    fn publish_delayed(&mut self, to: (&str, &str), milliseconds: i64, body: &[u8]) {
+    fn publish_delayed(
+        &mut self,
+        exchange: &str,
+        routing_key: &str,
+        milliseconds: i64,
+        body: &[u8],
+    ) {
         let headers = TableBuilder::new().field("x-delay", Value::I64(milliseconds));
         let headers = headers.build();
         let properties = Properties {
             headers: Some(headers.as_bytes()),
             ..Properties::default()
         };
-        self.publish_with(to, &properties, body);
+        self.publish_with(exchange, routing_key, &properties, body);
     }
 }
 
@@ -99,9 +105,9 @@ fn what_waits_is_listed_page_by_page() {
     let (server, mut client) = with_exchanges(path, &["x", "y"]);
     // In several frames and several records: its key is in one of them.
     let large = vec![b'l'; 1 << 20];
-    client.publish_delayed(("x", "third"), 3 * LATER, b"333");
-    client.publish_delayed(("y", "second"), 2 * LATER, &large);
-    client.publish_delayed(("x", "first"), LATER, b"1");
+    client.publish_delayed("x", "third", 3 * LATER, b"333");
+    client.publish_delayed("y", "second", 2 * LATER, &large);
+    client.publish_delayed("x", "first", LATER, b"1");
     client.await_confirms(3);
 
     let all = ["first", "second", "third"];
@@ -134,12 +140,12 @@ fn what_is_cancelled_never_comes() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path();
     let (server, mut client) = with_exchanges(path, &["x"]);
-    client.publish_delayed(("x", "stays"), LATER, b"stays");
+    client.publish_delayed("x", "stays", LATER, b"stays");
     // On a slow machine it may come before it is cancelled: then one that waits longer.
     let mut delay = 1000;
     let mut published = 1;
     loop {
-        client.publish_delayed(("x", "soon"), delay, delay.to_string().as_bytes());
+        client.publish_delayed("x", "soon", delay, delay.to_string().as_bytes());
         published += 1;
         client.await_confirms(published);
         let listed = list(path, &[]);
@@ -160,7 +166,7 @@ fn what_is_cancelled_never_comes() {
     assert_eq!(listed[0]["routing_key"], "stays");
     assert_eq!(listed.len(), 1);
     let mut client = Client::open(server.port);
-    client.publish_delayed(("x", ""), delay, b"due after it");
+    client.publish_delayed("x", "", delay, b"due after it");
     client.consume("q", 0);
     loop {
         let (_, _, body) = client.delivery();

@@ -19,14 +19,26 @@ type Addresses = fn(&Settings) -> [&Address; 2];
 
 /// The plugins that need a listener.
 const LISTENERS: [(&str, Addresses); 7] = [
-    ("rabbitmq_management", |all| [&all.http, &all.http_tls]),
-    ("rabbitmq_mqtt", |all| [&all.mqtt, &all.mqtt_tls]),
-    ("rabbitmq_stomp", |all| [&all.stomp, &all.stomp_tls]),
-    ("rabbitmq_web_stomp", |all| [&all.stomp_ws, &all.stomp_wss]),
-    ("rabbitmq_stream", |all| [&all.stream, &all.stream_tls]),
-    ("rabbitmq_web_mqtt", |all| [&all.mqtt_ws, &all.mqtt_wss]),
-    ("rabbitmq_prometheus", |all| {
-        [&all.metrics, &all.metrics_tls]
+    ("rabbitmq_management", |settings| {
+        [&settings.http, &settings.http_tls]
+    }),
+    ("rabbitmq_mqtt", |settings| {
+        [&settings.mqtt, &settings.mqtt_tls]
+    }),
+    ("rabbitmq_stomp", |settings| {
+        [&settings.stomp, &settings.stomp_tls]
+    }),
+    ("rabbitmq_web_stomp", |settings| {
+        [&settings.stomp_ws, &settings.stomp_wss]
+    }),
+    ("rabbitmq_stream", |settings| {
+        [&settings.stream, &settings.stream_tls]
+    }),
+    ("rabbitmq_web_mqtt", |settings| {
+        [&settings.mqtt_ws, &settings.mqtt_wss]
+    }),
+    ("rabbitmq_prometheus", |settings| {
+        [&settings.metrics, &settings.metrics_tls]
     }),
 ];
 
@@ -80,12 +92,11 @@ impl Enabled {
     /// The names that a change starts from. A file closes the listeners of the plugins that it does
     /// not list, so a new one lists those that are open.
     pub(super) fn kept(&self) -> BTreeSet<String> {
-        let open = self
-            .listeners
-            .iter()
-            .filter(|_| !self.has_file)
-            .map(|name| (*name).to_owned());
-        self.names.iter().cloned().chain(open).collect()
+        let mut names = self.names.clone();
+        if !self.has_file {
+            names.extend(self.listeners.iter().map(|name| (*name).to_owned()));
+        }
+        names
     }
 
     pub(super) fn state(&self, name: &str) -> State {
@@ -142,8 +153,10 @@ fn listeners(path: &Path, has_file: bool) -> BTreeSet<&'static str> {
         sources.environment.push(file);
         config::load(&Launcher::rabbitmq_server().with_defaults(sources)).ok()
     });
-    let Some(settings) = settings.or_else(|| (!has_file).then(Settings::default)) else {
-        return BTreeSet::new();
+    let settings = match settings {
+        Some(settings) => settings,
+        None if has_file => return BTreeSet::new(),
+        None => Settings::default(),
     };
     LISTENERS
         .iter()
