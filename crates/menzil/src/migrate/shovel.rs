@@ -215,8 +215,10 @@ pub(super) fn print_leftover_shovels(source: &Source, target: &Client) {
         {
             print(&format!(
                 "Shovel {name:?} in vhost {vhost:?} remains, but the source does not list its \
-                 queue as one that can be moved. It contains a password, so delete it with \
-                 `menzil ctl delete_shovel --force` unless another migration needs it.\n"
+                 queue as one that can be moved. If its target queue was not durable, check for \
+                 missing messages. The shovel contains a password, so delete it with `menzil ctl \
+                 delete_shovel --force`, but only when its source queue is a stream, is gone, or \
+                 is empty and has no publishers: deleting a consumer can destroy messages.\n"
             ));
         }
     }
@@ -311,9 +313,10 @@ fn allows_transient(
         Some(stored) if flag(stored, TRANSIENT_KEY) => {
             if is_source_durable && !is_target_durable {
                 return Err(Outcome::Failed(
-                    "it is durable by now, but the shovel of an earlier run still moves its \
-                     messages to a queue that is not; consume and delete that queue on the \
-                     target, import the definitions with --apply, and check for missing messages"
+                    "it is durable by now, but the shovel of an earlier run can move its \
+                     messages to a queue that is not; consume that queue on the target until \
+                     `menzil ctl delete_queue --if-empty` succeeds, import the definitions with \
+                     --apply, and check for missing messages"
                         .to_owned(),
                 ));
             }
