@@ -213,8 +213,8 @@ impl Migration<'_> {
         if moving.is_transient && !was_empty {
             self.attempts.record_transient_queue(moving);
             let notice = format!(
-                "The {} was not durable when its move began, so any later restart or failover of \
-                 the target loses the moved messages.\n",
+                "The {} was not durable when its move began. While the target's queue is not \
+                 durable, a restart or failover loses the moved messages.\n",
                 describe(moving.vhost, moving.queue)
             );
             self.bar.suspend(|| print(&notice));

@@ -162,8 +162,10 @@ pub(super) fn print_leftover_shovels(source: &Source, target: &Client) {
         {
             print(&format!(
                 "Shovel {name:?} in vhost {vhost:?} remains, but the source does not list its \
-                 queue as one that can be moved. It contains a password, so delete it with \
-                 `menzil ctl delete_shovel --force` unless another migration needs it.\n"
+                 queue as one that can be moved. If its target queue was not durable, check for \
+                 missing messages. The shovel contains a password, so delete it with `menzil ctl \
+                 delete_shovel --force`, but only when its source queue is a stream, is gone, or \
+                 is empty and has no publishers: deleting a consumer can destroy messages.\n"
             ));
         }
     }

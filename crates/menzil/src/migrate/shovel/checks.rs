@@ -76,9 +76,10 @@ pub(super) fn allows_transient(
         Some(stored) if flag(stored, TRANSIENT_KEY) => {
             if is_source_durable && !is_target_durable {
                 return Err(Outcome::Failed(
-                    "it is durable by now, but the shovel of an earlier run still moves its \
-                     messages to a queue that is not; consume and delete that queue on the \
-                     target, import the definitions with --apply, and check for missing messages"
+                    "it is durable by now, but the shovel of an earlier run can move its \
+                     messages to a queue that is not; consume that queue on the target until \
+                     `menzil ctl delete_queue --if-empty` succeeds, import the definitions with \
+                     --apply, and check for missing messages"
                         .to_owned(),
                 ));
             }
