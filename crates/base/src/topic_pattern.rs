@@ -22,14 +22,14 @@ enum Placeholder {
 
 /// The result of substituting a client's names into a pattern.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Filled {
+pub enum Substitution {
     /// The filter with every placeholder replaced.
-    Whole(Bytes),
+    Exact(Bytes),
     /// A name cannot be part of a topic level, so the filter ends with `#` at that level. Use this
     /// filter only to deny access, never to allow it.
-    Wider(Bytes),
+    Widened(Bytes),
     /// The pattern needs a user name, and the client has none.
-    Nothing,
+    NoUser,
 }
 
 impl Pattern {
@@ -98,9 +98,9 @@ impl Pattern {
     }
 
     /// Replaces the placeholders by a client's identifier and user name.
-    pub fn fill(&self, client_id: &[u8], user: Option<&[u8]>) -> Filled {
+    pub fn fill(&self, client_id: &[u8], user: Option<&[u8]>) -> Substitution {
         if self.placeholders.is_empty() {
-            return Filled::Whole(self.tail.clone());
+            return Substitution::Exact(self.tail.clone());
         }
         let mut filter = Vec::new();
         for (before, placeholder) in &self.placeholders {
@@ -108,7 +108,7 @@ impl Pattern {
             let name = match (placeholder, user) {
                 (Placeholder::ClientId, _) => client_id,
                 (Placeholder::User, Some(user)) => user,
-                (Placeholder::User, None) => return Filled::Nothing,
+                (Placeholder::User, None) => return Substitution::NoUser,
             };
             let changes_levels = name.iter().any(|byte| b"/+#".contains(byte));
             let makes_dollar_filter = filter.is_empty() && name.starts_with(b"$");
@@ -116,12 +116,12 @@ impl Pattern {
                 let slash = filter.iter().rposition(|byte| *byte == b'/');
                 filter.truncate(slash.map_or(0, |index| index + 1));
                 filter.push(b'#');
-                return Filled::Wider(filter.into());
+                return Substitution::Widened(filter.into());
             }
             filter.extend_from_slice(name);
         }
         filter.extend_from_slice(&self.tail);
-        Filled::Whole(filter.into())
+        Substitution::Exact(filter.into())
     }
 }
 
@@ -173,19 +173,27 @@ mod tests {
     #[test]
     fn a_name_is_part_of_one_level_or_is_not_filled_in() {
         for (text, client_id, filled) in [
-            ("a/%u/x-%c/#", "c", Filled::Whole("a/ada/x-c/#".into())),
-            ("%c/%u", "%u", Filled::Whole("%u/ada".into())),
-            ("a/%c", "$c", Filled::Whole("a/$c".into())),
-            ("a/%u/x-%c/y", "b/c", Filled::Wider("a/ada/#".into())),
-            ("a/%c/y", "+", Filled::Wider("a/#".into())),
-            ("%c/y", "$SYS", Filled::Wider("#".into())),
+            (
+                "a/%u/x-%c/#",
+                "c",
+                Substitution::Exact("a/ada/x-c/#".into()),
+            ),
+            ("%c/%u", "%u", Substitution::Exact("%u/ada".into())),
+            ("a/%c", "$c", Substitution::Exact("a/$c".into())),
+            (
+                "a/%u/x-%c/y",
+                "b/c",
+                Substitution::Widened("a/ada/#".into()),
+            ),
+            ("a/%c/y", "+", Substitution::Widened("a/#".into())),
+            ("%c/y", "$SYS", Substitution::Widened("#".into())),
         ] {
             let pattern = Pattern::of_acl(text).unwrap();
             assert_eq!(pattern.fill(client_id.as_bytes(), Some(b"ada")), filled);
         }
         assert_eq!(
             Pattern::of_acl("%u").unwrap().fill(b"c", None),
-            Filled::Nothing
+            Substitution::NoUser
         );
     }
 }

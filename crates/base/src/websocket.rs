@@ -25,7 +25,7 @@ use handshake::Handshake;
 /// The receiving side of a WebSocket connection. It parses the upgrade request, and then frames.
 pub struct WebSocket {
     state: State,
-    why_foreign: Option<Box<str>>,
+    non_local_reason: Option<Box<str>>,
     credentials: Option<Box<Credentials>>,
 }
 
@@ -35,18 +35,18 @@ enum State {
 }
 
 /// An event in the client's input, on which the connection must act.
-pub enum Came<'b> {
+pub enum WebSocketEvent<'b> {
     /// Unmasked MQTT or STOMP bytes.
     Bytes(&'b mut [u8]),
     /// A handshake response or control frame to send.
-    Answer(Saying),
+    Reply(WebSocketReply),
     /// The connection must close. The fields are the reason for the log, and the last reply to
     /// send.
-    End(String, Saying),
+    Close(String, WebSocketReply),
 }
 
 /// A reply of the WebSocket layer itself: a handshake response or a control frame.
-pub enum Saying {
+pub enum WebSocketReply {
     /// The HTTP response that accepts the upgrade. It precedes all frames.
     Response(Vec<u8>),
     /// The HTTP response that refuses the upgrade. No frames follow it.
@@ -57,7 +57,7 @@ pub enum Saying {
     Close(u16),
 }
 
-impl Saying {
+impl WebSocketReply {
     /// The bytes to send.
     pub fn encode(self) -> Vec<u8> {
         let (opcode, payload) = match self {
@@ -87,7 +87,7 @@ impl WebSocket {
     pub fn with_options(options: Arc<Options>) -> Self {
         Self {
             state: State::Request(Handshake::new(options)),
-            why_foreign: None,
+            non_local_reason: None,
             credentials: None,
         }
     }
@@ -105,35 +105,37 @@ impl WebSocket {
     /// The evidence, if any, that the request came through a reverse proxy or from a page of
     /// another machine. A loopback address then does not prove that the client is local. The result
     /// may contain text from the client.
-    pub fn why_foreign(&self) -> Option<&str> {
-        self.why_foreign.as_deref()
+    pub fn non_local_reason(&self) -> Option<&str> {
+        self.non_local_reason.as_deref()
     }
 
     /// Returns the next event and advances `input` past it. Returns `None` if more input is needed.
-    pub fn next<'b>(&mut self, input: &mut &'b mut [u8]) -> Option<Came<'b>> {
+    pub fn next<'b>(&mut self, input: &mut &'b mut [u8]) -> Option<WebSocketEvent<'b>> {
         match &mut self.state {
             State::Request(handshake) => match handshake.take(input)? {
                 Ok(accepted) => {
-                    self.why_foreign = accepted.why_foreign.map(String::into_boxed_str);
+                    self.non_local_reason = accepted.non_local_reason.map(String::into_boxed_str);
                     self.credentials = accepted.credentials;
                     self.state = State::Frames(Decoder::new(handshake.is_stomp()));
-                    Some(Came::Answer(Saying::Response(accepted.response)))
+                    Some(WebSocketEvent::Reply(WebSocketReply::Response(
+                        accepted.response,
+                    )))
                 }
                 Err(refused) => {
-                    let reply = Saying::Refusal(refused.response);
-                    Some(Came::End(refused.reason.to_owned(), reply))
+                    let reply = WebSocketReply::Refusal(refused.response);
+                    Some(WebSocketEvent::Close(refused.reason.to_owned(), reply))
                 }
             },
             State::Frames(decoder) => Some(match decoder.next(input)? {
-                Ok(Event::Bytes(bytes)) => Came::Bytes(bytes),
-                Ok(Event::Ping(payload)) => Came::Answer(Saying::Pong(payload)),
-                Ok(Event::Close(status, reason)) => Came::End(
+                Ok(Event::Bytes(bytes)) => WebSocketEvent::Bytes(bytes),
+                Ok(Event::Ping(payload)) => WebSocketEvent::Reply(WebSocketReply::Pong(payload)),
+                Ok(Event::Close(status, reason)) => WebSocketEvent::Close(
                     describe_close(status, &reason),
-                    Saying::Close(status.unwrap_or(NORMAL)),
+                    WebSocketReply::Close(status.unwrap_or(NORMAL)),
                 ),
                 Err(error) => {
                     let reason = format!("WebSocket protocol error: {}", error.reason);
-                    Came::End(reason, Saying::Close(error.status))
+                    WebSocketEvent::Close(reason, WebSocketReply::Close(error.status))
                 }
             }),
         }

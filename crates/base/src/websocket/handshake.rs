@@ -45,8 +45,8 @@ pub struct Credentials {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Accepted {
     pub(super) response: Vec<u8>,
-    /// See [`super::WebSocket::why_foreign`].
-    pub(super) why_foreign: Option<String>,
+    /// See [`super::WebSocket::non_local_reason`].
+    pub(super) non_local_reason: Option<String>,
     pub(super) credentials: Option<Box<Credentials>>,
 }
 
@@ -147,7 +147,7 @@ fn respond(request: &[u8], options: &Options) -> Result<Accepted, Refused> {
     };
     Ok(Accepted {
         response: response.into_bytes(),
-        why_foreign: why_foreign(parsed.headers),
+        non_local_reason: non_local_reason(parsed.headers),
         credentials,
     })
 }
@@ -223,7 +223,7 @@ fn basic_credentials(authorization: &[u8]) -> Option<Box<Credentials>> {
 }
 
 /// Describes the header, if any, which shows that the client may not be on this machine.
-fn why_foreign(headers: &[httparse::Header<'_>]) -> Option<String> {
+fn non_local_reason(headers: &[httparse::Header<'_>]) -> Option<String> {
     let truncated = |value: &[u8]| text_of(value.get(..SHOWN_BYTES_MAX).unwrap_or(value));
     let is_present = |name: &&str| !tokens(headers, name).is_empty();
     if let Some(name) = PROXY_HEADERS.into_iter().find(is_present) {
@@ -375,7 +375,7 @@ mod tests {
             ] {
                 assert!(response.contains(header), "{response}");
             }
-            assert_eq!(accepted.why_foreign, None);
+            assert_eq!(accepted.non_local_reason, None);
             assert_eq!(left, 5, "what follows is not the request's");
         }
     }
@@ -414,7 +414,7 @@ mod tests {
         ] {
             let request = REQUEST.replace("Host:", &format!("Origin: {origin}\r\nHost:"));
             let (taken, _) = take(request.as_bytes(), request.len());
-            let reason = taken.unwrap().unwrap().why_foreign;
+            let reason = taken.unwrap().unwrap().non_local_reason;
             assert_eq!(reason.is_some(), is_foreign, "{origin}");
         }
     }

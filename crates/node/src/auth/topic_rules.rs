@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use menzil_base::config::{Access, Settings};
 use menzil_base::dynamic_security::DynamicSecurity;
-use menzil_base::topic_pattern::{Filled, Pattern};
+use menzil_base::topic_pattern::{Pattern, Substitution};
 use menzil_core::TopicRights;
 use menzil_mqtt::codec::ReasonCode;
 
@@ -133,19 +133,19 @@ impl RuleSet {
             .chain(user_rules)
         {
             match (rule.access, rule.pattern.fill(client_id, name)) {
-                (Access::Deny, Filled::Whole(filter) | Filled::Wider(filter)) => {
+                (Access::Deny, Substitution::Exact(filter) | Substitution::Widened(filter)) => {
                     let code = rule
                         .code
                         .unwrap_or_else(|| ReasonCode::NotAuthorized.number());
                     rights.denied.push((filter, code));
                 }
-                (Access::Read, Filled::Whole(filter)) => rights.read.push(filter),
-                (Access::Write, Filled::Whole(filter)) => rights.write.push(filter),
-                (Access::ReadWrite, Filled::Whole(filter)) => {
+                (Access::Read, Substitution::Exact(filter)) => rights.read.push(filter),
+                (Access::Write, Substitution::Exact(filter)) => rights.write.push(filter),
+                (Access::ReadWrite, Substitution::Exact(filter)) => {
                     rights.read.push(filter.clone());
                     rights.write.push(filter);
                 }
-                (_, Filled::Wider(_) | Filled::Nothing) => {}
+                (_, Substitution::Widened(_) | Substitution::NoUser) => {}
             }
         }
         rights

@@ -18,7 +18,7 @@ use menzil_base::log::Field;
 use menzil_base::tls::{Certificate, Details};
 use menzil_base::transport::Writer;
 use menzil_base::trunk::Substream;
-use menzil_base::websocket::Saying;
+use menzil_base::websocket::WebSocketReply;
 use menzil_cluster::NodeId;
 use menzil_core::{EndReason, SendBuffer};
 use menzil_model::{ChannelId, ConnectionId};
@@ -622,7 +622,7 @@ impl ConnectionHandle {
 
     /// Queues a WebSocket handshake reply or control frame for the next flush. Do not call it
     /// within a batch: that would lock `sending` after an outbound.
-    pub fn queue_websocket_control(&self, control: Saying) {
+    pub fn queue_websocket_control(&self, control: WebSocketReply) {
         if let Some(frames) = &mut self.sending.lock().frames {
             frames.queue_control(control);
         }

@@ -4,7 +4,7 @@
 
 use std::io::IoSlice;
 
-use menzil_base::websocket::{BINARY, CLOSE, PONG, Saying};
+use menzil_base::websocket::{BINARY, CLOSE, PONG, WebSocketReply};
 use menzil_core::SendBuffer;
 
 /// WebSocket output that waits to be written to the socket.
@@ -22,15 +22,15 @@ pub(super) struct Frames {
 
 impl Frames {
     /// Queues a handshake response or a control frame.
-    pub(super) fn queue_control(&mut self, control: Saying) {
+    pub(super) fn queue_control(&mut self, control: WebSocketReply) {
         match control {
-            Saying::Response(response) => self.bytes.extend_from_slice(&response),
-            Saying::Refusal(response) => {
+            WebSocketReply::Response(response) => self.bytes.extend_from_slice(&response),
+            WebSocketReply::Refusal(response) => {
                 self.bytes.extend_from_slice(&response);
                 self.is_closed = true;
             }
-            Saying::Pong(payload) => self.pong = Some(payload),
-            Saying::Close(status) => {
+            WebSocketReply::Pong(payload) => self.pong = Some(payload),
+            WebSocketReply::Close(status) => {
                 self.close.get_or_insert(status);
             }
         }
@@ -171,11 +171,11 @@ mod tests {
     #[test]
     fn pong_precedes_data_and_close_is_last() {
         let mut frames = Frames::default();
-        frames.queue_control(Saying::Response(b"HTTP".to_vec()));
+        frames.queue_control(WebSocketReply::Response(b"HTTP".to_vec()));
         let mut waits = sending(&[7; 200]);
-        frames.queue_control(Saying::Close(1000));
-        frames.queue_control(Saying::Pong(b"a".to_vec()));
-        frames.queue_control(Saying::Pong(b"b".to_vec()));
+        frames.queue_control(WebSocketReply::Close(1000));
+        frames.queue_control(WebSocketReply::Pong(b"a".to_vec()));
+        frames.queue_control(WebSocketReply::Pong(b"b".to_vec()));
         let out = drain(&mut frames, &mut waits);
         let mut expected = b"HTTP\x8A\x01b\x82\x7E\x00\xC8".to_vec();
         expected.extend_from_slice(&[7; 200]);
@@ -195,9 +195,9 @@ mod tests {
     #[test]
     fn nothing_is_sent_after_a_refused_handshake() {
         let mut frames = Frames::default();
-        frames.queue_control(Saying::Refusal(b"no".to_vec()));
-        frames.queue_control(Saying::Close(1000));
-        frames.queue_control(Saying::Pong(Vec::new()));
+        frames.queue_control(WebSocketReply::Refusal(b"no".to_vec()));
+        frames.queue_control(WebSocketReply::Close(1000));
+        frames.queue_control(WebSocketReply::Pong(Vec::new()));
         assert_eq!(drain(&mut frames, &mut sending(b"")), b"no");
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use menzil_base::entropy::entropy;
 use menzil_base::log;
-use menzil_base::websocket::{Came, NORMAL, Saying, WebSocket};
+use menzil_base::websocket::{NORMAL, WebSocket, WebSocketEvent, WebSocketReply};
 use menzil_core::resume::Relay;
 use menzil_core::{ClientInFlight, Command, EndReason};
 use menzil_mqtt::codec::ReasonCode;
@@ -52,15 +52,15 @@ pub(super) struct Connection {
 #[derive(Default)]
 struct Pending {
     /// Why the WebSocket ended, and the reply. Both wait for earlier packets to be processed.
-    websocket_end: Option<(String, Saying)>,
+    websocket_end: Option<(String, WebSocketReply)>,
     /// The SCRAM challenge that the client must answer.
     challenge: Option<Box<Challenge>>,
     /// The login that the session waits for.
     login: Option<Box<Login>>,
     /// After a crash of the leader: what the connection rejoins its session with.
     in_flight: Option<Box<ClientInFlight>>,
-    /// [`WebSocket::why_foreign`], if the client's entry node has the WebSocket.
-    why_foreign: Option<String>,
+    /// [`WebSocket::non_local_reason`], if the client's entry node has the WebSocket.
+    non_local_reason: Option<String>,
 }
 
 impl Pending {
@@ -69,7 +69,7 @@ impl Pending {
             && self.challenge.is_none()
             && self.login.is_none()
             && self.in_flight.is_none()
-            && self.why_foreign.is_none()
+            && self.non_local_reason.is_none()
     }
 }
 
@@ -110,9 +110,9 @@ impl Handler for Connection {
                 self.decode_frames(&mut websocket, bytes);
                 if !self.state.is_resumable() {
                     self.websocket = Some(websocket);
-                } else if let Some(reason) = websocket.why_foreign() {
+                } else if let Some(reason) = websocket.non_local_reason() {
                     // Only the replayed handshake has frames; the entry node decodes the rest.
-                    self.pending().why_foreign = Some(reason.to_owned());
+                    self.pending().non_local_reason = Some(reason.to_owned());
                 }
             }
         }
@@ -264,7 +264,7 @@ impl Handler for Connection {
 
     fn before_linger(&mut self) {
         if self.websocket.as_deref().is_some_and(WebSocket::is_open) {
-            self.send_control([Saying::Close(NORMAL)]);
+            self.send_control([WebSocketReply::Close(NORMAL)]);
         }
     }
 
@@ -352,7 +352,7 @@ impl Connection {
         self.pending.get_or_insert_default()
     }
 
-    fn take_websocket_end(&mut self) -> Option<(String, Saying)> {
+    fn take_websocket_end(&mut self) -> Option<(String, WebSocketReply)> {
         self.pending.as_mut()?.websocket_end.take()
     }
 
@@ -383,12 +383,12 @@ impl Connection {
         self.in_batch(|inbound, executor| {
             while let Some(event) = websocket.next(&mut bytes) {
                 match event {
-                    Came::Bytes(bytes) => {
+                    WebSocketEvent::Bytes(bytes) => {
                         inbound.receive(now_ms, bytes, &mut entropy, executor);
                     }
-                    Came::Answer(_) if is_replayed => {}
-                    Came::Answer(reply) => replies.push(reply),
-                    Came::End(reason, reply) => end = Some((reason, reply)),
+                    WebSocketEvent::Reply(_) if is_replayed => {}
+                    WebSocketEvent::Reply(reply) => replies.push(reply),
+                    WebSocketEvent::Close(reason, reply) => end = Some((reason, reply)),
                 }
                 if end.is_some() || executor.is_over() {
                     return;
@@ -402,7 +402,7 @@ impl Connection {
     }
 
     /// Sends WebSocket handshake replies and control frames.
-    fn send_control(&mut self, replies: impl IntoIterator<Item = Saying>) {
+    fn send_control(&mut self, replies: impl IntoIterator<Item = WebSocketReply>) {
         let mut has_output = false;
         for reply in replies {
             self.state.connection.queue_websocket_control(reply);

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use menzil_amqp::Code;
 use menzil_base::log;
-use menzil_base::websocket::{Came, GOING_AWAY, NORMAL, Saying, WebSocket};
+use menzil_base::websocket::{GOING_AWAY, NORMAL, WebSocket, WebSocketEvent, WebSocketReply};
 use menzil_core::Command;
 use menzil_model::Name;
 use menzil_stomp::{Connect, Fault, Framing, Outbound, Session, Stop};
@@ -35,7 +35,7 @@ pub(super) struct Connection {
 
 struct WebSocketEnd {
     reason: String,
-    reply: Saying,
+    reply: WebSocketReply,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -172,7 +172,7 @@ impl FrameHandler for Connection {
         let fault = amqp_fault(Code::ConnectionForced, text);
         let mut bytes = Outbound::encode_error(&fault, self.framing);
         if self.websocket.is_some() {
-            bytes.extend(Saying::Close(GOING_AWAY).encode());
+            bytes.extend(WebSocketReply::Close(GOING_AWAY).encode());
         }
         bytes
     }
@@ -224,10 +224,10 @@ impl Connection {
             && let Some(event) = websocket.next(&mut bytes)
         {
             match event {
-                Came::Bytes(bytes) => self.framed.input.extend_from_slice(bytes),
-                Came::Answer(_) if is_replayed => {}
-                Came::Answer(reply) => answers.extend(reply.encode()),
-                Came::End(reason, reply) => {
+                WebSocketEvent::Bytes(bytes) => self.framed.input.extend_from_slice(bytes),
+                WebSocketEvent::Reply(_) if is_replayed => {}
+                WebSocketEvent::Reply(reply) => answers.extend(reply.encode()),
+                WebSocketEvent::Close(reason, reply) => {
                     self.websocket_end = Some(Box::new(WebSocketEnd { reason, reply }));
                 }
             }
@@ -316,7 +316,7 @@ impl Connection {
         let can_send_frames = self.websocket.is_none() || is_upgraded;
         let websocket_close = match self.websocket_end.take() {
             Some(end) => Some(end.reply),
-            None if is_upgraded => Some(Saying::Close(NORMAL)),
+            None if is_upgraded => Some(WebSocketReply::Close(NORMAL)),
             None => None,
         };
         self.outbound(|outbound| {

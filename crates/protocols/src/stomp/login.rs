@@ -105,11 +105,11 @@ impl Connection {
     }
 
     /// Why a WebSocket client with a loopback address does not count as a loopback client.
-    fn why_foreign(&self) -> Option<&str> {
+    fn non_local_reason(&self) -> Option<&str> {
         if !is_loopback(self.state.connection.peer.ip()) {
             return None;
         }
-        self.websocket.as_deref()?.why_foreign()
+        self.websocket.as_deref()?.non_local_reason()
     }
 
     /// Authenticates the client. Returns the kind of login, or `None` if the connection has ended.
@@ -128,8 +128,8 @@ impl Connection {
         let mechanism = claim.mechanism();
         let user = claim.user(&node);
 
-        let why_foreign = self.why_foreign().map(str::to_owned);
-        let from = match why_foreign {
+        let non_local_reason = self.non_local_reason().map(str::to_owned);
+        let from = match non_local_reason {
             Some(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             None => connection.peer.ip(),
         };
@@ -145,7 +145,7 @@ impl Connection {
 
         let advice = refused.advice();
         let mut fields = connection.fields(&[("user", &user), ("why", &advice)]);
-        if let Some(reason) = &why_foreign {
+        if let Some(reason) = &non_local_reason {
             fields.push(("not_loopback", reason));
         }
         node.logins.log_refusal(node.clock.uptime_ms(), &fields);

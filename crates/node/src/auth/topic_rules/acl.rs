@@ -10,7 +10,7 @@
 
 use menzil_base::config::{ANONYMOUS, Access, Settings};
 use menzil_base::lines::{Place, invisible_character, read_lines};
-use menzil_base::topic_pattern::Filled;
+use menzil_base::topic_pattern::Substitution;
 use menzil_core::overlaps;
 use menzil_model::Escaped;
 
@@ -137,7 +137,8 @@ fn check_overlap(denying: &Pattern, rules: &RuleSet, place: Place<'_>) {
 /// The filter with `+` for each level that depends on the client identifier.
 fn for_any_client(pattern: &Pattern, user: Option<&[u8]>) -> Option<Vec<u8>> {
     // No filter contains NUL.
-    let (Filled::Whole(filter) | Filled::Wider(filter)) = pattern.fill(b"\0", user) else {
+    let (Substitution::Exact(filter) | Substitution::Widened(filter)) = pattern.fill(b"\0", user)
+    else {
         return None;
     };
     let levels = filter.split(|byte| *byte == b'/').map(|level| {

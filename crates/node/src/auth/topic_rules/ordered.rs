@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use menzil_base::dynamic_security::{DynamicSecurity, Operation, Rule, SHARED, Topic};
-use menzil_base::topic_pattern::{Filled, Pattern};
+use menzil_base::topic_pattern::{Pattern, Substitution};
 use menzil_core::ordered_rules::{OrderedRule, OrderedRules, Target};
 
 /// The plugin's commands contain passwords. Nothing executes them, so nobody may publish them.
@@ -52,9 +52,9 @@ pub(super) fn rules_of(
 
 fn target_of(rule: &Rule, client_id: &[u8], user: Option<&[u8]>) -> Option<Target> {
     let fill = |pattern: &Pattern| match pattern.fill(client_id, user) {
-        Filled::Whole(filter) => Some(filter),
-        Filled::Wider(filter) => (!rule.allows).then_some(filter),
-        Filled::Nothing => None,
+        Substitution::Exact(filter) => Some(filter),
+        Substitution::Widened(filter) => (!rule.allows).then_some(filter),
+        Substitution::NoUser => None,
     };
     Some(match &rule.topic {
         Topic::Pattern(pattern) => Target::Pattern(fill(pattern)?),

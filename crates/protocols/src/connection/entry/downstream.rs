@@ -5,7 +5,7 @@
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
-use menzil_base::websocket::{BINARY, Came, Saying, WebSocket};
+use menzil_base::websocket::{BINARY, WebSocket, WebSocketEvent, WebSocketReply};
 use menzil_node::driver::link::ConnectionHandle;
 
 use super::queue::Queue;
@@ -36,7 +36,7 @@ pub(super) struct Downstream {
     /// Why the client's input has ended, if it has.
     disconnect_reason: Option<String>,
     /// The answer to the client's last WebSocket frame.
-    last_frame: Option<Saying>,
+    last_frame: Option<WebSocketReply>,
 }
 
 impl Downstream {
@@ -104,9 +104,9 @@ impl Downstream {
         let mut answers = Vec::new();
         while let Some(event) = websocket.next(&mut bytes) {
             match event {
-                Came::Bytes(bytes) => on_input(bytes),
-                Came::Answer(reply) => answers.extend(reply.encode()),
-                Came::End(reason, reply) => {
+                WebSocketEvent::Bytes(bytes) => on_input(bytes),
+                WebSocketEvent::Reply(reply) => answers.extend(reply.encode()),
+                WebSocketEvent::Close(reason, reply) => {
                     self.disconnect_reason = Some(reason);
                     self.last_frame = Some(reply);
                     break;
@@ -135,7 +135,10 @@ impl Downstream {
     /// Queues the WebSocket close frame.
     pub(super) fn close(&mut self, status: u16) {
         if self.websocket.is_some() {
-            let last = self.last_frame.take().unwrap_or(Saying::Close(status));
+            let last = self
+                .last_frame
+                .take()
+                .unwrap_or(WebSocketReply::Close(status));
             self.output.push(last.encode());
         }
     }

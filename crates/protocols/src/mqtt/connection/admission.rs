@@ -72,9 +72,9 @@ impl Connection {
         let client_id = for_log(self.inbound.client_id());
         let mut fields =
             connection.fields(&[("client_id", &client_id), ("user", &user), ("why", &advice)]);
-        let why_foreign = self.why_foreign();
+        let non_local_reason = self.non_local_reason();
         if code == ReasonCode::NotAuthorized
-            && let Some(reason) = &why_foreign
+            && let Some(reason) = &non_local_reason
         {
             fields.push(("not_loopback", reason));
         }
@@ -295,20 +295,20 @@ impl Connection {
 
     /// The client's address for access checks.
     pub(super) fn address(&self) -> IpAddr {
-        match self.why_foreign() {
+        match self.non_local_reason() {
             Some(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             None => self.state.connection.peer.ip(),
         }
     }
 
     /// Why a WebSocket client with a loopback address does not count as a loopback client.
-    fn why_foreign(&self) -> Option<&str> {
+    fn non_local_reason(&self) -> Option<&str> {
         if !is_loopback(self.state.connection.peer.ip()) {
             return None;
         }
         match self.websocket.as_deref() {
-            Some(websocket) => websocket.why_foreign(),
-            None => self.pending.as_ref()?.why_foreign.as_deref(),
+            Some(websocket) => websocket.non_local_reason(),
+            None => self.pending.as_ref()?.non_local_reason.as_deref(),
         }
     }
 

@@ -68,7 +68,7 @@ impl Connection {
         handler.inbound = CompactInbound::new(inbound);
         handler.pending().in_flight = is_crash.then(|| Box::new(suspended.in_flight));
         if address != connection.peer.ip() {
-            handler.pending().why_foreign = Some("its WebSocket request was not local".into());
+            handler.pending().non_local_reason = Some("its WebSocket request was not local".into());
         }
 
         connection.set_identity(Arc::clone(&identity));
