@@ -182,7 +182,7 @@ pub(crate) async fn sample_loop(
     let bytes_max = node.settings.history_bytes_max.0;
     while let Some(sampling) = node.due_round().await {
         let second =
-            node.clock.by_calendar(node.clock.now_ms()) / 1000 / STEP_SECONDS * STEP_SECONDS;
+            node.clock.to_calendar_ms(node.clock.now_ms()) / 1000 / STEP_SECONDS * STEP_SECONDS;
         let task_node = Arc::clone(&node);
         let history = Arc::clone(&history);
         let doctor = Arc::clone(&doctor);

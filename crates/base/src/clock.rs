@@ -60,7 +60,7 @@ impl Clock {
     }
 
     /// Converts a time of this clock to calendar time, for display.
-    pub fn by_calendar(&self, at_ms: u64) -> u64 {
+    pub fn to_calendar_ms(&self, at_ms: u64) -> u64 {
         at_ms.saturating_sub(self.lead_ms)
     }
 
@@ -80,7 +80,7 @@ impl Clock {
     pub fn uptime_ms(&self) -> u64 {
         match self.manual {
             None => millis(self.started.elapsed()),
-            Some(time) => time.now_ms() - self.by_calendar(self.started_ms),
+            Some(time) => time.now_ms() - self.to_calendar_ms(self.started_ms),
         }
     }
 
@@ -95,7 +95,7 @@ impl Clock {
     /// woken, as connections do. Other tasks use [`Clock::sleep_until`].
     pub fn instant(&self, at_ms: u64) -> Instant {
         if let Some(time) = self.manual {
-            return if time.fires(self.by_calendar(at_ms)) {
+            return if time.fires(self.to_calendar_ms(at_ms)) {
                 self.started
             } else {
                 self.started + NEVER
@@ -123,7 +123,7 @@ impl Clock {
     pub async fn sleep_until(&self, at_ms: u64) -> Round {
         match self.manual {
             None => tokio::time::sleep_until(self.instant(at_ms).into()).await,
-            Some(time) => time.sleep_until(self.by_calendar(at_ms)).await,
+            Some(time) => time.sleep_until(self.to_calendar_ms(at_ms)).await,
         }
         self.begin_round()
     }

@@ -248,7 +248,7 @@ impl Target<'_> {
                 .shard
                 .now_ms(node)
                 .saturating_sub(leadership.clock_lead_ms),
-            None => node.clock.by_calendar(node.clock.now_ms()),
+            None => node.clock.to_calendar_ms(node.clock.now_ms()),
         };
         now.saturating_sub(seconds.saturating_mul(1000))
     }

@@ -184,7 +184,7 @@ fn found(settings: &Settings, credentials: &Credentials) -> Result<(), String> {
         None => Ok(()),
     })?;
     let prepared = menzil_ingest::backup::finish_restore(&node)
-        .and_then(|()| at_start::carry_out(&node, definitions))
+        .and_then(|()| at_start::import_setting(&node, definitions))
         .and_then(|()| {
             prepare_first_member(&node, &credentials.peer()).map_err(|reason| reason.to_string())
         });

@@ -175,7 +175,7 @@ impl Server {
             let store = menzil_ingest::files::open_store(&node)?;
             if node.cluster.is_none() {
                 menzil_ingest::backup::finish_restore(&node)?;
-                at_start::carry_out(&node, definitions)?;
+                at_start::import_setting(&node, definitions)?;
             }
             Ok(store)
         };

@@ -377,7 +377,7 @@ impl User {
             let hashing = self
                 .hashing_algorithm
                 .unwrap_or(draft.settings.password_hashing);
-            let password = StoredPassword::given(
+            let password = StoredPassword::from_fields(
                 self.password.as_deref().map(Secret::new),
                 self.password_hash.clone(),
                 hashing,

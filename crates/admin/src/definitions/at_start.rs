@@ -143,7 +143,7 @@ pub(super) fn draft<'a>(
 }
 
 /// Finishes an import that was cut short, then imports the setting's file.
-pub fn carry_out(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
+pub fn import_setting(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
     let by = Actor::definitions();
     if let Err(error) = finish_interrupted(node, &CatalogLock::take(node, &by)) {
         // On a full disk, which only a running server can drain.

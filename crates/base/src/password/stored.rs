@@ -85,7 +85,7 @@ impl StoredPassword {
 
     /// Builds the hash from the field `password` or `password_hash`, of which at most one may be
     /// set. Hashing may be slow, so do not call this from an async task.
-    pub fn given(
+    pub fn from_fields(
         password: Option<Secret>,
         hash: Option<String>,
         hashing: Hashing,

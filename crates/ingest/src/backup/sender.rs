@@ -55,7 +55,7 @@ impl<'a> Sender<'a> {
             index_changes: Vec::new(),
             paths: BTreeMap::new(),
             rules: Vec::new(),
-            rules_read_ms: clock.by_calendar(clock.now_ms()),
+            rules_read_ms: clock.to_calendar_ms(clock.now_ms()),
             continues_log: true,
         }
     }
@@ -130,7 +130,7 @@ impl<'a> Sender<'a> {
     fn send_rules(&mut self, send: &SendFrame<'_>) -> io::Result<()> {
         let node = &self.ingest.node;
         let before = self.rules.len();
-        let now = node.clock.by_calendar(node.clock.now_ms());
+        let now = node.clock.to_calendar_ms(node.clock.now_ms());
         for vhost in self.vhosts() {
             let mut by_collection = BTreeMap::<_, Vec<_>>::new();
             for rule in ingest_rules::all(&node.settings, &node.catalog.read(), &vhost.name) {

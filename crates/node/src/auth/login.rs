@@ -14,7 +14,7 @@ use menzil_model::Name;
 use crate::auth::access::{Identity, certificate_only};
 pub use crate::auth::backends::{AuthorizationServer, Grant, Session, TokenError, Tokens};
 use crate::auth::backends::{Claim, Proof};
-use crate::auth::users::lane_of;
+use crate::auth::users::address_group;
 use crate::driver::Node;
 
 /// Authenticates a client. Waits if many logins are pending; dropping the future cancels the wait.
@@ -161,8 +161,9 @@ impl<'a> PendingLogin<'a> {
             protocol: attempt.protocol,
             user: Name::cut(attempt.user),
             from: attempt.from,
-            guesser: is_limited
-                .then(|| hasher.hash_one((lane_of(attempt.from), normalize_user(attempt.user)))),
+            guesser: is_limited.then(|| {
+                hasher.hash_one((address_group(attempt.from), normalize_user(attempt.user)))
+            }),
             password: hasher.hash_one(attempt.password.reveal()),
         };
 

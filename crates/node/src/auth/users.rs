@@ -28,7 +28,7 @@ use menzil_base::password::Memory;
 use menzil_mqtt::ScramCredentials;
 use parking_lot::Mutex;
 
-pub use checks::lane_of;
+pub use checks::address_group;
 pub use directory::{Account, Directory};
 pub use table::UserTable;
 pub use tags::{Tag, Tags};

@@ -138,13 +138,14 @@ impl ConnectionSlot {
     }
 
     /// Whether its virtual host or its user is near the limit of connections.
-    pub fn is_crowded(&self) -> bool {
+    pub fn is_near_limit(&self) -> bool {
         let vhost_max = vhost_limit(&self.node, &self.shard.name);
         let user_max = user_limit(&self.node, &self.user, Limits::CONNECTIONS);
         let counts = self.node.connection_counts.lock();
         let cluster_count = counts.users.of(&self.user) + counts.elsewhere(&self.user).connections;
-        vhost_max.is_some_and(|limit| takes_last_places(counts.vhosts.of(&self.shard.name), limit))
-            || user_max.is_some_and(|limit| takes_last_places(cluster_count, limit))
+        vhost_max
+            .is_some_and(|limit| uses_reserved_slots(counts.vhosts.of(&self.shard.name), limit))
+            || user_max.is_some_and(|limit| uses_reserved_slots(cluster_count, limit))
     }
 
     /// Counts a channel against the limits of the user and the node. The error is RabbitMQ's text.
@@ -264,7 +265,7 @@ pub fn lost_leader_text(vhost: &Name) -> String {
 
 /// Whether `open` connections reach into the last fifth of `limit`, which is reserved for
 /// consumers. A limit of one reserves nothing.
-pub fn takes_last_places(open: u64, limit: u64) -> bool {
+pub fn uses_reserved_slots(open: u64, limit: u64) -> bool {
     let reserved = limit.div_ceil(5);
     open > (limit - reserved).max(1)
 }

@@ -149,7 +149,7 @@ impl ShardDriver {
     pub fn to_system_time(&self, node: &Node, at_ms: u64) -> u64 {
         match self.marks.leadership() {
             Some(leadership) => at_ms.saturating_sub(leadership.clock_lead_ms),
-            None => node.clock.by_calendar(at_ms),
+            None => node.clock.to_calendar_ms(at_ms),
         }
     }
 

@@ -77,7 +77,7 @@ fn run_due_work(node: &Node, shard: &ShardDriver, logged_ms: &mut u64) -> u64 {
                 ("virtual_host", &shard.name),
                 ("exchange", &delayed.exchange),
                 ("routing_key", &delayed.routing_key),
-                ("due_at_ms", &node.clock.by_calendar(delayed.due_at)),
+                ("due_at_ms", &node.clock.to_calendar_ms(delayed.due_at)),
                 ("body_bytes", &delayed.body_bytes),
             ],
         );

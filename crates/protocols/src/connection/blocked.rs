@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use menzil_base::log;
-use menzil_node::connections::slot::takes_last_places;
+use menzil_node::connections::slot::uses_reserved_slots;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::ConnectionHandle;
 use rustix::net::sockopt;
@@ -114,7 +114,7 @@ impl BlockedState {
 
 /// Whether the node's remaining connections are reserved for consumers.
 fn is_node_near_limit(node: &Node) -> bool {
-    takes_last_places(
+    uses_reserved_slots(
         node.connection_count() as u64,
         node.settings.connections_max as u64,
     )
@@ -173,8 +173,8 @@ mod tests {
     #[test]
     fn a_fifth_of_a_limit_is_kept() {
         for (limit, for_publishers) in [(0, 1), (1, 1), (2, 1), (20, 16), (10_000, 8000)] {
-            assert!(!takes_last_places(for_publishers, limit));
-            assert!(takes_last_places(for_publishers + 1, limit));
+            assert!(!uses_reserved_slots(for_publishers, limit));
+            assert!(uses_reserved_slots(for_publishers + 1, limit));
         }
     }
 }

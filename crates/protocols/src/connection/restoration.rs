@@ -170,7 +170,7 @@ impl Start {
                 }
                 task.handler.leave();
                 if self.offered.shard.marks.is_over() {
-                    connection.hand_on();
+                    connection.mark_moved();
                 }
                 return self.offered.refuse(&node, &reason);
             }

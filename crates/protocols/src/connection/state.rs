@@ -207,7 +207,11 @@ impl<R> ConnectionState<R> {
         is_near_limit: impl FnOnce() -> bool,
     ) -> Option<CloseCause> {
         self.blocked.check(&self.node, &self.connection, || {
-            is_near_limit() || self.slot.as_ref().is_some_and(ConnectionSlot::is_crowded)
+            is_near_limit()
+                || self
+                    .slot
+                    .as_ref()
+                    .is_some_and(ConnectionSlot::is_near_limit)
         })
     }
 

@@ -178,7 +178,7 @@ async fn suspend(
 
     match (connection.substream(), suspended.relay) {
         (Some(substream), _) => {
-            connection.hand_on();
+            connection.mark_moved();
             handler.state().abort("moved to the next leader");
             if !finish_tunnel(&node, connection, substream).await {
                 return Some(());

@@ -18,7 +18,7 @@ use menzil_node::auth::access::PermissionCache;
 use menzil_node::auth::sessions::cleared_passwords;
 use menzil_node::cluster::moves::Exported;
 use menzil_node::cluster::tunnel_message::TunnelMessage;
-use menzil_node::connections::slot::takes_last_places;
+use menzil_node::connections::slot::uses_reserved_slots;
 use menzil_node::driver::link::Refused;
 
 use super::Authorization;
@@ -419,7 +419,7 @@ impl Connection {
         let service = &self.service;
         let cause = state.check_alarms(|| {
             let open = service.open.load(Ordering::Relaxed);
-            takes_last_places(open as u64, service.connections_max as u64)
+            uses_reserved_slots(open as u64, service.connections_max as u64)
         });
         let is_broken = state.connection.broken.load(Ordering::Acquire);
         if is_broken && let Some(socket) = state.connection.socket() {

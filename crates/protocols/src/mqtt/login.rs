@@ -116,7 +116,7 @@ fn check_scope(
     let objection = if anonymous::stored_owner(node, identity).is_none() {
         Some("the user name and the listener's name may have 250 bytes together: shorten one")
     } else if is_user && !(takes_any_name && table.is_foreign(user, scope)) {
-        table.objection(user, scope, client_id)
+        table.refusal_reason(user, scope, client_id)
     } else {
         None
     };

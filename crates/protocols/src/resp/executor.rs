@@ -255,7 +255,7 @@ impl<'a> Executor<'a> {
             let reason = if is_reserved {
                 "topics that begin with $ are reserved".to_owned()
             } else {
-                access.why_not_publish(topic)
+                access.publish_denial_reason(topic)
             };
             return Err(self.deny("publish", topic, &reason));
         }
@@ -318,7 +318,10 @@ impl<'a> Executor<'a> {
 
         for filter in subscriptions.iter().map(Subscription::filter) {
             if access.may_subscribe(filter) != Permission::Granted {
-                let reason = format!("the client needs {}", access.lacking(Right::Read, filter));
+                let reason = format!(
+                    "the client needs {}",
+                    access.missing_permission(Right::Read, filter)
+                );
                 return Err(self.deny("subscribe", filter, &reason));
             }
         }

@@ -157,8 +157,11 @@ impl UserBody {
             let hashing = self
                 .hashing_algorithm
                 .unwrap_or(draft.settings.password_hashing);
-            password =
-                StoredPassword::given(self.password.map(Secret::new), self.password_hash, hashing)?;
+            password = StoredPassword::from_fields(
+                self.password.map(Secret::new),
+                self.password_hash,
+                hashing,
+            )?;
         }
         let tags = self.tags.map_or(tags, |given| given.names());
         let is_new = draft.put_user(user, password, tags)?;

@@ -87,7 +87,7 @@ pub(crate) async fn recover_vhost(
     let plan = recovery::plan(&node, cluster, vhost).await?;
     let is_accepted = body.accept_data_loss.unwrap_or_default();
     if is_accepted {
-        recovery::carry_out(&node, cluster, &caller.identity.name, &plan).await?;
+        recovery::execute(&node, cluster, &caller.identity.name, &plan).await?;
         // The election continues if it takes longer.
         let _ = cluster
             .wait_for(ELECTION_TIMEOUT, || cluster.leader_of(vhost.as_bytes()))

@@ -53,10 +53,10 @@ impl<'a> MqttClient<'a> {
                 .ok_or(LoginRefused::Unreachable)?,
             "the user has no permissions in this virtual host: grant them with set_permissions",
         )?;
-        let objection = node
-            .users
-            .table()
-            .objection(identity.name.as_bytes(), &[], &client_id);
+        let objection =
+            node.users
+                .table()
+                .refusal_reason(identity.name.as_bytes(), &[], &client_id);
         if identity.stamp.is_some()
             && let Some(reason) = objection
         {
@@ -93,7 +93,7 @@ impl<'a> MqttClient<'a> {
         self.access.look_up(Right::Write, name).await?;
         let is_reserved = topic.starts_with('$') && !is_bridge_state(name);
         let reason = if !self.access.may_publish(name) {
-            self.access.why_not_publish(name)
+            self.access.publish_denial_reason(name)
         } else if is_reserved && !self.change.node.settings.mqtt_dollar_topics {
             "topics that begin with $ need the setting mqtt_dollar_topics".to_owned()
         } else {
@@ -112,7 +112,7 @@ impl<'a> MqttClient<'a> {
                 return Err(ApiError::not_authorised(format_args!(
                     "subscribing to '{}' is denied: the client needs {}",
                     Name::cut(filter),
-                    self.access.lacking(Right::Read, filter)
+                    self.access.missing_permission(Right::Read, filter)
                 )));
             }
         }

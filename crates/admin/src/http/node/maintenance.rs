@@ -93,7 +93,7 @@ pub(crate) async fn reset(
         let definitions = at_start::read(&node.settings, &node.users)
             .map_err(|error| ApiError::bad_request(format_args!("nothing was deleted: {error}")))?;
         menzil_node::startup::reset(&node, &caller.actor(), is_forced)?;
-        at_start::carry_out(&node, definitions).map_err(|error| {
+        at_start::import_setting(&node, definitions).map_err(|error| {
             ApiError::bad_request(format_args!(
                 "the node was reset, but the import failed: {error}"
             ))

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use menzil_node::auth::users::lane_of;
+use menzil_node::auth::users::address_group;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -34,7 +34,7 @@ impl Slots {
         }
         table.last_number += 1;
         let number = table.last_number;
-        let address = lane_of(peer);
+        let address = address_group(peer);
         let evicted = Arc::<Notify>::default();
         table.addresses.insert(number, address);
         let unauthenticated = table.unauthenticated.entry(address).or_default();

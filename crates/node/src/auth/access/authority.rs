@@ -74,7 +74,7 @@ pub trait Authority: Send + Sync {
     }
 
     /// Whether [`Authority::answer`] always returns an answer.
-    fn is_at_hand(&self) -> bool {
+    fn answers_locally(&self) -> bool {
         false
     }
 

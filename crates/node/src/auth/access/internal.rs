@@ -114,7 +114,7 @@ impl Authority for Internal {
         Some(AuthorityKind::Account)
     }
 
-    fn is_at_hand(&self) -> bool {
+    fn answers_locally(&self) -> bool {
         true
     }
 

@@ -93,7 +93,7 @@ impl Authority for Grants {
         Some(AuthorityKind::Scopes)
     }
 
-    fn is_at_hand(&self) -> bool {
+    fn answers_locally(&self) -> bool {
         true
     }
 

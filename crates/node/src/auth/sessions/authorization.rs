@@ -144,7 +144,7 @@ impl Authorization {
         batch: &mut Batch<'_>,
         touched: &mut FlushList,
     ) {
-        let is_remote = self.permissions.is_some() && !self.identity.authority.is_at_hand();
+        let is_remote = self.permissions.is_some() && !self.identity.authority.answers_locally();
         let mut denied = Vec::new();
         let mut is_complete = true;
         let mut may = |right: Right, text: &[u8]| {
@@ -210,11 +210,11 @@ impl Authorization {
     }
 
     /// The permission that the client lacks for a denied filter or topic.
-    pub fn lacking(&mut self, right: Right, text: &[u8]) -> String {
+    pub fn missing_permission(&mut self, right: Right, text: &[u8]) -> String {
         if let Some(permissions) = &mut self.permissions
             && permissions.may(right, text) != Some(true)
         {
-            return permissions.lacking(right);
+            return permissions.missing_permission(right);
         }
         let is_dynamic = self
             .topics
@@ -228,7 +228,7 @@ impl Authorization {
     }
 
     /// Why [`Self::may_publish`] returned false. May contain client-supplied text.
-    pub fn why_not_publish(&mut self, topic: &[u8]) -> String {
+    pub fn publish_denial_reason(&mut self, topic: &[u8]) -> String {
         if is_reserved(topic) {
             return "only the server publishes to $SYS".to_owned();
         }
@@ -241,7 +241,10 @@ impl Authorization {
                 "a rule in mqtt_topics or mqtt_acl_file denies {}",
                 Name::cut(filter)
             ),
-            None => format!("the client needs {}", self.lacking(Right::Write, topic)),
+            None => format!(
+                "the client needs {}",
+                self.missing_permission(Right::Write, topic)
+            ),
         }
     }
 

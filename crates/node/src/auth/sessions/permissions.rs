@@ -60,7 +60,7 @@ impl Permissions {
     }
 
     /// Describes the permission that a denied subscription or publish lacks.
-    pub fn lacking(&mut self, right: Right) -> String {
+    pub fn missing_permission(&mut self, right: Right) -> String {
         if right == Right::Read && self.may_have_queue() != Some(true) {
             return "configure, write and read on the queue mqtt-subscription-CLIENTIDqos1"
                 .to_owned();

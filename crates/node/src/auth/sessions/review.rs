@@ -296,7 +296,7 @@ fn is_refused_by_files(node: &Node, client: &SessionClient) -> bool {
     let scope = client.listener.as_bytes();
     node.users
         .table()
-        .objection(user.as_bytes(), scope, &client.client_id)
+        .refusal_reason(user.as_bytes(), scope, &client.client_id)
         .is_some()
 }
 

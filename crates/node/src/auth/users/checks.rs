@@ -127,7 +127,7 @@ impl Checks {
         state.sweep();
         state.turns.push(&[
             Step::Protocol(attempt.protocol),
-            Step::Peer(lane_of(attempt.from)),
+            Step::Peer(address_group(attempt.from)),
             Step::User(Name::cut(attempt.user)),
             Step::Login(digest),
         ]);
@@ -200,7 +200,7 @@ impl State {
 
 /// The address under which a peer is queued. IPv6 addresses are grouped by /64, because one host
 /// controls the whole network.
-pub fn lane_of(address: IpAddr) -> IpAddr {
+pub fn address_group(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
             let network = u128::from(address) >> 64 << 64;
@@ -390,7 +390,7 @@ mod tests {
 
     #[test]
     fn peers_are_grouped_by_address_or_ipv6_network() {
-        let of = |text: &str| lane_of(text.parse().unwrap()).to_string();
+        let of = |text: &str| address_group(text.parse().unwrap()).to_string();
         assert_eq!(of("::ffff:192.0.2.1"), "192.0.2.1");
         assert_eq!(of("2001:db8:1:2:3:4:5:6"), "2001:db8:1:2::");
     }

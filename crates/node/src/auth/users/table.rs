@@ -138,7 +138,12 @@ impl UserTable {
 
     /// Why the listener's files refuse an authenticated user, at CONNECT and in a review of its
     /// session.
-    pub fn objection(&self, user: &[u8], scope: &[u8], client_id: &[u8]) -> Option<&'static str> {
+    pub fn refusal_reason(
+        &self,
+        user: &[u8],
+        scope: &[u8],
+        client_id: &[u8],
+    ) -> Option<&'static str> {
         if self.is_foreign(user, scope) {
             return Some("the user is only in the files of other listeners");
         }

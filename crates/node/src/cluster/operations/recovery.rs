@@ -100,7 +100,7 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
             .member(*source)
             .map(|member| member.peer.name.clone())
             .unwrap_or_default(),
-        last_change_ms: node.clock.by_calendar(replica.time_ms),
+        last_change_ms: node.clock.to_calendar_ms(replica.time_ms),
         lost_nodes: lost.into_iter().map(|member| member.peer.name).collect(),
         other_groups: name_groups(&catalog, |other| {
             other != group && !view.claims.contains_key(&other)
@@ -114,7 +114,7 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
 
 /// Removes the lost nodes, and makes the plan's replica the only voter. The virtual host then
 /// elects it, and copies it to the other nodes.
-pub async fn carry_out(
+pub async fn execute(
     node: &Arc<Node>,
     cluster: &Cluster,
     by: &Name,

@@ -201,7 +201,7 @@ impl ConnectionHandle {
 
     /// Marks the connection as continuing on another leader, so that its end on this node is not
     /// reported.
-    pub fn hand_on(&self) {
+    pub fn mark_moved(&self) {
         *self.opened.lock() = None;
         self.flow.publisher.store(false, Ordering::Relaxed);
         self.flow.is_blocked.store(false, Ordering::Relaxed);
@@ -302,7 +302,7 @@ impl ConnectionHandle {
             return;
         }
         substream.reset();
-        self.hand_on();
+        self.mark_moved();
         if !self.broken.swap(true, Ordering::AcqRel) {
             self.wake.notify_one();
         }

@@ -74,7 +74,8 @@ impl CatalogDraft<'_> {
                     continue;
                 }
                 let password = user.password.as_deref().map(Secret::new);
-                let password = StoredPassword::given(password, None, settings.password_hashing)?;
+                let password =
+                    StoredPassword::from_fields(password, None, settings.password_hashing)?;
                 self.put_user(name, password, user.tags.clone())?;
             }
             self.set_permission(name, vhost, permission_of(user))?;

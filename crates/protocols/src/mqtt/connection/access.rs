@@ -185,7 +185,7 @@ impl Connection {
     pub(super) fn authorize(&mut self, identity: Arc<Identity>) {
         let node = &self.state.node;
         let connection = &self.state.connection;
-        let needs_backend = !identity.authority.is_at_hand();
+        let needs_backend = !identity.authority.answers_locally();
         let client_id = self.inbound.client_id();
         self.access.replace(
             self.service

@@ -319,7 +319,7 @@ impl Connection {
         if !self.denials_logged.publish && self.service.may_log_denial(node.clock.uptime_ms()) {
             self.denials_logged.publish = true;
             let message = "publish denied; further denials on this connection are not logged";
-            let reason = self.access.why_not_publish(topic);
+            let reason = self.access.publish_denial_reason(topic);
             let user = self.access.user().as_bytes();
             self.warn(
                 message,
@@ -334,7 +334,7 @@ impl Connection {
         let now_ms = self.state.node.clock.uptime_ms();
         if !self.denials_logged.subscription && self.service.may_log_denial(now_ms) {
             self.denials_logged.subscription = true;
-            let lacking = self.access.lacking(Right::Read, filter);
+            let lacking = self.access.missing_permission(Right::Read, filter);
             let message = format!("subscription denied: the client needs {lacking}");
             let user = self.access.user().as_bytes();
             self.warn(&message, user, &[("filter", &for_log(filter))]);

@@ -242,7 +242,7 @@ impl Generator<'_> {
     fn queue_messages(&mut self, queue: QueueId, name: &Name) -> ControlFlow<()> {
         // Local permissions are checked for each message. An external backend is asked only once
         // per queue.
-        let has_local_permissions = self.caller.identity.authority.is_at_hand();
+        let has_local_permissions = self.caller.identity.authority.answers_locally();
         let mut messages = peek::durable_messages(self.node, self.shard, queue, PAYLOAD_BYTES_MAX);
         messages.try_for_each(|(entry, message)| {
             if has_local_permissions && !self.may_read_queue(name.as_bytes()) {

@@ -303,7 +303,7 @@ impl Request {
 
     fn now(&self) -> i64 {
         let clock = &self.collections.change.node.clock;
-        clock.by_calendar(clock.now_ms()).cast_signed()
+        clock.to_calendar_ms(clock.now_ms()).cast_signed()
     }
 
     /// Selects the series and responds with the output of `write`, which must set any response
