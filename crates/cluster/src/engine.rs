@@ -203,14 +203,14 @@ impl<D: Disk> Engine<D> {
     }
 
     /// The connection from that node has closed, so elections need not wait for a timeout.
-    pub fn lose(&mut self, node: NodeId) {
-        if !self.shared.nodes.lose(node) {
+    pub fn mark_lost(&mut self, node: NodeId) {
+        if !self.shared.nodes.mark_lost(node) {
             return;
         }
         self.has_view_changed = true;
         for (group, replica) in &mut self.replicas {
             if replica.members.contains(node) || replica.node.raft.leader_id == node {
-                replica.lose(node, &mut self.shared);
+                replica.mark_lost(node, &mut self.shared);
                 self.dirty.insert(*group);
             }
         }
@@ -223,7 +223,7 @@ impl<D: Disk> Engine<D> {
         shared.ticks += 1;
         shared.written = shared.journal.counters().bytes;
         for node in shared.nodes.tick(shared.options.election_ticks().start) {
-            self.lose(node);
+            self.mark_lost(node);
         }
 
         self.take_signals();

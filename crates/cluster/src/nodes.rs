@@ -113,7 +113,7 @@ impl Nodes {
     }
 
     /// Marks a node as lost. Returns whether it was alive until now.
-    pub(crate) fn lose(&mut self, node: NodeId) -> bool {
+    pub(crate) fn mark_lost(&mut self, node: NodeId) -> bool {
         self.others.get_mut(&node).is_some_and(|peer| {
             peer.claims.clear();
             peer.silence.take().is_some()

@@ -8,8 +8,8 @@ use crate::{Fault, Outbound};
 /// One channel of a shard, and the connection's [`Outbound`]. A request's effects have reached the
 /// outbound when its method returns, and a refusal is returned as a fatal [`Fault`].
 pub trait Broker {
-    /// Fails with [`Stop::Room`] while the channel takes no further requests.
-    fn check_room(&mut self) -> Result<(), Stop>;
+    /// Fails with [`Stop::Blocked`] while the channel takes no further requests.
+    fn check_capacity(&mut self) -> Result<(), Stop>;
 
     /// Checks the user's permissions for a request, without executing it.
     fn permit(&mut self, request: &Request) -> Result<(), Stop>;
@@ -63,7 +63,7 @@ pub enum Stop {
     /// A backend has yet to decide on a permission. The frame stays in the input.
     Permissions,
     /// A resource alarm or a busy channel holds back the frame, which stays in the input.
-    Room,
+    Blocked,
     /// The client has sent DISCONNECT, with that `receipt` header.
     Disconnect(Option<Box<[u8]>>),
     /// The client is to get an ERROR frame.

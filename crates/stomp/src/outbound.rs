@@ -286,7 +286,7 @@ impl Outbound {
     }
 
     /// Frees unused buffers, and sends a heart-beat if one is due.
-    pub fn rest(&mut self, now_ms: u64) {
+    pub fn on_idle(&mut self, now_ms: u64) {
         self.sender.shrink();
         if self.heart_beat_due().is_some_and(|due| due <= now_ms) {
             self.last_sent_ms = now_ms;

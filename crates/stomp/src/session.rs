@@ -105,7 +105,7 @@ impl Session {
     pub fn execute(&mut self, input: &mut &[u8], broker: &mut impl Broker) -> Result<(), Stop> {
         let bytes_max = self.config.frame_bytes_max;
         loop {
-            broker.check_room()?;
+            broker.check_capacity()?;
             let before = *input;
             let Some(mut frame) = self.decoder.decode(input, bytes_max, "stomp_frame_max")? else {
                 return Ok(());
@@ -117,7 +117,7 @@ impl Session {
                 Ok(()) => {}
                 Err(Stop::Fault(fault)) => self.report(&frame, fault, broker)?,
                 Err(stop @ Stop::Disconnect(_)) => return Err(stop),
-                Err(stop @ (Stop::Permissions | Stop::Room)) => {
+                Err(stop @ (Stop::Permissions | Stop::Blocked)) => {
                     *input = before;
                     return Err(stop);
                 }
@@ -132,7 +132,7 @@ impl Session {
     }
 
     /// Frees the buffers of an idle connection.
-    pub fn rest(&mut self) {
+    pub fn on_idle(&mut self) {
         self.encoder = PropertyEncoder::default();
     }
 

@@ -165,7 +165,7 @@ impl<D: Disk> Replica<D> {
 
     /// Handles the loss of another member. A leader without a live majority steps down, and a
     /// follower that has lost its leader schedules an election.
-    pub(crate) fn lose(&mut self, node: NodeId, shared: &mut Shared<D>) {
+    pub(crate) fn mark_lost(&mut self, node: NodeId, shared: &mut Shared<D>) {
         if self.is_raft_leader() {
             self.node.report_unreachable(node);
             self.update_room(shared);

@@ -204,7 +204,7 @@ impl Outbound {
             Self::Amqp1(endpoint) => endpoint.rest(now_ms),
             Self::Mqtt(outbound) => outbound.compact_if_paused(now_ms),
             Self::Resp(outbound) => outbound.rest(),
-            Self::Stomp(outbound) => outbound.rest(now_ms),
+            Self::Stomp(outbound) => outbound.on_idle(now_ms),
             Self::Stream(outbound) => outbound.rest(now_ms),
         }
     }

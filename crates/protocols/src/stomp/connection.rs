@@ -138,7 +138,7 @@ impl FrameHandler for Connection {
     }
 
     fn free_buffers(&mut self) {
-        self.session.rest();
+        self.session.on_idle();
     }
 
     fn handle_alarms(&mut self) -> bool {
@@ -277,7 +277,7 @@ impl Connection {
         match result {
             Ok(()) => {}
             Err(Stop::Permissions) => self.framed.wait = Some(Wait::Permissions),
-            Err(Stop::Room) => self.framed.wait = Some(Wait::Room),
+            Err(Stop::Blocked) => self.framed.wait = Some(Wait::Room),
             Err(Stop::Fault(fault)) => self.fail(&fault, log::info),
             Err(Stop::Disconnect(receipt)) => {
                 let write = |outbound: &mut Outbound| {

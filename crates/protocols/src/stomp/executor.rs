@@ -92,9 +92,9 @@ pub(super) fn amqp_fault(code: Code, text: &str) -> Fault {
 
 impl Broker for Executor<'_> {
     #[inline]
-    fn check_room(&mut self) -> Result<(), Stop> {
+    fn check_capacity(&mut self) -> Result<(), Stop> {
         if self.batch.connection.parked.load(Ordering::Acquire) {
-            return Err(Stop::Room);
+            return Err(Stop::Blocked);
         }
         Ok(())
     }
@@ -112,7 +112,7 @@ impl Broker for Executor<'_> {
         let flow = &self.batch.connection.flow;
         alarms.on_publish(flow);
         if alarms.needs_consumers() && alarms.blocked_reason(flow).is_some() {
-            return Err(Stop::Room);
+            return Err(Stop::Blocked);
         }
         if self
             .permission_cache

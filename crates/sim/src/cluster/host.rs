@@ -118,7 +118,7 @@ impl Host {
         let now_ms = self.now_ms(env);
         while let Some(input) = env.network.take(self.id, env.step) {
             match input {
-                network::Input::Lost(node) => self.engine.lose(node),
+                network::Input::Lost(node) => self.engine.mark_lost(node),
                 network::Input::Frame(from, frame) => {
                     for message in Message::decode_all(from, &frame).ok_or("a malformed frame")? {
                         self.engine.receive(from, message, now_ms)?;

@@ -79,7 +79,7 @@ impl Host {
 }
 
 impl Broker for Host {
-    fn check_room(&mut self) -> Result<(), Stop> {
+    fn check_capacity(&mut self) -> Result<(), Stop> {
         Ok(())
     }
 
@@ -212,7 +212,7 @@ impl Rig {
         while !self.is_closed {
             match self.session.execute(&mut rest, &mut self.host) {
                 Ok(()) => break,
-                Err(Stop::Permissions | Stop::Room) => continue,
+                Err(Stop::Permissions | Stop::Blocked) => continue,
                 Err(Stop::Disconnect(_)) => {}
                 Err(Stop::Fault(fault)) => self.host.outbound.error(&fault),
             }

@@ -197,7 +197,7 @@ fn a_drain_waits_for_the_host_plans_again_after_a_cancel_and_prefers_upgraded_no
     assert_eq!(cluster.plans, [(3, false), (2, false)]);
 
     cluster.tick(1);
-    cluster.engine(1).lose(2);
+    cluster.engine(1).mark_lost(2);
     assert!(!cluster.engine(1).confirm_transfer(&leadership));
     assert!(!cluster.engine(1).complete_transfer(&leadership) && !leadership.is_over());
 }

@@ -162,7 +162,7 @@ fn note_current_catalog(node: &Node, cluster: &Cluster, workers: &Workers) {
 
 fn receive(engine: &mut Engine<OsDisk>, input: Input, now_ms: u64) -> Result<(), String> {
     match input {
-        Input::Lost(node) => engine.lose(node),
+        Input::Lost(node) => engine.mark_lost(node),
         Input::Frame { from, bytes } => {
             let Some(messages) = Message::decode_all(from, &bytes) else {
                 log::warn("ignored a malformed frame from a node", &[("node", &from)]);
