@@ -17,7 +17,7 @@ use menzil_ingest::Ingest;
 use menzil_links::Links;
 use menzil_model::Map;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 use menzil_node::monitoring::views;
 use parking_lot::RwLock;
 

@@ -42,7 +42,7 @@ use menzil_node::auth::access::PermissionCache;
 use menzil_node::auth::sessions::cleared_passwords;
 use menzil_node::cluster::moves::Exported;
 use menzil_node::cluster::state::DeferredStep;
-use menzil_node::driver::link::Refused;
+use menzil_node::driver::connection::Refused;
 use tokio::time::{Instant, Sleep};
 
 use self::closing::Closing;

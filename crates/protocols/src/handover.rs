@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use menzil_base::tls::{Certificate, Details};
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
-use menzil_node::driver::link::TunnelOrigin;
+use menzil_node::driver::connection::TunnelOrigin;
 
 pub(crate) use ticket::{MovedConnection, TICKET_BYTES_MAX, Ticket};
 

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 use tokio::sync::Semaphore;
 
 /// Limits the lookups that wait or run. Further clients are shown by their addresses.

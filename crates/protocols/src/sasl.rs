@@ -11,7 +11,7 @@ use menzil_model::{Escaped, Name};
 use menzil_node::auth::access::{Identity, PermissionCheck};
 use menzil_node::auth::login::{login, login_certified, login_proved};
 use menzil_node::driver::Node;
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 
 use crate::connection::{Handler, await_login};
 

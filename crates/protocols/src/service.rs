@@ -10,7 +10,7 @@ use menzil_base::transport::Stream;
 use menzil_model::ConnectionId;
 use menzil_node::auth::sessions::TopicRules;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::{ConnectionHandle, TunnelOrigin};
+use menzil_node::driver::connection::{ConnectionHandle, TunnelOrigin};
 use menzil_node::driver::outbound::Outbound;
 
 use crate::connection::{Arrival, ConnectionState};

@@ -12,7 +12,7 @@ use menzil_core::resume::ClientId;
 use menzil_node::cluster::state::{Cluster, Offer, Unavailable};
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::Resumption;
+use menzil_node::driver::connection::Resumption;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::timeout;
 

@@ -11,7 +11,7 @@ use menzil_model::{ChannelId, Name};
 
 use crate::auth::access::{Identity, PermissionCheck};
 use crate::driver::Node;
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 use crate::driver::shard_driver::ShardDriver;
 use crate::metadata::catalog::Limits;
 

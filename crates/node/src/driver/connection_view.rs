@@ -11,7 +11,7 @@ use menzil_core::{Notice, NoticeKind};
 use menzil_model::{ChannelId, ConnectionId, Name, Table, Value, text_of};
 
 use crate::driver::Node;
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 use crate::driver::shard_driver::ShardDriver;
 
 /// What is known about a connection once it is open.

@@ -16,7 +16,7 @@ use menzil_core::{
 use menzil_model::{ChannelId, ConnectionId, Map};
 
 use super::Node;
-use super::link::{ConnectionHandle, OutboundGuard, Refused};
+use super::connection::{ConnectionHandle, OutboundGuard, Refused};
 use super::shard_driver::{FlushList, ShardDriver};
 
 /// Dispatches the effects of one command to their connections.

@@ -38,8 +38,8 @@ pub(crate) use self::moves::ShardExport;
 #[doc(hidden)]
 pub use self::viewer::Viewer;
 use super::Node;
+use super::connection::{ConnectionHandle, OutboundGuard};
 use super::dispatch::{EffectDispatcher, LockedOutbounds, stop_if_panicking};
-use super::link::{ConnectionHandle, OutboundGuard};
 use crate::monitoring::meters::histogram::BYTES;
 use crate::monitoring::meters::{Latencies, Meters};
 use crate::storage::commit_log::{CommitMarks, ShardLog};

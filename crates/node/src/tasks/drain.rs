@@ -9,7 +9,7 @@ use menzil_model::ConnectionId;
 
 use crate::cluster::state::{Cluster, Listener};
 use crate::driver::Node;
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 
 const SERVICE: &str = "listeners";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -17,7 +17,7 @@ use menzil_model::{Name, text_of};
 use menzil_node::auth::access::PermissionCache;
 use menzil_node::cluster::moves::Exported;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::Refused;
+use menzil_node::driver::connection::Refused;
 
 use self::resumption::Rejoining;
 use crate::amqp::executor::{AuthRequest, Executor};

@@ -8,8 +8,8 @@ use menzil_core::{Command, Refusal};
 use menzil_model::{Name, text_of};
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
+use menzil_node::driver::connection::ConnectionHandle;
 use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
-use menzil_node::driver::link::ConnectionHandle;
 
 use super::connection::{Connection, Stage};
 use crate::connection::{NotOpened, ServerClose, Wait, await_catalog, describe_open_error};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use menzil_core::{ChannelKey, Refusal, Request, Shard, Subject};
 use menzil_node::auth::access::PermissionCache;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 use menzil_node::driver::outbound::Outbound;
 use menzil_node::driver::shard_driver::{Batch, FlushList};
 use tokio::runtime::{Handle, RuntimeFlavor};

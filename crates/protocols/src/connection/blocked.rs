@@ -12,7 +12,7 @@ use std::time::Duration;
 use menzil_base::log;
 use menzil_node::connections::slot::uses_reserved_slots;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 use rustix::net::sockopt;
 use tokio::io::{Interest, Ready};
 

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use menzil_base::login::LoginRefused;
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 use tokio::sync::futures::Notified;
 use tokio::time::Sleep;
 

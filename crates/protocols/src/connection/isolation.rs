@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::task::Poll;
 
 use menzil_base::log;
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 
 /// Runs a protocol session while the caller may hold the shard. Returns false if it panicked; the
 /// connection must then end.

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 use menzil_core::resume::{ClientId, Relay};
 use menzil_node::auth::voucher;
-use menzil_node::driver::link::TunnelOrigin;
+use menzil_node::driver::connection::TunnelOrigin;
 
 use super::{ConnectionState, Handler};
 use crate::handover::{Handover, TICKET_BYTES_MAX, Ticket};

@@ -11,7 +11,7 @@ use menzil_node::cluster::state::{Cluster, Registration, Unavailable};
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::{ConnectionHandle, TunnelOrigin};
+use menzil_node::driver::connection::{ConnectionHandle, TunnelOrigin};
 use menzil_node::driver::shard_driver::Admission;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::{Instant, timeout};

@@ -14,8 +14,8 @@ use menzil_core::Command;
 use menzil_model::Name;
 use menzil_node::connections::slot::ConnectionSlot;
 use menzil_node::driver::Node;
+use menzil_node::driver::connection::ConnectionHandle;
 use menzil_node::driver::connection_view::{ConnectionInfo, Handshake};
-use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::driver::shard_driver::FlushList;
 use menzil_node::resources::alarms::Alarm;
 

@@ -18,7 +18,7 @@ use menzil_core::resume::ClientId;
 use menzil_node::cluster::moves::{Exported, MoveRequest};
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 use tokio::time::{timeout, timeout_at};
 
 use super::entry::MovedClient;

@@ -17,7 +17,7 @@ use menzil_model::Name;
 use menzil_node::cluster::state::Cluster;
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::connections::slot::lost_leader_text;
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::boundary::Boundary;

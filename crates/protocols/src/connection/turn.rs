@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use menzil_node::driver::Node;
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 
 /// The pending wait, if there is one. It is boxed, so that it does not enlarge an idle task.
 #[derive(Default)]

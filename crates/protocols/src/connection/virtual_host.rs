@@ -6,7 +6,7 @@ use menzil_core::Refusal;
 use menzil_model::{Name, text_of};
 use menzil_node::auth::access::PermissionCheck;
 use menzil_node::connections::slot::{ConnectionSlot, is_led_elsewhere};
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 
 use super::{ConnectionState, Route};
 

@@ -108,7 +108,7 @@ fn read_bytes(reader: &mut Reader<'_>) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use menzil_node::driver::link::TunnelOrigin;
+    use menzil_node::driver::connection::TunnelOrigin;
 
     use super::*;
 

@@ -19,7 +19,7 @@ use menzil_node::auth::sessions::cleared_passwords;
 use menzil_node::cluster::moves::Exported;
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::connections::slot::uses_reserved_slots;
-use menzil_node::driver::link::Refused;
+use menzil_node::driver::connection::Refused;
 
 use super::Authorization;
 use super::Service;
@@ -535,8 +535,8 @@ fn describe_close(reason: &CloseReason) -> (Logger, String) {
 
 #[cfg(test)]
 mod tests {
+    use menzil_node::driver::connection::ConnectionHandle;
     use menzil_node::driver::connection_view::ConnectionInfo;
-    use menzil_node::driver::link::ConnectionHandle;
     use menzil_node::driver::outbound::Outbound;
 
     use super::*;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use menzil_core::{Command, ReceiveLimits, Right, SessionRequest, TopicPublish, TopicRights};
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
-use menzil_node::driver::link::Resumption;
+use menzil_node::driver::connection::Resumption;
 
 use super::Authorization;
 use crate::connection::LazyBatch;

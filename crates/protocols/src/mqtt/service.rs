@@ -16,7 +16,7 @@ use menzil_node::auth::access::Identity;
 use menzil_node::auth::sessions::authorization::{AccessContext, Authorization};
 use menzil_node::auth::sessions::{TopicRules, other_exchange};
 use menzil_node::driver::Node;
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 use menzil_node::driver::outbound::Outbound;
 use parking_lot::Mutex;
 

@@ -11,7 +11,7 @@ use menzil_base::log;
 use menzil_core::{Command, SessionRequest};
 use menzil_mqtt::Secret;
 use menzil_node::auth::access::PermissionCache;
-use menzil_node::driver::link::Refused;
+use menzil_node::driver::connection::Refused;
 use menzil_resp::{Framer, Reply, Transaction};
 
 use super::executor::Executor;

@@ -7,8 +7,8 @@ use menzil_base::login::LoginRefused;
 use menzil_base::{Secret, host};
 use menzil_model::{Name, Table};
 use menzil_node::driver::Node;
+use menzil_node::driver::connection::ConnectionHandle;
 use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
-use menzil_node::driver::link::ConnectionHandle;
 use menzil_stream::{Code, Command, Outgoing, StreamsInUse, Tag};
 
 use super::connection::Connection;

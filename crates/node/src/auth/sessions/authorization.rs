@@ -19,7 +19,7 @@ use super::review::forbids_filter;
 use crate::auth::access::{Identity, PermissionCache, PermissionCheck, Right};
 use crate::connections::slot::close_reason;
 use crate::driver::Node;
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 use crate::driver::shard_driver::{Batch, FlushList};
 
 /// What the authorization of a client depends on, besides its identity.

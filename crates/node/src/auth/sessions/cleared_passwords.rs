@@ -13,7 +13,7 @@ use super::review::is_owned_by;
 use crate::auth::access::Identity;
 use crate::auth::users::Account;
 use crate::driver::Node;
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 use crate::driver::shard_driver::ShardDriver;
 use crate::metadata::catalog::Catalog;
 

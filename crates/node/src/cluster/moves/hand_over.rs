@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 
 /// The longest wait for the node to lead fewer virtual hosts than before.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(20);

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::transport::{self, Refusal, Successor};
 use super::{connections, obstacles, promotion, step_timeout};
 use crate::cluster::state::Cluster;
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 use crate::driver::move_state::{Handoff, ShardState};
 use crate::driver::shard_driver::{ShardDriver, ShardExport};
 use crate::driver::{Node, fetcher};

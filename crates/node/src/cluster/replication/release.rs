@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::time::Instant;
 
 use crate::driver::Node;
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 use crate::driver::shard_driver::{FlushList, ShardDriver};
 
 /// The most connections that are written after one step, and the most output that each may have.

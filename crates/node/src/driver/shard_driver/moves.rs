@@ -11,7 +11,7 @@ use tokio::sync::{OwnedRwLockReadGuard, oneshot};
 
 use super::ShardDriver;
 use crate::driver::Node;
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 use crate::driver::move_request::{MoveRequest, Quiesced, RelaySeed};
 use crate::monitoring::meters::Totals;
 

@@ -14,7 +14,7 @@ use menzil_model::{ConnectionId, Name, QueueId};
 
 use super::{Batch, FlushList, ShardDriver};
 use crate::driver::Node;
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 use crate::monitoring::meters::histogram::BYTES;
 
 /// The number of sessions changed each time the shard is locked.

@@ -9,9 +9,9 @@ use menzil_model::ConnectionId;
 
 use super::{Batch, FlushList, ShardDriver, State};
 use crate::driver::Node;
+use crate::driver::connection::ConnectionHandle;
 use crate::driver::connection_view::ConnectionView;
 use crate::driver::connection_view::with_node_and_user;
-use crate::driver::link::ConnectionHandle;
 use crate::monitoring::meters::histogram::BYTES;
 use crate::monitoring::meters::{PendingLatency, PublishCounters, ReplyKind, Totals};
 use crate::storage::commit_log::{Appended, Turn};

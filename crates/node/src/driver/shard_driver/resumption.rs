@@ -8,7 +8,7 @@ use menzil_model::{ConnectionId, Name};
 
 use super::{Batch, FlushList, ShardDriver};
 use crate::driver::Node;
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 
 /// The number of clients that are abandoned each time the shard is locked.
 const CLIENTS_PER_BATCH: usize = 16;

@@ -7,7 +7,7 @@ use menzil_core::{StreamAction, StreamError, StreamOutcome, StreamPublish, Subje
 use menzil_model::{ConnectionId, Name, QueueId};
 
 use super::{Batch, FlushList};
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 
 impl Batch<'_> {
     /// See [`menzil_core::Shard::open_stream_client`].

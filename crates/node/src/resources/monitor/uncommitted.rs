@@ -12,7 +12,7 @@ use menzil_base::log;
 use menzil_model::{ConnectionId, Map};
 
 use crate::driver::Node;
-use crate::driver::link::ConnectionHandle;
+use crate::driver::connection::ConnectionHandle;
 
 /// The state of one memory alarm.
 #[derive(Default)]

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use menzil_base::websocket::{BINARY, WebSocket, WebSocketEvent, WebSocketReply};
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 
 use super::queue::Queue;
 use crate::connection::ConnectionState;

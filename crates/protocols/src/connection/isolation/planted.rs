@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::connection::ConnectionHandle;
 use parking_lot::Mutex;
 
 pub(crate) type Planted = Mutex<Vec<SocketAddr>>;
