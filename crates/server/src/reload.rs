@@ -86,42 +86,13 @@ fn scopes(settings: &Settings) -> Result<Vec<ListenerScope>, String> {
 /// The settings that only a restart changes.
 fn restart_settings(settings: &Settings) -> Table {
     let mut table = Table::try_from(settings).unwrap_or_default();
-    table.retain(|key, _| !RELOADED.contains(&key));
+    table.retain(|key, _| !config::is_reloadable(key));
     if let Some(Value::Table(listeners)) = table.get_mut("mqtt_listeners") {
         for (_, listener) in listeners {
             if let Value::Table(overrides) = listener {
-                overrides.retain(|key, _| !RELOADED.contains(&format!("mqtt_{key}").as_str()));
+                overrides.retain(|key, _| !config::is_reloadable(&format!("mqtt_{key}")));
             }
         }
     }
     table
 }
-
-/// The settings that a reload applies.
-const RELOADED: &[&str] = &[
-    "users",
-    "guest",
-    "loopback_users",
-    "mqtt_password_file",
-    "mqtt_topics",
-    "mqtt_acl_file",
-    "mqtt_dynamic_security_file",
-    "mqtt_redirect",
-    "mqtt_server_reference",
-    "tls_certificate",
-    "tls_key",
-    "tls_key_password",
-    "tls_client_ca",
-    "tls_client_certificates",
-    "tls_client_crl",
-    "tls_client_depth",
-    "tls_allow_expired_ca",
-    "tls_client_id_from",
-    "tls_client_optional",
-    "tls_versions",
-    "tls_ciphers",
-    "tls_login_from",
-    "tls_login_san_type",
-    "tls_login_san_index",
-    "tls_listeners",
-];

@@ -11,7 +11,7 @@ use toml::{Table, Value};
 
 use super::environment::Environment;
 use super::foreign::{Format, Notice, Translation, mosquitto, rabbitmq, read};
-use super::rules::rule;
+use super::rules::{Rule, rule};
 use super::text::boolean;
 use super::{Address, Settings, file};
 use crate::text_file::Text;
@@ -54,23 +54,6 @@ impl fmt::Display for ConfigError {
 }
 
 impl std::error::Error for ConfigError {}
-
-/// Settings that only a file has.
-const TABLES: &[&str] = &[
-    "default_users",
-    "default_limits",
-    "default_policies",
-    "ingest_rules",
-    "shovels",
-    "mqtt_bridges",
-    "users",
-    "mqtt_listeners",
-    "tls_listeners",
-    "mqtt_topics",
-    "oauth2",
-    "auth_http",
-    "ldap",
-];
 
 /// Reads all layers and checks the result.
 pub fn load(sources: &Sources) -> Result<Settings, ConfigError> {
@@ -216,7 +199,7 @@ impl Layers {
         };
         let mut table = Table::try_from(&self.settings).map_err(|e| error(e.to_string()))?;
         let old = match table.get(key) {
-            Some(old) if !TABLES.contains(&key) => old,
+            Some(old) if !is_file_only(key) => old,
             Some(_) | None => return Err(error(unknown(key, &table))),
         };
         let value = parse_like(old, text).map_err(error)?;
@@ -228,6 +211,14 @@ impl Layers {
         self.places.insert(key.to_owned(), place.to_owned());
         Ok(())
     }
+}
+
+/// Whether the setting consists of tables, which a variable or a flag cannot express.
+fn is_file_only(key: &str) -> bool {
+    matches!(
+        rule(key),
+        Some(Rule::Table | Rule::Rules(_) | Rule::Listeners | Rule::Users)
+    )
 }
 
 /// Parses `text` as a value of the same type as `old`. An invalid number or boolean stays a string,
@@ -275,7 +266,7 @@ pub(super) fn unknown(key: &str, known: &Table) -> String {
         return "users can be set only in the settings file: `menzil hash-password` prints an entry"
             .to_owned();
     }
-    if TABLES.contains(&key) {
+    if is_file_only(key) {
         return format!("{key} can be set only in the settings file: specify one with --config");
     }
     let nearest = known
@@ -553,6 +544,14 @@ mod tests {
                 assert!(error.what.starts_with(&format!("{key} is ")), "{error}");
                 assert!(error.what.contains("it must be from "), "{error}");
             }
+        }
+    }
+
+    #[test]
+    fn a_flag_for_a_table_is_referred_to_the_file() {
+        for key in ["definitions_tls", "shovels", "mqtt_listeners", "users"] {
+            let error = Layers::default().set(key, "x", "--set").unwrap_err();
+            assert!(error.what.contains("only in the settings file"), "{error}");
         }
     }
 
