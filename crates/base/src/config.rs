@@ -6,6 +6,7 @@
 mod backends;
 mod backup;
 mod cluster;
+mod constraints;
 mod declaration;
 mod default_user;
 mod entries;
@@ -115,92 +116,5 @@ impl Settings {
         printable.default_pass = self.printable_default_pass();
         printable.redact();
         toml::to_string(&printable).unwrap_or_default()
-    }
-
-    /// Checks the constraints between settings. An error is the setting's name and a message.
-    fn check(&self) -> Result<(), (&'static str, String)> {
-        self.memory_high_watermark
-            .check_of_memory()
-            .map_err(|what| ("memory_high_watermark", what))?;
-        self.check_assembly_limits()?;
-        self.check_names()?;
-        self.check_default_user()?;
-        self.check_cluster()?;
-        self.check_backup()?;
-        self.check_options()?;
-        self.check_transport()?;
-        self.check_tls()?;
-        self.all_ingest_rules()?;
-        self.listeners().map_err(|what| ("mqtt_listeners", what))?;
-        Ok(())
-    }
-
-    /// Checks that the limits on partly received messages leave room for the largest message.
-    fn check_assembly_limits(&self) -> Result<(), (&'static str, String)> {
-        let connection = self.assembling_bytes_per_connection;
-        let node = self.assembling_bytes_per_node;
-        if connection < self.message_bytes_max {
-            return Err((
-                "assembling_bytes_per_connection",
-                format!(
-                    "assembling_bytes_per_connection ({connection}) is below message_bytes_max \
-                     ({}), so a message of that size could never be received: raise the first or \
-                     lower the second",
-                    self.message_bytes_max
-                ),
-            ));
-        }
-        if node < connection {
-            return Err((
-                "assembling_bytes_per_node",
-                format!(
-                    "assembling_bytes_per_node ({node}) is below assembling_bytes_per_connection \
-                     ({connection}): raise the first or lower the second"
-                ),
-            ));
-        }
-        Ok(())
-    }
-
-    /// Checks the names of virtual hosts, exchanges and the anonymous user.
-    fn check_names(&self) -> Result<(), (&'static str, String)> {
-        let mqtt_vhost = &self.mqtt_virtual_host;
-        if !mqtt_vhost.is_empty() && !self.virtual_hosts.contains(mqtt_vhost) {
-            return Err((
-                "mqtt_virtual_host",
-                format!(
-                    "mqtt_virtual_host is {mqtt_vhost:?}, which is not in virtual_hosts: add it \
-                     there, or omit mqtt_virtual_host to use the first virtual host"
-                ),
-            ));
-        }
-        for (key, name, bytes_min) in [
-            ("mqtt_exchange", &self.mqtt_exchange, 1),
-            ("stomp_exchange", &self.stomp_exchange, 1),
-            ("stomp_virtual_host", &self.stomp_virtual_host, 0),
-            ("mqtt_anonymous_user", &self.mqtt_anonymous_user, 0),
-        ] {
-            if !(bytes_min..=menzil_model::Name::BYTES_MAX).contains(&name.len()) {
-                return Err((
-                    key,
-                    format!("{key} is {name:?}: it must be {bytes_min} to 255 bytes long"),
-                ));
-            }
-        }
-        for name in &self.virtual_hosts {
-            if name.is_empty() || name.len() > menzil_model::Name::BYTES_MAX {
-                return Err((
-                    "virtual_hosts",
-                    format!("virtual_hosts has {name:?}: a name must be 1 to 255 bytes long"),
-                ));
-            }
-        }
-        if self.virtual_hosts.is_empty() {
-            return Err((
-                "virtual_hosts",
-                "virtual_hosts is empty: name at least one, such as [\"/\"]".to_owned(),
-            ));
-        }
-        Ok(())
     }
 }

@@ -1,9 +1,10 @@
 //! Constraints between the settings of the continuous backup and the standby.
 
 use super::Settings;
+use super::constraints::SettingError;
 
 impl Settings {
-    pub(super) fn check_backup(&self) -> Result<(), (&'static str, String)> {
+    pub(super) fn check_backup(&self) -> Result<(), SettingError> {
         if self.restore_if_empty {
             let is_member = !self.cluster.is_empty()
                 || !self.cluster_join.is_empty()
@@ -19,11 +20,14 @@ impl Settings {
             } else {
                 return Ok(());
             };
-            return Err(("restore_if_empty", format!("restore_if_empty {conflict}")));
+            return Err(SettingError::new(
+                "restore_if_empty",
+                format!("restore_if_empty {conflict}"),
+            ));
         }
         if self.standby.is_empty() && !self.standby_from.is_empty() {
             let message = "standby_from needs standby: set that to the backup's URL or directory";
-            return Err(("standby_from", message.to_owned()));
+            return Err(SettingError::new("standby_from", message));
         }
         Ok(())
     }

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Read as _;
 
 use super::Settings;
+use super::constraints::SettingError;
 
 const NAME_BYTES_MAX: usize = 255;
 const SECRET_BYTES_MAX: u64 = 4096;
@@ -35,18 +36,18 @@ impl Settings {
     }
 
     /// Checks the node's name, and that the secret has only one source.
-    pub(super) fn check_cluster(&self) -> Result<(), (&'static str, String)> {
+    pub(super) fn check_cluster(&self) -> Result<(), SettingError> {
         let is_unprintable = |c: char| c.is_control() || c.is_whitespace();
         if self.node_name.len() > NAME_BYTES_MAX || self.node_name.contains(is_unprintable) {
             let message = format!(
                 "node_name must be at most {NAME_BYTES_MAX} bytes, without spaces or control \
                  characters, such as menzil@node1"
             );
-            return Err(("node_name", message));
+            return Err(SettingError::new("node_name", message));
         }
         if !self.cluster_secret.is_empty() && !self.cluster_secret_file.as_os_str().is_empty() {
             let message = "cluster_secret and cluster_secret_file are both set: remove one of them";
-            return Err(("cluster_secret_file", message.to_owned()));
+            return Err(SettingError::new("cluster_secret_file", message));
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! The `default_` settings, which give an empty data directory its first user and virtual host.
 
 use super::Settings;
+use super::constraints::SettingError;
 use crate::Secret;
 use crate::password::{PasswordHash, StoredPassword};
 
@@ -34,7 +35,7 @@ impl Settings {
     }
 
     /// Checks the default user's name, virtual host and number of permission patterns.
-    pub(super) fn check_default_user(&self) -> Result<(), (&'static str, String)> {
+    pub(super) fn check_default_user(&self) -> Result<(), SettingError> {
         for (key, name) in [
             ("default_user", &self.default_user),
             ("default_vhost", &self.default_vhost),
@@ -42,12 +43,12 @@ impl Settings {
             if name.len() > menzil_model::Name::BYTES_MAX || name.contains(char::is_control) {
                 let message =
                     format!("{key} must be at most 255 bytes, without control characters");
-                return Err((key, message));
+                return Err(SettingError::new(key, message));
             }
         }
         if self.default_permissions.len() != 3 {
             let message = "default_permissions must be three patterns: configure, write and read";
-            return Err(("default_permissions", message.to_owned()));
+            return Err(SettingError::new("default_permissions", message));
         }
         Ok(())
     }

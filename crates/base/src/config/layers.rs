@@ -84,9 +84,11 @@ pub fn load_with_notices(sources: &Sources) -> Result<(Settings, Vec<Notice>), C
         mut places,
         notices,
     } = layers;
-    settings.check().map_err(|(key, what)| ConfigError {
-        place: places.remove(key).unwrap_or_else(|| "settings".to_owned()),
-        what,
+    settings.check().map_err(|error| ConfigError {
+        place: places
+            .remove(error.setting)
+            .unwrap_or_else(|| "settings".to_owned()),
+        what: error.message,
     })?;
     Ok((settings, notices))
 }

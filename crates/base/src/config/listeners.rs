@@ -114,7 +114,7 @@ fn overlay(common: &Settings, name: &str, table: &Table) -> Result<Listener, Str
             .filter_map(|(key, value)| Some((setting_of(key)?, value.clone()))),
     );
     let settings = Settings::from_table(merged).map_err(|error| error.message().to_owned())?;
-    settings.check().map_err(|(_, what)| what)?;
+    settings.check().map_err(|error| error.message)?;
 
     let text = |key| table.get(key).and_then(Value::as_str).unwrap_or_default();
     check_mount_point(text("mount_point")).map_err(|what| format!("mount_point: {what}"))?;

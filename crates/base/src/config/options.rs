@@ -6,6 +6,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use menzil_model::Name;
 
 use super::Settings;
+use super::constraints::SettingError;
 
 /// The values of `disabled_features`.
 const FEATURES: &[&str] = &[
@@ -58,14 +59,17 @@ impl Settings {
     }
 
     /// Checks the syntax of the settings that hold words, paths or `NAME=VALUE` items.
-    pub(super) fn check_options(&self) -> Result<(), (&'static str, String)> {
+    pub(super) fn check_options(&self) -> Result<(), SettingError> {
         for (key, list, known) in [
             ("disabled_features", &self.disabled_features, FEATURES),
             ("message_stamps", &self.message_stamps, STAMPS),
         ] {
             if let Some(word) = list.iter().find(|word| !known.contains(&word.as_str())) {
                 let known = known.join(", ");
-                return Err((key, format!("{key} has {word:?}: valid values are {known}")));
+                return Err(SettingError::new(
+                    key,
+                    format!("{key} has {word:?}: valid values are {known}"),
+                ));
             }
         }
 
@@ -78,27 +82,27 @@ impl Settings {
                 .all(|byte| byte.is_ascii_alphanumeric() || b"/-._~%".contains(&byte))
             {
                 let message = format!("{key} is {path:?}: it must be a path such as /rabbitmq");
-                return Err((key, message));
+                return Err(SettingError::new(key, message));
             }
         }
         if url_path(&self.http_path_prefix) == "/api" {
             let message = "http_path_prefix is /api, which would hide the API: choose another path";
-            return Err(("http_path_prefix", message.to_owned()));
+            return Err(SettingError::new("http_path_prefix", message));
         }
 
         if self.cluster_name.len() > Name::BYTES_MAX {
             let message = "cluster_name must be at most 255 bytes long";
-            return Err(("cluster_name", message.to_owned()));
+            return Err(SettingError::new("cluster_name", message));
         }
         if self.log_virtual_host.len() > Name::BYTES_MAX {
             let message = "log_virtual_host must be at most 255 bytes long";
-            return Err(("log_virtual_host", message.to_owned()));
+            return Err(SettingError::new("log_virtual_host", message));
         }
         self.check_logging()?;
         self.check_pair_lists()
     }
 
-    fn check_pair_lists(&self) -> Result<(), (&'static str, String)> {
+    fn check_pair_lists(&self) -> Result<(), SettingError> {
         check_pairs("node_tags", &self.node_tags, "NAME=VALUE", |_, _| true)?;
         check_pairs("cluster_tags", &self.cluster_tags, "NAME=VALUE", |_, _| {
             true
@@ -133,11 +137,14 @@ fn check_pairs(
     list: &[String],
     form: &str,
     is_valid: fn(&str, &str) -> bool,
-) -> Result<(), (&'static str, String)> {
+) -> Result<(), SettingError> {
     for (number, item) in (1_usize..).zip(list) {
         let pair = pairs(std::slice::from_ref(item)).next();
         if !pair.is_some_and(|(name, value)| !name.is_empty() && is_valid(name, value)) {
-            return Err((key, format!("item {number} of {key} must be {form}")));
+            return Err(SettingError::new(
+                key,
+                format!("item {number} of {key} must be {form}"),
+            ));
         }
     }
     Ok(())

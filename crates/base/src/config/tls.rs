@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use serde::de::DeserializeOwned;
 use toml::Table;
 
+use super::constraints::SettingError;
 use super::protocols::LISTENERS;
 use super::rules::{Rule, rule};
 use super::{LoginFrom, SanType, Settings, listeners};
@@ -139,7 +140,7 @@ impl Settings {
     }
 
     /// Checks the TLS settings, and rejects tables and revocation lists that would have no effect.
-    pub(super) fn check_tls(&self) -> Result<(), (&'static str, String)> {
+    pub(super) fn check_tls(&self) -> Result<(), SettingError> {
         const NO_CA: &str = "without it, client certificates are not requested";
         let field = &self.tls_client_id_from;
         if !field.is_empty() && name_field(field).is_none() {
@@ -147,13 +148,14 @@ impl Settings {
                 "tls_client_id_from is {field:?}: it must be distinguished_name, or TYPE:INDEX \
                  with the type dns, ip, email, uri or other_name"
             );
-            return Err(("tls_client_id_from", message));
+            return Err(SettingError::new("tls_client_id_from", message));
         }
 
         let mut has_ca = !self.tls_client_ca.as_os_str().is_empty();
         for (name, table) in &self.tls_listeners {
-            let invalid =
-                |message: &str| ("tls_listeners", format!("tls_listeners.{name}: {message}"));
+            let invalid = |message: &str| {
+                SettingError::new("tls_listeners", format!("tls_listeners.{name}: {message}"))
+            };
             if !self.is_tls(name) {
                 return Err(invalid(
                     "use the name of a TLS listener, such as http_tls or \"mqtt_listeners.NAME\"",
@@ -171,7 +173,7 @@ impl Settings {
         }
         if !has_ca && !self.tls_client_crl.as_os_str().is_empty() {
             let message = format!("tls_client_crl needs tls_client_ca: {NO_CA}");
-            return Err(("tls_client_crl", message));
+            return Err(SettingError::new("tls_client_crl", message));
         }
         Ok(())
     }

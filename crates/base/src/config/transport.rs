@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::Settings;
+use super::constraints::SettingError;
 use super::listeners::has_tls;
 use super::protocols::built_in;
 
@@ -95,8 +96,8 @@ impl Settings {
 
     /// Checks that the lists of listeners name suitable ones, and that the PROXY protocol has
     /// trusted proxies.
-    pub(super) fn check_transport(&self) -> Result<(), (&'static str, String)> {
-        let invalid = |key, message: &str| Err((key, format!("{key} {message}")));
+    pub(super) fn check_transport(&self) -> Result<(), SettingError> {
+        let invalid = |key, message: &str| Err(SettingError::new(key, format!("{key} {message}")));
         let is_listener =
             |name: &str| built_in(name).is_some() || self.listener_table(name).is_some();
         if let Some(name) = self.proxy_listeners.iter().find(|name| !is_listener(name)) {

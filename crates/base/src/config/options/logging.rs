@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 
 use super::pairs;
+use crate::config::constraints::SettingError;
 use crate::config::{LogLevel, Settings};
 
 /// The names that `log_levels` accepts.
@@ -120,21 +121,21 @@ impl Settings {
         level(value)
     }
 
-    pub(super) fn check_logging(&self) -> Result<(), (&'static str, String)> {
+    pub(super) fn check_logging(&self) -> Result<(), SettingError> {
         let date = &self.log_rotation_date;
         if !date.is_empty() && Schedule::parse(date).is_none() {
             let message = format!(
                 "log_rotation_date is {date:?}: write $H30 (hourly), $D0 (daily), $W0D23 (weekly), \
                  or $M1 or $ML (monthly)"
             );
-            return Err(("log_rotation_date", message));
+            return Err(SettingError::new("log_rotation_date", message));
         }
         if let Err(item) = SyslogOptions::parse(&self.log_syslog) {
             let message = format!(
                 "log_syslog has {item:?}: write host=NAME, port=NUMBER, identity=WORD, a facility \
                  such as facility=local0, or protocol=rfc3164 or rfc5424"
             );
-            return Err(("log_syslog", message));
+            return Err(SettingError::new("log_syslog", message));
         }
         super::check_pairs(
             "log_levels",
