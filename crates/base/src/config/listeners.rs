@@ -154,6 +154,11 @@ pub(super) fn has_tls(table: &Table) -> bool {
     table.get("tls").and_then(Value::as_bool) == Some(true)
 }
 
+/// Whether an `[mqtt_listeners.NAME]` table turns its listener off.
+pub(super) fn is_off(table: &Table) -> bool {
+    table.get("address").and_then(Value::as_str) == Some("off")
+}
+
 /// The setting that a key of a listener overrides.
 fn setting_of(key: &str) -> Option<String> {
     if key == "connections_max" {
@@ -236,6 +241,15 @@ const OVERRIDABLE: &[&str] = &[
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_listener_that_is_off_needs_no_certificate() {
+        for (address, needs_certificate) in [("off", false), ("127.0.0.1:8883", true)] {
+            let text = format!("[mqtt_listeners.edge]\naddress = '{address}'\ntls = true");
+            let settings = Settings::from_table(text.parse().unwrap()).unwrap();
+            assert_eq!(settings.has_tls(), needs_certificate, "{address}");
+        }
+    }
 
     #[test]
     fn the_documents_mark_what_a_listener_may_have() {

@@ -103,7 +103,7 @@ impl Settings {
         let additional = self
             .mqtt_listeners
             .iter()
-            .filter(|(_, table)| listeners::has_tls(table))
+            .filter(|(_, table)| listeners::has_tls(table) && !listeners::is_off(table))
             .map(|(name, _)| format!("mqtt_listeners.{name}"));
         built_in.chain(additional).collect()
     }
