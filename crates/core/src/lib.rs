@@ -85,7 +85,7 @@ pub use shard::StreamOutcome;
 #[doc(hidden)]
 pub use shard::{
     ActionStep, DryRunTotals, FullTargets, ImportTarget, ImportedLine, ReceiveLimits, ReplayError,
-    ReplayOptions, ReplayedMessage, TransferTarget,
+    ReplayOptions, ReplayedEntry, ReplayedMessage, TransferOutcome, TransferSource, TransferTarget,
 };
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{

@@ -55,6 +55,17 @@ pub struct Outcome {
     pub code: u8,
 }
 
+/// What a new leader needs to rebuild an AMQP 0-9-1 connection.
+#[derive(Debug)]
+pub struct ResumedClient<'a> {
+    /// The authenticated user.
+    pub user: Name,
+    /// Whether the client accepts `basic.cancel` from the broker.
+    pub cancel_notify: bool,
+    /// The connection's channels.
+    pub state: &'a ClientState,
+}
+
 /// The channels of an AMQP 0-9-1 connection, as its client knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientState {

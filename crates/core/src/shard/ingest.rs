@@ -197,7 +197,8 @@ impl Shard {
     pub fn add_ingest_rule(
         &mut self,
         now: u64,
-        (rule, backlog_max): (CollectionRules, Option<u64>),
+        rule: CollectionRules,
+        backlog_max: Option<u64>,
         log: &mut dyn Log,
     ) {
         let effects = &mut Vec::new();

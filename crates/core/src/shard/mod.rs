@@ -84,7 +84,10 @@ pub use monitoring::{
 pub use operator::destination::{ActionStep, DryRunTotals, FullTargets, TransferTarget};
 pub use operator::import::{ImportTarget, ImportedLine};
 pub use operator::peek::{Holder, PeekedEntry, QueueHead, QueueSlice};
-pub use operator::reroute::{MoveError, ReplayError, ReplayOptions, ReplayTarget, ReplayedMessage};
+pub use operator::reroute::{
+    MoveError, ReplayError, ReplayOptions, ReplayTarget, ReplayedEntry, ReplayedMessage,
+};
+pub use operator::transfer::{TransferOutcome, TransferSource};
 pub use queues::age::OldestView;
 pub use replication::handoff::{Export, Handoff};
 pub use replication::resume::{batch_split_fact, is_resume_fact};

@@ -5,7 +5,7 @@ mod objects;
 mod progress;
 mod random;
 
-use menzil_core::resume::{ChannelProgress, ClientId, ClientState};
+use menzil_core::resume::{ChannelProgress, ClientId, ClientState, ResumedClient};
 use menzil_core::{ChannelKey, Command, Log, QueueDeclare, Request, Shard, ShardSettings};
 use menzil_model::fact::Content;
 use menzil_model::{ConnectionId, Fact, Table};
@@ -122,9 +122,13 @@ fn resume(world: &mut World, number: u64, state: &ClientState, cancel_notify: bo
     let mut effects = Vec::new();
     let done = world.shard.resume_client(
         world.now,
-        (connection, client(number)),
-        (name("guest"), cancel_notify),
-        state,
+        connection,
+        client(number),
+        ResumedClient {
+            user: name("guest"),
+            cancel_notify,
+            state,
+        },
         &mut world.log,
         &mut effects,
     );

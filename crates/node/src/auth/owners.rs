@@ -205,7 +205,7 @@ fn try_add_ingest_rule(node: &Node, shard: &ShardDriver, changed: &Catalog) -> b
     let Some(collection_rules) = by_collection(&[rule]).pop() else {
         return false;
     };
-    shard.add_ingest_rule(node, (collection_rules, rule.backlog_max));
+    shard.add_ingest_rule(node, collection_rules, rule.backlog_max);
     true
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use menzil_base::log;
 use menzil_core::{
     FullTargets, LastDeath, Publish, ReplayError, ReplayOptions, ReplayRefusal, ReplayTarget,
-    ReplayedMessage, Request, TargetName, properties_with_bcc,
+    ReplayedEntry, ReplayedMessage, Request, TargetName, properties_with_bcc,
 };
 use menzil_model::{Message, Name, Sequence};
 
@@ -259,7 +259,12 @@ impl Client {
             ReplayTarget::Exchange => as_publish(&message),
         };
 
-        let entry = (work.selection.cursor.queue, position);
+        let entry = ReplayedEntry {
+            queue: work.selection.cursor.queue,
+            sequence: position,
+            target: work.target,
+            origin: &origin,
+        };
         let mut waits = 0;
         let outcome = loop {
             let replayed = ReplayedMessage {
@@ -273,7 +278,7 @@ impl Client {
             };
             let moved = self
                 .if_permitted(publish.clone(), |_, batch, touched| {
-                    batch.replay_dead_letter(entry, (work.target, &origin), replayed, touched)
+                    batch.replay_ready_entry(entry, replayed, touched)
                 })
                 .await;
             let Ok(Some(Err(ReplayError::Refused(refusal)))) = &moved else {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use menzil_core::{DryRunTotals, Request, TransferError, TransferTarget};
+use menzil_core::{DryRunTotals, Request, TransferError, TransferSource, TransferTarget};
 use menzil_model::fact::Range;
 use menzil_model::{Message, Name, Sequence};
 
@@ -338,7 +338,7 @@ impl Transfer {
 
         let Some(destination) = self.action.destination() else {
             let sequences = messages.iter().map(|selected| selected.position).collect();
-            let deleted = batch.delete_messages((source, sequences), touched);
+            let deleted = batch.delete_messages(source, sequences, touched);
             progress.affected += deleted as u64;
             progress.skipped += (messages.len() - deleted) as u64;
             return (messages.len(), None);
@@ -377,29 +377,29 @@ impl Transfer {
         destination: &Destination,
         progress: &mut Transferred,
     ) -> Result<(), TransferError> {
-        let source = self.selection.cursor.queue;
-        let original = (&selected.message, selected.is_durable);
+        let source = TransferSource {
+            queue: self.selection.cursor.queue,
+            sequence: selected.position,
+            message: &selected.message,
+            is_durable: selected.is_durable,
+        };
         let target = TransferTarget {
             has_waited: progress.has_waited,
             ..destination.target
         };
         if self.is_dry_run {
-            let missed = batch.check_transfer(original, target, &mut progress.checked, touched)?;
+            let missed = batch.check_transfer(source, target, &mut progress.checked, touched)?;
             progress.missed.count(&missed);
             return Ok(());
         }
 
-        let (bytes, missed) = if matches!(self.action, Action::Move(_)) {
-            batch.move_message(
-                (source, selected.position),
-                (&selected.message, target),
-                touched,
-            )?
+        let outcome = if matches!(self.action, Action::Move(_)) {
+            batch.move_message(source, target, touched)?
         } else {
-            batch.copy_message(source, original, target, touched)?
+            batch.copy_message(source, target, touched)?
         };
-        progress.checked.bytes += bytes;
-        progress.missed.count(&missed);
+        progress.checked.bytes += outcome.bytes;
+        progress.missed.count(&outcome.missed);
         Ok(())
     }
 }

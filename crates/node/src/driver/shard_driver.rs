@@ -447,16 +447,15 @@ impl Batch<'_> {
         sizes.observe(&BYTES, publish.payload_bytes(), 1);
     }
 
-    /// See [`Shard::replay_dead_letter`].
-    pub(crate) fn replay_dead_letter(
+    /// See [`Shard::replay_ready_entry`].
+    pub(crate) fn replay_ready_entry(
         &mut self,
-        entry: (menzil_model::QueueId, Sequence),
-        target: (menzil_core::ReplayTarget, &Name),
+        entry: menzil_core::ReplayedEntry<'_>,
         message: menzil_core::ReplayedMessage<'_>,
         touched: &mut FlushList,
     ) -> Option<Result<Vec<menzil_core::TargetName>, ReplayError>> {
         let (shard, mut effects, log) = self.parts(touched);
-        shard.replay_ready_entry(effects.now_ms, entry, target, message, log, &mut effects)
+        shard.replay_ready_entry(effects.now_ms, entry, message, log, &mut effects)
     }
 
     /// See [`Shard::publish_sys_topic`].

@@ -59,6 +59,19 @@ pub enum ReplayTarget {
     Exchange,
 }
 
+/// The ready entry that a replay removes, and where its message goes.
+#[derive(Clone, Copy, Debug)]
+pub struct ReplayedEntry<'a> {
+    /// The queue that holds the entry.
+    pub queue: QueueId,
+    /// The entry's place in that queue.
+    pub sequence: Sequence,
+    /// Whether the message goes to `origin` or through its exchange.
+    pub target: ReplayTarget,
+    /// The queue that receives the message with [`ReplayTarget::Queue`].
+    pub origin: &'a Name,
+}
+
 /// The message that a replay stores.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplayedMessage<'a> {
@@ -152,8 +165,8 @@ impl Shard {
     pub fn replay_dead_letter(
         &mut self,
         now: u64,
-        entry: (QueueId, Sequence),
-        target: (ReplayTarget, &Name),
+        (queue, sequence): (QueueId, Sequence),
+        (target, origin): (ReplayTarget, &Name),
         message: &Arc<Message>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
@@ -166,7 +179,13 @@ impl Shard {
             has_waited: false,
             is_captured: false,
         };
-        self.replay_ready_entry(now, entry, target, replayed, log, effects)
+        let entry = ReplayedEntry {
+            queue,
+            sequence,
+            target,
+            origin,
+        };
+        self.replay_ready_entry(now, entry, replayed, log, effects)
             .map(|moved| moved.map(drop).map_err(MoveError::from))
     }
 
@@ -176,8 +195,7 @@ impl Shard {
     pub fn replay_ready_entry(
         &mut self,
         now: u64,
-        (source, sequence): (QueueId, Sequence),
-        (target, origin): (ReplayTarget, &Name),
+        entry: ReplayedEntry<'_>,
         replayed: ReplayedMessage<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
@@ -186,21 +204,21 @@ impl Shard {
         let queue = self
             .queues
             .by_id
-            .get(&source)
+            .get(&entry.queue)
             .filter(|queue| !queue.role.is_stream())?;
         let item = queue
             .index
-            .find_ready_entry(sequence)
+            .find_ready_entry(entry.sequence)
             .filter(|item| !item.has_expired(now))?;
         let message = &self.marked_if_unverified(replayed.message);
-        let publish = match target {
-            ReplayTarget::Queue => route_to_queue(&self.topology, origin, message, &item),
+        let publish = match entry.target {
+            ReplayTarget::Queue => route_to_queue(&self.topology, entry.origin, message, &item),
             ReplayTarget::Exchange => self
                 .with_router(|router, targets| router.route_via_exchange(message, &item, targets)),
         };
         let moved = publish
-            .and_then(|publish| self.replay_entry(&mut cx, source, &item, publish, replayed));
-        self.queues.schedule_queue(source);
+            .and_then(|publish| self.replay_entry(&mut cx, entry.queue, &item, publish, replayed));
+        self.queues.schedule_queue(entry.queue);
         self.process_pending_work(&mut cx);
         Some(moved)
     }

@@ -18,47 +18,67 @@ use crate::shard::Shard;
 /// The driver waits at least this long for a busy destination.
 const WAIT_MS_MIN: u64 = 2000;
 
+/// The ready entry that an operator moves or copies.
+#[derive(Clone, Copy, Debug)]
+pub struct TransferSource<'a> {
+    /// The queue that holds the entry.
+    pub queue: QueueId,
+    /// The entry's place in that queue.
+    pub sequence: Sequence,
+    /// The entry's message.
+    pub message: &'a Arc<Message>,
+    /// Whether the message is on disk.
+    pub is_durable: bool,
+}
+
+/// The result of moving or copying one message.
+#[derive(Debug)]
+pub struct TransferOutcome {
+    /// The size of the stored message.
+    pub bytes: u64,
+    /// The targets that may discard a message.
+    pub missed: Vec<TargetName>,
+}
+
 impl Shard {
-    /// Replaces a ready entry, whose message is `message`, by an entry in the target queue.
-    /// Returns the stored size, and the targets that may discard a message.
+    /// Replaces a ready entry by an entry in the target queue.
     #[doc(hidden)]
     pub fn move_message(
         &mut self,
         now: u64,
-        (source, sequence): (QueueId, Sequence),
-        (message, target): (&Arc<Message>, TransferTarget),
+        source: TransferSource<'_>,
+        target: TransferTarget,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Result<(u64, Vec<TargetName>), TransferError> {
+    ) -> Result<TransferOutcome, TransferError> {
         let mut cx = Context { now, log, effects };
-        let queue = self.queues.by_id.get(&source);
+        let queue = self.queues.by_id.get(&source.queue);
         let item = queue
             .filter(|queue| !queue.role.is_stream())
-            .and_then(|queue| queue.index.find_ready_entry(sequence))
+            .and_then(|queue| queue.index.find_ready_entry(source.sequence))
             .filter(|item| !item.has_expired(now))
             .ok_or(TransferError::NotReady)?;
-        let entry = Source::Entry(source, &item);
-        let moved = self.store_and_measure(&mut cx, entry, message, item.durable, target);
-        self.queues.schedule_queue(source);
+        let entry = Source::Entry(source.queue, &item);
+        let moved = self.store_and_measure(&mut cx, entry, source.message, item.durable, target);
+        self.queues.schedule_queue(source.queue);
         self.process_pending_work(&mut cx);
         moved
     }
 
-    /// Adds a copy of a message to the target queue. `is_durable` says whether the original is on
-    /// disk. Returns the stored size, and the targets that may discard a message.
+    /// Adds a copy of a message to the target queue.
     #[doc(hidden)]
     pub fn copy_message(
         &mut self,
         now: u64,
-        source: QueueId,
-        (message, is_durable): (&Arc<Message>, bool),
+        source: TransferSource<'_>,
         target: TransferTarget,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Result<(u64, Vec<TargetName>), TransferError> {
+    ) -> Result<TransferOutcome, TransferError> {
         let mut cx = Context { now, log, effects };
-        let source = Source::Copy(Some(source));
-        let copied = self.store_and_measure(&mut cx, source, message, is_durable, target)?;
+        let copy = Source::Copy(Some(source.queue));
+        let copied =
+            self.store_and_measure(&mut cx, copy, source.message, source.is_durable, target)?;
         self.process_pending_work(&mut cx);
         Ok(copied)
     }
@@ -70,15 +90,15 @@ impl Shard {
         message: &Arc<Message>,
         is_durable: bool,
         target: TransferTarget,
-    ) -> Result<(u64, Vec<TargetName>), TransferError> {
+    ) -> Result<TransferOutcome, TransferError> {
         let pending = DryRunTotals::default();
         let checked = self.check_destination(cx, source, message, is_durable, target, pending)?;
         self.store_checked(cx, source, &checked)
             .map_err(|refused| refused.error)?;
-        Ok((
-            checked.publish().message.total_bytes(),
-            self.missed_targets(&checked),
-        ))
+        Ok(TransferOutcome {
+            bytes: checked.publish().message.total_bytes(),
+            missed: self.missed_targets(&checked),
+        })
     }
 
     /// Checks a move or copy for a dry run, and adds the message to its totals. Returns the
@@ -87,7 +107,7 @@ impl Shard {
     pub fn check_transfer(
         &mut self,
         now: u64,
-        (message, is_durable): (&Arc<Message>, bool),
+        source: TransferSource<'_>,
         target: TransferTarget,
         totals: &mut DryRunTotals,
         log: &mut dyn Log,
@@ -105,16 +125,21 @@ impl Shard {
             .and_then(|queue| queue.index.next_retry_at())
             .is_some_and(|due_at| due_at > now + WAIT_MS_MIN);
         let cx = Context { now, log, effects };
-        let source = Source::Copy(None);
-        let checked = match self
-            .check_destination(&cx, source, message, is_durable, target, pending)
-        {
+        let checked = match self.check_destination(
+            &cx,
+            Source::Copy(None),
+            source.message,
+            source.is_durable,
+            target,
+            pending,
+        ) {
             // The action would give up before a consumer could receive a retry.
             Err(TransferError::TargetBusy) if has_only_late_retries && !target.allows_discard => {
                 return Err(TransferError::TargetFull);
             }
             Err(error) if error.is_busy() => {
-                let needs_disk = is_durable && !target.allows_transient && !target.allows_discard;
+                let needs_disk =
+                    source.is_durable && !target.allows_transient && !target.allows_discard;
                 return match self.queues.by_id.get(&target.queue) {
                     Some(queue) if needs_disk && !queue.is_durable() => {
                         Err(TransferError::WouldBeTransient)
@@ -164,7 +189,8 @@ impl Shard {
     pub fn delete_messages(
         &mut self,
         now: u64,
-        (id, mut sequences): (QueueId, Vec<Sequence>),
+        id: QueueId,
+        mut sequences: Vec<Sequence>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> usize {

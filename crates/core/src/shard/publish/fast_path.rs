@@ -360,7 +360,7 @@ impl Queues {
                 return false;
             };
             let bytes = queue.size_for_byte_limit(size.body_bytes, size.total_bytes);
-            !rules::exceeds_limit(queue, (0, 0), bytes)
+            !rules::exceeds_limit(queue, rules::Pending::NONE, bytes)
                 && !self.over_limit.has_not_resumed_deliveries(id)
         })
     }

@@ -23,8 +23,11 @@ impl Queues {
             return false;
         };
         let (count, bytes) = pending.count_and_size_of(id);
-        rules::exceeds_limit(queue, (count, bytes), queue.message_size_for_limit(message))
-            && self.immediate_consumer_capacity(clients, id) <= count
+        rules::exceeds_limit(
+            queue,
+            rules::Pending { count, bytes },
+            queue.message_size_for_limit(message),
+        ) && self.immediate_consumer_capacity(clients, id) <= count
     }
 
     /// Builds the journal facts that drop the oldest entries to make room for the `pending` ones,

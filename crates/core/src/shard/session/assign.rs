@@ -501,7 +501,10 @@ impl AdmissionChecker<'_> {
         let (pending_count, pending_bytes) = pending.count_and_size_of(group_ref.id);
         if rules::is_session_full(
             queue,
-            (pending_count, pending_bytes),
+            rules::Pending {
+                count: pending_count,
+                bytes: pending_bytes,
+            },
             publish.message.total_bytes(),
         ) {
             self.monitoring.record_session_limit_discard(

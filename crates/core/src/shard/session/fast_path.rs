@@ -252,7 +252,7 @@ impl Queues {
                 let is_connected = queue.has_consumer_or_mqtt_client();
                 if rules::drops_offline(flags.qos, is_connected, settings.queue_qos0) {
                     Some(FastPathAction::Dropped)
-                } else if rules::exceeds_limit(queue, (0, 0), publish.total_bytes()) {
+                } else if rules::exceeds_limit(queue, rules::Pending::NONE, publish.total_bytes()) {
                     None
                 } else {
                     Some(FastPathAction::Enqueue(entry(false)))

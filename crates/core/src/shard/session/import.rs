@@ -131,7 +131,9 @@ impl Shard {
             return Err(Refusal::Qos0);
         }
         let queue = self.queues.by_id.get_by_slot(slot, id);
-        if queue.is_some_and(|queue| rules::exceeds_limit(queue, (0, 0), publish.total_bytes())) {
+        if queue.is_some_and(|queue| {
+            rules::exceeds_limit(queue, rules::Pending::NONE, publish.total_bytes())
+        }) {
             return Err(Refusal::Limit);
         }
 

@@ -33,7 +33,8 @@ impl Shard {
     pub fn publish_topic_with_progress(
         &mut self,
         now: u64,
-        (connection, after): (ConnectionId, u64),
+        connection: ConnectionId,
+        after: u64,
         publish: &TopicPublish<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,

@@ -510,7 +510,16 @@ impl AdmissionChecker<'_> {
                 .connection_ready_for_delivery(queue, next)
                 .is_some();
         let bytes = outgoing.message.total_bytes();
-        if !can_send_now && rules::is_session_full(queue, (pending_count, pending_bytes), bytes) {
+        if !can_send_now
+            && rules::is_session_full(
+                queue,
+                rules::Pending {
+                    count: pending_count,
+                    bytes: pending_bytes,
+                },
+                bytes,
+            )
+        {
             let client = session.connection;
             if let Some(queue) = self
                 .queues

@@ -101,7 +101,7 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        self.set_session_user(now, (id, owner.encode()), log, effects);
+        self.set_session_user(now, id, owner.encode(), log, effects);
     }
 
     /// As [`Shard::set_session_owner`], for an owner that is already encoded.
@@ -109,7 +109,8 @@ impl Shard {
     pub fn set_session_user(
         &mut self,
         now: u64,
-        (id, user): (QueueId, Name),
+        id: QueueId,
+        user: Name,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {

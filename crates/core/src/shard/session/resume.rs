@@ -43,7 +43,8 @@ impl Shard {
     pub fn resume_session_client(
         &mut self,
         now: u64,
-        (connection, client): (ConnectionId, ClientId),
+        connection: ConnectionId,
+        client: ClientId,
         resumed: ResumedSessionClient<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,

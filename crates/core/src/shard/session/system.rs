@@ -131,7 +131,9 @@ impl Shard {
         // A `$SYS/` message never displaces a client's message.
         admission.entries.retain(|entry| {
             let queue = self.queues.by_id.get(&entry.queue);
-            queue.is_some_and(|queue| !rules::exceeds_limit(queue, (0, 0), publish.total_bytes()))
+            queue.is_some_and(|queue| {
+                !rules::exceeds_limit(queue, rules::Pending::NONE, publish.total_bytes())
+            })
         });
         for backlog in &outgoing.targets {
             let bytes = outgoing.message.total_bytes();

@@ -1,6 +1,7 @@
 //! Channels and consumers that continue after a crash.
 
 use menzil_core::forwarding::Identify;
+use menzil_core::resume::ResumedClient;
 use menzil_core::{Consume, Refusal, Request, ShardSettings};
 use menzil_model::{ConnectionId, Properties, Table, Value};
 
@@ -172,9 +173,13 @@ fn an_unknown_client_or_an_invalid_state_is_refused() {
     for (number, state) in [(2, &valid), (1, &twice), (1, &huge)] {
         let done = world.shard.resume_client(
             world.now,
-            (ConnectionId(1), client(number)),
-            (name("guest"), true),
-            state,
+            ConnectionId(1),
+            client(number),
+            ResumedClient {
+                user: name("guest"),
+                cancel_notify: true,
+                state,
+            },
             &mut world.log,
             &mut Vec::new(),
         );

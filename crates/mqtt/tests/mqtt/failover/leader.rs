@@ -181,10 +181,15 @@ impl Leader {
             rights: None,
             in_flight: &state.in_flight,
         };
-        let ids = (ConnectionId(id), client_id(id));
         let mut effects = Vec::new();
-        self.shard
-            .resume_session_client(NOW, ids, resumed, &mut self.log, &mut effects)?;
+        self.shard.resume_session_client(
+            NOW,
+            ConnectionId(id),
+            client_id(id),
+            resumed,
+            &mut self.log,
+            &mut effects,
+        )?;
         self.dispatch(effects);
         let connection = ConnectionId(id);
         let bytes = u64::MAX;
@@ -338,11 +343,16 @@ impl Sink for Executor<'_> {
 
     fn publish(&mut self, publish: &TopicPublish<'_>) {
         let Self(leader, id) = self;
-        let from = (ConnectionId(*id), leader.barrier());
+        let after = leader.barrier();
         let mut effects = Vec::new();
-        leader
-            .shard
-            .publish_topic_with_progress(NOW, from, publish, &mut leader.log, &mut effects);
+        leader.shard.publish_topic_with_progress(
+            NOW,
+            ConnectionId(*id),
+            after,
+            publish,
+            &mut leader.log,
+            &mut effects,
+        );
         leader.dispatch(effects);
     }
 

@@ -17,10 +17,15 @@ impl ShardDriver {
     }
 
     /// See [`menzil_core::Shard::add_ingest_rule`].
-    pub(crate) fn add_ingest_rule(&self, node: &Node, rule: (CollectionRules, Option<u64>)) {
+    pub(crate) fn add_ingest_rule(
+        &self,
+        node: &Node,
+        rule: CollectionRules,
+        backlog_max: Option<u64>,
+    ) {
         self.with_batch(node, |batch, touched| {
             let (shard, effects, log) = batch.parts(touched);
-            shard.add_ingest_rule(effects.now_ms, rule, log);
+            shard.add_ingest_rule(effects.now_ms, rule, backlog_max, log);
         });
     }
 

@@ -204,7 +204,7 @@ impl Batch<'_> {
     /// See [`menzil_core::Shard::set_session_user`].
     pub fn set_session_user(&mut self, id: QueueId, user: Name, touched: &mut FlushList) {
         let (shard, mut effects, log) = self.parts(touched);
-        shard.set_session_user(effects.now_ms, (id, user), log, &mut effects);
+        shard.set_session_user(effects.now_ms, id, user, log, &mut effects);
     }
 
     /// See [`menzil_core::Shard::import_mqtt`].
@@ -250,9 +250,16 @@ impl Batch<'_> {
         touched: &mut FlushList,
     ) {
         let waits = publish.qos > 0 || publish.retain;
-        let from = (connection, if waits { self.barrier.after(0) } else { 0 });
+        let after = if waits { self.barrier.after(0) } else { 0 };
         let (shard, mut effects, log) = self.parts(touched);
-        shard.publish_topic_with_progress(effects.now_ms, from, publish, log, &mut effects);
+        shard.publish_topic_with_progress(
+            effects.now_ms,
+            connection,
+            after,
+            publish,
+            log,
+            &mut effects,
+        );
         drop(effects);
         let sizes = &mut self.state.meters.mqtt_sizes;
         sizes.observe(&BYTES, publish.payload_bytes(), 1);
@@ -277,8 +284,14 @@ impl Batch<'_> {
             .ok_or("the connection has no record")?;
         self.add_connection(connection);
         let (shard, mut effects, log) = self.parts(touched);
-        let ids = (connection.id, resumption.client);
-        shard.resume_session_client(effects.now_ms, ids, resumed, log, &mut effects)
+        shard.resume_session_client(
+            effects.now_ms,
+            connection.id,
+            resumption.client,
+            resumed,
+            log,
+            &mut effects,
+        )
     }
 
     /// Reports the shard's queued QoS 0 bytes to the node, and updates the shard's limit for them.

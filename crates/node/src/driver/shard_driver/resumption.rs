@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use menzil_core::resume::{ClientId, ClientState};
+use menzil_core::resume::{ClientId, ResumedClient};
 use menzil_core::{Command, SessionRequest};
-use menzil_model::{ConnectionId, Name};
+use menzil_model::ConnectionId;
 
 use super::{Batch, FlushList, ShardDriver};
 use crate::driver::Node;
@@ -70,8 +70,7 @@ impl Batch<'_> {
     pub fn resume_client(
         &mut self,
         connection: &Arc<ConnectionHandle>,
-        login: (Name, bool),
-        state: &ClientState,
+        resumed: ResumedClient<'_>,
         touched: &mut FlushList,
     ) -> Result<(), &'static str> {
         let resumption = connection
@@ -79,8 +78,14 @@ impl Batch<'_> {
             .ok_or("the connection has no record")?;
         self.add_connection(connection);
         let (shard, mut effects, log) = self.parts(touched);
-        let ids = (connection.id, resumption.client);
-        shard.resume_client(effects.now_ms, ids, login, state, log, &mut effects)
+        shard.resume_client(
+            effects.now_ms,
+            connection.id,
+            resumption.client,
+            resumed,
+            log,
+            &mut effects,
+        )
     }
 
     /// Marks the batch's connection, and the one that the batch has removed, if they no longer have

@@ -1,13 +1,11 @@
 //! Shard operations that move, copy and delete messages for an operator. Each batch is a slice of
 //! long work, so a waiting thread gets the shard after it.
 
-use std::sync::Arc;
-
 use menzil_core::{
     ChannelKey, DryRunTotals, ImportTarget, ImportedLine, PublishRef, ReceiveLimits, Refusal,
-    TargetName, TransferError, TransferTarget,
+    TargetName, TransferError, TransferOutcome, TransferSource, TransferTarget,
 };
-use menzil_model::{ConnectionId, Message, QueueId, Sequence};
+use menzil_model::{ConnectionId, QueueId, Sequence};
 
 use super::{Batch, FlushList};
 
@@ -15,39 +13,38 @@ impl Batch<'_> {
     /// See [`menzil_core::Shard::move_message`].
     pub(crate) fn move_message(
         &mut self,
-        entry: (QueueId, Sequence),
-        to: (&Arc<Message>, TransferTarget),
+        source: TransferSource<'_>,
+        target: TransferTarget,
         touched: &mut FlushList,
-    ) -> Result<(u64, Vec<TargetName>), TransferError> {
+    ) -> Result<TransferOutcome, TransferError> {
         self.state.yields = true;
         let (shard, mut effects, log) = self.parts(touched);
-        shard.move_message(effects.now_ms, entry, to, log, &mut effects)
+        shard.move_message(effects.now_ms, source, target, log, &mut effects)
     }
 
     /// See [`menzil_core::Shard::copy_message`].
     pub(crate) fn copy_message(
         &mut self,
-        source: QueueId,
-        original: (&Arc<Message>, bool),
+        source: TransferSource<'_>,
         target: TransferTarget,
         touched: &mut FlushList,
-    ) -> Result<(u64, Vec<TargetName>), TransferError> {
+    ) -> Result<TransferOutcome, TransferError> {
         self.state.yields = true;
         let (shard, mut effects, log) = self.parts(touched);
-        shard.copy_message(effects.now_ms, source, original, target, log, &mut effects)
+        shard.copy_message(effects.now_ms, source, target, log, &mut effects)
     }
 
     /// See [`menzil_core::Shard::check_transfer`].
     pub(crate) fn check_transfer(
         &mut self,
-        original: (&Arc<Message>, bool),
+        source: TransferSource<'_>,
         target: TransferTarget,
         totals: &mut DryRunTotals,
         touched: &mut FlushList,
     ) -> Result<Vec<TargetName>, TransferError> {
         self.state.yields = true;
         let (shard, mut effects, log) = self.parts(touched);
-        shard.check_transfer(effects.now_ms, original, target, totals, log, &mut effects)
+        shard.check_transfer(effects.now_ms, source, target, totals, log, &mut effects)
     }
 
     /// See [`menzil_core::Shard::set_receive_limits`].
@@ -71,11 +68,12 @@ impl Batch<'_> {
     /// See [`menzil_core::Shard::delete_messages`].
     pub(crate) fn delete_messages(
         &mut self,
-        entries: (QueueId, Vec<Sequence>),
+        queue: QueueId,
+        sequences: Vec<Sequence>,
         touched: &mut FlushList,
     ) -> usize {
         self.state.yields = true;
         let (shard, mut effects, log) = self.parts(touched);
-        shard.delete_messages(effects.now_ms, entries, log, &mut effects)
+        shard.delete_messages(effects.now_ms, queue, sequences, log, &mut effects)
     }
 }

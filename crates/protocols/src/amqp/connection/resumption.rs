@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use menzil_amqp::{AmqpRelay, SuspendedSession};
 use menzil_base::config::Protocol;
-use menzil_core::resume::{ClientState, Relay};
+use menzil_core::resume::{ClientState, Relay, ResumedClient};
 use menzil_model::wire::Reader;
 use menzil_node::cluster::moves::Exported;
 use menzil_node::driver::outbound::Outbound;
@@ -96,14 +96,13 @@ impl Connection {
         let state = &mut self.state;
         let rejoining = self.rejoining.take().ok_or(UNREADABLE)?;
         let shard = state.connection.shard().ok_or(UNREADABLE)?;
-        let login = (self.user.clone(), rejoining.cancel_notify);
+        let client = ResumedClient {
+            user: self.user.clone(),
+            cancel_notify: rejoining.cancel_notify,
+            state: &rejoining.state,
+        };
         let mut batch = shard.batch(&state.node);
-        let resumed = batch.resume_client(
-            &state.connection,
-            login,
-            &rejoining.state,
-            &mut state.flush_list,
-        );
+        let resumed = batch.resume_client(&state.connection, client, &mut state.flush_list);
         drop(batch);
         state.node.flush(&mut state.flush_list);
         resumed

@@ -7,7 +7,9 @@ use menzil_model::{ChannelId, ConnectionId, Name, Set};
 use super::change::Change;
 use super::progress::{Counts, TrackedClient};
 use super::record::{Record, limit_outcomes};
-use crate::api::resume::{ChannelState, ClientId, ClientState, ConsumerState, Progress};
+use crate::api::resume::{
+    ChannelState, ClientId, ClientState, ConsumerState, Progress, ResumedClient,
+};
 use crate::api::{
     ChannelKey, Consume, Context, DIRECT_REPLY_TO, Effects, Log, Object, Output, Refusal,
     forwarding,
@@ -33,12 +35,17 @@ impl Shard {
     pub fn resume_client(
         &mut self,
         now: u64,
-        (connection, client): (ConnectionId, ClientId),
-        (user, cancel_notify): (Name, bool),
-        state: &ClientState,
+        connection: ConnectionId,
+        client: ClientId,
+        resumed: ResumedClient<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> Result<(), &'static str> {
+        let ResumedClient {
+            user,
+            cancel_notify,
+            state,
+        } = resumed;
         let record = self
             .resumption
             .pending

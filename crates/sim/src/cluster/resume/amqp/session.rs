@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use menzil_amqp::{Action, AmqpRelay, AmqpSession, Outgoing, SessionConfig, SuspendedSession};
-use menzil_core::resume::{ClientId, ClientState, Relay};
+use menzil_core::resume::{ClientId, ClientState, Relay, ResumedClient};
 use menzil_core::{Command, DIRECT_REPLY_TO, Effect, Effects, Log, Output, Reply, Request, Shard};
 use menzil_model::wire::Reader;
 use menzil_model::{ConnectionId, Name};
@@ -222,10 +222,13 @@ impl Session for LeaderSession {
 
     fn rebuild(&mut self, driver: &mut Driver, now_ms: u64, client: ClientId) -> CheckResult {
         let state = self.state.take().expect("a restored session");
-        let ids = (self.connection, client);
-        let login = (Name::from("guest"), true);
+        let restored = ResumedClient {
+            user: Name::from("guest"),
+            cancel_notify: true,
+            state: &state,
+        };
         let resumed = driver.batch_with(now_ms, |shard, now, log, effects| {
-            shard.resume_client(now, ids, login, &state, log, effects)
+            shard.resume_client(now, self.connection, client, restored, log, effects)
         });
         Ok(resumed.unwrap_or(Ok(()))?)
     }

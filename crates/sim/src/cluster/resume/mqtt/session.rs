@@ -113,9 +113,10 @@ impl Session for LeaderSession {
                         }
                     }
                     Action::Publish(publish) if self.has_record => {
-                        let from = (connection, after);
                         let publish = publish.borrowed();
-                        shard.publish_topic_with_progress(now, from, &publish, log, effects);
+                        shard.publish_topic_with_progress(
+                            now, connection, after, &publish, log, effects,
+                        );
                         awaited = Some(after);
                     }
                     Action::Publish(publish) => {
@@ -202,9 +203,15 @@ impl Session for LeaderSession {
             rights: None,
             in_flight: &in_flight,
         };
-        let ids = (self.inbound.connection(), client);
         let resumed = driver.batch_with(now_ms, |shard, now, log, effects| {
-            shard.resume_session_client(now, ids, resumed, log, effects)
+            shard.resume_session_client(
+                now,
+                self.inbound.connection(),
+                client,
+                resumed,
+                log,
+                effects,
+            )
         });
         Ok(resumed.unwrap_or(Ok(()))?)
     }
