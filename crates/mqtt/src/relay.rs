@@ -93,7 +93,8 @@ impl MqttRelay {
     /// the shard at the time of its export, and the client gets all output up to then.
     pub fn after_move(
         config: Arc<MqttConfig>,
-        (parameters, state): (&Parameters, &SuspendedState),
+        parameters: &Parameters,
+        state: &SuspendedState,
         mut in_flight: ClientInFlight,
     ) -> Self {
         let is_withheld = |packet_id| {

@@ -91,8 +91,10 @@ impl Inbound {
     #[doc(hidden)]
     pub fn restore(
         config: Arc<MqttConfig>,
-        (connection, user): (ConnectionId, Name),
-        (parameters, state): (&Parameters, &SuspendedState),
+        connection: ConnectionId,
+        user: Name,
+        parameters: &Parameters,
+        state: &SuspendedState,
         now_ms: u64,
     ) -> Self {
         let method = parameters.authentication_method.as_deref();

@@ -14,7 +14,8 @@ impl Outbound {
     #[doc(hidden)]
     pub fn restore(
         config: &MqttConfig,
-        (parameters, state): (&Parameters, &SuspendedState),
+        parameters: &Parameters,
+        state: &SuspendedState,
         now_ms: u64,
     ) -> Self {
         let mut outbound = Self::new(now_ms);

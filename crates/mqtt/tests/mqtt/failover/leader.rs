@@ -165,9 +165,15 @@ impl Leader {
         let parameters = Parameters::decode(&self.parameters[&id]).unwrap();
         let state = SuspendedState::decode(state).unwrap();
         let config = parameters.config_on(&self.config).unwrap();
-        let outbound = Outbound::restore(&config, (&parameters, &state), NOW);
-        let login = (ConnectionId(id), Name::from("user"));
-        let inbound = Inbound::restore(config, login, (&parameters, &state), NOW);
+        let outbound = Outbound::restore(&config, &parameters, &state, NOW);
+        let inbound = Inbound::restore(
+            config,
+            ConnectionId(id),
+            Name::from("user"),
+            &parameters,
+            &state,
+            NOW,
+        );
         self.add_link(id, inbound, outbound);
         (parameters, state)
     }

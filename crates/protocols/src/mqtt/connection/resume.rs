@@ -43,9 +43,9 @@ impl Connection {
         let identity = service.share_identity(arrival.identity.clone(), arrival.vhost());
 
         let now_ms = node.clock.now_ms();
-        let saved_session = (&parameters, &suspended);
-        let mqtt_outbound = menzil_mqtt::Outbound::restore(&config, saved_session, now_ms);
-        let inbound = Inbound::restore(config, (arrival.id, owner), saved_session, now_ms);
+        let mqtt_outbound =
+            menzil_mqtt::Outbound::restore(&config, &parameters, &suspended, now_ms);
+        let inbound = Inbound::restore(config, arrival.id, owner, &parameters, &suspended, now_ms);
         let handshake = Handshake {
             protocol: protocol_name(parameters.version, service.websocket.is_some()),
             timeout_seconds: parameters.keep_alive_s.into(),
@@ -123,7 +123,7 @@ impl Connection {
         self.count_assembling();
         let relay = exported.session.clone().map(|in_flight| {
             let config = Arc::clone(&self.service.config);
-            let relay = MqttRelay::after_move(config, (&parameters, &state), in_flight);
+            let relay = MqttRelay::after_move(config, &parameters, &state, in_flight);
             Box::new(relay) as Box<dyn Relay>
         });
         Some(Suspended {

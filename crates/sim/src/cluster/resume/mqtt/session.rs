@@ -173,7 +173,8 @@ impl Session for LeaderSession {
         let relay = |in_flight| -> Box<dyn Relay> {
             Box::new(MqttRelay::after_move(
                 config,
-                (&parameters, &state),
+                &parameters,
+                &state,
                 in_flight,
             ))
         };
@@ -188,9 +189,15 @@ impl Session for LeaderSession {
         let (Origin::Move(state) | Origin::Crash(state)) = origin;
         let parameters = self.parameters();
         let state = SuspendedState::decode(state).expect("a state");
-        let login = (connection, Name::from("guest"));
-        self.outbound = Outbound::restore(&self.config, (&parameters, &state), 0);
-        self.inbound = Inbound::restore(Arc::clone(&self.config), login, (&parameters, &state), 0);
+        self.outbound = Outbound::restore(&self.config, &parameters, &state, 0);
+        self.inbound = Inbound::restore(
+            Arc::clone(&self.config),
+            connection,
+            Name::from("guest"),
+            &parameters,
+            &state,
+            0,
+        );
         self.has_record = true;
         self.in_flight = matches!(origin, Origin::Crash(_)).then_some(state.in_flight);
     }
