@@ -34,15 +34,13 @@ mod violation;
 pub use action::{Action, AuthError, CloseReason, OpenError, Outgoing, Sink};
 pub use config::SessionConfig;
 pub use handshake::{PROTOCOL_HEADER, PROTOCOL_HEADER_0_9};
-#[doc(hidden)]
-pub use inbound::request::request;
 pub use inbound::{Inbound, Negotiated};
 pub use menzil_amqp_codec::{frame, method, methods};
 pub use outbound::Outbound;
-#[doc(hidden)]
-pub use relay::AmqpRelay;
 pub use sasl::{Mechanism, Secret};
 pub use session::AmqpSession;
-#[doc(hidden)]
-pub use suspended::SuspendedSession;
 pub use violation::{Code, Violation};
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
+#[doc(hidden)]
+pub use self::{inbound::request::request, relay::AmqpRelay, suspended::SuspendedSession};

@@ -20,7 +20,6 @@ pub(crate) const LAST_DEATHS: &[u8] = b"x-opt-menzil-last-deaths";
 const LAST_DEATHS_MAX: usize = 32;
 
 /// Converts the annotations of `modified` to the field table that a queue keeps.
-#[doc(hidden)]
 pub fn to_kept_annotations(map: Items<'_>) -> Table {
     let mut content = Vec::new();
     for (key, encoded) in map.encoded_pairs() {
@@ -43,7 +42,6 @@ pub fn to_kept_annotations(map: Items<'_>) -> Table {
 }
 
 /// Appends kept annotations as headers of AMQP 0-9-1.
-#[doc(hidden)]
 pub fn write_kept_headers(kept: &Table, out: &mut Vec<u8>) {
     for (name, field) in kept.fields() {
         out.put_short_string(name);
@@ -56,7 +54,6 @@ pub fn write_kept_headers(kept: &Table, out: &mut Vec<u8>) {
 
 /// Stores the original encoding of those annotations that [`write_kept_headers`] cannot represent
 /// exactly, in the extension of the stored properties.
-#[doc(hidden)]
 pub fn with_kept_annotations(stored: Vec<u8>, kept: &Table) -> Vec<u8> {
     let entries: Vec<_> = kept
         .fields()
@@ -69,7 +66,6 @@ pub fn with_kept_annotations(stored: Vec<u8>, kept: &Table) -> Vec<u8> {
 }
 
 /// The time before which a consumer has asked that the message is not delivered again.
-#[doc(hidden)]
 pub fn delivery_time_ms(kept: &Table) -> Option<u64> {
     let field = kept.find(b"x-opt-delivery-time")?;
     let at_ms = match (embedded_value(field), field) {
@@ -81,7 +77,6 @@ pub fn delivery_time_ms(kept: &Table) -> Option<u64> {
 }
 
 /// Records the time of a repeated dead-lettering in the extension of stored properties.
-#[doc(hidden)]
 pub fn with_last_death(stored: Vec<u8>, queue: &[u8], reason: &[u8], at_ms: u64) -> Vec<u8> {
     let (annotations, _) = split_annotations(&stored).unwrap_or_default();
     let queue = Value::Binary(queue);

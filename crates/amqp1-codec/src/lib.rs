@@ -27,18 +27,23 @@ mod value;
 mod wrapping;
 
 pub use address::{Address, escape, unescape};
-pub use annotations::{
-    delivery_time_ms, to_kept_annotations, with_kept_annotations, with_last_death,
-    write_kept_headers,
-};
 pub use descriptor::code;
 pub use encode::{Compound, write_array, write_descriptor, write_list, write_map, write_value};
 pub use fields::read_composite;
 pub use from_basic::write_table;
 pub use sections::{ENCODED_BODY_TYPE, Sections, content_after, plain_body};
 pub use selector::Selector;
-pub use to_basic::{SECTIONS_BYTES_MAX, from_stream, to_basic, to_table, write_stored};
-#[doc(hidden)]
-pub use validation::check_extension;
+pub use to_basic::{to_basic, to_table, write_stored};
 pub use value::{DEPTH_MAX, Items, Malformed, Value, read_described, read_value};
 pub use wrapping::{Envelope, Wrapping, from_basic};
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
+#[doc(hidden)]
+pub use self::{
+    annotations::{
+        delivery_time_ms, to_kept_annotations, with_kept_annotations, with_last_death,
+        write_kept_headers,
+    },
+    to_basic::{SECTIONS_BYTES_MAX, from_stream},
+    validation::check_extension,
+};

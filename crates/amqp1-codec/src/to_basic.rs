@@ -15,7 +15,6 @@ use crate::value::{Items, Value};
 
 /// The limit of the sections other than the body, and also of their form in AMQP 0-9-1, whose
 /// properties must fit into one frame.
-#[doc(hidden)]
 pub const SECTIONS_BYTES_MAX: usize = 120 << 10;
 /// The size to which headers above that limit are shortened. It leaves room for the headers that
 /// links add.
@@ -50,7 +49,6 @@ pub fn to_basic(bytes: &[u8], routing_key: &[u8]) -> Message {
 
 /// As [`to_basic`], for a message that was published with the stream protocol. Its publisher needed
 /// no permission but that for the stream, so its annotations have no effect on its route.
-#[doc(hidden)]
 pub fn from_stream(bytes: &[u8], stream: &[u8]) -> Message {
     let Ok(sections) = Sections::read(bytes) else {
         return Message::copied(b"", stream, NO_PROPERTIES, bytes);

@@ -42,7 +42,6 @@ pub struct Terms {
 }
 
 /// The optional behaviour that depends on the broker's settings and on its cluster.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct Features {
     /// Links may have addresses of version 1.

@@ -29,13 +29,17 @@ mod view;
 mod window;
 mod wire;
 
-pub use context::{Action, Features, Terms};
+pub use context::{Action, Terms};
 pub use endpoint::Endpoint;
 pub use envelope::{Scratch, Transfer};
 pub use fault::{Fault, condition};
 pub use frame::{Frame, is_protocol_header, split_frame};
 pub use handshake::{Handshake, Login, Open, Progress, write_close};
 pub use view::{LinkView, SessionView};
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
+#[doc(hidden)]
+pub use context::Features;
 
 // So that the test rig names this crate as the fuzz target does.
 #[cfg(test)]

@@ -6,43 +6,30 @@ use crate::{
     UnroutableDelayed, VirtualHostOptions,
 };
 
-#[doc(hidden)]
 #[deprecated(note = "use `ArgumentValue`")]
 pub type Given = ArgumentValue;
-#[doc(hidden)]
 #[deprecated(note = "use `DeliveryContent`")]
 pub type Carried<'a> = DeliveryContent<'a>;
-#[doc(hidden)]
 #[deprecated(note = "use `DeliveryCounters`")]
 pub type Manners = DeliveryCounters;
-#[doc(hidden)]
 #[deprecated(note = "use `FetchRequest`")]
 pub type Wanted = FetchRequest;
-#[doc(hidden)]
 #[deprecated(note = "use `MoveError`")]
 pub type Stays = MoveError;
-#[doc(hidden)]
 #[deprecated(note = "use `PolicyError`")]
 pub type PolicyMistake = PolicyError;
-#[doc(hidden)]
 #[deprecated(note = "use `RouteDependency`")]
 pub type Grounds = RouteDependency;
-#[doc(hidden)]
 #[deprecated(note = "use `SendBuffer`")]
 pub type Sending = SendBuffer;
-#[doc(hidden)]
 #[deprecated(note = "use `SessionStats`")]
 pub type Census = SessionStats;
-#[doc(hidden)]
 #[deprecated(note = "use `UnroutableDelayed`")]
 pub type Stray = UnroutableDelayed;
-#[doc(hidden)]
 #[deprecated(note = "use `VirtualHostOptions`")]
 pub type VirtualHostTerms = VirtualHostOptions;
-#[doc(hidden)]
 #[deprecated(note = "use `QUEUES_PER_SCAN`")]
 pub const QUEUES_LOOKED_AT: usize = crate::QUEUES_PER_SCAN;
-#[doc(hidden)]
 #[deprecated(note = "use `VIEW_PAGE_SLOTS`")]
 pub const VIEWED_AT_ONCE: usize = crate::VIEW_PAGE_SLOTS;
 

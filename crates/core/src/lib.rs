@@ -20,7 +20,6 @@ mod api;
 mod arguments;
 mod budget;
 mod delivery;
-mod deprecated;
 mod headers;
 mod memory;
 mod mqtt;
@@ -35,19 +34,11 @@ mod stream;
 pub mod testing;
 mod topology;
 
-#[doc(hidden)]
-pub use api::DeliveryRun;
 pub use api::mqtt::{
     Copy, CopyContent, EndReason, Filter, Options, OwnedCopy, SessionOpen, SessionOutput,
     SessionOwner, SessionRequest, TopicNotes, TopicPublish, TopicRights, Verdict, matches,
     overlaps, plain_filter,
 };
-#[doc(hidden)]
-pub use api::mqtt::{import as mqtt_import, ordered as ordered_rules, viewer};
-#[doc(hidden)]
-pub use api::resume;
-#[doc(hidden)]
-pub use api::story;
 pub use api::stream::{
     Chunk, ChunkContent, Pairs, StartOffset, StreamAction, StreamEntry, StreamError, StreamOutput,
     StreamPublish, StreamReply,
@@ -59,34 +50,16 @@ pub use api::{
     Rejection, Reply, Request, Right, SendBuffer, Subject, Warning, credit_bytes,
 };
 pub use api::{LinkOutput, LinkRequest, QueueInfo, Terminus, forwarding};
-#[doc(hidden)]
-pub use api::{ReplayRefusal, TargetName, TransferError, import};
-pub use deprecated::*;
 pub use headers::LastDeath;
-#[doc(hidden)]
-pub use headers::death::properties_with_bcc;
 pub use memory::{Pager, Scratch};
 pub use menzil_amqp1_codec::plain_body;
-#[doc(hidden)]
-pub use mqtt::{ClientInFlight, HeldDelivery, mqtt_properties_as_amqp};
 pub use mqtt::{Glob, Translation, is_plain_character};
-#[doc(hidden)]
-pub use mqtt::{shared_filter_of_name, shared_queue_hint};
-#[doc(hidden)]
-pub use policy::Inclusion;
 pub use policy::{
     Applied, Pattern, PoliciesView, PolicyError, PolicyOutcome, PolicyRequest, PolicyTrial,
     Reach as PolicyReach,
 };
-#[doc(hidden)]
-pub use queue::{Arrival, Oldest};
 pub use queue::{EntryState, QueueCounters};
 pub use shard::StreamOutcome;
-#[doc(hidden)]
-pub use shard::{
-    ActionStep, DryRunTotals, FullTargets, ImportTarget, ImportedLine, ReceiveLimits, ReplayError,
-    ReplayOptions, ReplayedEntry, ReplayedMessage, TransferOutcome, TransferSource, TransferTarget,
-};
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
@@ -95,28 +68,48 @@ pub use shard::{
 pub use shard::{
     ChannelView, ConsumerView, Definition, Definitions, Delay, DelaySummary, Draft, Effective,
     Frozen, MoveError, Outline, QUEUES_COUNTED, QUEUES_PER_SCAN, QueueSummary, QueueView,
-    RetainedLevel, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats,
-    SessionSummary, Setting, SettingOrigin, SettingValue, Shard, ShardSettings, SharedStrategy,
-    Summary, UnroutableDelayed, VirtualHostOptions,
+    RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats, SessionSummary,
+    Setting, SettingOrigin, SettingValue, Shard, ShardSettings, SharedStrategy, Summary,
+    UnroutableDelayed, VirtualHostOptions,
 };
 pub use shard::{ConsumerProgress, Notice, NoticeKind, RoutingCost};
 pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};
-#[doc(hidden)]
-pub use shard::{Export, Handoff};
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
-#[doc(hidden)]
-pub use shard::{ObjectLimit, ObjectLimits, ResumedSessionClient, ShardRules, Stamp, Stamps};
-#[doc(hidden)]
-pub use shard::{OldestView, QueueUser};
-#[doc(hidden)]
-pub use shard::{batch_split_fact, is_resume_fact};
 pub use statistics::{Consumed, Counters, DeliveryCounters, Publishes, Traffic};
 pub use stream::{
-    BatchFilter, PublisherView, ReaderKind, ReaderView, StreamMessages, StreamRun, StreamSummary,
-    StreamView, table_of,
+    PublisherView, ReaderKind, ReaderView, StreamMessages, StreamRun, StreamSummary, StreamView,
+    table_of,
 };
 pub use topology::federation;
 pub use topology::{
     BindingView, Bindings, ExchangeView, RouteDependency, Routed, RoutingKeys, Targets, Topology,
     VIEW_PAGE_SLOTS, check_binding, check_exchange, explain, strip_bcc,
+};
+
+// The former names of released items.
+#[doc(hidden)]
+mod deprecated;
+#[doc(hidden)]
+pub use deprecated::*;
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
+#[doc(hidden)]
+pub use self::{
+    api::mqtt::{import as mqtt_import, ordered as ordered_rules, viewer},
+    api::{DeliveryRun, ReplayRefusal, TargetName, TransferError, import, resume, story},
+    headers::death::properties_with_bcc,
+    mqtt::{
+        ClientInFlight, HeldDelivery, mqtt_properties_as_amqp, shared_filter_of_name,
+        shared_queue_hint,
+    },
+    policy::Inclusion,
+    queue::{Arrival, Oldest},
+    shard::{
+        ActionStep, DryRunTotals, Export, FullTargets, Handoff, ImportTarget, ImportedLine,
+        ObjectLimit, ObjectLimits, OldestView, QueueUser, ReceiveLimits, ReplayError,
+        ReplayOptions, ReplayedEntry, ReplayedMessage, ResumedSessionClient, RetainedLevel,
+        ShardRules, Stamp, Stamps, TransferOutcome, TransferSource, TransferTarget,
+        batch_split_fact, is_resume_fact,
+    },
+    stream::BatchFilter,
 };

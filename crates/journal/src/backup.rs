@@ -23,20 +23,22 @@ mod whole;
 
 use std::{fmt, io};
 
-#[doc(hidden)]
-pub use chunk::{Chunk, is_file_name};
 pub use receiver::Receiver;
 pub use restore::{restore, restore_with};
 pub use sender::{Next, Sender};
 pub use span::{Span, Until, span};
-#[doc(hidden)]
-pub use tail::{Base, Extent, Mark, Step, Tail};
-#[doc(hidden)]
-pub use whole::{restore_whole, seal};
 
 pub use crate::format::names::MANIFEST;
 
 use crate::error::OpenError;
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
+#[doc(hidden)]
+pub use self::{
+    chunk::{Chunk, is_file_name},
+    tail::{Base, Extent, Mark, Step, Tail},
+    whole::{restore_whole, seal},
+};
 
 /// An error during a backup or a restore.
 #[derive(Debug)]

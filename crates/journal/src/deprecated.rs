@@ -7,11 +7,9 @@ use crate::journal::Journal;
 use crate::{Reclaimed, damaged_payload};
 
 #[deprecated(note = "use `Reclaimed`")]
-#[doc(hidden)]
 pub type Evacuated = Reclaimed;
 
 #[deprecated(note = "use `damaged_payload`")]
-#[doc(hidden)]
 pub fn remains<D: Disk>(disk: &D, damage: &Damage) -> Option<Vec<u8>> {
     damaged_payload(disk, damage)
 }

@@ -55,7 +55,6 @@ pub mod backup;
 mod cold;
 mod counters;
 mod damage;
-mod deprecated;
 mod disk;
 mod error;
 mod format;
@@ -71,8 +70,6 @@ pub use append::marks::Marks;
 pub use append::space::{Reservation, Space};
 pub use counters::{BATCH_RECORDS_BOUNDS, COMMIT_BOUNDS_US, Counters};
 pub use damage::{Damage, DamageKind};
-#[expect(deprecated, reason = "keeps released names working")]
-pub use deprecated::{Evacuated, remains};
 pub use disk::os::{OsDisk, OsFile};
 pub use disk::{Disk, DiskFile};
 pub use error::{OpenError, ReadError, StorageError};
@@ -80,11 +77,7 @@ pub use format::names::is_own_name;
 pub use index::SegmentUse;
 pub use journal::checkpoint::{CheckpointError, Freeze};
 pub use journal::reclamation::Reclaimed;
-#[doc(hidden)]
-pub use journal::replica::ShardBytes;
 pub use journal::resume::ResumePoint;
-#[doc(hidden)]
-pub use journal::shard_batch::ShardBatch;
 pub use journal::writer::Commit;
 pub use journal::{Batch, Journal};
 pub use options::Options;
@@ -96,6 +89,17 @@ pub use tools::inspect::Inspection;
 pub use tools::repair::{repair, repair_with};
 pub use tools::salvage::{LostShard, Salvage};
 pub use tools::verify::{verify, verify_with};
+
+// The former names of released items.
+#[doc(hidden)]
+mod deprecated;
+#[doc(hidden)]
+#[expect(deprecated, reason = "keeps released names working")]
+pub use deprecated::{Evacuated, remains};
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
+#[doc(hidden)]
+pub use self::{journal::replica::ShardBytes, journal::shard_batch::ShardBatch};
 
 /// Test support: an in-memory disk that simulates crashes, torn writes, I/O errors and lack of
 /// space.

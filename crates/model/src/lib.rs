@@ -7,8 +7,6 @@ pub mod fact;
 mod id;
 mod index;
 mod message;
-#[doc(hidden)]
-pub mod mqtt;
 mod name;
 mod properties;
 pub mod table;
@@ -21,14 +19,19 @@ pub use id::{
     ChannelId, Class, ConnectionId, DeliveryTag, ExchangeId, Position, QueueId, Sequence, ShardId,
     StorePurpose,
 };
-#[doc(hidden)]
-pub use index::{FactIndex, RecordIndex};
 pub use message::Message;
 pub use name::{Escaped, Name, text_of};
 pub use properties::{Properties, PropertiesError};
 pub use table::{Table, TableBuilder, TableError, Value};
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]
-pub use topic_levels::TopicLevels;
+pub mod mqtt;
+#[doc(hidden)]
+pub use self::{
+    index::{FactIndex, RecordIndex},
+    topic_levels::TopicLevels,
+};
 
 /// Hash map with a fixed seed, for state that must be deterministic. Hash flooding is an accepted
 /// risk, because only authenticated clients can choose keys.

@@ -3,7 +3,6 @@
 mod channel;
 mod translation;
 
-#[doc(hidden)]
 pub use channel::{channel_of_topic, topic_of_channel};
 pub use translation::Translation;
 

@@ -8,17 +8,20 @@
 #![forbid(unsafe_code)]
 
 pub mod codec;
-#[doc(hidden)]
-pub mod mosquitto_db;
 mod relay;
 mod session;
 
-#[doc(hidden)]
-pub use relay::MqttRelay;
 pub use session::{
     Accepted, Action, Admission, AuthStep, CloseReason, Denied, Fault, Inbound, Login, MqttConfig,
     Outbound, Outgoing, OwnedPublish, Permission, Rate, Reasons, SCRAM_SHA_256, ScramCredentials,
     ScramError, ScramExchange, ScramFirst, Secret, Sink, Traffic,
 };
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]
-pub use session::{CompactInbound, CompactOutbound, Parameters, SuspendedState};
+pub mod mosquitto_db;
+#[doc(hidden)]
+pub use self::{
+    relay::MqttRelay,
+    session::{CompactInbound, CompactOutbound, Parameters, SuspendedState},
+};

@@ -20,6 +20,8 @@ mod tests;
 pub use code::Code;
 pub use command::{Command, FrameError, Publishes, Tag, split_frame};
 pub use encode::Outgoing;
+pub use outbound::Outbound;
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]
 pub use in_use::StreamsInUse;
-pub use outbound::Outbound;

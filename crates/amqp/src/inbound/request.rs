@@ -11,7 +11,6 @@ use crate::methods::Method;
 
 /// Returns the shard request for a method, or `None` for methods that the session answers itself or
 /// that clients may not send. `entropy` is called only if a name may need to be generated.
-#[doc(hidden)]
 pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<Request> {
     Some(match method {
         Method::ExchangeDeclare(m) => Request::ExchangeDeclare(ExchangeDeclare {

@@ -156,7 +156,6 @@ pub struct Delivering<'a> {
 }
 
 /// Deliveries to one consumer that have consecutive delivery tags and are not redeliveries.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct DeliveryRun<'a> {
     /// The recipient.

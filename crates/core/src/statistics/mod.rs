@@ -20,7 +20,6 @@ macro_rules! add_by_field {
 }
 
 /// A number of messages, and the total size of their bodies.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
     /// The number of messages.
@@ -37,7 +36,6 @@ impl Tally {
 }
 
 /// Where the messages of a queue are. `None` means unknown.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QueueStorage {
     /// The messages that survive a restart.

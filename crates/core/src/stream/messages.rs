@@ -166,7 +166,6 @@ impl Iterator for StreamMessages {
 pub(super) const UNKNOWN_FILTER_HEADER: &[u8] = b"x-stream-filter-unknown";
 
 /// What a stream protocol batch records about the filter values of its messages.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub enum BatchFilter {
     /// All messages have this value.

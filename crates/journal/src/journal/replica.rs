@@ -22,7 +22,6 @@ use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
 use crate::layout::{checksum, to_u32};
 
 /// The disk space of a shard's records, in bytes.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ShardBytes {
     /// The size of the shard's records in files that are no longer written.

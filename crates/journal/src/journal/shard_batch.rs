@@ -24,7 +24,6 @@ use crate::journal::{Journal, lock_mutex};
 /// Several appends to one shard, which are handed over to the writer when this is dropped. Its
 /// methods act as those of [`Batch`](crate::Batch) do. The records cannot be read before
 /// [`Marks::wait_for_hand_over`] has returned.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct ShardBatch<'a> {
     shard: ShardId,

@@ -227,7 +227,6 @@ pub(crate) fn encode_bcc_metadata(properties: &[u8]) -> Vec<u8> {
 }
 
 /// Returns a message's properties with the `BCC` header that was removed when it was published.
-#[doc(hidden)]
 pub fn properties_with_bcc(message: &Message) -> Vec<u8> {
     let mut keys = Vec::new();
     for key in DeadLetterMetadata::from_message(message).bcc_keys() {

@@ -18,7 +18,6 @@ use crate::routing::Route;
 use crate::shard::Shard;
 
 /// The queue and options of a request that imports lines, each of which is one message.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct ImportTarget {
     /// The queue's ID. A queue that is deleted and declared again has a different ID.
@@ -30,7 +29,6 @@ pub struct ImportTarget {
 }
 
 /// A line that was stored.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct ImportedLine {
     /// Whether the message survives a restart.

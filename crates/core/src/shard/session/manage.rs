@@ -65,7 +65,6 @@ pub struct RetainedView {
 }
 
 /// One level of the tree of retained topics.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct RetainedLevel {
     /// The level's name, which may be empty.

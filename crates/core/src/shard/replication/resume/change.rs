@@ -165,14 +165,12 @@ impl Change {
 
 /// Whether the fact shows that its shard records the progress of clients. From then on, a batch of
 /// commands must be in one Raft entry, or be marked with [`batch_split_fact`].
-#[doc(hidden)]
 pub fn is_resume_fact(fact: &Fact) -> bool {
     matches!(fact, Fact::Catalogued { section, .. } if section.as_bytes() == SECTION.as_bytes())
 }
 
 /// The fact that ends an entry in the middle of a batch (`true`), or ends such a batch (`false`). A
 /// leader whose log ends between the two resumes no client.
-#[doc(hidden)]
 pub fn batch_split_fact(is_split: bool) -> Fact {
     let (fact, _) = Change::Split(is_split).to_fact();
     fact
