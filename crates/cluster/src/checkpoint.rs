@@ -12,6 +12,7 @@ use menzil_model::wire::Reader;
 use menzil_model::{Fact, ShardId};
 
 use crate::entry::push_fact;
+use crate::error::ReplicaError;
 use crate::record::{Record, Start};
 
 /// The position of a checkpoint in a replica's log.
@@ -73,7 +74,7 @@ pub(crate) fn header(record: &Record) -> Vec<u8> {
 
 /// Splits a payload into its replication record and its facts. The checkpoint of a single node has
 /// no replication record.
-pub(crate) fn split(payload: &[u8]) -> Result<(Option<Record>, &[u8]), String> {
+pub(crate) fn split(payload: &[u8]) -> Result<(Option<Record>, &[u8]), ReplicaError> {
     let mut reader = Reader::new(payload);
     let first_item = reader.long_string().unwrap_or_default();
     match Record::decode(first_item)? {

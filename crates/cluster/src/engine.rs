@@ -17,6 +17,7 @@ use menzil_journal::Disk;
 use menzil_model::{Fact, ShardId};
 use raft::eraftpb::MessageType;
 
+use crate::error::ReplicaError;
 use crate::group::{GroupId, NodeId, Placement};
 use crate::leadership::Leadership;
 use crate::log_read::LogRead;
@@ -149,7 +150,12 @@ struct Vacant {
 
 impl<D: Disk> Engine<D> {
     /// Takes a message from another node. An error means that this node must stop.
-    pub fn receive(&mut self, from: NodeId, message: Message, now_ms: u64) -> Result<(), String> {
+    pub fn receive(
+        &mut self,
+        from: NodeId,
+        message: Message,
+        now_ms: u64,
+    ) -> Result<(), ReplicaError> {
         if self.shared.nodes.note_message(from) {
             self.shared.now_ms = now_ms;
             self.ping(from);
@@ -187,14 +193,14 @@ impl<D: Disk> Engine<D> {
         Ok(())
     }
 
-    fn receive_raft(&mut self, from: NodeId, mut envelope: Envelope) -> Result<(), String> {
+    fn receive_raft(&mut self, from: NodeId, mut envelope: Envelope) -> Result<(), ReplicaError> {
         let group = envelope.group;
         envelope.raft.from = from;
         if let Some(replica) = self.replicas.get_mut(&group) {
             self.dirty.insert(group);
             return replica
                 .receive(envelope, &mut self.shared)
-                .map_err(|error| group_error(group, &error));
+                .map_err(|error| error.in_group(group));
         }
         if envelope.raft.msg_type == MessageType::MsgHeartbeat {
             self.send(from, Body::Missing(group));
@@ -276,7 +282,7 @@ impl<D: Disk> Engine<D> {
     /// Does the pending work of all replicas. Call it after messages, ticks and commits of the
     /// journal, and whenever the engine asks for it. Returns whether work is left. After an error
     /// the node must stop.
-    pub fn turn(&mut self, now_ms: u64) -> Result<bool, String> {
+    pub fn turn(&mut self, now_ms: u64) -> Result<bool, ReplicaError> {
         self.shared.now_ms = now_ms;
         self.take_signals();
         let synced = |group: &&GroupId| self.replicas.get(group).is_some_and(Replica::has_synced);
@@ -287,7 +293,7 @@ impl<D: Disk> Engine<D> {
             };
             let has_more = replica
                 .turn(&mut self.shared)
-                .map_err(|error| group_error(group, &error))?;
+                .map_err(|error| error.in_group(group))?;
             set_membership(&mut self.dirty, group, has_more);
             set_membership(&mut self.awake, group, !replica.timers.is_quiet);
             set_membership(&mut self.syncing, group, replica.is_syncing());
@@ -303,7 +309,7 @@ impl<D: Disk> Engine<D> {
 
     /// As [`Engine::turn`], but the facts of a shard that is in a batch of commands are left for the
     /// next turn. Only the end of a leadership still waits for that batch.
-    pub fn turn_without_waiting(&mut self, now_ms: u64) -> Result<bool, String> {
+    pub fn turn_without_waiting(&mut self, now_ms: u64) -> Result<bool, ReplicaError> {
         self.shared.may_wait = false;
         let has_more = self.turn(now_ms);
         self.shared.may_wait = true;
@@ -408,10 +414,6 @@ impl<D: Disk> Engine<D> {
         let message = Message(body);
         self.shared.events.push(Event::Send { to, message });
     }
-}
-
-fn group_error(group: GroupId, error: &str) -> String {
-    format!("replica of group {}: {error}", group.0)
 }
 
 fn set_membership(groups: &mut BTreeSet<GroupId>, group: GroupId, is_member: bool) {

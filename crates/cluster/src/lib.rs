@@ -23,6 +23,7 @@ mod checkpoint;
 mod counts;
 mod engine;
 mod entry;
+mod error;
 mod group;
 mod inspect;
 mod leadership;
@@ -45,6 +46,7 @@ pub use engine::{
     Counters, Engine, Event, FollowerStatus, LogEnd, Options, ReplicaStatus, Resources, TICK_MS,
     VacantShard, Warning,
 };
+pub use error::{LogGap, ReplicaError, SnapshotError};
 pub use group::{Claim, GroupId, Members, NodeId, Placement};
 pub use inspect::{Logs, describe_record};
 pub use leadership::{Barrier, ClosedLog, Leadership, LogPosition, Uncommitted};

@@ -7,13 +7,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_journal::{Disk, Journal};
+use menzil_journal::{Disk, Journal, ReadError};
 use menzil_model::wire::Reader;
 use menzil_model::{Class, RecordIndex, ShardId};
 use raft::eraftpb::{Entry, EntryType, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
 use crate::entry::{Summary, facts, push_fact};
+use crate::error::{LogGap, ReplicaError};
 use crate::group::NodeId;
 use crate::log_read::Reads;
 use crate::offsets::Offsets;
@@ -126,13 +127,13 @@ impl Slots {
     }
 
     /// Adds an entry, in place of those from its index on.
-    pub(crate) fn push(&mut self, index: u64, slot: Slot) -> Result<(), String> {
+    pub(crate) fn push(&mut self, index: u64, slot: Slot) -> Result<(), LogGap> {
         let previous = self.at(index.saturating_sub(1));
         if previous.is_none_or(|previous| previous.fact + 1 != slot.summary.first_fact) {
-            return Err(format!(
-                "entry {index}, from fact {}, does not continue the log",
-                slot.summary.first_fact
-            ));
+            return Err(LogGap {
+                index,
+                first_fact: slot.summary.first_fact,
+            });
         }
         while self.last_index() >= index {
             if let Some(superseded) = self.slots.pop_back()
@@ -197,14 +198,17 @@ impl Slots {
 
 impl<D: Disk> Log<D> {
     /// Appends an entry to the journal. `commit` is Raft's commit index.
-    pub(crate) fn append(&mut self, entry: Entry, commit: u64, written: u64) -> Result<(), String> {
+    pub(crate) fn append(
+        &mut self,
+        entry: Entry,
+        commit: u64,
+        written: u64,
+    ) -> Result<(), ReplicaError> {
         let index = entry.index;
         let term = entry.term;
         let summary = self.summary_of(&entry)?;
         if facts(&entry.data).count() as u64 != summary.count {
-            return Err(format!(
-                "entry {index} does not have the facts that it names"
-            ));
+            return Err(ReplicaError::WrongFactCount { index });
         }
         if self.journal.is_longer_than_segment(entry.data.len() as u64) {
             for fact in facts(&entry.data) {
@@ -237,10 +241,10 @@ impl<D: Disk> Log<D> {
             written,
             data: Some(entry.data),
         };
-        self.slots.push(index, slot)
+        self.slots.push(index, slot).map_err(ReplicaError::Gap)
     }
 
-    fn summary_of(&self, entry: &Entry) -> Result<Summary, String> {
+    fn summary_of(&self, entry: &Entry) -> Result<Summary, ReplicaError> {
         let summary = if entry.context.is_empty() {
             // This is the empty entry that Raft appends for a new leader.
             self.slots.at(entry.index - 1).map(|previous| Summary {
@@ -253,7 +257,7 @@ impl<D: Disk> Log<D> {
         } else {
             Summary::decode(&mut Reader::new(&entry.context)).ok()
         };
-        summary.ok_or_else(|| format!("entry {} is malformed", entry.index))
+        summary.ok_or(ReplicaError::MalformedEntry { index: entry.index })
     }
 
     /// Returns the data of `slots`, which begin at the index `first`, up to the first entry that is
@@ -294,7 +298,7 @@ pub(crate) fn read<D: Disk>(
     journal: &Journal<D>,
     shard: ShardId,
     slots: &[&Slot],
-) -> Result<Vec<Bytes>, String> {
+) -> Result<Vec<Bytes>, ReadError> {
     let records = slots
         .iter()
         .flat_map(|slot| slot.first_record()..slot.record);
@@ -305,7 +309,7 @@ pub(crate) fn read<D: Disk>(
     for slot in slots {
         let mut data = Vec::with_capacity(usize::try_from(slot.bytes).unwrap_or_default());
         for (_, fact) in (0..slot.summary.count).zip(&mut payloads) {
-            let fact = fact.map_err(|error| error.to_string())?;
+            let fact = fact?;
             push_fact(&mut data, |out| out.extend_from_slice(&fact));
         }
         entries.push(Bytes::from(data));

@@ -63,7 +63,7 @@ impl LogRead {
                         failures.push(Failure {
                             index,
                             record,
-                            error,
+                            error: error.to_string(),
                         });
                     }
                 }

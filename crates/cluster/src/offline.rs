@@ -4,11 +4,12 @@
 //! never committed holds requests that got no answer, and those may take effect.
 
 use menzil_core::{Shard, ShardSettings};
-use menzil_journal::{Disk, Journal};
+use menzil_journal::{Disk, Journal, StorageError};
 use menzil_model::{Class, Fact, Name, ShardId};
 
 use crate::checkpoint::{header, write_checkpoint_fact};
 use crate::entry::Summary;
+use crate::error::{ReplicaError, SnapshotError};
 use crate::group::{GroupId, Members, NodeId};
 use crate::offsets::Offsets;
 use crate::record::{Record, Start, Vote};
@@ -26,7 +27,7 @@ pub struct Offline {
 }
 
 impl Offline {
-    pub fn new(recovered: Recovered) -> Result<Self, String> {
+    pub fn new(recovered: Recovered) -> Result<Self, ReplicaError> {
         let mut found: Vec<Stored> = recovered
             .replicas
             .into_iter()
@@ -73,7 +74,7 @@ impl Offline {
         journal: &Journal<D>,
         (other, other_journal): (&Self, &Journal<D>),
         group: GroupId,
-    ) -> Result<Option<Name>, String> {
+    ) -> Result<Option<Name>, SnapshotError> {
         let Some(stored) = other.replicas.iter().find(|replica| replica.group == group) else {
             return Ok(None);
         };
@@ -151,7 +152,7 @@ impl Offline {
         journal: &Journal<D>,
         node: NodeId,
         change: &Fact,
-    ) -> Result<(), String> {
+    ) -> Result<(), StorageError> {
         for shard in self.replaced {
             write(journal, shard, &Record::Retired(None));
         }
@@ -168,7 +169,7 @@ impl Offline {
             start.point.members = Members::voting(vec![node]);
             write(journal, stored.shard, &Record::Start(start));
         }
-        journal.finish().map_err(|error| error.to_string())
+        journal.finish()
     }
 }
 

@@ -14,6 +14,7 @@
 use menzil_model::wire::{Reader, Truncated, Writer};
 
 use crate::entry::{Point, Summary};
+use crate::error::ReplicaError;
 use crate::group::{GroupId, NodeId};
 use crate::offsets::Offsets;
 
@@ -121,16 +122,14 @@ impl Record {
     }
 
     /// Decodes a replication record. Returns `None` if the payload is a fact.
-    pub(crate) fn decode(payload: &[u8]) -> Result<Option<Self>, String> {
+    pub(crate) fn decode(payload: &[u8]) -> Result<Option<Self>, ReplicaError> {
         let [MARKER, tag, fields @ ..] = payload else {
             return Ok(None);
         };
         match Self::decode_fields(*tag, &mut Reader::new(fields)) {
             Ok(Some(record)) => Ok(Some(record)),
-            Ok(None) => Err(format!(
-                "unknown replication record {tag}: start a newer Menzil on this data directory"
-            )),
-            Err(Truncated) => Err("a replication record is truncated".to_owned()),
+            Ok(None) => Err(ReplicaError::UnknownRecord { tag }),
+            Err(Truncated) => Err(ReplicaError::TruncatedRecord),
         }
     }
 

@@ -12,13 +12,12 @@ use menzil_model::{Class, Fact, Position, ShardId};
 
 use crate::checkpoint::split;
 use crate::entry::{Summary, push_fact};
+use crate::error::ReplicaError;
 use crate::group::GroupId;
 use crate::log::{Slot, Slots};
 use crate::record::{Record, Start, Tombstone};
 use crate::replica::{Applied, Stored};
 use crate::state::State;
-
-const REJOIN: &str = "remove this node from the cluster, and join again with an empty directory";
 
 /// The receiver of the records that [`menzil_journal::Journal::open`] replays.
 pub struct Recovery {
@@ -99,7 +98,11 @@ impl Recovery {
     }
 
     /// Turns a shard into a replica, which keeps the shard's state.
-    fn start(&mut self, Position { shard, index }: Position, start: Start) -> Result<(), String> {
+    fn start(
+        &mut self,
+        Position { shard, index }: Position,
+        start: Start,
+    ) -> Result<(), ReplicaError> {
         let (state, needs_checkpoint) = match self.shards.remove(&shard) {
             None | Some(ShardRole::Vacant(_)) => (State::new(start.group, &self.settings), false),
             Some(ShardRole::Staged(state)) => (state, false),
@@ -118,10 +121,13 @@ impl Recovery {
             .insert(shard, ShardRole::Replica(Box::new(replica)));
         Ok(())
     }
-}
 
-impl Replay for Recovery {
-    fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Result<(), String> {
+    fn replay_checkpoint(
+        &mut self,
+        shard: ShardId,
+        index: u64,
+        payload: &[u8],
+    ) -> Result<(), ReplicaError> {
         let (record, facts) = split(payload)?;
         let load = |group: GroupId, fact: u64| {
             let mut state = State::new(group, &self.settings);
@@ -137,18 +143,14 @@ impl Replay for Recovery {
                 return self.start(Position { shard, index }, start);
             }
             Some(Record::Trailer { .. } | Record::Vote(_)) => {
-                return Err("the checkpoint begins with a record of the log".to_owned());
+                return Err(ReplicaError::LogRecordInCheckpoint);
             }
         };
         self.shards.insert(shard, role);
         Ok(())
     }
 
-    fn set_time(&mut self, seconds: u32) {
-        self.written_ms = u64::from(seconds) * 1000;
-    }
-
-    fn record(&mut self, position: Position, _: Class, payload: &[u8]) -> Result<(), String> {
+    fn replay_record(&mut self, position: Position, payload: &[u8]) -> Result<(), ReplicaError> {
         let Position { shard, index } = position;
         match (Record::decode(payload)?, self.shards.get_mut(&shard)) {
             (None, Some(ShardRole::Replica(replica))) => {
@@ -160,7 +162,7 @@ impl Replay for Recovery {
             }
             (None, None) => {
                 self.shards.insert(shard, self.single(shard));
-                return self.record(position, Class::Message, payload);
+                return self.replay_record(position, payload);
             }
             (Some(Record::Start(start)), _) => self.start(position, start)?,
             (Some(Record::Retired(tombstone)), _) => {
@@ -183,12 +185,28 @@ impl Replay for Recovery {
                     .stored
                     .slots
                     .push(entry, slot)
-                    .map_err(|error| format!("{error}: {REJOIN}"))?;
+                    .map_err(ReplicaError::StoredGap)?;
                 replica.stored.apply_through(commit)?;
             }
-            _ => return Err(format!("the record belongs to no replica: {REJOIN}")),
+            _ => return Err(ReplicaError::RecordWithoutReplica),
         }
         Ok(())
+    }
+}
+
+impl Replay for Recovery {
+    fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Result<(), String> {
+        self.replay_checkpoint(shard, index, payload)
+            .map_err(|error| error.to_string())
+    }
+
+    fn set_time(&mut self, seconds: u32) {
+        self.written_ms = u64::from(seconds) * 1000;
+    }
+
+    fn record(&mut self, position: Position, _: Class, payload: &[u8]) -> Result<(), String> {
+        self.replay_record(position, payload)
+            .map_err(|error| error.to_string())
     }
 
     fn quarantined(&mut self, position: Position, _: Class, damage: &Damage) {
@@ -199,13 +217,16 @@ impl Replay for Recovery {
 impl Replaying {
     /// Builds the entry whose trailer has the journal index `record`. Earlier facts, which a crash
     /// has left without a trailer, are discarded.
-    fn take_entry(&mut self, record: u64, term: u64, summary: Summary) -> Result<Slot, String> {
+    fn take_entry(
+        &mut self,
+        record: u64,
+        term: u64,
+        summary: Summary,
+    ) -> Result<Slot, ReplicaError> {
         let first = record.saturating_sub(summary.count);
         self.pending_facts.retain(|(index, _)| *index >= first);
         if self.pending_facts.len() as u64 != summary.count {
-            return Err(format!(
-                "a record of the replicated log is damaged: {REJOIN}"
-            ));
+            return Err(ReplicaError::DamagedRecord);
         }
         let mut data = Vec::new();
         for (_, fact) in self.pending_facts.drain(..) {
@@ -235,12 +256,12 @@ impl Stored {
         }
     }
 
-    pub(crate) fn apply_through(&mut self, last: u64) -> Result<(), String> {
+    pub(crate) fn apply_through(&mut self, last: u64) -> Result<(), ReplicaError> {
         while self.applied.point.index < last {
             let slot = self.slots.get(self.applied.point.index + 1);
             let (slot, data) = slot
                 .and_then(|slot| Some((slot, slot.data.as_ref()?)))
-                .ok_or_else(|| format!("the replicated log is incomplete: {REJOIN}"))?;
+                .ok_or(ReplicaError::IncompleteLog)?;
             self.state.apply_entry(&slot.summary, data)?;
             self.applied.advance(slot);
         }

@@ -6,6 +6,7 @@ use menzil_core::ShardSettings;
 use menzil_journal::{Disk, Journal};
 use menzil_model::ShardId;
 
+use crate::error::ReplicaError;
 use crate::group::GroupId;
 use crate::log::{Slot, read};
 use crate::offsets::Offsets;
@@ -34,13 +35,13 @@ pub struct Reloaded {
 
 impl Reload {
     /// Reads the state and recounts its references. An error means that the replica is damaged.
-    pub fn run<D: Disk>(self, journal: &Journal<D>) -> Result<Reloaded, String> {
+    pub fn run<D: Disk>(self, journal: &Journal<D>) -> Result<Reloaded, ReplicaError> {
         let group = self.group;
         let shard = self.shard;
         let mut state = State::new(group, &self.settings);
         let stored = journal
             .read_checkpoint(shard)
-            .map_err(|error| error.to_string())?;
+            .map_err(ReplicaError::ReadCheckpoint)?;
         let (covered, payload) = stored.unwrap_or_default();
         let (_, facts) = crate::checkpoint::split(&payload)?;
         state.load(self.checkpoint_fact, facts)?;
@@ -60,7 +61,8 @@ impl Reload {
                 bytes += slot.bytes;
                 batch.push(slot);
             }
-            for (slot, data) in batch.iter().zip(read(journal, shard, &batch)?) {
+            let entries = read(journal, shard, &batch).map_err(ReplicaError::ReadRecord)?;
+            for (slot, data) in batch.iter().zip(entries) {
                 state.apply_entry(&slot.summary, &data)?;
             }
         }

@@ -56,6 +56,7 @@ use raft::{RaftState, RawNode, StateRole};
 
 use crate::engine::{Counters, Event, Options};
 use crate::entry::Point;
+use crate::error::ReplicaError;
 use crate::group::{GroupId, Members, NodeId};
 use crate::leadership::Signal;
 use crate::log::{Log, Slots};
@@ -195,7 +196,7 @@ impl Applied {
 }
 
 impl<D: Disk> Replica<D> {
-    pub(crate) fn new(stored: Stored, shared: &Shared<D>) -> Result<Self, String> {
+    pub(crate) fn new(stored: Stored, shared: &Shared<D>) -> Result<Self, ReplicaError> {
         let Stored {
             group,
             shard,
@@ -237,7 +238,7 @@ impl<D: Disk> Replica<D> {
             reads: RefCell::default(),
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let node = RawNode::new(&config, log, &logger).map_err(|error| error.to_string())?;
+        let node = RawNode::new(&config, log, &logger).map_err(ReplicaError::Raft)?;
 
         Ok(Self {
             group,
@@ -292,7 +293,7 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Does the replica's pending work. Returns whether work is left for the next turn.
-    pub(crate) fn turn(&mut self, shared: &mut Shared<D>) -> Result<bool, String> {
+    pub(crate) fn turn(&mut self, shared: &mut Shared<D>) -> Result<bool, ReplicaError> {
         // Syncs and messages since the last turn may have committed entries, or deposed this
         // leader.
         self.finish_synced(shared);

@@ -18,6 +18,7 @@ use menzil_model::{FactIndex, ShardId};
 
 use crate::checkpoint::{header, split};
 use crate::entry::Point;
+use crate::error::SnapshotError;
 use crate::group::GroupId;
 use crate::offsets::Offsets;
 use crate::record::Record;
@@ -78,10 +79,8 @@ impl Outgoing {
         journal: &Journal<D>,
         (shard, term): (ShardId, u64),
         settings: &ShardSettings,
-    ) -> Result<Self, String> {
-        let stored = journal
-            .read_checkpoint(shard)
-            .map_err(|error| error.to_string())?;
+    ) -> Result<Self, SnapshotError> {
+        let stored = journal.read_checkpoint(shard).map_err(SnapshotError::Io)?;
         let (_, payload) = stored.unwrap_or_default();
         Self::of_checkpoint(&payload, shard, term, settings)
     }
@@ -91,9 +90,9 @@ impl Outgoing {
         shard: ShardId,
         term: u64,
         settings: &ShardSettings,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, SnapshotError> {
         let (Some(Record::Start(start)), facts) = split(payload)? else {
-            return Err("the replica has no checkpoint yet".to_owned());
+            return Err(SnapshotError::NoCheckpoint);
         };
         let mut state = State::new(start.group, settings);
         state.load(start.point.fact, facts)?;
@@ -121,7 +120,7 @@ impl Outgoing {
         &mut self,
         journal: &Journal<D>,
         fetch_copy: &mut dyn FnMut(u64) -> RecordCopy,
-    ) -> Result<Option<Vec<u8>>, String> {
+    ) -> Result<Option<Vec<u8>>, SnapshotError> {
         if let Some(piece) = self.begin.take().or_else(|| self.state.pop_front()) {
             return Ok(Some(piece));
         }
@@ -141,7 +140,7 @@ impl Outgoing {
         &mut self,
         journal: &Journal<D>,
         fetch_copy: &mut dyn FnMut(u64) -> RecordCopy,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, SnapshotError> {
         let facts = self.runs.iter().cloned().flatten();
         let facts: Vec<u64> = facts.take(self.records_at_once).collect();
         let records = facts
@@ -171,9 +170,7 @@ impl Outgoing {
                 }
                 RecordCopy::Damaged => self.lost += 1,
                 RecordCopy::Unknown => {
-                    return Err(format!(
-                        "record {fact} is damaged, and no replica has sent it"
-                    ));
+                    return Err(SnapshotError::DamagedRecord { fact });
                 }
             }
             count += 1;
@@ -254,15 +251,15 @@ impl Incoming {
         &mut self,
         journal: &Journal<D>,
         piece: &[u8],
-    ) -> Result<Option<Staged>, String> {
-        let malformed = |_: Truncated| "the snapshot is malformed".to_owned();
+    ) -> Result<Option<Staged>, SnapshotError> {
+        let malformed = |_: Truncated| SnapshotError::Malformed;
         let mut reader = Reader::new(piece);
         match (reader.u8().map_err(malformed)?, &self.begin, &self.state) {
             (BEGIN, None, _) => self.begin = Some(Begin::decode(&mut reader).map_err(malformed)?),
             (STATE, Some(_), None) => self.facts.extend_from_slice(reader.rest()),
             (RECORDS, _, Some(_)) => self.add_records(&mut reader).map_err(malformed)?,
             (END, _, Some(_)) => return self.finish(journal, reader.varint().map_err(malformed)?),
-            _ => return Err(malformed(Truncated)),
+            _ => return Err(SnapshotError::Malformed),
         }
         self.store_state(journal)?;
         if self.records_bytes >= FILE_BYTES {
@@ -284,7 +281,7 @@ impl Incoming {
 
     /// Writes the checkpoint once all of its facts have arrived. It is written before the records,
     /// so that a crash leaves no records without their shard.
-    fn store_state<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), String> {
+    fn store_state<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), SnapshotError> {
         let Some(begin) = &self.begin else {
             return Ok(());
         };
@@ -300,13 +297,13 @@ impl Incoming {
         let payload = [&header(&Record::Staged(begin.group)), facts.as_slice()];
         journal
             .install_checkpoint(freeze, &payload)
-            .map_err(|error| error.to_string())?;
+            .map_err(SnapshotError::WriteCheckpoint)?;
         self.state = Some(state);
         self.facts = Vec::new();
         Ok(())
     }
 
-    fn store_records<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), String> {
+    fn store_records<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), SnapshotError> {
         self.records_bytes = 0;
         let records = std::mem::take(&mut self.records);
         if records.is_empty() {
@@ -314,14 +311,14 @@ impl Incoming {
         }
         journal
             .import(self.shard, records)
-            .map_err(|error| error.to_string())
+            .map_err(SnapshotError::Io)
     }
 
     fn finish<D: Disk>(
         &mut self,
         journal: &Journal<D>,
         lost: u64,
-    ) -> Result<Option<Staged>, String> {
+    ) -> Result<Option<Staged>, SnapshotError> {
         self.store_records(journal)?;
         let (Some(begin), Some(mut state)) = (self.begin.take(), self.state.take()) else {
             return Ok(None);
@@ -334,7 +331,7 @@ impl Incoming {
             state.start_following(journal, self.shard, &Offsets::default())
         });
         if self.received + lost != needed || missing > 0 && lost == 0 {
-            return Err("the snapshot lacks records that its queues need".to_owned());
+            return Err(SnapshotError::MissingRecords);
         }
         Ok(Some(Staged {
             group: begin.group,

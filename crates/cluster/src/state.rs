@@ -10,6 +10,7 @@ use menzil_model::{Fact, Name, ShardId};
 
 use crate::counts::Counts;
 use crate::entry::{Summary, facts};
+use crate::error::ReplicaError;
 use crate::group::GroupId;
 use crate::offsets::Offsets;
 
@@ -40,7 +41,7 @@ impl State {
     }
 
     /// Applies an encoded fact without counting references.
-    pub(crate) fn apply(&mut self, index: u64, fact: &[u8]) -> Result<(), String> {
+    pub(crate) fn apply(&mut self, index: u64, fact: &[u8]) -> Result<(), ReplicaError> {
         let fact = decode(fact)?;
         match self {
             Self::Shard(shard) => shard.apply(index, fact),
@@ -50,7 +51,11 @@ impl State {
     }
 
     /// Applies the facts of an entry without counting references.
-    pub(crate) fn apply_entry(&mut self, summary: &Summary, data: &[u8]) -> Result<(), String> {
+    pub(crate) fn apply_entry(
+        &mut self,
+        summary: &Summary,
+        data: &[u8],
+    ) -> Result<(), ReplicaError> {
         self.set_time(summary.time_ms);
         for (index, fact) in (summary.first_fact..).zip(facts(data)) {
             self.apply(index, fact)?;
@@ -59,7 +64,7 @@ impl State {
     }
 
     /// Applies the facts of a checkpoint that was taken at the fact index `index`.
-    pub(crate) fn load(&mut self, index: u64, data: &[u8]) -> Result<(), String> {
+    pub(crate) fn load(&mut self, index: u64, data: &[u8]) -> Result<(), ReplicaError> {
         facts(data).try_for_each(|fact| self.apply(index, fact))
     }
 
@@ -117,6 +122,6 @@ impl Table {
     }
 }
 
-pub(crate) fn decode(fact: &[u8]) -> Result<Fact, String> {
-    Fact::decode(fact, Content::Skip).map_err(|error| error.to_string())
+pub(crate) fn decode(fact: &[u8]) -> Result<Fact, ReplicaError> {
+    Fact::decode(fact, Content::Skip).map_err(ReplicaError::Fact)
 }

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use menzil_journal::Disk;
 use menzil_model::{Class, ShardId};
 
-use super::{Engine, Event, Vacant, group_error};
+use super::{Engine, Event, Vacant};
 use crate::entry::Point;
+use crate::error::ReplicaError;
 use crate::group::{Claim, GroupId, Members, NodeId, Placement};
 use crate::message::Body;
 use crate::offsets::Offsets;
@@ -23,7 +24,7 @@ impl<D: Disk> Engine<D> {
         &mut self,
         placements: BTreeMap<GroupId, Placement>,
         next_group: GroupId,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReplicaError> {
         let deleted: Vec<GroupId> = self
             .replicas
             .keys()
@@ -62,7 +63,11 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Creates an empty replica, if this node is a founder of the group and never had one.
-    fn create_if_founder(&mut self, group: GroupId, placement: &Placement) -> Result<(), String> {
+    fn create_if_founder(
+        &mut self,
+        group: GroupId,
+        placement: &Placement,
+    ) -> Result<(), ReplicaError> {
         let me = self.shared.nodes.me;
         if !placement.founders.contains(&me) || self.last_vote(group).is_some() {
             return Ok(());
@@ -97,7 +102,7 @@ impl<D: Disk> Engine<D> {
 
     /// Starts a replica. A candidate without an alarm, or a sole voter, stands for election at
     /// once.
-    pub(super) fn add(&mut self, stored: Stored, is_candidate: bool) -> Result<(), String> {
+    pub(super) fn add(&mut self, stored: Stored, is_candidate: bool) -> Result<(), ReplicaError> {
         let mut replica = Replica::new(stored, &self.shared)?;
         let nodes = &self.shared.nodes;
         // The node that placed the group may not have known of the alarm yet.
@@ -236,14 +241,14 @@ impl<D: Disk> Engine<D> {
 
     /// Replaces the group's replica by a snapshot, unless its log already reaches that far or the
     /// group has been deleted.
-    pub fn install_snapshot(&mut self, staged: Staged) -> Result<(), String> {
+    pub fn install_snapshot(&mut self, staged: Staged) -> Result<(), ReplicaError> {
         let group = staged.group;
         let shard = staged.shard;
         let point = staged.point;
         if let Some(replica) = self.replicas.get(&group) {
             replica
                 .check_committed(point.index, point.term)
-                .map_err(|error| group_error(group, &error))?;
+                .map_err(|error| error.in_group(group))?;
         }
 
         // The leader learns how far the log reaches from its commit index, so that must advance.

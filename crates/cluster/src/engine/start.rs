@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::{Counters, Engine, Event, Options, Vacant};
 use crate::entry::Point;
+use crate::error::ReplicaError;
 use crate::group::{GroupId, Members};
 use crate::leadership::Signal;
 use crate::nodes::Nodes;
@@ -31,7 +32,7 @@ impl<D: Disk> Engine<D> {
         options: Options,
         now_ms: u64,
         wake: impl Fn() + Send + Sync + 'static,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ReplicaError> {
         let Recovered {
             mut replicas,
             singles,
@@ -135,7 +136,7 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Starts a recovered replica as a follower.
-    fn resume(&mut self, mut stored: Stored) -> Result<(), String> {
+    fn resume(&mut self, mut stored: Stored) -> Result<(), ReplicaError> {
         let missing =
             stored
                 .state
@@ -157,14 +158,14 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Writes the checkpoints from which these replicas can be reloaded.
-    fn save(&mut self, groups: Vec<GroupId>) -> Result<(), String> {
+    fn save(&mut self, groups: Vec<GroupId>) -> Result<(), ReplicaError> {
         let journal = Arc::clone(&self.shared.journal);
-        journal.step().map_err(|error| error.to_string())?;
+        journal.step().map_err(ReplicaError::Storage)?;
         for group in groups {
             if let Some(mut checkpoint) = self.freeze(group) {
                 checkpoint
                     .install(&journal)
-                    .map_err(|error| format!("cannot write a checkpoint: {error}"))?;
+                    .map_err(ReplicaError::WriteCheckpoint)?;
                 self.checkpointed(&checkpoint);
             }
         }

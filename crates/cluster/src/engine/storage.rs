@@ -4,8 +4,9 @@ use menzil_core::{Frozen, Shard};
 use menzil_journal::{CheckpointError, Disk, Journal};
 use menzil_model::{Position, ShardId};
 
-use super::{Engine, group_error};
+use super::Engine;
 use crate::checkpoint::{Checkpoint, Content, header};
+use crate::error::{ReplicaError, SnapshotError};
 use crate::group::{GroupId, NodeId};
 use crate::log_read::LogData;
 use crate::record::{Record, Tombstone};
@@ -152,13 +153,13 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Answers [`crate::Event::Read`]. An error stops the node.
-    pub fn finish_read(&mut self, data: LogData) -> Result<(), String> {
+    pub fn finish_read(&mut self, data: LogData) -> Result<(), ReplicaError> {
         let group = data.group;
         let replica = self.replicas.get_mut(&data.group);
         if let Some(replica) = replica.filter(|replica| replica.shard() == data.shard) {
             replica
                 .finish_read(data, &mut self.shared)
-                .map_err(|error| group_error(group, &error))?;
+                .map_err(|error| error.in_group(group))?;
             self.schedule_turn(group);
         }
         Ok(())
@@ -176,10 +177,14 @@ impl<D: Disk> Engine<D> {
 
     /// Checks that the snapshot's replica has not been removed or replaced, which frees its
     /// records. Call it before each piece.
-    pub fn check_snapshot_source(&self, group: GroupId, outgoing: &Outgoing) -> Result<(), String> {
+    pub fn check_snapshot_source(
+        &self,
+        group: GroupId,
+        outgoing: &Outgoing,
+    ) -> Result<(), SnapshotError> {
         match self.replicas.get(&group) {
             Some(replica) if replica.shard() == outgoing.shard => Ok(()),
-            _ => Err("this node no longer has the replica".to_owned()),
+            _ => Err(SnapshotError::ReplicaGone),
         }
     }
 

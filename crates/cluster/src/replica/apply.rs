@@ -10,6 +10,7 @@ use super::{Replica, Shared};
 use crate::counts::Counts;
 use crate::engine::Event;
 use crate::entry::facts;
+use crate::error::ReplicaError;
 use crate::state::{State, decode};
 
 /// Bytes of entries that a follower applies in one turn.
@@ -25,7 +26,7 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Applies newly committed entries. Returns whether the state has housekeeping left.
-    pub(super) fn apply(&mut self, shared: &mut Shared<D>) -> Result<bool, String> {
+    pub(super) fn apply(&mut self, shared: &mut Shared<D>) -> Result<bool, ReplicaError> {
         let before = self.applied.point.index;
         let has_more = if self.state.is_some() {
             self.follow(shared)?
@@ -81,7 +82,7 @@ impl<D: Disk> Replica<D> {
 
     /// Applies about [`TURN_BYTES`] of committed entries to the state. Returns whether housekeeping
     /// is left.
-    fn follow(&mut self, shared: &mut Shared<D>) -> Result<bool, String> {
+    fn follow(&mut self, shared: &mut Shared<D>) -> Result<bool, ReplicaError> {
         let log = self.node.store();
         let first = self.applied.point.index + 1;
         let slots = log.limited_range(first, self.committed, TURN_BYTES);

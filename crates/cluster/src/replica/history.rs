@@ -15,14 +15,7 @@ use raft::eraftpb::{self, Entry, MessageType};
 use super::{HASH_MULTIPLIER, Replica, Shared};
 use crate::engine::{Event, Warning};
 use crate::entry::Summary;
-
-const OLDER_COPY: &str = "the data directory lacks entries that this node has acknowledged, so it \
-    is an older copy: remove the node from the cluster, and join with an empty directory";
-const ROLLED_BACK: &str = "the cluster's history was rolled back: the leader lacks entries that \
-    this node has committed, because a member was started from an older copy of its data \
-    directory. Confirmed messages may now exist only in this node's directory, so keep it; \
-    `menzil cluster recover` makes it readable as a separate cluster. To continue with the \
-    leader's history, join again with an empty directory";
+use crate::error::ReplicaError;
 
 impl<D: Disk> Replica<D> {
     /// Compares a message with this node's log, and returns whether to pass it to Raft. After an
@@ -31,14 +24,14 @@ impl<D: Disk> Replica<D> {
         &mut self,
         message: &eraftpb::Message,
         shared: &mut Shared<D>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, ReplicaError> {
         let kind = message.msg_type;
         let term = self.node.raft.term;
         if message.term < term {
             return Ok(true);
         }
         if kind == MessageType::MsgHeartbeat && message.commit > self.last_index() {
-            return Err(OLDER_COPY.to_owned());
+            return Err(ReplicaError::OlderCopy);
         }
         if kind == MessageType::MsgAppend {
             return self.check_append(message);
@@ -52,9 +45,9 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Fails if an entry that another node has committed differs from this node's.
-    pub(crate) fn check_committed(&self, index: u64, term: u64) -> Result<(), String> {
+    pub(crate) fn check_committed(&self, index: u64, term: u64) -> Result<(), ReplicaError> {
         if self.contradicts(index, term) {
-            return Err(ROLLED_BACK.to_owned());
+            return Err(ReplicaError::RolledBack);
         }
         Ok(())
     }
@@ -120,7 +113,7 @@ impl<D: Disk> Replica<D> {
 
     /// Returns whether an append agrees with this node's committed entries. Fails if it proves a
     /// rollback.
-    fn check_append(&self, append: &eraftpb::Message) -> Result<bool, String> {
+    fn check_append(&self, append: &eraftpb::Message) -> Result<bool, ReplicaError> {
         let committed = self.node.raft.raft_log.committed;
         // A leader of release 0.2 continues after an acknowledged entry that it does not have.
         let is_missing = append.log_term == 0 && (1..=committed).contains(&append.index);
@@ -131,7 +124,7 @@ impl<D: Disk> Replica<D> {
                 .iter()
                 .any(|entry| self.has_other_summary(entry))
         {
-            return Err(ROLLED_BACK.to_owned());
+            return Err(ReplicaError::RolledBack);
         }
 
         let conflict = if self.contradicts(append.index, append.log_term) {
@@ -145,7 +138,7 @@ impl<D: Disk> Replica<D> {
                 .map(|entry| entry.index)
         };
         match conflict {
-            Some(index) if index <= append.commit => Err(ROLLED_BACK.to_owned()),
+            Some(index) if index <= append.commit => Err(ReplicaError::RolledBack),
             // An uncommitted entry proves nothing, because its leader may have been deposed.
             Some(_) => Ok(false),
             None => Ok(true),

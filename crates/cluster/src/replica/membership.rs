@@ -7,6 +7,7 @@ use menzil_journal::Disk;
 use raft::eraftpb::{ConfChange, ConfChangeType};
 
 use super::{Replica, Shared};
+use crate::error::ReplicaError;
 use crate::group::{GroupId, Members, NodeId};
 
 impl<D: Disk> Replica<D> {
@@ -125,7 +126,7 @@ impl<D: Disk> Replica<D> {
 
     /// Records that Raft has committed the entries up to `last`. Their changes of membership take
     /// effect now, even if the state applies them later.
-    pub(super) fn commit(&mut self, last: u64, shared: &mut Shared<D>) -> Result<(), String> {
+    pub(super) fn commit(&mut self, last: u64, shared: &mut Shared<D>) -> Result<(), ReplicaError> {
         let changes: Vec<_> = (self.committed..last)
             .zip(self.slots().from(self.committed + 1))
             .filter_map(|(_, slot)| slot.summary.members.as_deref().cloned())
@@ -145,7 +146,7 @@ impl<D: Disk> Replica<D> {
             let change = difference(&self.members, &next);
             self.node
                 .apply_conf_change(&change)
-                .map_err(|error| error.to_string())?;
+                .map_err(ReplicaError::Raft)?;
             self.members = next;
             shared.has_new_claims |= self.lead.is_some();
         }

@@ -4,6 +4,7 @@ use menzil_journal::Disk;
 
 use super::{Replica, Shared};
 use crate::engine::{Event, Warning};
+use crate::error::ReplicaError;
 use crate::group::NodeId;
 use crate::log_read::{LogData, LogRead};
 
@@ -32,7 +33,7 @@ impl<D: Disk> Replica<D> {
         &mut self,
         mut data: LogData,
         shared: &mut Shared<D>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReplicaError> {
         let reads = self.node.mut_store().reads.get_mut();
         reads.is_running = false;
         reads.loaded = data.entries;
@@ -48,7 +49,7 @@ impl<D: Disk> Replica<D> {
         if let Some(failure) = failure_at(self.applied.point.index + 1)
             && self.state.is_some()
         {
-            return Err(format!("cannot read the log: {}", failure.error));
+            return Err(ReplicaError::UnreadableLog(failure.error.clone()));
         }
         if !self.is_raft_leader() {
             return Ok(());

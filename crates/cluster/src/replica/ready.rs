@@ -9,6 +9,7 @@ use raft::eraftpb::{self, MessageType};
 
 use super::{Replica, Shared};
 use crate::engine::Event;
+use crate::error::ReplicaError;
 use crate::group::{Claim, Members, NodeId};
 use crate::message::{Body, Envelope, Message};
 use crate::record::Record;
@@ -48,7 +49,7 @@ impl<D: Disk> Replica<D> {
         &mut self,
         envelope: Envelope,
         shared: &mut Shared<D>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReplicaError> {
         let mut message = envelope.raft;
         message.to = shared.nodes.me;
         let from = message.from;
@@ -130,7 +131,7 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Stores and sends what Raft has produced, and records its commits.
-    pub(super) fn handle_ready(&mut self, shared: &mut Shared<D>) -> Result<(), String> {
+    pub(super) fn handle_ready(&mut self, shared: &mut Shared<D>) -> Result<(), ReplicaError> {
         while self.node.has_ready() {
             let mut ready = self.node.ready();
 

@@ -64,7 +64,7 @@ impl Needed {
         let Some(recovery) = self.recovery.take() else {
             return Ok(());
         };
-        let replicas = Offline::new(recovery.finish())?;
+        let replicas = Offline::new(recovery.finish()).map_err(|error| error.to_string())?;
         let catalog = replicas.catalog();
         for (id, shard, offsets) in replicas.into_shards() {
             self.shards.insert(id, shard);

@@ -65,7 +65,8 @@ pub(super) fn open(
         options,
         clock.now_ms(),
         wake,
-    )?;
+    )
+    .map_err(|error| error.to_string())?;
     let nodes: Vec<_> = peers.members().iter().map(|peer| peer.id).collect();
     engine.set_nodes(&nodes);
 

@@ -22,7 +22,7 @@ impl Refounding {
     pub fn open(settings: &Settings) -> Result<Self, String> {
         let mut recovery = Recovery::new(ShardSettings::default());
         let journal = data_dir::open_journal(settings, &mut recovery)?;
-        let replicas = Offline::new(recovery.finish())?;
+        let replicas = Offline::new(recovery.finish()).map_err(|error| error.to_string())?;
         let mut catalog = Catalog::default();
         for fact in replicas.catalog() {
             catalog.apply(&fact)?;
@@ -81,7 +81,8 @@ impl Refounding {
 
         let change = Fact::Group(catalog.take_changes());
         self.replicas
-            .force_single_voter(&self.journal, me.id, &change)?;
+            .force_single_voter(&self.journal, me.id, &change)
+            .map_err(|error| error.to_string())?;
         Ok(self.journal)
     }
 }

@@ -75,7 +75,8 @@ impl Host {
             shard: scenario.shard.clone(),
         };
         let now_ms = epoch_ms + env.step * STEP_MS;
-        let mut engine = Engine::new(Arc::clone(&journal), recovered, options, now_ms, || ())?;
+        let mut engine = Engine::new(Arc::clone(&journal), recovered, options, now_ms, || ())
+            .map_err(|error| error.to_string())?;
         let missing = engine.counters().records_missing;
         ensure(missing == 0 || env.has_lossy_snapshot, || {
             format!("{missing} records that queues need cannot be read")
@@ -121,7 +122,9 @@ impl Host {
                 network::Input::Lost(node) => self.engine.mark_lost(node),
                 network::Input::Frame(from, frame) => {
                     for message in Message::decode_all(from, &frame).ok_or("a malformed frame")? {
-                        self.engine.receive(from, message, now_ms)?;
+                        self.engine
+                            .receive(from, message, now_ms)
+                            .map_err(|error| error.to_string())?;
                     }
                 }
             }
@@ -138,7 +141,10 @@ impl Host {
                 self.note_leaders();
             }
         }
-        self.has_more = self.engine.turn(now_ms)?;
+        self.has_more = self
+            .engine
+            .turn(now_ms)
+            .map_err(|error| error.to_string())?;
         self.dispatch(env)
     }
 
@@ -256,7 +262,8 @@ impl Host {
                     let plan = &env.plans[version];
                     self.engine.set_nodes(&plan.nodes);
                     self.engine
-                        .set_groups(plan.placements.clone(), plan.next_group)?;
+                        .set_groups(plan.placements.clone(), plan.next_group)
+                        .map_err(|error| error.to_string())?;
                 }
             }
             _ => {}
@@ -269,7 +276,9 @@ impl Host {
             return Ok(());
         };
         env.report.note("reads of the log", 1);
-        self.engine.finish_read(read.run(&self.journal))
+        self.engine
+            .finish_read(read.run(&self.journal))
+            .map_err(|error| error.to_string())
     }
 
     /// Runs the timers and queued commands of the shards that this node leads.

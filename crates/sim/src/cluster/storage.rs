@@ -150,9 +150,11 @@ impl Host {
             Stage::Reload(reload) => {
                 env.note(format_args!("node {id} reloads"));
                 env.report.note("reloads", 1);
-                Some(Stage::Reloaded(
-                    self.disk.undamaged(|| reload.run(&self.journal))?,
-                ))
+                let reloaded = self
+                    .disk
+                    .undamaged(|| reload.run(&self.journal))
+                    .map_err(|error| error.to_string())?;
+                Some(Stage::Reloaded(reloaded))
             }
             Stage::Reloaded(reloaded) => {
                 self.engine.finish_reload(reloaded);

@@ -1,9 +1,10 @@
 //! Transfers that use separate connections between nodes: snapshots, and requests for records.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::sync::Arc;
 
-use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing, RecordCopy, Staged};
+use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing, RecordCopy, SnapshotError, Staged};
 use menzil_core::{Command, FetchRequest};
 use menzil_model::fact::{read_chunk, read_message};
 use menzil_model::{FactIndex, Message, Sequence};
@@ -44,6 +45,46 @@ impl Transfer {
     }
 }
 
+/// Why a transfer has ended early.
+#[derive(Debug)]
+enum TransferError {
+    SenderDown,
+    ReceiverDown,
+    ReceiverRestarted,
+    NoConnection,
+    Snapshot(SnapshotError),
+}
+
+impl fmt::Display for TransferError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::SenderDown => f.write_str("the sender is down"),
+            Self::ReceiverDown => f.write_str("the receiver is down"),
+            Self::ReceiverRestarted => f.write_str("the receiver has restarted"),
+            Self::NoConnection => f.write_str("no connection"),
+            Self::Snapshot(error) => error.fmt(f),
+        }
+    }
+}
+
+impl From<SnapshotError> for TransferError {
+    fn from(error: SnapshotError) -> Self {
+        Self::Snapshot(error)
+    }
+}
+
+impl TransferError {
+    /// Whether no simulated fault can explain the error.
+    fn is_bug(&self) -> bool {
+        matches!(
+            self,
+            Self::Snapshot(
+                SnapshotError::Malformed | SnapshotError::MissingRecords | SnapshotError::State(_)
+            )
+        )
+    }
+}
+
 impl World {
     pub(super) fn run_transfers(&mut self) -> CheckResult {
         for mut transfer in std::mem::take(&mut self.env.transfers) {
@@ -60,10 +101,7 @@ impl World {
                     self.env.note(format_args!(
                         "snapshot of {group:?} from {from} to {to}: {error}"
                     ));
-                    ensure(
-                        !error.contains("lacks records") && !error.contains("malformed"),
-                        || error,
-                    )?;
+                    ensure(!error.is_bug(), || error.to_string())?;
                     false
                 }
             };
@@ -87,7 +125,7 @@ impl World {
 
     /// Runs the sender or the receiver once. Returns whether the snapshot is installed. An error
     /// only ends the transfer.
-    fn advance(&mut self, transfer: &mut Transfer) -> CheckResult<bool> {
+    fn advance(&mut self, transfer: &mut Transfer) -> Result<bool, TransferError> {
         if !self.env.prng.one_in(2) {
             return self.receive_piece(transfer);
         }
@@ -97,19 +135,19 @@ impl World {
         Ok(false)
     }
 
-    fn send_piece(&mut self, transfer: &mut Transfer) -> CheckResult {
+    fn send_piece(&mut self, transfer: &mut Transfer) -> Result<(), TransferError> {
         let Transfer {
             group, from, to, ..
         } = *transfer;
         let sender = self
             .host_unless_restarted(from, transfer.sender_started)
-            .ok_or("the sender is down")?;
+            .ok_or(TransferError::SenderDown)?;
         sender
             .engine
             .check_snapshot_source(group, &transfer.outgoing)?;
-        ensure(self.env.network.connects(from, to), || {
-            "no connection".into()
-        })?;
+        if !self.env.network.connects(from, to) {
+            return Err(TransferError::NoConnection);
+        }
 
         let mut has_asked = false;
         let mut is_lossy = false;
@@ -136,16 +174,16 @@ impl World {
     }
 
     /// Stores the next piece, or installs the complete snapshot. Returns whether it is installed.
-    fn receive_piece(&mut self, transfer: &mut Transfer) -> CheckResult<bool> {
+    fn receive_piece(&mut self, transfer: &mut Transfer) -> Result<bool, TransferError> {
         let Transfer {
             group, from, to, ..
         } = *transfer;
-        let host = self.hosts.get_mut(&to).ok_or("the receiver is down")?;
+        let host = self.hosts.get_mut(&to).ok_or(TransferError::ReceiverDown)?;
         let begin = || (host.engine.begin_snapshot(), host.started);
         let (incoming, started) = transfer.incoming.get_or_insert_with(begin);
-        ensure(*started == host.started, || {
-            "the receiver has restarted".into()
-        })?;
+        if *started != host.started {
+            return Err(TransferError::ReceiverRestarted);
+        }
         if host.paused_until > self.env.step {
             return Ok(false);
         }

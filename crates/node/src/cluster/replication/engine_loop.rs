@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use menzil_base::fatal::stop_node;
 use menzil_base::log;
 use menzil_cluster::{
-    Engine, Event, GroupId, LogRead, Message, NodeId, Resources, TICK_MS, Warning,
+    Engine, Event, GroupId, LogRead, Message, NodeId, ReplicaError, Resources, TICK_MS, Warning,
 };
 use menzil_journal::OsDisk;
 use menzil_peers::{Input, Lane};
@@ -109,7 +109,7 @@ fn run_step(
                 engine.turn(now_ms)
             }
         })
-        .unwrap_or_else(|reason| stop_node(&reason));
+        .unwrap_or_else(|error| stop_node(&error.to_string()));
 
     let events = engine.take_events();
     let is_current = engine.is_current(GroupId::CATALOG);
@@ -160,7 +160,7 @@ fn note_current_catalog(node: &Node, cluster: &Cluster, workers: &Workers) {
     }
 }
 
-fn receive(engine: &mut Engine<OsDisk>, input: Input, now_ms: u64) -> Result<(), String> {
+fn receive(engine: &mut Engine<OsDisk>, input: Input, now_ms: u64) -> Result<(), ReplicaError> {
     match input {
         Input::Lost(node) => engine.mark_lost(node),
         Input::Frame { from, bytes } => {
@@ -267,7 +267,7 @@ fn read_log(node: &Arc<Node>, cluster: &Cluster, read: LogRead) {
         let Some(cluster) = &node.cluster else { return };
         let data = read.run(&node.journal);
         let finished = cluster.engine().finish_read(data);
-        finished.unwrap_or_else(|reason| stop_node(&reason));
+        finished.unwrap_or_else(|error| stop_node(&error.to_string()));
     });
 }
 

@@ -206,7 +206,10 @@ fn apply_catalog(
     if has_members || changed.groups.changes().next().is_some() {
         let placements = changed.placements();
         let next = changed.cluster_entry().next_group;
-        cluster.engine().set_groups(placements, GroupId(next))?;
+        cluster
+            .engine()
+            .set_groups(placements, GroupId(next))
+            .map_err(|error| error.to_string())?;
         node.ingest_changed.notify_one();
     }
 

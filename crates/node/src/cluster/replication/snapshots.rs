@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use menzil_base::fatal::stop_node;
 use menzil_base::log;
-use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing};
+use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing, SnapshotError};
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
 use super::space;
@@ -56,15 +58,13 @@ async fn send(
     cluster: &Cluster,
     group: GroupId,
     to: NodeId,
-) -> Result<usize, String> {
+) -> Result<usize, TransferError> {
     if !cluster.view().alive.contains(&to) {
-        return Err("the node is unreachable".to_owned());
+        return Err(TransferError::Unreachable);
     }
     let shared_node = Arc::clone(node);
-    let mut outgoing = spawn_blocking(move || open(&shared_node, group))
-        .await
-        .map_err(error_text)??;
-    let mut stream = cluster.peers.open(to, SERVICE).await.map_err(error_text)?;
+    let mut outgoing = spawn_blocking(move || open(&shared_node, group)).await??;
+    let mut stream = cluster.peers.open(to, SERVICE).await?;
     let mut bytes = 0;
     loop {
         cluster.engine().check_snapshot_source(group, &outgoing)?;
@@ -74,33 +74,32 @@ async fn send(
             let piece = outgoing.next_piece(&shared_node.journal, &mut fetch_copy);
             piece.map(|piece| (outgoing, piece))
         })
-        .await
-        .map_err(error_text)??;
+        .await??;
         let Some(piece) = piece else { break };
         outgoing = returned;
         bytes += piece.len();
         let written = timeout(TIMEOUT, write_frame(&mut stream, &piece));
-        written.await.map_err(error_text)?.map_err(error_text)?;
+        written.await??;
     }
 
     // The receiver confirms the snapshot with an empty frame.
-    timeout(TIMEOUT, read_frame(&mut stream, 0))
-        .await
-        .map_err(error_text)?
-        .map_err(error_text)?;
+    timeout(TIMEOUT, read_frame(&mut stream, 0)).await??;
     Ok(bytes)
 }
 
-fn open(node: &Node, group: GroupId) -> Result<Outgoing, String> {
-    let not_leader = || "this node no longer leads the group".to_owned();
-    let cluster = node.cluster.as_ref().ok_or_else(not_leader)?;
+fn open(node: &Node, group: GroupId) -> Result<Outgoing, TransferError> {
+    let cluster = node.cluster.as_ref().ok_or(TransferError::NotLeader)?;
     let _storage = cluster.storage.lock();
     let source = cluster
         .engine()
         .snapshot_source(group)
-        .ok_or_else(not_leader)?;
-    checkpointer::checkpoint_replica(node, cluster, group)?;
-    Outgoing::open(&node.journal, source, &node.shards.settings)
+        .ok_or(TransferError::NotLeader)?;
+    checkpointer::checkpoint_replica(node, cluster, group).map_err(TransferError::Checkpoint)?;
+    Ok(Outgoing::open(
+        &node.journal,
+        source,
+        &node.shards.settings,
+    )?)
 }
 
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
@@ -122,32 +121,30 @@ struct Receiving {
     incoming: Option<Incoming>,
 }
 
-async fn receive(node: Arc<Node>, mut stream: PeerStream) -> Result<(), String> {
+async fn receive(node: Arc<Node>, mut stream: PeerStream) -> Result<(), TransferError> {
     let incoming = node
         .cluster
         .as_ref()
         .map(|cluster| cluster.engine().begin_snapshot());
     let mut receiving = Receiving { node, incoming };
     while receiving.incoming.is_some() {
-        let piece = timeout(TIMEOUT, read_frame(&mut stream, PIECE_BYTES_MAX))
-            .await
-            .map_err(error_text)?
-            .map_err(error_text)?;
+        let piece = timeout(TIMEOUT, read_frame(&mut stream, PIECE_BYTES_MAX)).await??;
         let taken = spawn_blocking(move || receiving.take(&piece).map(|()| receiving));
-        receiving = taken.await.map_err(error_text)??;
+        receiving = taken.await??;
     }
-    write_frame(&mut stream, &[]).await.map_err(error_text)
+    write_frame(&mut stream, &[]).await?;
+    Ok(())
 }
 
 impl Receiving {
-    fn take(&mut self, piece: &[u8]) -> Result<(), String> {
+    fn take(&mut self, piece: &[u8]) -> Result<(), TransferError> {
         if let Some(incoming) = &mut self.incoming
             && let Some(cluster) = &self.node.cluster
             && let Some(staged) = incoming.take(&self.node.journal, piece)?
         {
             self.incoming = None;
             let installed = cluster.engine().install_snapshot(staged);
-            installed.unwrap_or_else(|reason| stop_node(&reason));
+            installed.unwrap_or_else(|error| stop_node(&error.to_string()));
         }
         Ok(())
     }
@@ -163,6 +160,52 @@ impl Drop for Receiving {
     }
 }
 
-fn error_text(error: impl std::fmt::Display) -> String {
-    error.to_string()
+/// Why a snapshot was not transferred.
+#[derive(Debug)]
+enum TransferError {
+    Unreachable,
+    NotLeader,
+    Checkpoint(String),
+    Snapshot(SnapshotError),
+    Connection(io::Error),
+    Timeout(Elapsed),
+    Task(JoinError),
+}
+
+impl fmt::Display for TransferError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unreachable => f.write_str("the node is unreachable"),
+            Self::NotLeader => f.write_str("this node no longer leads the group"),
+            Self::Checkpoint(reason) => f.write_str(reason),
+            Self::Snapshot(error) => error.fmt(f),
+            Self::Connection(error) => error.fmt(f),
+            Self::Timeout(error) => error.fmt(f),
+            Self::Task(error) => error.fmt(f),
+        }
+    }
+}
+
+impl From<SnapshotError> for TransferError {
+    fn from(error: SnapshotError) -> Self {
+        Self::Snapshot(error)
+    }
+}
+
+impl From<io::Error> for TransferError {
+    fn from(error: io::Error) -> Self {
+        Self::Connection(error)
+    }
+}
+
+impl From<Elapsed> for TransferError {
+    fn from(error: Elapsed) -> Self {
+        Self::Timeout(error)
+    }
+}
+
+impl From<JoinError> for TransferError {
+    fn from(error: JoinError) -> Self {
+        Self::Task(error)
+    }
 }
