@@ -230,7 +230,8 @@ impl Takeover {
         } else {
             Protocol::Amqp
         };
-        let identity = voucher::redeem(&self.node, &ticket.voucher, ticket.address, protocol)?;
+        let identity = voucher::redeem(&self.node, &ticket.voucher, ticket.address, protocol)
+            .map_err(|error| error.to_string())?;
         cleared_passwords::before_resume(&self.node, &self.shard, id, &identity);
         Arc::clone(service).restore(Arrival {
             node: Arc::clone(&self.node),

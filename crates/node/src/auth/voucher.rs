@@ -7,6 +7,7 @@
 //! Invariant: a voucher has no password or token, and grants nothing that the connection would have
 //! lost on its first node. It proves nothing by itself, so it is accepted only from a member.
 
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -26,19 +27,47 @@ use crate::driver::Node;
 const VERSION: u8 = 1;
 const UNREADABLE: &str = "the login cannot be verified by the new leader";
 
+/// Why a voucher is refused. The client receives the text.
+#[derive(Debug)]
+pub enum VoucherError {
+    /// The voucher is malformed, or this node lacks the backend that granted the permissions.
+    Unreadable,
+    Expired,
+    MqttOnly,
+    LoopbackOnly(Name),
+    UserDeleted(Name),
+    PasswordChanged(Name),
+}
+
+impl fmt::Display for VoucherError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unreadable => f.write_str(UNREADABLE),
+            Self::Expired => f.write_str("credential expired"),
+            Self::MqttOnly => f.write_str(LoginRefused::MqttOnly.advice()),
+            Self::LoopbackOnly(user) => write!(f, "user '{user}' may log in over loopback only"),
+            Self::UserDeleted(user) => write!(f, "user '{user}' is deleted"),
+            Self::PasswordChanged(user) => write!(
+                f,
+                "user '{user}' has another password hash on the new leader"
+            ),
+        }
+    }
+}
+
 /// Encodes an identity as a voucher. Returns `None` if no other node could rebuild the identity, or
 /// if its user is deleted.
 pub fn issue(node: &Node, identity: &Identity) -> Option<Vec<u8>> {
     Verifier::of(node).issue(identity)
 }
 
-/// Rebuilds the identity of a client with that address. An error is the reason for the client.
+/// Rebuilds the identity of a client with that address.
 pub fn redeem(
     node: &Node,
     voucher: &[u8],
     from: IpAddr,
     protocol: Protocol,
-) -> Result<Identity, String> {
+) -> Result<Identity, VoucherError> {
     Verifier::of(node).redeem(voucher, from, protocol)
 }
 
@@ -114,8 +143,13 @@ impl<'a> Verifier<'a> {
         Some(out)
     }
 
-    fn redeem(&self, voucher: &[u8], from: IpAddr, protocol: Protocol) -> Result<Identity, String> {
-        let (mut identity, user) = self.decode(voucher).ok_or(UNREADABLE)?;
+    fn redeem(
+        &self,
+        voucher: &[u8],
+        from: IpAddr,
+        protocol: Protocol,
+    ) -> Result<Identity, VoucherError> {
+        let (mut identity, user) = self.decode(voucher).ok_or(VoucherError::Unreadable)?;
         let name = identity.name.as_bytes();
         if let Some(user) = user {
             identity.stamp = self.stamp(name, user);
@@ -124,10 +158,10 @@ impl<'a> Verifier<'a> {
         if !identity.is_anonymous {
             self.users
                 .check_source_address(name, from)
-                .map_err(|_| format!("user '{}' may log in over loopback only", identity.name))?;
+                .map_err(|_| VoucherError::LoopbackOnly(identity.name.clone()))?;
         }
         if identity.has_expired(self.clock) {
-            return Err("credential expired".to_owned());
+            return Err(VoucherError::Expired);
         }
         Ok(identity)
     }
@@ -198,16 +232,16 @@ impl<'a> Verifier<'a> {
         name: &Name,
         at_login: Incarnation,
         protocol: Protocol,
-    ) -> Result<(), String> {
+    ) -> Result<(), VoucherError> {
         let current = self.incarnation(name);
         let Some(current) = current.filter(|current| current.deletion == at_login.deletion) else {
-            return Err(format!("user '{name}' is deleted"));
+            return Err(VoucherError::UserDeleted(name.clone()));
         };
 
         let user = name.as_bytes();
         if !protocol.is_mqtt() {
             if self.users.is_mqtt_only(user) {
-                return Err(LoginRefused::MqttOnly.advice().to_owned());
+                return Err(VoucherError::MqttOnly);
             }
             return Ok(());
         }
@@ -216,9 +250,7 @@ impl<'a> Verifier<'a> {
             .users
             .look(|directory| matches!(directory.account(user), Some(Account::Catalog(_))));
         if !is_of_catalog && current.password != at_login.password {
-            return Err(format!(
-                "user '{name}' has another password hash on the new leader"
-            ));
+            return Err(VoucherError::PasswordChanged(name.clone()));
         }
         Ok(())
     }

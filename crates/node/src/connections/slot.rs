@@ -4,6 +4,7 @@
 pub(crate) mod cluster;
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
 
 use menzil_amqp::OpenError;
@@ -148,8 +149,8 @@ impl ConnectionSlot {
             || user_max.is_some_and(|limit| uses_reserved_slots(cluster_count, limit))
     }
 
-    /// Counts a channel against the limits of the user and the node. The error is RabbitMQ's text.
-    pub fn open_channel(&mut self, channel: ChannelId) -> Result<(), String> {
+    /// Counts a channel against the limits of the user and the node.
+    pub fn open_channel(&mut self, channel: ChannelId) -> Result<(), ChannelLimit> {
         self.close_channel(channel);
         let user = &self.user;
         let limit = user_limit(&self.node, user, Limits::CHANNELS);
@@ -157,17 +158,15 @@ impl ConnectionSlot {
         if let Some(limit) = limit
             && counts.channels.of(user) + counts.elsewhere(user).channels >= limit
         {
-            return Err(format!(
-                "number of channels opened for user '{user}' has reached the maximum allowed user limit of {limit}"
-            ));
+            return Err(ChannelLimit::User {
+                user: user.clone(),
+                limit,
+            });
         }
 
         let limit = self.node.settings.channels_per_node_max;
         if limit > 0 && counts.channels.total() >= limit {
-            return Err(format!(
-                "number of channels opened on node '{}' has reached the maximum allowed limit of {limit}",
-                menzil_base::host::node_name()
-            ));
+            return Err(ChannelLimit::Node { limit });
         }
         counts.channels.add(user);
         self.channels.get_or_insert_default().ids.insert(channel);
@@ -216,6 +215,31 @@ fn vhost_limit(node: &Node, vhost: &Name) -> Option<u64> {
 
 fn user_limit(node: &Node, user: &Name, limit: &str) -> Option<u64> {
     node.catalog.read().user_limits.get([user])?.of(limit)
+}
+
+/// The limit that prevents another channel. The texts are RabbitMQ's.
+#[derive(Debug)]
+pub enum ChannelLimit {
+    User { user: Name, limit: u64 },
+    Node { limit: u64 },
+}
+
+impl fmt::Display for ChannelLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::User { user, limit } => write!(
+                f,
+                "number of channels opened for user '{user}' has reached the maximum allowed \
+                 user limit of {limit}"
+            ),
+            Self::Node { limit } => write!(
+                f,
+                "number of channels opened on node '{}' has reached the maximum allowed limit of \
+                 {limit}",
+                menzil_base::host::node_name()
+            ),
+        }
+    }
 }
 
 /// The reason why the connection must be closed, if any, in RabbitMQ's words.

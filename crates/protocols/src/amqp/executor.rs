@@ -99,9 +99,10 @@ impl<'a> Executor<'a> {
                 });
             }
             (Command::ChannelOpened(key), Some(slot)) => {
-                if let Err(text) = slot.open_channel(key.channel) {
+                if let Err(limit) = slot.open_channel(key.channel) {
                     self.batch.note_refusal();
-                    self.outcome.violation = Some(Violation::new(Code::NotAllowed, text));
+                    self.outcome.violation =
+                        Some(Violation::new(Code::NotAllowed, limit.to_string()));
                     return Verdict::Denied;
                 }
             }

@@ -170,11 +170,11 @@ impl<'a> Executor<'a> {
                     }
                 }
                 (Action::Begin(session), Some(slot)) => {
-                    if let Err(reason) = slot.open_channel(session) {
+                    if let Err(limit) = slot.open_channel(session) {
                         self.batch.note_refusal();
                         return Err(Stop::Close(Some(Fault::new(
                             condition::NOT_ALLOWED,
-                            reason,
+                            limit.to_string(),
                         ))));
                     }
                 }

@@ -172,14 +172,14 @@ impl Connection {
     /// Sends CONNECTED, adds the connection and its channel to the shard, and lists the connection.
     fn enter_shard(&mut self, connect: &Connect, auth_mechanism: &'static str) {
         if let Some(slot) = &mut self.state.slot
-            && let Err(reason) = slot.open_channel(CHANNEL)
+            && let Err(limit) = slot.open_channel(CHANNEL)
         {
             if let Some(shard) = self.state.connection.shard()
                 && let Some(identity) = self.state.connection.identity()
             {
                 shard.batch(&self.state.node).renew_queues_of(identity.name);
             }
-            return self.fail(&Fault::fatal("Bad CONNECT", reason), log::info);
+            return self.fail(&Fault::fatal("Bad CONNECT", limit.to_string()), log::info);
         }
 
         let node = Arc::clone(&self.state.node);

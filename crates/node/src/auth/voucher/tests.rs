@@ -47,7 +47,7 @@ impl Member {
         self.verifier().issue(&identity).unwrap()
     }
 
-    fn redeem(&self, voucher: &[u8], protocol: Protocol) -> Result<Identity, String> {
+    fn redeem(&self, voucher: &[u8], protocol: Protocol) -> Result<Identity, VoucherError> {
         self.verifier().redeem(voucher, HERE, protocol)
     }
 }
@@ -95,7 +95,7 @@ fn a_deleted_user_is_refused_even_if_it_was_created_again() {
     recreated.deleted_users.set(["ada".into()], 7);
     for catalog in [Catalog::default(), recreated.clone()] {
         let refusal = Member::of(catalog).redeem(&voucher, Protocol::Amqp);
-        assert_eq!(refusal.unwrap_err(), "user 'ada' is deleted");
+        assert_eq!(refusal.unwrap_err().to_string(), "user 'ada' is deleted");
     }
     let voucher = Member::of(recreated.clone()).log_in("ada");
     let next = Member::of(recreated);
@@ -108,7 +108,7 @@ fn a_loopback_user_is_refused_at_another_address() {
     let voucher = member.log_in("guest");
     assert!(member.redeem(&voucher, Protocol::Amqp).is_ok());
     let refusal = member.verifier().redeem(&voucher, AWAY, Protocol::Amqp);
-    assert!(refusal.unwrap_err().contains("loopback only"));
+    assert!(refusal.unwrap_err().to_string().contains("loopback only"));
 }
 
 #[test]
@@ -130,7 +130,10 @@ fn another_password_in_the_settings_closes_only_mqtt_clients() {
     let [same, other] = [&old, &new].map(|settings| Member::new(settings, Catalog::default()));
     assert!(same.redeem(&voucher, Protocol::Mqtt).is_ok());
     assert!(other.redeem(&voucher, Protocol::Amqp).is_ok());
-    let refusal = other.redeem(&voucher, Protocol::Mqtt).unwrap_err();
+    let refusal = other
+        .redeem(&voucher, Protocol::Mqtt)
+        .unwrap_err()
+        .to_string();
     assert!(refusal.contains("another password hash"));
 }
 
@@ -156,10 +159,10 @@ fn scopes_and_their_expiry_continue_where_their_backend_is_configured() {
     assert!((3_000_000..4_000_000).contains(&left_ms));
 
     let without = Member::of(Catalog::default()).redeem(&voucher, Protocol::Amqp);
-    assert_eq!(without.unwrap_err(), UNREADABLE);
+    assert_eq!(without.unwrap_err().to_string(), UNREADABLE);
     identity.expires_at_ms = Some(first.clock.now_ms() - 60_000);
     let expired = next.redeem(&first.verifier().issue(&identity).unwrap(), Protocol::Amqp);
-    assert_eq!(expired.unwrap_err(), "credential expired");
+    assert_eq!(expired.unwrap_err().to_string(), "credential expired");
 }
 
 #[test]
@@ -187,6 +190,6 @@ fn the_owner_gets_no_voucher_and_a_damaged_one_is_refused() {
     let cut = (0..voucher.len()).map(|length| &voucher[..length]);
     for damaged in cut.chain([&later_version[..]]) {
         let refusal = member.redeem(damaged, Protocol::Amqp);
-        assert_eq!(refusal.unwrap_err(), UNREADABLE);
+        assert_eq!(refusal.unwrap_err().to_string(), UNREADABLE);
     }
 }

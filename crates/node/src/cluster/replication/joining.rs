@@ -3,6 +3,7 @@
 //! Invariant: a token admits one node, which may use it again if the reply was lost. A node
 //! that joins at the address of an unreachable member replaces that member.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,9 +23,6 @@ const TOKENS_MAX: usize = 1000;
 const MEMBERS_MAX: usize = 64;
 /// How long a join waits for the previous node at its address to count as unreachable.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(3);
-
-const WRONG_TOKEN: &str = "the join token is not valid or has expired: create another with \
-                           `menzil cluster token`";
 
 /// Makes a token with which one node can join through this one. Blocks the thread.
 pub fn new_token(node: &Node, cluster: &Cluster, by: &Name) -> Result<Token, ChangeError> {
@@ -58,7 +56,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
         let now_ms = shared_node.clock.now_ms();
         match catalog.tokens.get([digest]) {
             Some(token) if token.expires_at_ms >= now_ms => Ok(()),
-            _ => Err(WRONG_TOKEN.to_owned()),
+            _ => Err(JoinRefusal::InvalidToken.to_string()),
         }
     });
     let shared_node = Arc::clone(node);
@@ -98,11 +96,14 @@ async fn wait_for_predecessors(cluster: &Cluster, peer: &Peer) {
     drop(tokio::time::timeout(PREDECESSOR_TIMEOUT, gone).await);
 }
 
-fn use_token(catalog: &mut Catalog, digest: &str, by: NodeId) -> Result<(), String> {
-    let mut token = catalog.tokens.get([digest]).cloned().ok_or(WRONG_TOKEN)?;
+fn use_token(catalog: &mut Catalog, digest: &str, by: NodeId) -> Result<(), JoinRefusal> {
+    let mut token = catalog
+        .tokens
+        .get([digest])
+        .cloned()
+        .ok_or(JoinRefusal::InvalidToken)?;
     if token.used_by.is_some_and(|other| other != by) {
-        let reason = "the join token was already used: create another with `menzil cluster token`";
-        return Err(reason.to_owned());
+        return Err(JoinRefusal::UsedToken);
     }
     token.used_by = Some(by);
     catalog.tokens.set([Name::cut(digest.as_bytes())], token);
@@ -111,20 +112,16 @@ fn use_token(catalog: &mut Catalog, digest: &str, by: NodeId) -> Result<(), Stri
 
 /// Adds a node to the catalog. A node that is already a member is repeating a join whose reply was
 /// lost.
-fn admit(catalog: &mut Catalog, peer: Peer, alive: &[NodeId]) -> Result<(), String> {
+fn admit(catalog: &mut Catalog, peer: Peer, alive: &[NodeId]) -> Result<(), JoinRefusal> {
     let known = catalog.member(peer.id);
     if known.is_some_and(|known| known.peer == peer && !known.is_leaving) {
         return Ok(());
     }
     if let Some(Member { peer: known, .. }) = known {
-        return Err(format!(
-            "this data directory was already admitted as {} at {}: join with that name and \
-             address, or with a new directory",
-            known.name, known.address
-        ));
+        return Err(JoinRefusal::AlreadyAdmitted(known.clone()));
     }
     if catalog.members.iter().len() >= MEMBERS_MAX {
-        return Err(format!("a cluster can have at most {MEMBERS_MAX} nodes"));
+        return Err(JoinRefusal::ClusterFull);
     }
     for mut member in predecessors(catalog, &peer, alive)? {
         log::warn(
@@ -141,25 +138,70 @@ fn admit(catalog: &mut Catalog, peer: Peer, alive: &[NodeId]) -> Result<(), Stri
 
 /// The members that `peer` replaces. Fails if a member that it cannot replace has its name or
 /// address.
-fn predecessors(catalog: &Catalog, peer: &Peer, alive: &[NodeId]) -> Result<Vec<Member>, String> {
+fn predecessors(
+    catalog: &Catalog,
+    peer: &Peer,
+    alive: &[NodeId],
+) -> Result<Vec<Member>, JoinRefusal> {
     let mut replaced = Vec::new();
     for member in catalog.members_by_rank() {
         let Peer { id, name, address } = &member.peer;
         if *address != peer.address && *name == peer.name {
-            return Err(format!(
-                "the member at {address} already has the name {name}: set another node_name, or \
-                 remove that member with `menzil ctl forget_cluster_node`"
-            ));
+            return Err(JoinRefusal::NameTaken(member.peer.clone()));
         }
         if *address == peer.address && alive.contains(id) {
-            return Err(format!(
-                "the running member {name} already has the address {address}: choose another \
-                 for --cluster"
-            ));
+            return Err(JoinRefusal::AddressTaken(member.peer.clone()));
         }
         if *address == peer.address && !member.is_leaving {
             replaced.push(member.clone());
         }
     }
     Ok(replaced)
+}
+
+/// Why a node is not admitted. A `Peer` is the existing member that is in conflict with it.
+#[derive(Debug)]
+enum JoinRefusal {
+    InvalidToken,
+    UsedToken,
+    ClusterFull,
+    AlreadyAdmitted(Peer),
+    NameTaken(Peer),
+    AddressTaken(Peer),
+}
+
+impl fmt::Display for JoinRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InvalidToken => f.write_str(
+                "the join token is not valid or has expired: create another with `menzil cluster \
+                 token`",
+            ),
+            Self::UsedToken => f.write_str(
+                "the join token was already used: create another with `menzil cluster token`",
+            ),
+            Self::ClusterFull => write!(f, "a cluster can have at most {MEMBERS_MAX} nodes"),
+            Self::AlreadyAdmitted(Peer { name, address, .. }) => write!(
+                f,
+                "this data directory was already admitted as {name} at {address}: join with that \
+                 name and address, or with a new directory"
+            ),
+            Self::NameTaken(Peer { name, address, .. }) => write!(
+                f,
+                "the member at {address} already has the name {name}: set another node_name, or \
+                 remove that member with `menzil ctl forget_cluster_node`"
+            ),
+            Self::AddressTaken(Peer { name, address, .. }) => write!(
+                f,
+                "the running member {name} already has the address {address}: choose another for \
+                 --cluster"
+            ),
+        }
+    }
+}
+
+impl From<JoinRefusal> for ChangeError {
+    fn from(error: JoinRefusal) -> Self {
+        Self::Invalid(error.to_string())
+    }
 }
