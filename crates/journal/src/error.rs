@@ -169,20 +169,34 @@ impl OpenError {
         move |error| Self::Io { what, error }
     }
 
+    /// Returns the advice with which the error message ends, if it has any.
+    #[doc(hidden)]
+    pub fn advice(&self) -> Option<&'static str> {
+        match self {
+            Self::CorruptTopology { .. } | Self::Corrupt { .. } => Some(REPAIR),
+            Self::Files { .. } | Self::Incomplete { .. } | Self::EndMissing { .. } => {
+                Some(RESTORE_FILES)
+            }
+            Self::CorruptCheckpoint { .. } => Some(SALVAGE),
+            Self::Locked
+            | Self::NewerFormat { .. }
+            | Self::Format { .. }
+            | Self::Replay { .. }
+            | Self::Full
+            | Self::Io { .. }
+            | Self::Storage(_) => None,
+        }
+    }
+
     /// Returns the error message without the advice at its end.
     pub(crate) fn message_without_advice(&self) -> String {
-        let text = self.to_string();
-        for advice in [REPAIR, SALVAGE, RESTORE_FILES] {
-            if let Some(problem) = text.strip_suffix(advice) {
-                return problem.trim_end_matches("; ").to_owned();
-            }
-        }
-        text
+        let mut message = String::new();
+        // Writing to a string cannot fail.
+        let _ = self.write_problem(&mut message);
+        message
     }
-}
 
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn write_problem(&self, f: &mut dyn fmt::Write) -> fmt::Result {
         match self {
             Self::Locked => f.write_str("another process has this data directory open"),
             Self::NewerFormat { found, known } => write!(
@@ -203,18 +217,17 @@ impl fmt::Display for OpenError {
                 }
                 write!(
                     f,
-                    " in segment {segment} at byte {offset} is corrupt: {what}; {REPAIR}"
+                    " in segment {segment} at byte {offset} is corrupt: {what}"
                 )
             }
             Self::Files { problems } => {
-                for problem in problems.iter().take(FILES_NAMED_MAX) {
-                    write!(f, "{problem}; ")?;
+                let named = problems.get(..FILES_NAMED_MAX).unwrap_or(problems);
+                f.write_str(&named.join("; "))?;
+                let more = problems.len() - named.len();
+                if more > 0 {
+                    write!(f, "; `menzil journal verify DIR` lists {more} more")?;
                 }
-                if problems.len() > FILES_NAMED_MAX {
-                    let more = problems.len() - FILES_NAMED_MAX;
-                    write!(f, "`menzil journal verify DIR` lists {more} more; ")?;
-                }
-                f.write_str(RESTORE_FILES)
+                Ok(())
             }
             Self::Corrupt {
                 segment,
@@ -222,7 +235,7 @@ impl fmt::Display for OpenError {
                 what,
             } => {
                 let name = FileName::Segment(*segment);
-                write!(f, "{name} is corrupt at byte {offset}: {what}; {REPAIR}")
+                write!(f, "{name} is corrupt at byte {offset}: {what}")
             }
             Self::Incomplete {
                 shard,
@@ -236,18 +249,18 @@ impl fmt::Display for OpenError {
                 )?;
                 write!(f, "checkpoint-{shard}-* or ")?;
                 let next = FileName::Segment(*segment);
-                write!(f, "a segment before {next} is missing; {RESTORE_FILES}")
+                write!(f, "a segment before {next} is missing")
             }
             Self::EndMissing { segment } => write!(
                 f,
                 "the journal continued after segment {segment}, and the segment after {} is \
-                 missing; {RESTORE_FILES}",
+                 missing",
                 FileName::Segment(*segment)
             ),
             Self::CorruptCheckpoint { shard, name, .. } => write!(
                 f,
                 "{name} is damaged, it has no intact copy, and the journal no longer has all \
-                 records of shard {shard}; {SALVAGE}"
+                 records of shard {shard}"
             ),
             Self::Replay {
                 position: Some(position),
@@ -263,8 +276,18 @@ impl fmt::Display for OpenError {
             }
             Self::Full => f.write_str("no space for the first segment"),
             Self::Io { what, error } => write!(f, "{what}: {error}"),
-            Self::Storage(error) => error.fmt(f),
+            Self::Storage(error) => write!(f, "{error}"),
         }
+    }
+}
+
+impl fmt::Display for OpenError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write_problem(f)?;
+        if let Some(advice) = self.advice() {
+            write!(f, "; {advice}")?;
+        }
+        Ok(())
     }
 }
 

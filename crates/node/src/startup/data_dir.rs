@@ -124,7 +124,7 @@ fn next_step(error: &OpenError) -> &'static str {
          the upgrade"
     } else if matches!(error, OpenError::Full) {
         "; free some space, see `df -h DIR`"
-    } else if error.to_string().contains("`menzil ") {
+    } else if error.advice().is_some() {
         ""
     } else {
         "; correct that, then check it with `menzil journal verify DIR`"
