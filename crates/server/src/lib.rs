@@ -5,6 +5,7 @@
 
 mod backup;
 mod bind;
+mod error;
 mod listener;
 mod listeners;
 pub mod log;

@@ -17,9 +17,10 @@ use menzil_node::startup::{Startup, lock_directory, prepare_first_member};
 use menzil_peers::{Credentials, Peers, Refusal};
 use tokio::runtime::Runtime;
 
+use crate::error::NotStarted;
 use crate::signals::Signals;
 
-pub(crate) use joining::{STOPPED, wait_for_second_voter};
+pub(crate) use joining::wait_for_second_voter;
 
 /// The port that a node's name need not mention.
 const USUAL_PORT: &str = "25672";
@@ -79,14 +80,14 @@ pub(crate) fn connect(
     settings: &Settings,
     runtime: &Runtime,
     signals: &mut Option<Signals>,
-) -> Result<Option<Arc<Peers>>, String> {
+) -> Result<Option<Arc<Peers>>, NotStarted> {
     let data_dir = &settings.data_dir;
     let stored = match Credentials::load(data_dir) {
         Ok(stored) => stored,
         Err(reason) => {
             // If the whole directory is inaccessible, the lock's error gives better advice.
             lock_directory(data_dir)?;
-            return Err(reason);
+            return Err(NotStarted::Failed(reason));
         }
     };
     let credentials = match stored {

@@ -22,6 +22,7 @@ use menzil_node::tasks::spawn_tasks;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
+use crate::error::NotStarted;
 use crate::listeners::Listeners;
 use crate::reload::reload;
 use crate::signals::Signals;
@@ -29,19 +30,26 @@ use crate::{backup, member, standby};
 
 /// Why a server did not start.
 #[derive(Debug)]
-pub struct StartError(String);
+pub struct StartError(NotStarted);
 
 impl StartError {
+    fn failed(message: String) -> Self {
+        Self(NotStarted::Failed(message))
+    }
+
     /// Whether a signal stopped the server while it was a standby, or waited for the other nodes of
     /// a cluster.
     pub fn is_stop(&self) -> bool {
-        self.0 == member::STOPPED || self.0 == standby::STOPPED
+        matches!(
+            self.0,
+            NotStarted::StoppedAsStandby | NotStarted::StoppedWhileJoining
+        )
     }
 }
 
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        self.0.fmt(f)
     }
 }
 
@@ -112,7 +120,7 @@ impl Server {
         settings: Settings,
         standing_by: &dyn Fn(Option<SocketAddr>),
         time: Option<&'static ManualTime>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, NotStarted> {
         let mut startup = Startup::new(settings)?;
         let archive = backup::open(&startup.settings)?;
         let settings = &startup.settings;
@@ -183,7 +191,7 @@ impl Server {
             Ok(store) => store,
             Err(error) => {
                 threads.stop(&node);
-                return Err(error);
+                return Err(NotStarted::Failed(error));
             }
         };
 
@@ -228,7 +236,7 @@ impl Server {
         let socket_path = runtime.block_on(async {
             let mut stop = match signals {
                 Some(signals) => signals,
-                None => Signals::new().map_err(StartError)?,
+                None => Signals::new().map_err(StartError::failed)?,
             };
             let mut tasks = spawn_tasks(&node);
             tasks.push(tokio::spawn(Arc::clone(&ingest).run()));
@@ -251,7 +259,9 @@ impl Server {
                 admin
                     .backups
                     .upload(&node, &ingest, archive)
-                    .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
+                    .map_err(|error| {
+                        StartError::failed(format!("cannot start threads: {error}"))
+                    })?;
             }
             tasks.push(tokio::spawn(admin.clone().sample_history()));
 

@@ -16,11 +16,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::bind::bind;
+use crate::error::NotStarted;
 use crate::listeners::is_optional;
 use crate::signals::Signals;
-
-/// The error of a start that a signal has ended.
-pub(crate) const STOPPED: &str = "the standby has stopped";
 
 /// Follows the backup until the standby is promoted. `ready` receives the address of the metrics.
 /// Returns the audit record of the promotion, unless that happened in an earlier run.
@@ -28,7 +26,7 @@ pub(crate) async fn run(
     settings: &Settings,
     signals: &mut Option<Signals>,
     ready: &dyn Fn(Option<SocketAddr>),
-) -> Result<Option<Record>, String> {
+) -> Result<Option<Record>, NotStarted> {
     let data_dir = settings.data_dir.clone();
     if is_promoted(&data_dir) {
         log::warn(
@@ -64,7 +62,8 @@ pub(crate) async fn run(
     }
     let address = ports.first().and_then(|port| port.local_addr().ok());
 
-    let socket = Socket::bind(&data_dir).ok_or("a standby needs its control socket")?;
+    let socket =
+        Socket::bind(&data_dir).ok_or_else(|| "a standby needs its control socket".to_owned())?;
     socket.link_at(&settings.socket_link);
     let socket_path = socket.path();
     tasks.spawn(serve_socket(socket, Arc::clone(&standby), sender));
@@ -84,7 +83,7 @@ pub(crate) async fn run(
     let outcome = loop {
         let promotion = tokio::select! {
             Some(promotion) = promotions.recv() => promotion,
-            _ = stop.next(|| ()) => break Err(STOPPED.to_owned()),
+            _ = stop.next(|| ()) => break Err(NotStarted::StoppedAsStandby),
         };
         let promoted = check_ports(&server_listeners)
             .await

@@ -13,10 +13,8 @@ use menzil_node::startup::lock_directory;
 use menzil_peers::{Credentials, Formed, Token};
 
 use super::{name_for, remove_founding_marker, store_founder};
+use crate::error::NotStarted;
 use crate::signals::Signals;
-
-/// The error of a start that a signal has ended.
-pub(crate) const STOPPED: &str = "stopped while waiting for other cluster nodes";
 
 const CHECK_EVERY: Duration = Duration::from_millis(50);
 
@@ -36,26 +34,26 @@ pub(super) fn has_cluster_settings(settings: &Settings) -> bool {
 pub(super) async fn become_member(
     settings: &Settings,
     signals: &mut Option<Signals>,
-) -> Result<Credentials, String> {
+) -> Result<Credentials, NotStarted> {
     let method = method(settings)?;
     let data_dir = &settings.data_dir;
     let locked = lock_directory(data_dir)?;
     if locked.has_journal {
-        return Err(format!(
+        return Err(NotStarted::Failed(format!(
             "{dir} has the data of a single node, which cannot be merged into a cluster: join \
              with an empty directory, or make this node the first member with `menzil cluster \
              init --data-dir {dir} --cluster {}`",
             settings.cluster,
             dir = data_dir.display()
-        ));
+        )));
     }
     // An interrupted `init` may have left the marker behind.
     remove_founding_marker(data_dir)?;
     // Process 1 of a container ignores a signal that has no handler.
     let stop = signals.insert(Signals::new()?);
     tokio::select! {
-        credentials = Box::pin(join(settings, &method)) => credentials,
-        _ = stop.next(|| ()) => Err(STOPPED.to_owned()),
+        credentials = Box::pin(join(settings, &method)) => Ok(credentials?),
+        _ = stop.next(|| ()) => Err(NotStarted::StoppedWhileJoining),
     }
 }
 
