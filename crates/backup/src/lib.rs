@@ -38,7 +38,7 @@ pub use identity::forget_identity;
 pub use listing::list;
 pub use menzil_journal::backup::Until;
 pub use mirror::Progress;
-pub use restore::{Restore, Selection};
+pub use restore::{Note, Restore, Selection};
 pub use single::upload_stream;
 pub use standby::{Standby, StandbyStatus};
 pub use status::{LAG_SECONDS_MAX, Monitor, Status};

@@ -3,6 +3,7 @@
 //! Invariant: unless the caller accepts a partial restore, the result is the requested point or an
 //! error.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 
 use menzil_journal::backup::Until;
@@ -37,7 +38,23 @@ pub struct Restore<'a> {
     pub is_partial: bool,
     pub progress: &'a Progress,
     /// Receives lines for the user.
-    pub note: &'a dyn Fn(&str),
+    pub note: &'a dyn Fn(Note),
+}
+
+/// A line for the user about a running restore.
+#[derive(Debug)]
+pub enum Note {
+    Progress(String),
+    Warning(String),
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Progress(text) => f.write_str(text),
+            Self::Warning(text) => write!(f, "warning: {text}"),
+        }
+    }
 }
 
 impl Selection {
@@ -63,11 +80,11 @@ impl Restore<'_> {
             .iter()
             .filter(|writer| writer.written_ms >= time_ms)
         {
-            (self.note)(&format!(
-                "warning: backup {id} cannot be restored: {id}/base/ has no manifest, because its \
+            (self.note)(Note::Warning(format!(
+                "backup {id} cannot be restored: {id}/base/ has no manifest, because its \
                  first upload was not finished or the object is missing",
                 id = writer.id
-            ));
+            )));
         }
 
         let Some(chosen) = chosen else {
@@ -160,9 +177,9 @@ impl Restore<'_> {
                 Ok(_) => String::new(),
                 Err(error) => format!(" ({error})"),
             };
-            (self.note)(&format!(
+            (self.note)(Note::Progress(format!(
                 "not using the older {title}{reason}; `--from ID` selects a backup"
-            ));
+            )));
         }
     }
 
@@ -260,7 +277,7 @@ impl Restore<'_> {
                     "{problem}: add --partial to restore the others, and set backup_url on every member"
                 )));
             }
-            (self.note)(&format!("warning: {problem}, which start empty"));
+            (self.note)(Note::Warning(format!("{problem}, which start empty")));
         }
 
         let writer = |index: usize| {
@@ -293,7 +310,7 @@ impl Restore<'_> {
         until: Until,
         root: Option<&Path>,
     ) -> Result<Mirror, Error> {
-        (self.note)(&format!("using {}", writer.title()));
+        (self.note)(Note::Progress(format!("using {}", writer.title())));
         let download = Download {
             archive: self.archive,
             root,
@@ -384,20 +401,20 @@ impl Restore<'_> {
             if self.until == Until::End
                 && writer.written_ms > writer.time_ms.max(mirror.state.time_ms)
             {
-                (self.note)(&format!(
-                    "warning: the records of backup {} after {time} cannot be restored, because the \
+                (self.note)(Note::Warning(format!(
+                    "the records of backup {} after {time} cannot be restored, because the \
                      upload of their base was not finished",
                     writer.id
-                ));
+                )));
             }
         } else if is_harmless {
-            (self.note)(&format!(
-                "warning: {damage}; an older base was used, and nothing is lost"
-            ));
+            (self.note)(Note::Warning(format!(
+                "{damage}; an older base was used, and nothing is lost"
+            )));
         } else if self.is_partial {
-            (self.note)(&format!(
-                "warning: {damage}; what came after {time} is not restored"
-            ));
+            (self.note)(Note::Warning(format!(
+                "{damage}; what came after {time} is not restored"
+            )));
         } else {
             let other = writer
                 .cluster()

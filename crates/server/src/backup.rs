@@ -7,7 +7,7 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use menzil_backup::{Archive, Progress, Restore, Until, needs_restore, time_text};
+use menzil_backup::{Archive, Note, Progress, Restore, Until, needs_restore, time_text};
 use menzil_base::config::Settings;
 use menzil_base::log;
 
@@ -81,9 +81,9 @@ pub(crate) fn restore_if_empty(
         until: Until::End,
         is_partial: false,
         progress: &Progress::default(),
-        note: &|text| match text.strip_prefix("warning: ") {
-            Some(warning) => log::warn("restore_if_empty", &[("warning", &warning)]),
-            None => log::info("restore_if_empty", &[("progress", &text)]),
+        note: &|note| match note {
+            Note::Warning(warning) => log::warn("restore_if_empty", &[("warning", &warning)]),
+            Note::Progress(text) => log::info("restore_if_empty", &[("progress", &text)]),
         },
     };
     let failed = |reason: &dyn Display| restore_error(settings, archive, reason);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use menzil_backup::{Archive, Error, Progress, Restore, Selection, Until, time_text};
+use menzil_backup::{Archive, Error, Note, Progress, Restore, Selection, Until, time_text};
 use menzil_ctl::Client;
 use serde_json::Value;
 
@@ -130,7 +130,7 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     }
 
     let until = arguments.until();
-    let note = |line: &str| {
+    let note = |line: Note| {
         print(&format!("{line}\n"));
     };
     let Some(data_dir) = &arguments.data_dir else {
@@ -179,7 +179,7 @@ pub(crate) fn with_directory(
     }
     let archive = open(location, access.key_file.as_deref())?;
     let parent = tempfile::tempdir().map_err(|error| failed(&std::env::temp_dir(), error))?;
-    let note = |line: &str| drop(writeln!(std::io::stderr(), "{line}"));
+    let note = |line: Note| drop(writeln!(std::io::stderr(), "{line}"));
     let until = to_time.map_or(Until::End, Until::Time);
     work(&run(&archive, until, false, &note, |restore| {
         restore.into_backup(&access.select(restore)?, parent.path())
@@ -198,13 +198,13 @@ fn run<T>(
     archive: &Archive,
     until: Until,
     is_partial: bool,
-    note: &dyn Fn(&str),
+    note: &dyn Fn(Note),
     work: impl FnOnce(&Restore<'_>) -> Result<T, Error>,
 ) -> Result<T, Failure> {
     let done = with_bar(
         "Downloading {wide_bar} {bytes}/{total_bytes}, {elapsed}",
         |progress, bar| {
-            let note = &|line: &str| bar.suspend(|| note(line));
+            let note = &|line: Note| bar.suspend(|| note(line));
             work(&Restore {
                 archive,
                 until,
