@@ -175,11 +175,10 @@ impl Writer {
         // applied.
         self.trim(target)?;
         target.as_leader(|leader| leader.replicate(backlog, batch.cursor.sequence))?;
-        let stored = (backlog.id, batch.last);
         ingest.with_journal(|| {
             target
                 .shard
-                .settle_backlog(&ingest.node, stored, &batch.damaged);
+                .settle_backlog(&ingest.node, backlog.id, batch.last, &batch.damaged);
         })?;
         self.settled = batch.last.0;
         ingest.progress.notify_waiters();

@@ -139,7 +139,7 @@ impl Client {
         });
         let is_impersonator = identity.tags.has(Tag::Impersonator);
         client.in_batch(|batch, touched| {
-            batch.review_connection((connection, is_impersonator), &mut |_| true, touched);
+            batch.review_connection(connection, is_impersonator, &mut |_| true, touched);
         });
         client.execute(Command::ChannelOpened(key));
         client.next().await?;

@@ -95,7 +95,7 @@ impl Response {
             }
             Mechanism::External => {
                 let certificate = connection.certificate().ok_or(LoginRefused::Credentials)?;
-                return login_certified(node, certificate, (from, protocol), None, false).await;
+                return login_certified(node, certificate, from, protocol, None, false).await;
             }
         };
         let attempt = Attempt {

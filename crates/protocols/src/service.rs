@@ -68,7 +68,7 @@ impl Incoming<'_> {
 
         let (reader, writer) = stream.into_split();
         let connection =
-            ConnectionHandle::new((ConnectionId(number), peer, protocol), writer, outbound)
+            ConnectionHandle::new(ConnectionId(number), peer, protocol, writer, outbound)
                 .with_tunnel(entry);
         let state = ConnectionState::new(node, connection, reader, listener);
         if node.settings.reverse_dns_lookups {

@@ -100,10 +100,18 @@ impl Acceptor {
         peer: SocketAddr,
         slot: &Arc<http::Slot>,
     ) {
-        let client = (http::Peer::Tcp(peer), slot);
         let has_mqtt = self.messaging.is_some();
         limit_unsent(&stream, HTTP_UNSENT_BYTES_MAX);
-        if let Some(mut upgrade) = http.serve(&self.node, &mut stream, client, has_mqtt).await {
+        if let Some(mut upgrade) = http
+            .serve(
+                &self.node,
+                &mut stream,
+                http::Peer::Tcp(peer),
+                slot,
+                has_mqtt,
+            )
+            .await
+        {
             limit_unsent(&stream, 0);
             self.start_messaging(stream, peer, &mut upgrade);
         }

@@ -98,7 +98,8 @@ pub async fn login_proved(
 pub async fn login_certified(
     node: &Node,
     certificate: &Certificate,
-    (from, protocol): (IpAddr, Protocol),
+    from: IpAddr,
+    protocol: Protocol,
     session: Option<Session<'_>>,
     any_user: bool,
 ) -> Result<Identity, LoginRefused> {

@@ -71,7 +71,8 @@ impl Session {
     pub fn open_temporary(
         node: Arc<Node>,
         shard: Arc<ShardDriver>,
-        (client_id, owner): (Bytes, Name),
+        client_id: Bytes,
+        owner: Name,
         rights: Option<Arc<TopicRights>>,
     ) -> Self {
         let open = SessionOpen {

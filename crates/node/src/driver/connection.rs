@@ -181,7 +181,9 @@ pub enum Refused {
 
 impl ConnectionHandle {
     pub fn new(
-        (id, peer, protocol): (ConnectionId, SocketAddr, Protocol),
+        id: ConnectionId,
+        peer: SocketAddr,
+        protocol: Protocol,
         writer: Writer,
         outbound: Outbound,
     ) -> Self {

@@ -80,7 +80,8 @@ pub enum StopOutcome {
 pub fn stop(
     draft: &mut CatalogDraft<'_>,
     vhost: &str,
-    (kind, name): (TraceKind, &str),
+    kind: TraceKind,
+    name: &str,
     now: u64,
     may_stop: impl Fn(&MessageTrace) -> bool,
 ) -> Result<StopOutcome, ChangeError> {

@@ -140,7 +140,7 @@ impl<'a> LazyBatch<'a> {
                 if node.refusal_log_limiter.take(node.clock.uptime_ms()) {
                     denied.push(refusal.clone());
                 }
-                batch.deny((channel, request), refusal, flush_list);
+                batch.deny(channel, request, refusal, flush_list);
                 Verdict::Denied
             }
         }

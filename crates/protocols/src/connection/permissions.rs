@@ -75,7 +75,8 @@ impl Permissions {
         };
         // A permission that the backend has not decided yet counts as granted.
         shard.batch(&state.node).review_connection(
-            (state.connection.id, self.is_impersonator),
+            state.connection.id,
+            self.is_impersonator,
             &mut |subject| match &mut self.cache {
                 Some(cache) => cache.may(subject) != Some(false),
                 None => true,

@@ -112,7 +112,7 @@ impl Arrival {
         entry.resumption = Some(Resumption::continued(offered.client, info.at_ms, input));
         let (reader, writer) = Stream::Tunnel(offered.substream.clone()).into_split();
         let connection =
-            ConnectionHandle::new((self.id, self.handover.peer, protocol), writer, outbound)
+            ConnectionHandle::new(self.id, self.handover.peer, protocol, writer, outbound)
                 .with_tunnel(Some(Box::new(entry)));
         let slot = ConnectionSlot::resume(node, &connection, &self.identity, &offered.shard);
         connection.set_identity(self.identity);

@@ -158,9 +158,10 @@ async fn admit(
                          another authentication method",
             });
         }
-        let origin = (from, service.login_protocol());
+        let protocol = service.login_protocol();
         let any_user = service.certificate_any_user;
-        let identity = login_certified(node, certificate, origin, session, any_user).await?;
+        let identity =
+            login_certified(node, certificate, from, protocol, session, any_user).await?;
         return Ok(Progress::Authenticated(identity, None));
     }
 

@@ -245,7 +245,7 @@ async fn check(node: &Node, claim: Claim<'_>, from: IpAddr) -> Result<Identity, 
     let Credentials { user, password } = match claim {
         Claim::Password(credentials) => credentials,
         Claim::Certificate(certificate) => {
-            return login_certified(node, certificate, (from, protocol), None, false).await;
+            return login_certified(node, certificate, from, protocol, None, false).await;
         }
         Claim::DefaultUser => match (settings.stomp_anonymous, &*settings.stomp_default_user) {
             (Anonymous::Never, _) | (_, "") => {

@@ -198,10 +198,11 @@ impl<'a> Executor<'a> {
     }
 
     fn publish(&mut self, run: &mut Run<'_>) {
-        let publisher = (self.batch.connection.id, run.publisher);
+        let connection = self.batch.connection.id;
         if !run.publishes.is_empty()
             && let Some((batch, flush_list)) = lock_if_leading(&mut self.batch)
-            && let Some(error) = batch.publish_to_stream(publisher, &run.publishes, flush_list)
+            && let Some(error) =
+                batch.publish_to_stream(connection, run.publisher, &run.publishes, flush_list)
         {
             self.failure = Some(("publish".to_owned(), error));
         }
@@ -209,7 +210,7 @@ impl<'a> Executor<'a> {
     }
 
     fn request(&mut self, tag: Tag, action: &StreamAction<'_>) -> Result<(), Stop> {
-        let request = (self.batch.connection.id, tag.0, action);
+        let connection = self.batch.connection.id;
         let cache = &mut self.permission_cache;
         let Some((batch, flush_list)) = lock_if_leading(&mut self.batch) else {
             return Ok(());
@@ -218,7 +219,7 @@ impl<'a> Executor<'a> {
             Some(cache) => cache.may(subject),
             None => Some(true),
         };
-        match batch.stream_request(request, &mut may, flush_list) {
+        match batch.stream_request(connection, tag.0, action, &mut may, flush_list) {
             StreamOutcome::Done => {
                 if let Some(streams) = &mut self.handshake.streams {
                     streams.note(action);

@@ -177,13 +177,13 @@ pub(crate) async fn stop(change: Change, query: Query) -> Reply {
     let target = TraceTarget::deserialize(json!(query.text("kind")))
         .map_err(|_| ApiError::bad_request("kind: expected exchange, queue or topic"))?;
     blocking(move || {
-        let trace = permitted(&change, target, query.text("name").unwrap_or_default())?;
+        let (kind, name) = permitted(&change, target, query.text("name").unwrap_or_default())?;
         let now = change.shard.system_time_ms(&change.node);
         let is_administrator = change.caller.has(Tag::Administrator);
         let may_stop =
             |stored: &MessageTrace| is_administrator || stored.user == change.caller.name();
         let outcome = changes::change(&change.node, &change.caller.identity.name, |draft| {
-            traces::stop(draft, &text(&change.shard.name), trace, now, may_stop)
+            traces::stop(draft, &text(&change.shard.name), kind, name, now, may_stop)
         })?;
         match outcome {
             traces::StopOutcome::Stopped => no_content(),

@@ -130,10 +130,14 @@ impl<'a> MqttClient<'a> {
         }
         let owner = anonymous::stored_owner(node, &self.access.identity)
             .ok_or_else(|| ApiError::bad_request("the user name is too long for MQTT"))?;
-        let names = (self.client_id, owner);
         let rights = self.access.topics;
-        let mut session =
-            Session::open_temporary(Arc::clone(node), Arc::clone(shard), names, rights);
+        let mut session = Session::open_temporary(
+            Arc::clone(node),
+            Arc::clone(shard),
+            self.client_id,
+            owner,
+            rights,
+        );
         if matches!(session.next().await?, SessionOutput::Opened { .. }) {
             Ok(session)
         } else {

@@ -87,7 +87,8 @@ impl Service {
         &self,
         node: &Node,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin + Send),
-        (peer, slot): (Peer, &Arc<Slot>),
+        peer: Peer,
+        slot: &Arc<Slot>,
         has_mqtt: bool,
     ) -> Option<Vec<u8>> {
         let is_query = AtomicBool::new(false);

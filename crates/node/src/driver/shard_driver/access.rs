@@ -209,12 +209,19 @@ impl Batch<'_> {
     /// See [`Shard::deny`].
     pub fn deny(
         &mut self,
-        request: (ChannelKey, Option<&Request>),
+        channel: ChannelKey,
+        request: Option<&Request>,
         refusal: Refusal,
         touched: &mut FlushList,
     ) {
         let (shard, mut effects, log) = self.parts(touched);
-        shard.deny(effects.now_ms, request, refusal, log, &mut effects);
+        shard.deny(
+            effects.now_ms,
+            (channel, request),
+            refusal,
+            log,
+            &mut effects,
+        );
     }
 
     /// See [`Shard::defer_discards`].
@@ -232,11 +239,18 @@ impl Batch<'_> {
     /// See [`Shard::review_connection`].
     pub fn review_connection(
         &mut self,
-        connection: (ConnectionId, bool),
+        connection: ConnectionId,
+        is_impersonator: bool,
         is_permitted: &mut dyn FnMut(Subject<'_>) -> bool,
         touched: &mut FlushList,
     ) {
         let (shard, mut effects, log) = self.parts(touched);
-        shard.review_connection(effects.now_ms, connection, is_permitted, log, &mut effects);
+        shard.review_connection(
+            effects.now_ms,
+            (connection, is_impersonator),
+            is_permitted,
+            log,
+            &mut effects,
+        );
     }
 }

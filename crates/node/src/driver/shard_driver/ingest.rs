@@ -30,10 +30,16 @@ impl ShardDriver {
     }
 
     /// See [`menzil_core::Shard::settle_backlog`].
-    pub fn settle_backlog(&self, node: &Node, stored: (QueueId, Sequence), damaged: &[Sequence]) {
+    pub fn settle_backlog(
+        &self,
+        node: &Node,
+        queue: QueueId,
+        last: Sequence,
+        damaged: &[Sequence],
+    ) {
         self.with_batch(node, |batch, touched| {
             let (shard, mut effects, log) = batch.parts(touched);
-            shard.settle_backlog(effects.now_ms, stored, damaged, log, &mut effects);
+            shard.settle_backlog(effects.now_ms, (queue, last), damaged, log, &mut effects);
         });
     }
 

@@ -31,23 +31,38 @@ impl Batch<'_> {
     /// See [`menzil_core::Shard::stream_request`].
     pub fn stream_request(
         &mut self,
-        request: (ConnectionId, u64, &StreamAction<'_>),
+        connection: ConnectionId,
+        tag: u64,
+        action: &StreamAction<'_>,
         is_permitted: &mut dyn FnMut(Subject<'_>) -> Option<bool>,
         touched: &mut FlushList,
     ) -> StreamOutcome {
         let (shard, mut effects, log) = self.parts(touched);
-        shard.stream_request(effects.now_ms, request, is_permitted, log, &mut effects)
+        shard.stream_request(
+            effects.now_ms,
+            (connection, tag, action),
+            is_permitted,
+            log,
+            &mut effects,
+        )
     }
 
     /// See [`menzil_core::Shard::publish_to_stream`].
     pub fn publish_to_stream(
         &mut self,
-        from: (ConnectionId, u8),
+        connection: ConnectionId,
+        publisher: u8,
         publishes: &[StreamPublish<'_>],
         touched: &mut FlushList,
     ) -> Option<StreamError> {
         let (shard, mut effects, log) = self.parts(touched);
-        shard.publish_to_stream(effects.now_ms, from, publishes, log, &mut effects)
+        shard.publish_to_stream(
+            effects.now_ms,
+            (connection, publisher),
+            publishes,
+            log,
+            &mut effects,
+        )
     }
 
     /// See [`menzil_core::Shard::truncate_stream`].

@@ -113,7 +113,7 @@ async fn execute(change: &Change, action: &StreamAction<'_>) -> Reply {
                     .as_mut()
                     .map_or(Some(true), |cache| cache.may(subject))
             };
-            batch.stream_request((ConnectionId(0), 0, action), may, touched)
+            batch.stream_request(ConnectionId(0), 0, action, may, touched)
         });
         match (outcome.await?, &mut permissions) {
             (StreamOutcome::Deferred, Some(permissions)) => permissions.look_up().await?,
