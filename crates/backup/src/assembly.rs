@@ -101,7 +101,7 @@ impl<'a> Assembly<'a> {
         };
         for group in groups {
             let vhost = replicas
-                .import(journal, (&other_replicas, &other_journal), GroupId(*group))
+                .import(journal, &other_replicas, &other_journal, GroupId(*group))
                 .map_err(|error| Error::Other(format!("backup {}: {error}", mirror.id)))?;
             if let Some(vhost) = vhost {
                 collections::move_file(&other.directory, &self.directory, &vhost)

@@ -17,7 +17,7 @@ use crate::record::{Record, Start};
 
 /// The position of a checkpoint in a replica's log.
 #[derive(Debug)]
-pub struct Cut {
+pub struct CheckpointPosition {
     pub(crate) shard: ShardId,
     pub(crate) freeze: Freeze,
     pub(crate) start: Start,
@@ -28,7 +28,7 @@ pub struct Cut {
 /// A frozen state and its position in the log.
 #[derive(Debug)]
 pub struct Checkpoint {
-    pub(crate) cut: Cut,
+    pub(crate) cut: CheckpointPosition,
     pub(crate) content: Option<Content>,
 }
 
@@ -40,7 +40,7 @@ pub(crate) enum Content {
 
 impl Checkpoint {
     /// A leader's checkpoint; see [`crate::Proposal::request_cut`].
-    pub fn new(cut: Cut, frozen: Frozen) -> Self {
+    pub fn new(cut: CheckpointPosition, frozen: Frozen) -> Self {
         Self {
             cut,
             content: Some(Content::Shard(Box::new(frozen))),

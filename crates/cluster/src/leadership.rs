@@ -10,7 +10,7 @@ use menzil_core::{Effect, Output, SessionOutput};
 use menzil_model::ShardId;
 use parking_lot::Mutex;
 
-use crate::checkpoint::Cut;
+use crate::checkpoint::CheckpointPosition;
 use crate::group::{GroupId, NodeId};
 use crate::offsets::Offsets;
 use crate::proposal::{Buffer, Proposal};
@@ -34,7 +34,7 @@ pub struct Leadership {
     pub(crate) is_over: AtomicBool,
     pub(crate) has_ended: AtomicBool,
     pub(crate) has_room: AtomicBool,
-    pub(crate) cut: Mutex<Option<Cut>>,
+    pub(crate) cut: Mutex<Option<CheckpointPosition>>,
     pub(crate) approved_voters: Mutex<Option<Vec<NodeId>>>,
     pub(crate) signal: Arc<Signal>,
 }
@@ -174,7 +174,7 @@ impl Leadership {
     }
 
     /// The result of [`Proposal::request_cut`], once it is committed.
-    pub fn take_cut(&self) -> Option<Cut> {
+    pub fn take_cut(&self) -> Option<CheckpointPosition> {
         self.cut.lock().take()
     }
 }

@@ -41,7 +41,7 @@ mod replica;
 mod snapshot;
 mod state;
 
-pub use checkpoint::{Checkpoint, Cut, write_checkpoint_fact};
+pub use checkpoint::{Checkpoint, CheckpointPosition, write_checkpoint_fact};
 pub use engine::{
     Counters, Engine, Event, FollowerStatus, LogEnd, Options, ReplicaStatus, Resources, TICK_MS,
     VacantShard, Warning,
@@ -58,4 +58,4 @@ pub use proposal::Proposal;
 pub use record::is_replica_record;
 pub use recovery::{Recovered, Recovery};
 pub use reload::{Reload, Reloaded};
-pub use snapshot::{Incoming, Outgoing, RecordCopy, Staged};
+pub use snapshot::{Incoming, Outgoing, RecordCopy, SnapshotSource, Staged};

@@ -72,7 +72,8 @@ impl Offline {
     pub fn import<D: Disk>(
         &mut self,
         journal: &Journal<D>,
-        (other, other_journal): (&Self, &Journal<D>),
+        other: &Self,
+        other_journal: &Journal<D>,
         group: GroupId,
     ) -> Result<Option<Name>, SnapshotError> {
         let Some(stored) = other.replicas.iter().find(|replica| replica.group == group) else {

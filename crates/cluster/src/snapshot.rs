@@ -59,6 +59,14 @@ impl RecordCopy {
     }
 }
 
+/// The replica of which a leader sends a snapshot.
+#[derive(Clone, Copy, Debug)]
+pub struct SnapshotSource {
+    pub(crate) shard: ShardId,
+    /// The leader's term.
+    pub(crate) term: u64,
+}
+
 /// The sending side. Call [`crate::Engine::end_snapshot`] when it is done or has failed.
 pub struct Outgoing {
     pub(crate) shard: ShardId,
@@ -74,10 +82,10 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Reads the shard's checkpoint, which should be new. `term` is the leader's.
+    /// Reads the shard's checkpoint, which should be new.
     pub fn open<D: Disk>(
         journal: &Journal<D>,
-        (shard, term): (ShardId, u64),
+        SnapshotSource { shard, term }: SnapshotSource,
         settings: &ShardSettings,
     ) -> Result<Self, SnapshotError> {
         let stored = journal.read_checkpoint(shard).map_err(SnapshotError::Io)?;

@@ -11,7 +11,7 @@ use crate::group::{GroupId, NodeId};
 use crate::log_read::LogData;
 use crate::record::{Record, Tombstone};
 use crate::reload::{Reload, Reloaded};
-use crate::snapshot::Outgoing;
+use crate::snapshot::{Outgoing, SnapshotSource};
 use crate::state::State;
 
 /// A shard without a replica, whose files are to be set free.
@@ -167,12 +167,13 @@ impl<D: Disk> Engine<D> {
 
     /// The shard and term for [`crate::Outgoing::open`], while this node leads the group. Until
     /// [`Engine::end_snapshot`], its later checkpoints set nothing free.
-    pub fn snapshot_source(&mut self, group: GroupId) -> Option<(ShardId, u64)> {
+    pub fn snapshot_source(&mut self, group: GroupId) -> Option<SnapshotSource> {
         let replica = self.replicas.get_mut(&group)?;
         replica.trim(&self.shared);
-        replica
-            .is_raft_leader()
-            .then(|| (replica.shard(), replica.node.raft.term))
+        replica.is_raft_leader().then(|| SnapshotSource {
+            shard: replica.shard(),
+            term: replica.node.raft.term,
+        })
     }
 
     /// Checks that the snapshot's replica has not been removed or replaced, which frees its

@@ -4,7 +4,7 @@
 use menzil_journal::{Disk, Space};
 
 use super::{Replica, Shared};
-use crate::checkpoint::Cut;
+use crate::checkpoint::CheckpointPosition;
 use crate::engine::Event;
 use crate::group::NodeId;
 use crate::record::Start;
@@ -130,8 +130,8 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Trims the log, and returns the position for a checkpoint of the applied state.
-    pub(crate) fn cut(&mut self, shared: &Shared<D>) -> Cut {
-        Cut {
+    pub(crate) fn cut(&mut self, shared: &Shared<D>) -> CheckpointPosition {
+        CheckpointPosition {
             unneeded: self.trim(shared),
             shard: self.shard(),
             freeze: shared

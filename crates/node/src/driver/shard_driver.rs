@@ -19,7 +19,7 @@ mod viewer;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use menzil_cluster::{Barrier, Cut};
+use menzil_cluster::{Barrier, CheckpointPosition};
 use menzil_core::{
     ChannelKey, Command, Counters, Definition, Delay, DelaySummary, Effective, Frozen, Object,
     Output, PublishRef, QUEUES_COUNTED, QUEUES_PER_SCAN, QueueSummary, Refusal, ReplayError,
@@ -291,7 +291,7 @@ impl ShardDriver {
     }
 
     /// As [`ShardDriver::freeze`] in a cluster. Returns once that state is committed.
-    pub(crate) fn freeze_leader(&self, node: &Node) -> Option<(Frozen, Cut)> {
+    pub(crate) fn freeze_leader(&self, node: &Node) -> Option<(Frozen, CheckpointPosition)> {
         let leadership = self.marks.leadership()?;
         let (frozen, ()) = self.freeze_with(node, || leadership.propose().request_cut())?;
         let cut = node.log.wait_blocking(|| {

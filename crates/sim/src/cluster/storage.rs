@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use menzil_cluster::{
-    Checkpoint, GroupId, Leadership, NodeId, Outgoing, Reload, Reloaded, VacantShard,
+    Checkpoint, GroupId, Leadership, NodeId, Outgoing, Reload, Reloaded, SnapshotSource,
+    VacantShard,
 };
 use menzil_core::Frozen;
 use menzil_journal::CheckpointError;
-use menzil_model::ShardId;
 
 use super::CheckResult;
 use super::host::Host;
@@ -21,7 +21,7 @@ pub(super) struct Storage {
     pub(super) jobs: VecDeque<Job>,
     stage: Option<Stage>,
     /// The snapshot that follows the current checkpoint: group, receiver and source.
-    snapshot: Option<(GroupId, NodeId, (ShardId, u64))>,
+    snapshot: Option<(GroupId, NodeId, SnapshotSource)>,
 }
 
 pub(super) enum Job {
