@@ -229,7 +229,7 @@ fn round(node: &Node, links: &Links, examination: &mut Examination<'_>) -> Round
     for link in links.list() {
         add(Reading::of_link(&link));
     }
-    let connections = views::connections(node).filter(|view| !is_idle_mqtt_client(&view.link));
+    let connections = views::connections(node).filter(|view| !is_idle_mqtt_client(&view.handle));
     connections.for_each(|view| add(Reading::of_connection(&view)));
     for shard in node.shards.all() {
         let queues = examination

@@ -81,7 +81,7 @@ impl From<NotLeader> for Failure {
 }
 
 /// A fetched message, as in `basic.get-ok`.
-pub struct Got {
+pub struct FetchedMessage {
     pub redelivered: bool,
     pub message_count: u32,
     /// Properties that replace those of the message, if any.
@@ -248,7 +248,7 @@ impl Client {
 
     /// Takes the head of a queue until [`Client::settle`]. It does not wait for a commit, so the
     /// caller must sync the log before it passes the message on.
-    pub async fn get(&mut self, queue: Name) -> Result<Option<Got>, Failure> {
+    pub async fn get(&mut self, queue: Name) -> Result<Option<FetchedMessage>, Failure> {
         self.send(Request::Get {
             queue,
             no_ack: false,
@@ -265,7 +265,7 @@ impl Client {
             return Ok(None);
         };
         self.unsettled.push(delivery_tag);
-        Ok(Some(Got {
+        Ok(Some(FetchedMessage {
             redelivered,
             message_count,
             properties,

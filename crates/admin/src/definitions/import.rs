@@ -109,7 +109,7 @@ pub(super) fn finish_interrupted(node: &Node, lock: &CatalogLock<'_>) -> Checked
     log::info("finishing an interrupted definitions import", &[]);
     let mut parsed = parse(objects.as_bytes(), None)?;
     for (vhost, plan) in &mut parsed.plans {
-        plan.apply_options(catalog.vhost(vhost.as_bytes()).terms());
+        plan.apply_options(catalog.vhost(vhost.as_bytes()).options());
     }
     leaders::split(node, &mut parsed)?;
     // The catalog has the objects already.
@@ -170,12 +170,12 @@ pub(super) fn prepare(
         if !draft.vhosts.contains(vhost.as_bytes()) {
             return Err(plan.error(0, unknown_vhost(vhost)));
         }
-        let mut terms = draft.catalog.vhost(vhost.as_bytes()).terms();
+        let mut vhost_options = draft.catalog.vhost(vhost.as_bytes()).options();
         if parsed.access.limits_queues_of(vhost) {
             // On the exporting broker, the queues may have been declared before the limit was set.
-            terms.queues_max = None;
+            vhost_options.queues_max = None;
         }
-        plan.apply_options(terms);
+        plan.apply_options(vhost_options);
         in_shard(vhost, plan).unwrap_or_else(|| check(&fresh, vhost, plan))?;
     }
     Ok(Imported {
@@ -197,7 +197,7 @@ pub(super) fn check(shard: &Shard, vhost: &str, plan: &Plan) -> Checked {
 pub(super) fn refusal(shard: &Shard, vhost: &str, plan: &Plan) -> Option<(usize, String)> {
     let checked = shard
         .check_definitions(&plan.definitions)
-        .and_then(|()| shard.check_queue_count(&plan.definitions, plan.terms));
+        .and_then(|()| shard.check_queue_count(&plan.definitions, plan.vhost_options));
     let Err(refused) = checked else {
         return plan.refused_rule(shard);
     };

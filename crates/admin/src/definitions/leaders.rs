@@ -131,9 +131,9 @@ fn ask<T: DeserializeOwned>(
     let question = Question {
         vhost: vhost.to_owned(),
         task,
-        queues_max: plan.terms.queues_max,
-        prefers_quorum: plan.terms.prefers_quorum,
-        prefers_stream: plan.terms.prefers_stream,
+        queues_max: plan.vhost_options.queues_max,
+        prefers_quorum: plan.vhost_options.prefers_quorum,
+        prefers_stream: plan.vhost_options.prefers_stream,
     };
     let answer = ask_with_retries(node, &question, &plan.file.clone().unwrap_or_default())?
         .map(|answer| serde_json::from_str(answer.get()));

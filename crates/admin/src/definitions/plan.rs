@@ -27,7 +27,7 @@ pub(crate) const OPERATOR_POLICY: &str = "operator_policy";
 pub(crate) struct Plan {
     pub(crate) definitions: Definitions,
     /// Set by [`Plan::apply_options`].
-    pub(super) terms: VirtualHostOptions,
+    pub(super) vhost_options: VirtualHostOptions,
     /// In a cluster, the same objects as a file for the leader; `None` if there are none.
     pub(super) file: Option<Bytes>,
     policies: Vec<Place>,
@@ -98,10 +98,10 @@ impl Plan {
     }
 
     /// Stores the options of the virtual host, and gives its default type to queues without a type.
-    pub(super) fn apply_options(&mut self, terms: VirtualHostOptions) {
-        self.terms = terms;
+    pub(super) fn apply_options(&mut self, vhost_options: VirtualHostOptions) {
+        self.vhost_options = vhost_options;
         for queue in &mut self.definitions.queues {
-            terms.apply_default_type(queue);
+            vhost_options.apply_default_type(queue);
         }
     }
 

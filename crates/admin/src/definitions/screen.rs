@@ -118,10 +118,10 @@ impl Trial<'_> {
         if !self.draft.vhosts.contains(vhost.as_bytes()) {
             return Err(unknown_vhost(vhost));
         }
-        let mut terms = self.draft.catalog.vhost(vhost.as_bytes()).terms();
+        let mut vhost_options = self.draft.catalog.vhost(vhost.as_bytes()).options();
         // The limit is the file's own, so it does not apply to the file's queues.
-        terms.queues_max = None;
-        plan.apply_options(terms);
+        vhost_options.queues_max = None;
+        plan.apply_options(vhost_options);
         let name = Name::cut(vhost.as_bytes());
         let log = &mut self.log;
         let shard = self.result.shards.entry(vhost.to_owned());

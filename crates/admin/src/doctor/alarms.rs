@@ -77,7 +77,7 @@ impl Holders {
     fn largest_in_memory(&self, node: &Node) -> Vec<(u64, String)> {
         let mut largest = self.by_memory.clone();
         for connection in views::connections(node) {
-            let handle = &connection.link;
+            let handle = &connection.handle;
             let bytes = handle.assembling_bytes.load(Ordering::Relaxed)
                 + handle.pending_bytes.load(Ordering::Relaxed);
             if bytes >= CONNECTION_BYTES_MIN {
@@ -131,7 +131,7 @@ impl Alarms {
             } = describe(alarm, &reading);
             let connections = views::connections(node);
             let blocked = connections
-                .filter(|connection| connection.link.flow.is_blocked.load(Ordering::Relaxed));
+                .filter(|connection| connection.handle.flow.is_blocked.load(Ordering::Relaxed));
             let time = duration(now - since);
             let blocked = blocked.count() as u64;
             let text = format!(

@@ -72,7 +72,7 @@ fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {
     let progress = &stuck.progress;
     let connection = views::connection(host.node, consumer.channel.connection)?;
     let client = connection.client_name();
-    let client = quoted(client.unwrap_or_else(|| connection.link.peer.to_string()));
+    let client = quoted(client.unwrap_or_else(|| connection.handle.peer.to_string()));
     let queue = quoted(&consumer.queue);
     let time = duration(stuck.seconds);
     let problem = if consumer.no_ack {

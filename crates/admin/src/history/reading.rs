@@ -149,12 +149,12 @@ impl Reading {
         )
     }
 
-    pub(crate) fn of_connection(ConnectionView { link, .. }: &ConnectionView) -> Self {
+    pub(crate) fn of_connection(ConnectionView { handle, .. }: &ConnectionView) -> Self {
         let figures = [
-            (Data, "recv_oct", link.bytes_in.load(Ordering::Relaxed)),
-            (Data, "send_oct", link.bytes_out.load(Ordering::Relaxed)),
+            (Data, "recv_oct", handle.bytes_in.load(Ordering::Relaxed)),
+            (Data, "send_oct", handle.bytes_out.load(Ordering::Relaxed)),
         ];
-        Self::new(Key::Connection(link.id), &[&figures])
+        Self::new(Key::Connection(handle.id), &[&figures])
     }
 
     pub(crate) fn of_virtual_host(shard: &ShardDriver, lengths: Lengths) -> Self {

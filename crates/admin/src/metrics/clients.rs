@@ -28,7 +28,7 @@ pub(super) fn write(
 ) {
     let mut clients: HashMap<_, _> = views::connections(node)
         .filter(|view| page.scope.has_host(&view.shard.name))
-        .map(|view| (view.link.id, Client { view, channels: 0 }))
+        .map(|view| (view.handle.id, Client { view, channels: 0 }))
         .collect();
     let mut channels = Vec::new();
     let mut unconfirmed = Vec::new();
@@ -82,7 +82,7 @@ fn write_totals(
     clients: &[(Labels, Client)],
     channels: &[(Labels, ChannelView)],
 ) {
-    let connections = || clients.iter().map(|(_, client)| &client.view.link);
+    let connections = || clients.iter().map(|(_, client)| &client.view.handle);
     let in_state = |state| {
         connections()
             .filter(|connection| node.alarms.state_of(&connection.flow) == state)
@@ -120,7 +120,7 @@ fn write_totals(
 
 impl Client {
     fn bytes(&self) -> (u64, u64) {
-        let connection = &self.view.link;
+        let connection = &self.view.handle;
         (
             connection.bytes_in.load(Ordering::Relaxed),
             connection.bytes_out.load(Ordering::Relaxed),

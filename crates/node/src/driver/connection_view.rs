@@ -51,7 +51,7 @@ pub enum ClientInfo {
 /// An open connection. Do not store it: it keeps the socket open.
 #[derive(Clone)]
 pub struct ConnectionView {
-    pub link: Arc<ConnectionHandle>,
+    pub handle: Arc<ConnectionHandle>,
     pub shard: Arc<ShardDriver>,
     pub opened: Arc<ConnectionInfo>,
 }
@@ -73,18 +73,18 @@ pub fn connection(node: &Node, id: ConnectionId) -> Option<ConnectionView> {
 }
 
 impl ConnectionView {
-    pub(crate) fn of(link: Arc<ConnectionHandle>) -> Option<Self> {
-        let opened = link.opened.lock().clone()?;
+    pub(crate) fn of(handle: Arc<ConnectionHandle>) -> Option<Self> {
+        let opened = handle.opened.lock().clone()?;
         Some(Self {
-            shard: Arc::clone(link.shard()?),
+            shard: Arc::clone(handle.shard()?),
             opened,
-            link,
+            handle,
         })
     }
 
     /// The connection's name in RabbitMQ's format: `127.0.0.1:40000 -> 127.0.0.1:5672`.
     pub fn name(&self) -> String {
-        format!("{} -> {}", self.link.peer, self.opened.local)
+        format!("{} -> {}", self.handle.peer, self.opened.local)
     }
 
     /// The name that the client chose: its `connection_name` property, or else its identifier.
@@ -114,7 +114,7 @@ impl ConnectionView {
 
     /// The sessions of an AMQP 1.0 connection; `None` for other protocols.
     pub fn sessions(&self) -> Option<Vec<SessionView>> {
-        self.link
+        self.handle
             .outbound()
             .amqp1()
             .map(|endpoint| endpoint.sessions())
@@ -122,7 +122,7 @@ impl ConnectionView {
 
     /// Publishes on that channel whose confirms wait for the disk.
     pub fn unconfirmed(&self, channel: ChannelId) -> u64 {
-        self.link.outbound().unconfirmed(channel)
+        self.handle.outbound().unconfirmed(channel)
     }
 }
 

@@ -86,7 +86,7 @@ impl Handler for Connection {
     }
 
     fn permission_cache(&mut self) -> Option<&mut PermissionCache> {
-        self.access.guard()
+        self.access.permission_cache()
     }
 
     fn wants_input(&self) -> bool {

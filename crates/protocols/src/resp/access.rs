@@ -222,7 +222,7 @@ impl Connection {
         let Some(shard) = connection.shard() else {
             return;
         };
-        begin_review(access.guard());
+        begin_review(access.permission_cache());
         let owner = anonymous::owner_of(node, &access.identity);
         let mut batch = shard.batch(node);
         if let Some(id) = batch.shard().session_of_connection(connection.id) {
@@ -231,7 +231,7 @@ impl Connection {
             access.review_session(id, false, &mut batch, flush_list);
         }
         drop(batch);
-        end_review(access.guard(), &mut self.state);
+        end_review(access.permission_cache(), &mut self.state);
     }
 }
 

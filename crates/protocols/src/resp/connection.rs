@@ -76,7 +76,7 @@ impl Handler for Connection {
     }
 
     fn permission_cache(&mut self) -> Option<&mut PermissionCache> {
-        self.client.access.guard()
+        self.client.access.permission_cache()
     }
 
     fn wants_input(&self) -> bool {

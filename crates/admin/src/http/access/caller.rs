@@ -84,7 +84,7 @@ impl Caller {
     pub(crate) fn owns(&self, connection: &ConnectionView) -> bool {
         self.identity.name == connection.opened.user
             && connection
-                .link
+                .handle
                 .identity()
                 .is_some_and(|identity| !identity.is_anonymous)
     }

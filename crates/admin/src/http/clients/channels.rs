@@ -58,7 +58,7 @@ fn channel_reply(request: &ReadRequest, rates: &Rates<'_>, name: &str) -> Reply 
     let connection = connections::find(request, connection_name)?;
     let shard = &connection.shard;
     let mut channels =
-        views::channels(shard).filter(|channel| channel.key.connection == connection.link.id);
+        views::channels(shard).filter(|channel| channel.key.connection == connection.handle.id);
     let channel =
         found(channels.find(|channel| connection.channel_name(channel.key.channel) == name))?;
 
@@ -82,7 +82,7 @@ fn list_channels(
 ) -> Reply {
     let connections: Map<ConnectionId, _> = connections
         .into_iter()
-        .map(|connection| (connection.link.id, connection))
+        .map(|connection| (connection.handle.id, connection))
         .collect();
     let mut items = Vec::new();
     for channel in request

@@ -129,15 +129,15 @@ fn close_all(
     headers: &HeaderMap,
 ) -> Reply {
     let reason = close_reason(headers);
-    for ConnectionView { link, .. } in connections
+    for ConnectionView { handle, .. } in connections
         .into_iter()
         .filter(|connection| may_close(caller, connection))
     {
         log::info(
             "connection closed by an operator",
-            &[("connection", &link.id), ("by", &caller.name())],
+            &[("connection", &handle.id), ("by", &caller.name())],
         );
-        link.close(&reason);
+        handle.close(&reason);
     }
     no_content()
 }
@@ -166,7 +166,7 @@ pub(crate) fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, 
     let mut connections = views::connections(&request.node);
     let connection = found(
         connections
-            .find(|connection| Some(connection.link.peer) == peer && connection.name() == name),
+            .find(|connection| Some(connection.handle.peer) == peer && connection.name() == name),
     )?;
     allowed(request.sees(&connection), ACCESS_DENIED)?;
     Ok(connection)
@@ -209,7 +209,7 @@ impl Listed for Item<'_> {
 
     fn field(&self, path: &str) -> Option<Value> {
         let ConnectionView {
-            link,
+            handle,
             shard,
             opened,
         } = &self.connection;
@@ -219,13 +219,13 @@ impl Listed for Item<'_> {
             "vhost" => text(&shard.name).into(),
             "user" => text(&opened.user).into(),
             "protocol" => self.connection.protocol().into(),
-            "state" => self.request.node.alarms.state_of(&link.flow).into(),
+            "state" => self.request.node.alarms.state_of(&handle.flow).into(),
             "connected_at" => opened.at_ms.into(),
-            "peer_host" => link.peer_host().into(),
-            "ssl" => link.tls().is_some().into(),
+            "peer_host" => handle.peer_host().into(),
+            "ssl" => handle.tls().is_some().into(),
             "timeout" => opened.handshake.timeout_seconds.into(),
-            "send_pend" => link.pending_bytes.load(Ordering::Relaxed).into(),
-            "channels" => shard.inspect(|shard| shard.channel_count(link.id)).into(),
+            "send_pend" => handle.pending_bytes.load(Ordering::Relaxed).into(),
+            "channels" => shard.inspect(|shard| shard.channel_count(handle.id)).into(),
             _ => match path.strip_prefix("client_properties.") {
                 Some(key) => client_property(&self.connection, key)?,
                 None => self
@@ -252,13 +252,13 @@ fn client_property(connection: &ConnectionView, key: &str) -> Option<Value> {
 
 /// Returns the fields that identify a connection in other objects.
 pub(crate) fn details(connection: &ConnectionView) -> Value {
-    let link = &connection.link;
-    json!({ "name": connection.name(), "peer_host": link.peer_host(), "peer_port": link.peer.port() })
+    let handle = &connection.handle;
+    json!({ "name": connection.name(), "peer_host": handle.peer_host(), "peer_port": handle.peer.port() })
 }
 
 fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -> Value {
     let ConnectionView {
-        link,
+        handle,
         shard,
         opened,
     } = connection;
@@ -267,21 +267,21 @@ fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -
         "type": "network",
         "client_name": connection.client_name(),
         "protocol": connection.protocol(),
-        "state": request.node.alarms.state_of(&link.flow),
+        "state": request.node.alarms.state_of(&handle.flow),
         "vhost": text(&shard.name),
         "user": text(&opened.user),
         "host": opened.local.ip(),
         "port": opened.local.port(),
         "connected_at": opened.at_ms,
-        "send_pend": link.pending_bytes.load(Ordering::Relaxed),
-        "recv_cnt": link.reads.load(Ordering::Relaxed),
-        "send_cnt": link.writes.load(Ordering::Relaxed),
+        "send_pend": handle.pending_bytes.load(Ordering::Relaxed),
+        "recv_cnt": handle.reads.load(Ordering::Relaxed),
+        "send_cnt": handle.writes.load(Ordering::Relaxed),
     });
     let handshake = &opened.handshake;
     if let Some(channels) = &handshake.channels {
         let negotiated = json!({
             "auth_mechanism": channels.auth_mechanism,
-            "channels": shard.inspect(|shard| shard.channel_count(link.id)),
+            "channels": shard.inspect(|shard| shard.channel_count(handle.id)),
             "channel_max": channels.channel_max,
             "frame_max": channels.frame_max,
         });
@@ -297,7 +297,7 @@ fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -
     };
     let client = json!({ "timeout": handshake.timeout_seconds, "client_properties": properties });
     extend(&mut object, client);
-    extend(&mut object, tls_fields(link.tls()));
+    extend(&mut object, tls_fields(handle.tls()));
     extend(&mut object, details(connection));
     rates.add(&mut object, Reading::of_connection(connection));
     object

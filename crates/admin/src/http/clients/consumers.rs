@@ -57,7 +57,7 @@ fn list_consumers(request: &ReadRequest) -> Reply {
         .connection
         .map(|name| connections::find(request, &name))
         .transpose()?
-        .map(|connection| connection.link.id);
+        .map(|connection| connection.handle.id);
 
     let mut items = Vec::new();
     for shard in &request.shards {
@@ -156,15 +156,15 @@ impl Listed for Item<'_> {
         let connection = self.connection();
         let id = consumer.channel.channel;
         let channel = connection.as_ref().map(|connection| {
-            let has_channels = connection.link.protocol != Protocol::Stream;
+            let has_channels = connection.handle.protocol != Protocol::Stream;
             json!({
                 "name": if has_channels { connection.channel_name(id) } else { String::new() },
                 "number": if has_channels { id.number() } else { 0 },
                 "node": host::node_name(),
                 "user": text(&connection.opened.user),
                 "connection_name": connection.name(),
-                "peer_host": connection.link.peer_host(),
-                "peer_port": connection.link.peer.port(),
+                "peer_host": connection.handle.peer_host(),
+                "peer_port": connection.handle.peer.port(),
             })
         });
         let activity = match consumer.single_active {

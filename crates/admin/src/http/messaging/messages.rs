@@ -3,7 +3,7 @@
 use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
 use menzil_core::{Output, Publish};
-use menzil_node::client::{Client, Got, Settle};
+use menzil_node::client::{Client, FetchedMessage, Settle};
 use serde::Serialize;
 
 use super::payload::{
@@ -229,7 +229,7 @@ pub(crate) async fn get(
     .await
 }
 
-fn queue_message(got: &Got, wanted: &Wanted) -> QueueMessage {
+fn queue_message(got: &FetchedMessage, wanted: &Wanted) -> QueueMessage {
     let format = Format {
         encoding: wanted.encoding,
         truncate: wanted.truncate.map(|bytes| bytes.0),

@@ -76,7 +76,7 @@ impl Authorization {
         } = context;
         let topics = rules.and_then(|rules| rules.rights_of(scope, client_id, user, is_anonymous));
         let now_ms = node.clock.now_ms();
-        let guard = vhost.and_then(|vhost| {
+        let cache = vhost.and_then(|vhost| {
             PermissionCache::of(
                 &node.users,
                 &identity,
@@ -87,7 +87,7 @@ impl Authorization {
         });
         let translation = node.settings.topic_translation();
         let permissions =
-            guard.map(|guard| Box::new(Permissions::new(guard, exchange, translation, client_id)));
+            cache.map(|cache| Box::new(Permissions::new(cache, exchange, translation, client_id)));
         Self {
             identity,
             topics: topics.map(Arc::new),
@@ -120,8 +120,8 @@ impl Authorization {
         &self.identity.name
     }
 
-    pub fn guard(&mut self) -> Option<&mut PermissionCache> {
-        Some(&mut self.permissions.as_mut()?.guard)
+    pub fn permission_cache(&mut self) -> Option<&mut PermissionCache> {
+        Some(&mut self.permissions.as_mut()?.cache)
     }
 
     /// Whether the client may write to a topic or read a filter. Returns `None` until the backend
@@ -167,8 +167,8 @@ impl Authorization {
             return;
         }
 
-        let may_discard = match self.guard() {
-            Some(guard) => guard.confirm_denials(denied, has_permitted_filter),
+        let may_discard = match self.permission_cache() {
+            Some(cache) => cache.confirm_denials(denied, has_permitted_filter),
             None => true,
         };
         if may_discard {
@@ -178,10 +178,10 @@ impl Authorization {
 
     /// Replaces the authorization of a connection. See [`PermissionCache::continue_review_of`].
     pub fn replace(&mut self, mut new: Self) {
-        if let Some(guard) = new.guard()
-            && let Some(replaced) = self.guard()
+        if let Some(cache) = new.permission_cache()
+            && let Some(replaced) = self.permission_cache()
         {
-            guard.continue_review_of(replaced);
+            cache.continue_review_of(replaced);
         }
         *self = new;
     }
@@ -189,9 +189,9 @@ impl Authorization {
     /// Asks the backend whatever [`Self::is_permitted`] needs for an answer.
     pub async fn look_up(&mut self, right: Right, text: &[u8]) -> Result<(), LoginRefused> {
         while self.is_permitted(right, text).is_none()
-            && let Some(guard) = self.guard()
+            && let Some(cache) = self.permission_cache()
         {
-            guard.look_up().await?;
+            cache.look_up().await?;
         }
         Ok(())
     }
@@ -253,8 +253,8 @@ impl Authorization {
         if self.is_permitted(Right::Read, filter) != Some(true) {
             return Permission::Denied(ReasonCode::NotAuthorized);
         }
-        if let Some(guard) = self.guard() {
-            guard.expedite_recheck();
+        if let Some(cache) = self.permission_cache() {
+            cache.expedite_recheck();
         }
         let refusal = self
             .topics

@@ -8,7 +8,7 @@ use crate::auth::access::{PermissionCache, Right, Subject};
 
 /// The permission checks of an MQTT client that lacks full access.
 pub struct Permissions {
-    pub guard: Box<PermissionCache>,
+    pub cache: Box<PermissionCache>,
     exchange: Name,
     translation: Translation,
     /// The queues that RabbitMQ would create for the client's subscriptions.
@@ -19,14 +19,14 @@ pub struct Permissions {
 
 impl Permissions {
     pub fn new(
-        guard: Box<PermissionCache>,
+        cache: Box<PermissionCache>,
         exchange: Name,
         translation: Translation,
         client_id: &[u8],
     ) -> Self {
         let queues = [b"qos1", b"qos0"].map(|qos| [b"mqtt-subscription-", client_id, qos].concat());
         Self {
-            guard,
+            cache,
             exchange,
             translation,
             queues,
@@ -42,17 +42,17 @@ impl Permissions {
             if !self.may_have_queue()? {
                 return Some(false);
             }
-        } else if self.guard.is_open(self.exchange.as_bytes()) {
+        } else if self.cache.is_open(self.exchange.as_bytes()) {
             return Some(true);
         }
         self.key.clear();
         self.translation.write_key(text, &mut self.key);
         let exchange = self.exchange.as_bytes();
         let key = self.key.as_slice();
-        if !self.guard.may(Subject::exchange(exchange, right))? {
+        if !self.cache.may(Subject::exchange(exchange, right))? {
             return Some(false);
         }
-        self.guard.may(Subject::Topic {
+        self.cache.may(Subject::Topic {
             exchange,
             key,
             right,
@@ -66,7 +66,7 @@ impl Permissions {
                 .to_owned();
         }
         let exchange = Subject::exchange(self.exchange.as_bytes(), right);
-        if self.guard.may(exchange) == Some(true) {
+        if self.cache.may(exchange) == Some(true) {
             format!("the topic permission {}", right.name())
         } else {
             format!("{} on the exchange that mqtt_exchange names", right.name())
@@ -78,7 +78,7 @@ impl Permissions {
         loop {
             match self.may_consume_now() {
                 Some(answer) => return Ok(answer),
-                None => self.guard.look_up().await?,
+                None => self.cache.look_up().await?,
             }
         }
     }
@@ -101,7 +101,7 @@ impl Permissions {
 
     fn may_consume_now(&mut self) -> Option<bool> {
         for queue in &self.queues {
-            if self.guard.may(Subject::Queue(queue, Right::Read))? {
+            if self.cache.may(Subject::Queue(queue, Right::Read))? {
                 return Some(true);
             }
         }
@@ -112,7 +112,7 @@ impl Permissions {
     /// here, so permission on either name is enough.
     fn may_have_queue(&mut self) -> Option<bool> {
         for queue in &self.queues {
-            let mut may = |right| self.guard.may(Subject::Queue(queue, right));
+            let mut may = |right| self.cache.may(Subject::Queue(queue, right));
             if may(Right::Configure)? && may(Right::Write)? && may(Right::Read)? {
                 return Some(true);
             }

@@ -351,7 +351,7 @@ fn identity_of(node: &Node, client: &SessionClient) -> Identity {
 
 /// Returns the permissions of a session's client, or `None` if it may do everything.
 fn permissions_of(node: &Node, vhost: &Name, client: &SessionClient) -> Option<Permissions> {
-    let guard = PermissionCache::of(
+    let cache = PermissionCache::of(
         &node.users,
         &identity_of(node, client),
         vhost,
@@ -359,7 +359,7 @@ fn permissions_of(node: &Node, vhost: &Name, client: &SessionClient) -> Option<P
         node.clock.now_ms(),
     )?;
     Some(Permissions::new(
-        guard,
+        cache,
         client.exchange.clone(),
         node.settings.topic_translation(),
         &client.client_id,

@@ -16,7 +16,7 @@ use crate::metadata::catalog::cluster::{Member, node_key};
 use crate::metadata::changes::{ChangeError, change};
 
 /// A removal that has begun.
-pub struct Begun {
+pub struct StartedRemoval {
     pub id: NodeId,
     /// Whether the removal cannot complete until more nodes are running, or a virtual host is
     /// recovered.
@@ -36,7 +36,7 @@ pub fn begin(
     by: &Name,
     name: &str,
     is_forced: bool,
-) -> Result<Begun, ChangeError> {
+) -> Result<StartedRemoval, ChangeError> {
     let begun = change(node, by, |draft| {
         let mut member = find(&draft.catalog, name)?.clone();
         let id = member.peer.id;
@@ -67,7 +67,7 @@ pub fn begin(
             )
             .into());
         }
-        Ok(Begun { id, lacks_quorum })
+        Ok(StartedRemoval { id, lacks_quorum })
     })?;
     log::warn(
         "removing a node from the cluster",

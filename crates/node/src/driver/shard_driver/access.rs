@@ -24,7 +24,7 @@ impl ShardDriver {
         self.state
             .lock()
             .shard
-            .set_virtual_host_options(entry.terms());
+            .set_virtual_host_options(entry.options());
         self.set_tracing(entry.tracing);
         self.apply_stored_traces(&entry.message_traces);
     }

@@ -100,7 +100,7 @@ impl VirtualHost {
     }
 
     /// The limits and defaults that the shard needs.
-    pub fn terms(&self) -> VirtualHostOptions {
+    pub fn options(&self) -> VirtualHostOptions {
         VirtualHostOptions {
             queues_max: self.limits.of(Limits::QUEUES),
             prefers_quorum: self.prefers_quorum,

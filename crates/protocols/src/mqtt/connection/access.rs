@@ -82,7 +82,7 @@ impl Connection {
         // gets the messages that wait behind denied ones.
         if self
             .access
-            .guard()
+            .permission_cache()
             .is_some_and(PermissionCache::begin_recheck)
         {
             // The new answers reflect every change so far, so no further review is needed.
@@ -99,7 +99,7 @@ impl Connection {
             && let Some(topic) = self.inbound.busy().and_then(Inbound::will_topic)
         {
             while permissions.may(Right::Write, topic).is_none() {
-                permissions.guard.look_up().await?;
+                permissions.cache.look_up().await?;
             }
         }
         // Refuse rather than discard the session: the denial may be a mistake.
@@ -174,7 +174,11 @@ impl Connection {
     async fn prepare_session(&mut self) -> Result<(), Refused> {
         loop {
             self.review_session(true);
-            match self.access.guard().filter(|cache| cache.has_unknown()) {
+            match self
+                .access
+                .permission_cache()
+                .filter(|cache| cache.has_unknown())
+            {
                 Some(cache) => cache.look_up().await?,
                 None => return Ok(()),
             }
@@ -198,9 +202,9 @@ impl Connection {
 
     /// Applies the permissions to the session. Whatever awaits the backend's answer is unchanged.
     pub(super) fn review_subscriptions(&mut self) {
-        begin_review(self.access.guard());
+        begin_review(self.access.permission_cache());
         self.review_session(false);
-        end_review(self.access.guard(), &mut self.state);
+        end_review(self.access.permission_cache(), &mut self.state);
     }
 
     /// After the connection has ended: applies permission changes that it had not seen yet, because

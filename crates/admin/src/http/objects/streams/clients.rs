@@ -215,13 +215,13 @@ fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, ApiError> {
 }
 
 fn is_stream(connection: &ConnectionView) -> bool {
-    connection.link.protocol == Protocol::Stream
+    connection.handle.protocol == Protocol::Stream
 }
 
 fn view(connection: &ConnectionView) -> (Vec<PublisherView>, Vec<ReaderView>) {
     let found = connection
         .shard
-        .inspect(|shard| shard.view_stream_client(connection.link.id));
+        .inspect(|shard| shard.view_stream_client(connection.handle.id));
     found.unwrap_or_default()
 }
 
@@ -278,8 +278,8 @@ fn client(connection: &ConnectionView, stream: &Name) -> StreamClient {
         connection_details: StreamConnectionDetails {
             name: connection.name(),
             node: host::node_name(),
-            peer_host: connection.link.peer_host(),
-            peer_port: connection.link.peer.port(),
+            peer_host: connection.handle.peer_host(),
+            peer_port: connection.handle.peer.port(),
             user: text(&connection.opened.user),
         },
         queue: StreamName {

@@ -83,7 +83,7 @@ impl SessionAccess {
         let may_enter = identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes()));
         require(may_enter || !is_internal, Reason::Denied)?;
         let client_id = client.client_id.as_bytes();
-        let guard = PermissionCache::of(
+        let cache = PermissionCache::of(
             &node.users,
             &identity,
             vhost,
@@ -102,9 +102,9 @@ impl SessionAccess {
                 client,
                 identity.is_anonymous && identity.unverified_name.is_none(),
             ),
-            permissions: match guard {
-                Some(guard) if is_internal => {
-                    Some(Permissions::new(guard, exchange, translation, client_id))
+            permissions: match cache {
+                Some(cache) if is_internal => {
+                    Some(Permissions::new(cache, exchange, translation, client_id))
                 }
                 _ => None,
             },
