@@ -42,5 +42,5 @@ pub use restore::{Note, Restore, Selection};
 pub use single::upload_stream;
 pub use standby::{Standby, StandbyStatus};
 pub use status::{LAG_SECONDS_MAX, Monitor, Status};
-pub use target::{is_promoted, needs_restore};
+pub use target::{delete_downloads, is_promoted, needs_restore};
 pub use upload::{Uploader, commit_all};

@@ -38,15 +38,17 @@ pub fn needs_restore(data_dir: &Path) -> bool {
     }
 }
 
-/// Whether a standby has become a normal server in this directory. If so, its downloads are
-/// deleted.
+/// Whether a standby has become a normal server in this directory.
 pub fn is_promoted(data_dir: &Path) -> bool {
-    let is_promoted = data_dir.join(PROMOTED).exists() && !data_dir.join(MANIFEST).exists();
-    if is_promoted {
+    data_dir.join(PROMOTED).exists() && !data_dir.join(MANIFEST).exists()
+}
+
+/// Deletes the downloads of a promoted standby. Does nothing in any other directory.
+pub fn delete_downloads(data_dir: &Path) {
+    if is_promoted(data_dir) {
         // A failure only wastes disk space.
         let _ = remove_directory(&data_dir.join(WORK));
     }
-    is_promoted
 }
 
 impl Target {

@@ -7,7 +7,7 @@ use std::thread;
 
 use menzil_admin::http::Socket;
 use menzil_admin::standby::{serve_metrics, serve_socket};
-use menzil_backup::{Archive, Restored, Standby, is_promoted, time_text};
+use menzil_backup::{Archive, Restored, Standby, delete_downloads, is_promoted, time_text};
 use menzil_base::config::{Listener, Protocol, Settings};
 use menzil_base::log;
 use menzil_base::systemd::notify;
@@ -29,6 +29,7 @@ pub(crate) async fn run(
 ) -> Result<Option<Record>, NotStarted> {
     let data_dir = settings.data_dir.clone();
     if is_promoted(&data_dir) {
+        delete_downloads(&data_dir);
         log::warn(
             "this standby has been promoted, and starts as a normal server: remove the setting standby",
             &[],
@@ -93,8 +94,7 @@ pub(crate) async fn run(
         // The promotion stands even if the requesting command has disconnected.
         let _ = promotion.outcome.send(promoted);
         if is_promoted {
-            // On a promoted directory, this check also deletes the mirrors.
-            let _ = thread::Builder::new().spawn(move || menzil_backup::is_promoted(&data_dir));
+            let _ = thread::Builder::new().spawn(move || delete_downloads(&data_dir));
             break Ok(promotion.by.record("standby.promoted", None, b""));
         }
     };
