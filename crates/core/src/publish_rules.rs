@@ -27,26 +27,26 @@ pub(crate) fn allows_fast_path(id: QueueId, queue: &Queue) -> bool {
         && !queue.holds_delayed_messages()
 }
 
-/// The entries that a queue has accepted but not yet enqueued.
+/// The number and size of the entries that a queue has accepted but not yet enqueued.
 #[derive(Clone, Copy)]
-pub(crate) struct Pending {
+pub(crate) struct PendingTotals {
     pub(crate) count: u64,
     pub(crate) bytes: u64,
 }
 
-impl Pending {
+impl PendingTotals {
     pub(crate) const NONE: Self = Self { count: 0, bytes: 0 };
 }
 
 /// Whether a message of this size exceeds the queue's length limits.
 #[inline]
-pub(crate) fn exceeds_limit(queue: &Queue, pending: Pending, weight: u64) -> bool {
+pub(crate) fn exceeds_limit(queue: &Queue, pending: PendingTotals, weight: u64) -> bool {
     queue.would_exceed_length_limit(pending.count + 1, pending.bytes + weight)
 }
 
 /// Whether an MQTT session or shared subscription is full and cannot drop older messages.
 #[inline]
-pub(crate) fn is_session_full(queue: &Queue, pending: Pending, bytes: u64) -> bool {
+pub(crate) fn is_session_full(queue: &Queue, pending: PendingTotals, bytes: u64) -> bool {
     exceeds_limit(queue, pending, bytes) && !queue.drops_oldest_to_fit(bytes)
 }
 

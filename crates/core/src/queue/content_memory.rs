@@ -137,7 +137,7 @@ impl MessageMemory {
             self.refused.insert(id);
             self.retry_at.get_or_insert(0);
         }
-        queue.content.pinned = queue.index.pageable_bytes();
+        queue.memory.pinned = queue.index.pageable_bytes();
     }
 
     /// Returns when to retry paging out the queues for which there was no disk space.

@@ -118,7 +118,7 @@ impl Queue {
 
     #[inline]
     pub(crate) fn count_delivery(&mut self, item: &QueueItem, shard: &mut Counters) {
-        self.content.mark_recently_used();
+        self.memory.mark_recently_used();
         self.counters.delivered += 1;
         shard.delivered += 1;
         if item.redelivered {

@@ -123,21 +123,21 @@ impl Queue {
             groups,
             pending_dead_letters,
             requeuing,
-            overdue,
+            wait_lists,
             windows,
             annotations,
             // A dormant session keeps these.
             next_sequence: _,
-            content: _,
+            memory: _,
             counters: _,
-            mark: _,
+            watermarks: _,
             delivery_counters: _,
             entries_at_start: _,
             timer: _,
             definition: _,
             settings: _,
             unused_since: _,
-            moved: _,
+            commit_wait: _,
             // These describe past entries.
             arrival_second: _,
             arrivals: _,
@@ -159,7 +159,7 @@ impl Queue {
             && groups.is_none()
             && pending_dead_letters.is_none()
             && requeuing.is_none()
-            && overdue.is_none()
+            && wait_lists.is_none()
             && windows.is_none()
             && annotations.is_none()
     }
@@ -180,10 +180,10 @@ impl Queue {
         visit(&mut self.entries_at_start);
         visit(&mut self.unused_since);
         visit_time(&mut self.timer, visit);
-        self.content.visit_numbers(visit);
+        self.memory.visit_numbers(visit);
         self.counters.visit_numbers(visit);
-        self.mark.visit_numbers(visit);
-        self.moved.visit_numbers(visit);
+        self.watermarks.visit_numbers(visit);
+        self.commit_wait.visit_numbers(visit);
         if let Some(session) = self.role.session_mut() {
             visit_time(&mut session.due_at, visit);
             visit_time(&mut session.state.left_at, visit);

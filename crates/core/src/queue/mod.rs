@@ -110,11 +110,11 @@ pub(crate) struct Queue {
     pub(crate) next_sequence: u64,
     pub(crate) consumers: ConsumerList,
     /// The queue's share of the shard's message memory.
-    pub(crate) content: QueueMemory,
+    pub(crate) memory: QueueMemory,
     /// `Some` if the queue has message groups.
     pub(crate) groups: Option<Box<MessageGroups>>,
     pub(crate) counters: QueueCounters,
-    pub(crate) mark: DeliveryWatermarks,
+    pub(crate) watermarks: DeliveryWatermarks,
     pub(crate) order: DeliveryOrder,
     /// The upper bits of the sequence of a message without a priority. Not 0 only in a quorum queue
     /// that applies priorities.
@@ -144,13 +144,13 @@ pub(crate) struct Queue {
     pub(crate) requeuing: Option<Box<DeferredRequeues>>,
     /// If the queue holds an exchange's delayed messages: the due ones that a target queue refused.
     /// They are held as unacknowledged, without a consumer.
-    pub(crate) overdue: Option<Box<RefusedMessageLists>>,
+    pub(crate) wait_lists: Option<Box<RefusedMessageLists>>,
     /// The deduplication keys, once the queue has stored any.
     pub(crate) windows: Option<Box<DeduplicationWindows>>,
     pub(crate) role: QueueRole,
     /// The journal indexes that deliveries must wait for if their messages were moved here from
     /// another queue, as by dead-lettering.
-    pub(crate) moved: DeliveryCommitWait,
+    pub(crate) commit_wait: DeliveryCommitWait,
     /// How much of the time messages wait for consumers. `None` until one has had to wait.
     pub(crate) lag: Option<Box<ConsumerLag>>,
     pub(crate) annotations: Option<Box<annotations::Annotations>>,
@@ -175,9 +175,9 @@ impl Queue {
         Self {
             index: QueueIndex::new(page_entries, definition.durable, page_budget),
             definition,
-            content: QueueMemory::default(),
+            memory: QueueMemory::default(),
             next_sequence: 1,
-            mark: DeliveryWatermarks::new(order),
+            watermarks: DeliveryWatermarks::new(order),
             order,
             default_class: 0,
             arrival_second: 0,
@@ -195,7 +195,7 @@ impl Queue {
             pending_dead_letters: None,
             annotations: None,
             requeuing: None,
-            overdue: None,
+            wait_lists: None,
             unused_since: 0,
             delivery_counters: DeliveryCounters::default(),
             entries_at_start: 0,
@@ -204,7 +204,7 @@ impl Queue {
             role,
             settings,
             windows: None,
-            moved: DeliveryCommitWait::default(),
+            commit_wait: DeliveryCommitWait::default(),
             lag: None,
         }
     }
@@ -219,7 +219,7 @@ impl Queue {
     ) -> Self {
         Self {
             order: DeliveryOrder::Session,
-            mark: DeliveryWatermarks::new(DeliveryOrder::Session),
+            watermarks: DeliveryWatermarks::new(DeliveryOrder::Session),
             role: QueueRole::SharedSubscription(Box::new(filter)),
             ..Self::new(definition, settings, page_entries, page_budget)
         }
@@ -235,7 +235,7 @@ impl Queue {
     ) -> Self {
         let mut queue = Self {
             order: DeliveryOrder::Session,
-            mark: DeliveryWatermarks::new(DeliveryOrder::Session),
+            watermarks: DeliveryWatermarks::new(DeliveryOrder::Session),
             role: QueueRole::Session(Box::new(session)),
             ..Self::new(definition, settings, page_entries, page_budget)
         };
@@ -442,7 +442,7 @@ impl Queue {
         }
 
         let next = self.order.first_sequence_for_counter(self.next_sequence);
-        let below = self.mark.finish_recovery(next);
+        let below = self.watermarks.finish_recovery(next);
         self.index
             .set_delivered_before_crash(below, self.order.sent_on_arrival_flag_mask(), next);
         let end = self.stream_end_offset();
@@ -517,11 +517,11 @@ impl Queue {
     #[inline]
     pub(crate) fn record_delivery(&mut self, item: &QueueItem) -> u64 {
         let marked = if item.durable {
-            self.mark.record_delivery(item.sequence)
+            self.watermarks.record_delivery(item.sequence)
         } else {
             0
         };
-        marked.max(self.moved.commit_index_for_delivery(item))
+        marked.max(self.commit_wait.commit_index_for_delivery(item))
     }
 
     pub(crate) fn has_dead_letter_exchange(&self) -> bool {

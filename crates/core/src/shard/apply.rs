@@ -174,7 +174,7 @@ impl Shard {
                 );
                 if let Some(queue) = self.queues.by_id.get_mut(&queue) {
                     queue.next_sequence = next.0;
-                    queue.mark.set_journaled_watermark(below, 0);
+                    queue.watermarks.set_journaled_watermark(below, 0);
                 }
             }
         }
@@ -294,7 +294,7 @@ impl Shard {
 
         self.queues
             .content
-            .remove_queue(queue.content, |id| self.queues.by_id.contains_key(id));
+            .remove_queue(queue.memory, |id| self.queues.by_id.contains_key(id));
         queue.index.clear(&mut RemovedEntryCounter {
             count: 0,
             releases: &mut self.queues.releases,
@@ -365,7 +365,7 @@ impl Queues {
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
         };
-        queue.mark.set_journaled_watermark(below, index);
+        queue.watermarks.set_journaled_watermark(below, index);
     }
 
     fn restore_index_page(&mut self, index: u64, queue: QueueId, entries: Packed) {
@@ -373,7 +373,7 @@ impl Queues {
             return;
         };
         if self.is_replicated {
-            queue.moved.wait_for_enqueue_commit(index);
+            queue.commit_wait.wait_for_enqueue_commit(index);
             self.has_transient_messages |= !queue.is_durable();
         }
         queue.record_arrival(self.arrival_second);

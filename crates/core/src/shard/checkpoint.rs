@@ -189,7 +189,7 @@ impl QueueSnapshot {
         Some(Self {
             definition: queue.definition.clone(),
             next: Sequence(queue.next_sequence),
-            watermarks: queue.mark.journaled_watermarks().collect(),
+            watermarks: queue.watermarks.journaled_watermarks().collect(),
             pages,
             decoded,
             packed_tail,
@@ -467,7 +467,7 @@ impl Shard {
             return;
         }
 
-        let watermarks: Vec<_> = queue.mark.actual_watermarks_if_lower().collect();
+        let watermarks: Vec<_> = queue.watermarks.actual_watermarks_if_lower().collect();
         for below in watermarks {
             let fact = Fact::Delivering { queue: id, below };
             let index = log.append_lazy(&fact);

@@ -110,7 +110,12 @@ impl Queue {
                 Some(DispatchStopReason::Fetch { waits: false })
             }
             MessageLoadState::InMemory => {
-                if head.durable && self.mark.next_watermark_to_journal(head.sequence).is_some() {
+                if head.durable
+                    && self
+                        .watermarks
+                        .next_watermark_to_journal(head.sequence)
+                        .is_some()
+                {
                     Some(DispatchStopReason::AdvanceMark(head.sequence))
                 } else {
                     None
@@ -342,7 +347,12 @@ impl Shard {
         let QueueItem {
             sequence, durable, ..
         } = item?;
-        if durable && queue.mark.next_watermark_to_journal(sequence).is_some() {
+        if durable
+            && queue
+                .watermarks
+                .next_watermark_to_journal(sequence)
+                .is_some()
+        {
             self.advance_delivery_watermark(cx, id, sequence);
         }
 
@@ -376,9 +386,9 @@ impl Shard {
         // Mark as many entries as possible as delivered in advance, so that consumers that keep up
         // do not wait for a disk sync before each of their first messages.
         if !queue.consumers.has_no_consumers() && queue.index.ready_count() <= 1 {
-            queue.mark.maximize_watermark_lookahead(sequence);
+            queue.watermarks.maximize_watermark_lookahead(sequence);
         }
-        if let Some(below) = queue.mark.next_watermark_to_journal(sequence) {
+        if let Some(below) = queue.watermarks.next_watermark_to_journal(sequence) {
             self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, true);
         }
     }

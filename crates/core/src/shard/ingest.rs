@@ -419,7 +419,7 @@ impl AdmissionChecker<'_> {
             return;
         };
 
-        let (pending_count, _) = pending.count_and_size_of(id);
+        let pending_count = pending.totals_of(id).count;
         let is_full = queue.index.len() + pending_count >= rules.backlog_max;
         if !is_full && publish_rules::fits_on_disk(cx.log, true, bytes) {
             let is_by_topic = TopicNotes::read(publish.message.notes()).is_some_and(|notes| {

@@ -457,7 +457,12 @@ impl Queues {
                 let Fact::Settled { queue, .. } = fact else {
                     return None;
                 };
-                Some(self.by_id.get(queue)?.moved.commit_index_for_transient())
+                Some(
+                    self.by_id
+                        .get(queue)?
+                        .commit_wait
+                        .commit_index_for_transient(),
+                )
             })
             .max()
             .unwrap_or_default()

@@ -43,7 +43,7 @@ fn qos_0_bypasses_a_full_window_but_not_a_retained_message() {
     clients.publish(3, 1, "t", "out");
     clients.publish(3, 1, "t", "waits");
     assert_eq!(clients.publish(3, 0, "t", "a"), ["2: copy q0 #0 t a"]);
-    let seen = clients.publish_as(3, (0, 0), "t", "b", (true, None));
+    let seen = clients.publish_as(3, 0, "t", "b", true, None);
     assert_eq!(seen, ["2: copy q0 #0 t b"]);
     clients.subscribe(2, "t", 1);
     assert!(clients.publish(3, 0, "t", "c").is_empty());

@@ -219,25 +219,20 @@ impl Clients {
     }
 
     pub(crate) fn publish(&mut self, client: u64, qos: u8, topic: &str, body: &str) -> Vec<String> {
-        self.publish_as(
-            client,
-            (qos, u16::from(qos > 0) * 7),
-            topic,
-            body,
-            (false, None),
-        )
+        self.publish_as(client, qos, topic, body, false, None)
     }
 
     pub(crate) fn publish_as(
         &mut self,
         client: u64,
-        (qos, packet_id): (u8, u16),
+        qos: u8,
         topic: &str,
         body: &str,
-        (retain, expiry): (bool, Option<u32>),
+        retain: bool,
+        expiry: Option<u32>,
     ) -> Vec<String> {
         let publish = TopicPublish {
-            packet_id,
+            packet_id: if qos == 0 { 0 } else { 7 },
             qos,
             retain,
             topic: topic.as_bytes(),
@@ -642,7 +637,7 @@ fn retained_messages_are_sent_on_subscribe_also_after_a_restart() {
             ("q", "4"),
             ("r/b", ""),
         ] {
-            clients.publish_as(3, (1, 7), topic, body, (true, None));
+            clients.publish_as(3, 1, topic, body, true, None);
         }
         clients.each_restart(round);
         clients.connect(2, lasting());
@@ -662,10 +657,10 @@ fn retained_messages_are_sent_on_subscribe_also_after_a_restart() {
         assert_eq!(clients.subscribe_as(2, "q", 0x22, 0), ["2: suback 1 [2]"]);
         // A live message has the retain flag only with Retain As Published.
         clients.connect(103, clean());
-        let seen = clients.publish_as(103, (0, 0), "q", "5", (true, None));
+        let seen = clients.publish_as(103, 0, "q", "5", true, None);
         assert_eq!(seen, ["2: copy q0 #0 q 5"]);
         clients.subscribe_as(2, "q", 0x28, 0);
-        let seen = clients.publish_as(103, (0, 0), "q", "6", (true, None));
+        let seen = clients.publish_as(103, 0, "q", "6", true, None);
         assert_eq!(seen, ["2: copy q0 #0 q 6 retain"]);
     }
 }
@@ -687,7 +682,7 @@ fn a_wildcard_subscription_gets_all_retained_messages_with_flow_control() {
     clients.connect(3, clean());
     for number in 0..3000 {
         let topic = format!("t/{number:04}");
-        clients.publish_as(3, (0, 0), &topic, "x", (true, None));
+        clients.publish_as(3, 0, &topic, "x", true, None);
     }
     for connect in [clean(), lasting()] {
         clients.connect(2, connect);
@@ -721,8 +716,8 @@ fn messages_expire_and_deliveries_carry_the_remaining_expiry_interval() {
     clients.subscribe(2, "t", 1);
     clients.leave(2, false);
     clients.connect(3, clean());
-    clients.publish_as(3, (1, 7), "t", "short", (true, Some(5)));
-    clients.publish_as(3, (1, 7), "t", "long", (true, Some(60)));
+    clients.publish_as(3, 1, "t", "short", true, Some(5));
+    clients.publish_as(3, 1, "t", "long", true, Some(60));
     clients.pass(9_200);
     let seen = clients.connect(102, lasting());
     assert!(seen[1].ends_with("t long expiry 51"), "{seen:?}");
@@ -935,7 +930,7 @@ fn an_mqtt_message_gets_amqp_properties_in_a_queue() {
     clients.connect(2, clean());
     clients.subscribe(2, "v1.0/+", 1);
     clients.connect(3, clean());
-    let seen = clients.publish_as(3, (1, 7), "v1.0/x", "x", (false, Some(60)));
+    let seen = clients.publish_as(3, 1, "v1.0/x", "x", false, Some(60));
     assert_eq!(seen, ["3: puback 7", "2: copy q1 #1 v1.0/x x expiry 60"]);
     let effects = clients.world.execute(Command::Request {
         channel: key_of_amqp(),
@@ -997,7 +992,7 @@ fn delivery_of_retained_messages_resumes_after_a_crash_without_duplicates() {
     clients.connect(3, clean());
     for number in 0..700 {
         let topic = format!("t/{number:04}");
-        clients.publish_as(3, (2, 7), &topic, &number.to_string(), (true, None));
+        clients.publish_as(3, 2, &topic, &number.to_string(), true, None);
         clients.pubrel(3, 7);
     }
     clients.connect(2, lasting().receives(50));
@@ -1063,7 +1058,7 @@ fn in_flight_messages_are_exempt_from_expiry_and_limits() {
         clients.subscribe(2, "t", 2);
         clients.connect(3, clean());
         for number in 0..3 {
-            clients.publish_as(3, (2, 7), "t", &number.to_string(), (false, Some(5)));
+            clients.publish_as(3, 2, "t", &number.to_string(), false, Some(5));
             clients.pubrel(3, 7);
         }
         clients.pubrec(2, 2);
@@ -1184,8 +1179,7 @@ fn a_full_disk_refuses_only_new_durable_subscriptions() {
 fn a_retained_message_is_refused_on_a_full_disk() {
     let mut clients = Clients::new();
     clients.connect(3, clean());
-    let publish =
-        |clients: &mut Clients, body| clients.publish_as(3, (1, 7), "r", body, (true, None));
+    let publish = |clients: &mut Clients, body| clients.publish_as(3, 1, "r", body, true, None);
     assert_eq!(publish(&mut clients, "before"), ["3: puback 7"]);
     clients.world.log.full = true;
     assert_eq!(publish(&mut clients, "after"), ["3: puback 7 full"]);
@@ -1218,7 +1212,7 @@ fn a_packet_identifier_released_after_a_checkpoint_is_free_after_a_crash() {
 fn a_retained_copy_has_the_identifier_of_the_subscription_that_asked_for_it() {
     let mut clients = Clients::new();
     clients.connect(2, clean());
-    clients.publish_as(2, (0, 0), "t", "r", (true, None));
+    clients.publish_as(2, 0, "t", "r", true, None);
     for (filter, id, ids) in [
         ("t", 42, " ids [42]"),
         ("t/#", 43, " ids [43]"),

@@ -166,7 +166,7 @@ impl DeadLetterState {
             if let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() {
                 pending_letters.retry_target_queue_now(id);
             }
-            if let Some(overdue) = queue.overdue.as_deref_mut() {
+            if let Some(overdue) = queue.wait_lists.as_deref_mut() {
                 overdue.retry_target_queue_now(id);
             }
             queues.schedule_queue(source);

@@ -283,7 +283,13 @@ impl Shard {
                 }
                 self.lockout.kept_sources.insert(consumer.queue);
             }
-            if queue.mark.actual_watermarks_if_lower().next().is_some() && cx.log.has_room(0) {
+            if queue
+                .watermarks
+                .actual_watermarks_if_lower()
+                .next()
+                .is_some()
+                && cx.log.has_room(0)
+            {
                 self.journal_delivery_watermarks(consumer.queue, cx.log);
             }
         }

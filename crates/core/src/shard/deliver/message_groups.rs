@@ -141,7 +141,12 @@ impl Shard {
             }
         }
 
-        if item.durable && queue.mark.next_watermark_to_journal(sequence).is_some() {
+        if item.durable
+            && queue
+                .watermarks
+                .next_watermark_to_journal(sequence)
+                .is_some()
+        {
             self.advance_delivery_watermark(cx, id, sequence);
         }
         true

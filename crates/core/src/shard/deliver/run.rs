@@ -88,16 +88,16 @@ impl DeliveryTarget<'_> {
                 break;
             }
 
-            let mut after = queue.moved.commit_index_for_delivery(item);
+            let mut after = queue.commit_wait.commit_index_for_delivery(item);
             if item.durable {
                 if queue
-                    .mark
+                    .watermarks
                     .next_watermark_to_journal(item.sequence)
                     .is_some()
                 {
                     break;
                 }
-                after = after.max(queue.mark.record_delivery(item.sequence));
+                after = after.max(queue.watermarks.record_delivery(item.sequence));
             }
             spent += credit_bytes(message);
             messages.push((after, message));
@@ -129,7 +129,7 @@ impl DeliveryTarget<'_> {
     ) {
         let count = length as u64;
         queue.index.take_run(length, shard.settled.pool);
-        queue.content.mark_recently_used();
+        queue.memory.mark_recently_used();
         queue.counters.delivered += count;
         shard.counters.delivered += count;
         self.channel.last_tag += count;

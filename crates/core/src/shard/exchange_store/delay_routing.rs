@@ -95,7 +95,7 @@ impl Queue {
         if !self.holds_delayed_messages() {
             return None;
         }
-        let overdue = self.overdue.as_deref();
+        let overdue = self.wait_lists.as_deref();
         if overdue.is_some_and(RefusedMessageLists::is_full) {
             return None;
         }
@@ -112,7 +112,7 @@ impl Queue {
 
     /// Returns when the delayed messages that target queues refused must be retried.
     pub(crate) fn delayed_message_retry_at(&self) -> Option<u64> {
-        let at = self.overdue.as_deref()?.next_retry_at()?;
+        let at = self.wait_lists.as_deref()?.next_retry_at()?;
         Some(at.max(self.unused_since))
     }
 }
@@ -144,12 +144,12 @@ impl Shard {
             let Some(queue) = self.queues.by_id.get_mut(&id) else {
                 return false;
             };
-            let Some(overdue) = queue.overdue.as_deref_mut() else {
+            let Some(overdue) = queue.wait_lists.as_deref_mut() else {
                 return true;
             };
             let Some((target, sequence)) = overdue.next_due_retry(cx.now) else {
                 if overdue.next_retry_at().is_none() {
-                    queue.overdue = None;
+                    queue.wait_lists = None;
                 }
                 return true;
             };
@@ -215,7 +215,7 @@ impl Shard {
                 return;
             };
             if queue
-                .overdue
+                .wait_lists
                 .as_deref()
                 .is_some_and(RefusedMessageLists::is_full)
             {
@@ -516,14 +516,14 @@ impl Router<'_> {
 
 impl Queues {
     fn refused_delayed_messages_mut(&mut self, id: QueueId) -> Option<&mut RefusedMessageLists> {
-        self.by_id.get_mut(&id)?.overdue.as_deref_mut()
+        self.by_id.get_mut(&id)?.wait_lists.as_deref_mut()
     }
 
     /// Postpones the due messages that wait for room in the queue `target`, which refused the first
     /// one again.
     fn postpone_refused_messages(&mut self, cx: &Context<'_>, id: QueueId, target: QueueId) {
         if let Some(queue) = self.by_id.get_mut(&id)
-            && let Some(overdue) = queue.overdue.as_deref_mut()
+            && let Some(overdue) = queue.wait_lists.as_deref_mut()
         {
             for sequence in overdue.postpone_retry(target, cx.now + RETRY_DELAY_MS) {
                 queue.index.evict_dead_letter_message(sequence);
@@ -551,7 +551,7 @@ impl Queues {
         };
 
         let sequences = queue
-            .overdue
+            .wait_lists
             .as_deref()
             .map(|overdue| overdue.entries_to_read_from_disk(target))
             .unwrap_or_default()
@@ -569,7 +569,7 @@ impl Queues {
         route: &mut DelayedMessageRoute,
     ) -> Vec<QueueId> {
         let queue = self.by_id.get(&id);
-        let Some(overdue) = queue.and_then(|queue| queue.overdue.as_deref()) else {
+        let Some(overdue) = queue.and_then(|queue| queue.wait_lists.as_deref()) else {
             return Vec::new();
         };
         let targets = &mut route.publish.targets;
@@ -641,7 +641,7 @@ impl Queues {
             queue.index.take_for_dead_letter(&[single_range(sequence)]);
         }
         queue.index.evict_dead_letter_message(sequence);
-        let overdue = queue.overdue.get_or_insert_default();
+        let overdue = queue.wait_lists.get_or_insert_default();
         overdue.set_queues_to_wait_for(sequence, remaining, cx.now + RETRY_DELAY_MS);
         for target in remaining {
             dead_letter_state.wait_for_target_capacity(*target, id, 0);

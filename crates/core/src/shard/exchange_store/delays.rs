@@ -119,7 +119,7 @@ impl DelayedMessageState {
             let name = &queue.definition.name;
             if !queue.holds_delayed_messages() {
                 assert!(
-                    queue.overdue.is_none(),
+                    queue.wait_lists.is_none(),
                     "queue {name} has overdue messages but is not a delay store"
                 );
                 continue;
@@ -137,7 +137,7 @@ impl DelayedMessageState {
             );
             // A cancelled delayed message stays listed as refused until its next retry.
             if let Some((_, next)) = queue
-                .overdue
+                .wait_lists
                 .as_deref()
                 .and_then(|overdue| overdue.next_due_retry(u64::MAX))
             {

@@ -20,7 +20,7 @@ impl Shard {
         }
         self.queues
             .content
-            .check_invariants(self.queues.by_id.values().map(|queue| queue.content));
+            .check_invariants(self.queues.by_id.values().map(|queue| queue.memory));
         self.clients
             .check_deliveries(&self.queues, self.queues.assigned_shared_entry_count());
         self.dead_letter_state

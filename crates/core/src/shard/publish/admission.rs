@@ -10,6 +10,7 @@ use super::chunks::write_or_reuse_body_chunks;
 use crate::api::Context;
 use crate::delivery::RoutedPublish;
 use crate::publish_rules as rules;
+use crate::publish_rules::PendingTotals;
 use crate::queue::{Overflow, Queue};
 use crate::shard::ingest::DatabaseIngestState;
 use crate::shard::monitoring::Monitoring;
@@ -67,9 +68,14 @@ impl PendingEntries {
     }
 
     /// Returns the number and total size of a queue's pending entries.
-    pub(crate) fn count_and_size_of(&self, queue: QueueId) -> (u64, u64) {
-        let added = self.by_queue.get(&queue);
-        added.map_or((0, 0), |added| (added.entries.len() as u64, added.size))
+    pub(crate) fn totals_of(&self, queue: QueueId) -> PendingTotals {
+        match self.by_queue.get(&queue) {
+            Some(added) => PendingTotals {
+                count: added.entries.len() as u64,
+                bytes: added.size,
+            },
+            None => PendingTotals::NONE,
+        }
     }
 
     pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, size: u64, durable: bool) {

@@ -206,7 +206,12 @@ impl Dispatcher<'_> {
         let durable = rules::is_entry_durable(queue, fast.origin.index != 0);
         // If the journal must first record that the entry may be delivered, enqueue the message and
         // dispatch it normally.
-        if durable && queue.mark.next_watermark_to_journal(sequence).is_some() {
+        if durable
+            && queue
+                .watermarks
+                .next_watermark_to_journal(sequence)
+                .is_some()
+        {
             return false;
         }
 
@@ -239,7 +244,7 @@ impl Dispatcher<'_> {
 
         let delivery_tag = channel.next_delivery_tag();
         let watermark_index = if durable {
-            queue.mark.record_delivery(sequence)
+            queue.watermarks.record_delivery(sequence)
         } else {
             0
         };
@@ -331,9 +336,9 @@ impl Dispatcher<'_> {
         let item = fast.queue_item(entry);
         let message = (!item.is_on_disk()).then(|| fast.shared_message(&mut self.queues.pool));
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
-            queue.content.mark_recently_used();
+            queue.memory.mark_recently_used();
             queue.index.insert_unacked(item, message);
-            if queue.content.is_usage_stale(&queue.index) {
+            if queue.memory.is_usage_stale(&queue.index) {
                 self.queues.update_message_memory_usage(id, slot);
             }
         }
@@ -360,7 +365,7 @@ impl Queues {
                 return false;
             };
             let bytes = queue.size_for_byte_limit(size.body_bytes, size.total_bytes);
-            !rules::exceeds_limit(queue, rules::Pending::NONE, bytes)
+            !rules::exceeds_limit(queue, rules::PendingTotals::NONE, bytes)
                 && !self.over_limit.has_not_resumed_deliveries(id)
         })
     }
@@ -446,7 +451,7 @@ impl Queues {
             && !queue.role.is_delay_or_retention_queue()
         {
             // No dispatch is needed: a consumer with capacity would already have emptied the queue.
-            if item.is_on_disk() || queue.content.is_usage_stale(&queue.index) {
+            if item.is_on_disk() || queue.memory.is_usage_stale(&queue.index) {
                 self.update_message_memory_usage(id, slot);
             }
         } else {

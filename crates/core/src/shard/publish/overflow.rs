@@ -22,12 +22,9 @@ impl Queues {
         let Some(queue) = self.by_id.get(&id) else {
             return false;
         };
-        let (count, bytes) = pending.count_and_size_of(id);
-        rules::exceeds_limit(
-            queue,
-            rules::Pending { count, bytes },
-            queue.message_size_for_limit(message),
-        ) && self.immediate_consumer_capacity(clients, id) <= count
+        let added = pending.totals_of(id);
+        rules::exceeds_limit(queue, added, queue.message_size_for_limit(message))
+            && self.immediate_consumer_capacity(clients, id) <= added.count
     }
 
     /// Builds the journal facts that drop the oldest entries to make room for the `pending` ones,
@@ -67,7 +64,7 @@ impl Queues {
         let queue = self.by_id.get(&id)?;
         let added = pending.entries_of(id);
         let drops_max = drops_max.saturating_add(added.len());
-        let (_, added_bytes) = pending.count_and_size_of(id);
+        let added_bytes = pending.totals_of(id).bytes;
         // A queue that dead-letters removes its excess after the new entries are enqueued.
         if queue.settings.overflow != Overflow::DropHead
             || queue.has_dead_letter_exchange()

@@ -49,7 +49,7 @@ impl Shard {
         }
 
         queue.index.record_disk_read_completed();
-        if let Some(overdue) = queue.overdue.as_deref_mut() {
+        if let Some(overdue) = queue.wait_lists.as_deref_mut() {
             overdue.record_disk_read_completed();
         }
         let mut damaged = Vec::new();
@@ -188,8 +188,8 @@ impl Queues {
     #[inline]
     pub(crate) fn update_message_memory_usage(&mut self, id: QueueId, slot: SlotIndex) {
         if let Some(queue) = self.by_id.get_by_slot_mut(slot, id) {
-            let bytes = queue.content.measure_bytes(&queue.index);
-            self.content.record_usage(id, &mut queue.content, bytes);
+            let bytes = queue.memory.measure_bytes(&queue.index);
+            self.content.record_usage(id, &mut queue.memory, bytes);
         }
         if self.content.is_over_limit() {
             self.evict_messages(id);
@@ -214,19 +214,18 @@ impl Queues {
 
             if next == id {
                 self.content.postpone_eviction(id);
-            } else if !self.content.skip_if_recently_used(next, &mut queue.content) {
+            } else if !self.content.skip_if_recently_used(next, &mut queue.memory) {
                 queue.index.evict_all_messages();
-                if queue.content.has_pageable_messages(&queue.index) {
+                if queue.memory.has_pageable_messages(&queue.index) {
                     self.content.page_out_messages(next, queue, false);
                 }
-                let bytes = queue.content.measure_bytes(&queue.index);
-                self.content
-                    .record_eviction(next, &mut queue.content, bytes);
+                let bytes = queue.memory.measure_bytes(&queue.index);
+                self.content.record_eviction(next, &mut queue.memory, bytes);
             }
         }
 
         let is_large = |queue: &Queue| {
-            queue.content.has_pageable_messages(&queue.index)
+            queue.memory.has_pageable_messages(&queue.index)
                 && queue.index.pageable_bytes() > PAGE_OUT_BYTES_MIN
         };
         if self.content.is_over_limit() && self.by_id.get(&id).is_some_and(is_large) {
@@ -239,8 +238,8 @@ impl Queues {
         if let Some(queue) = self.by_id.get_mut(&id) {
             self.content
                 .page_out_messages(id, queue, queue.has_consumer_or_mqtt_client());
-            let bytes = queue.content.measure_bytes(&queue.index);
-            self.content.record_usage(id, &mut queue.content, bytes);
+            let bytes = queue.memory.measure_bytes(&queue.index);
+            self.content.record_usage(id, &mut queue.memory, bytes);
         }
     }
 

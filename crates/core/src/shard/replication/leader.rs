@@ -19,7 +19,7 @@ impl Shard {
         let ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         for id in ids {
             if let Some(queue) = self.queues.by_id.get_mut(&id) {
-                queue.moved.hold_deliveries_until_commit();
+                queue.commit_wait.hold_deliveries_until_commit();
             }
         }
     }
@@ -127,7 +127,7 @@ impl Queues {
     /// Adds a new queue of any kind.
     pub(crate) fn add_queue(&mut self, mut queue: Queue) {
         if self.is_replicated {
-            queue.moved.hold_deliveries_until_commit();
+            queue.commit_wait.hold_deliveries_until_commit();
         }
         queue.set_quorum_priorities(self.has_quorum_priorities);
         self.by_id.insert(queue.definition.id, queue);

@@ -149,7 +149,7 @@ impl Shard {
         if is_droppable_qos0(&item, member.options.qos() == 0) {
             self.sessions.qos0.remove(group_ref.id, &item);
         }
-        queue.content.mark_recently_used();
+        queue.memory.mark_recently_used();
         let group_sequence = item.sequence;
         let content = content.or_else(|| queue.index.unacked_message(group_sequence).cloned());
         let published = DeliveryFlags::from_sequence(group_sequence);
@@ -211,13 +211,15 @@ impl Shard {
         let group_sequence = assignment.group_sequence;
         let queue = self.queues.by_id.get(&group);
         let watermark =
-            queue.and_then(|queue| queue.mark.next_watermark_to_journal(group_sequence));
+            queue.and_then(|queue| queue.watermarks.next_watermark_to_journal(group_sequence));
         // Only QoS 1 can be redelivered: with QoS 0 or 2, the entry leaves the shared
         // subscription's queue before it is sent.
         let may_be_redelivered =
             is_durable && DeliveryFlags::from_sequence(assignment.entry.sequence).qos == 1;
         let source_index = match queue {
-            Some(queue) if self.queues.is_replicated => queue.moved.commit_index_for_transient(),
+            Some(queue) if self.queues.is_replicated => {
+                queue.commit_wait.commit_index_for_transient()
+            }
             Some(_) | None => 0,
         };
         let watermark_index = match watermark {
@@ -498,21 +500,14 @@ impl AdmissionChecker<'_> {
             return None;
         }
 
-        let (pending_count, pending_bytes) = pending.count_and_size_of(group_ref.id);
-        if rules::is_session_full(
-            queue,
-            rules::Pending {
-                count: pending_count,
-                bytes: pending_bytes,
-            },
-            publish.message.total_bytes(),
-        ) {
+        let pending_totals = pending.totals_of(group_ref.id);
+        if rules::is_session_full(queue, pending_totals, publish.message.total_bytes()) {
             self.monitoring.record_session_limit_discard(
                 self.queues,
                 self.sessions,
                 &self.settings.sessions,
                 group_ref.id,
-                pending_count,
+                pending_totals.count,
                 1,
             );
             if let Some(queue) = self.queues.by_id.get_by_ref_mut(group_ref) {
@@ -526,7 +521,7 @@ impl AdmissionChecker<'_> {
             retain: publish.retain,
             ..DeliveryFlags::default()
         };
-        let sequence = queue.sequence_for_new_message(flags.to_bits(), now, pending_count);
+        let sequence = queue.sequence_for_new_message(flags.to_bits(), now, pending_totals.count);
         if published.qos == 0 || is_qos0_group && !is_stored {
             self.sessions
                 .qos0

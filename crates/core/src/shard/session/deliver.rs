@@ -177,7 +177,7 @@ impl Shard {
         let mut after = if flags.qos > 0 && !flags.sent && item.durable {
             queue.record_delivery(&item)
         } else {
-            queue.moved.commit_index_for_delivery(&item)
+            queue.commit_wait.commit_index_for_delivery(&item)
         };
         after = after.max(removal_index);
 
@@ -307,7 +307,7 @@ impl Queues {
                     && flags.qos > 0
                     && !flags.sent
                     && queue
-                        .mark
+                        .watermarks
                         .next_watermark_to_journal(head.sequence)
                         .is_some();
                 if !needs_mark {

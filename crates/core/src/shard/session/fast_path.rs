@@ -252,7 +252,11 @@ impl Queues {
                 let is_connected = queue.has_consumer_or_mqtt_client();
                 if rules::drops_offline(flags.qos, is_connected, settings.queue_qos0) {
                     Some(FastPathAction::Dropped)
-                } else if rules::exceeds_limit(queue, rules::Pending::NONE, publish.total_bytes()) {
+                } else if rules::exceeds_limit(
+                    queue,
+                    rules::PendingTotals::NONE,
+                    publish.total_bytes(),
+                ) {
                     None
                 } else {
                     Some(FastPathAction::Enqueue(entry(false)))
@@ -314,7 +318,7 @@ impl Queues {
         let message = (!item.is_on_disk()).then(|| incoming.shared_message(&mut self.pool));
         queue.record_arrival(self.arrival_second);
         queue.advance_sequence_past(item.sequence);
-        queue.content.mark_recently_used();
+        queue.memory.mark_recently_used();
         queue.index.insert_unacked(item, message);
         let session = queue.role.session_mut();
         session.map_or(0, |session| {

@@ -132,7 +132,7 @@ impl Shard {
         }
         let queue = self.queues.by_id.get_by_slot(slot, id);
         if queue.is_some_and(|queue| {
-            rules::exceeds_limit(queue, rules::Pending::NONE, publish.total_bytes())
+            rules::exceeds_limit(queue, rules::PendingTotals::NONE, publish.total_bytes())
         }) {
             return Err(Refusal::Limit);
         }
@@ -197,7 +197,7 @@ impl Shard {
         let below = Sequence(sequence.0 + 1);
         self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, true);
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
-            queue.mark.record_delivery(sequence);
+            queue.watermarks.record_delivery(sequence);
             queue.index.set_delivered_before_crash(vec![below.0], 0, 0);
         }
     }

@@ -170,19 +170,19 @@ impl Queues {
             if let Some(queue) = self.by_id.get_by_slot_mut(target.slot, target.session)
                 && !(queue.is_durable() && qos.min(target.options.qos()) > 0)
             {
-                queue.moved.wait_for_enqueue_commit(after);
+                queue.commit_wait.wait_for_enqueue_commit(after);
             }
         }
         for id in &route.queues {
             if let Some(queue) = self.by_id.get_mut(id)
                 && !(queue.is_durable() && qos > 0)
             {
-                queue.moved.wait_for_enqueue_commit(after);
+                queue.commit_wait.wait_for_enqueue_commit(after);
             }
         }
         for (id, slot) in &route.groups {
             if let Some(queue) = self.by_id.get_by_slot_mut(*slot, *id) {
-                queue.moved.wait_for_enqueue_commit(after);
+                queue.commit_wait.wait_for_enqueue_commit(after);
             }
         }
     }

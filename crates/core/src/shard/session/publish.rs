@@ -502,24 +502,15 @@ impl AdmissionChecker<'_> {
             sent: false,
             shared: false,
         };
-        let (pending_count, pending_bytes) = pending.count_and_size_of(target.session);
-        let next = queue.sequence_for_new_message(flags.to_bits(), cx.now, pending_count);
-        let can_send_now = pending_count == 0
+        let pending_totals = pending.totals_of(target.session);
+        let next = queue.sequence_for_new_message(flags.to_bits(), cx.now, pending_totals.count);
+        let can_send_now = pending_totals.count == 0
             && self
                 .clients
                 .connection_ready_for_delivery(queue, next)
                 .is_some();
         let bytes = outgoing.message.total_bytes();
-        if !can_send_now
-            && rules::is_session_full(
-                queue,
-                rules::Pending {
-                    count: pending_count,
-                    bytes: pending_bytes,
-                },
-                bytes,
-            )
-        {
+        if !can_send_now && rules::is_session_full(queue, pending_totals, bytes) {
             let client = session.connection;
             if let Some(queue) = self
                 .queues
@@ -533,7 +524,7 @@ impl AdmissionChecker<'_> {
                 self.sessions,
                 &self.settings.sessions,
                 target.session,
-                pending_count,
+                pending_totals.count,
                 1,
             );
             let disconnects = self.settings.sessions.limit == super::SessionLimit::Disconnect;
@@ -545,7 +536,8 @@ impl AdmissionChecker<'_> {
 
         let sent = can_send_now && qos > 0;
         let flags = DeliveryFlags { sent, ..flags };
-        let sequence = queue.sequence_for_new_message(flags.to_bits(), cx.now, pending_count);
+        let sequence =
+            queue.sequence_for_new_message(flags.to_bits(), cx.now, pending_totals.count);
         if qos == 0 {
             self.sessions.qos0.add(queue, sequence, bytes);
         }

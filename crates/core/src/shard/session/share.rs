@@ -479,7 +479,7 @@ impl Queues {
             } else if group.requeue(assignment.group_sequence) {
                 group.counters.requeued += 1;
                 group
-                    .mark
+                    .watermarks
                     .mark_possibly_delivered(assignment.group_sequence, origin.index);
             }
         }

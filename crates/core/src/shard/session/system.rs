@@ -132,7 +132,7 @@ impl Shard {
         admission.entries.retain(|entry| {
             let queue = self.queues.by_id.get(&entry.queue);
             queue.is_some_and(|queue| {
-                !rules::exceeds_limit(queue, rules::Pending::NONE, publish.total_bytes())
+                !rules::exceeds_limit(queue, rules::PendingTotals::NONE, publish.total_bytes())
             })
         });
         for backlog in &outgoing.targets {

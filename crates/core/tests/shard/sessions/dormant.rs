@@ -49,7 +49,7 @@ fn step(clients: &mut Clients, (kind, client, number): (u8, u64, u8)) -> Vec<Str
         3 => clients.leave(client, qos == 0),
         4 | 5 => clients.subscribe_as(client, "t", qos, number.into()),
         6 => clients.subscribe_as(client, "$share/g/t", qos, 0),
-        7..=9 => clients.publish_as(client, (qos, 7), "t", "m", (number == 4, Some(5))),
+        7..=9 => clients.publish_as(client, qos, "t", "m", number == 4, Some(5)),
         10 | 11 => clients.puback(client, packet_id),
         12 => clients.pubrel(client, 7),
         _ => clients.pass(10_u64.pow(number.into())),

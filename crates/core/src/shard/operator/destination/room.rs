@@ -75,7 +75,7 @@ pub(super) fn check_room(
     if settings.bytes_max.is_some_and(|limit| size > limit) && (drops_on_requeue || !is_delivered) {
         return Err(TransferError::TooLarge);
     }
-    if !is_delivered && rules::exceeds_limit(queue, rules::Pending::NONE, size) {
+    if !is_delivered && rules::exceeds_limit(queue, rules::PendingTotals::NONE, size) {
         // Entries such as due retries stay ready while their messages are read for a consumer.
         if queue.index.is_reading_from_disk() && !queue.consumers.has_no_consumers() {
             return Err(TransferError::TargetBusy);
@@ -89,7 +89,7 @@ pub(super) fn check_room(
         count += queue.index.delayed_count();
         bytes += queue.index.delayed_body_bytes();
     }
-    if count == 0 || !rules::exceeds_limit(queue, rules::Pending { count, bytes }, size) {
+    if count == 0 || !rules::exceeds_limit(queue, rules::PendingTotals { count, bytes }, size) {
         Ok(())
     } else if queue.has_consumer_or_mqtt_client() {
         Err(TransferError::TargetBusy)
