@@ -14,6 +14,7 @@ use menzil_core::{Publish, Request};
 use menzil_model::Name;
 use menzil_node::driver::Node;
 
+use crate::cause::{CANCELLED, Cause};
 use crate::spec::Queue;
 use crate::uri::{Protocol, Uri};
 
@@ -79,16 +80,35 @@ pub(crate) struct Fault {
     pub(crate) text: String,
     /// The reply code.
     pub(crate) code: Option<u16>,
+    pub(crate) cause: Cause,
 }
 
 pub(crate) const NOT_FOUND: u16 = 404;
 const ACCESS_REFUSED: u16 = 403;
-pub(crate) const CANCELLED: &str =
-    "the broker cancelled the consumer, for example because its queue was deleted";
+
+impl Fault {
+    fn new(cause: Cause, text: String) -> Self {
+        Self {
+            text,
+            code: None,
+            cause,
+        }
+    }
+
+    /// An error with which a broker has replied.
+    fn of_reply(code: Option<u16>, text: String) -> Self {
+        let cause = Cause::of_reply_text(&text);
+        Self { text, code, cause }
+    }
+
+    fn consumer_cancelled() -> Self {
+        Self::new(Cause::ConsumerCancelled, CANCELLED.to_owned())
+    }
+}
 
 impl From<String> for Fault {
     fn from(text: String) -> Self {
-        Self { text, code: None }
+        Self::new(Cause::Other, text)
     }
 }
 
@@ -100,10 +120,7 @@ impl From<&str> for Fault {
 
 impl From<menzil_client::Error> for Fault {
     fn from(error: menzil_client::Error) -> Self {
-        Self {
-            text: error.text,
-            code: error.reply_code,
-        }
+        Self::of_reply(error.reply_code, error.text)
     }
 }
 

@@ -13,6 +13,7 @@
 )]
 
 mod bridge;
+mod cause;
 mod end;
 mod endpoints;
 mod federation;
@@ -40,13 +41,13 @@ mod window;
 use menzil_node::metadata::catalog::link::{SHOVEL, UPSTREAM};
 use serde_json::Value;
 
+pub use cause::Cause;
 pub use endpoints::{Endpoint, Endpoints};
 pub use history::Change;
 pub use permit::permit;
-pub use plan::SUSPENDED;
 pub use settings::{StaticLink, static_links};
 pub use shovel::is_protected;
-pub use status::{Family, Key, Kind, Link, REFUSED_SUBSCRIPTION, State, Status};
+pub use status::{Family, Key, Kind, Link, State, Status};
 pub use supervisor::Links;
 pub use upstream::upstream_uri;
 

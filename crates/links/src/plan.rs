@@ -25,7 +25,7 @@ use crate::status::{Key, Kind};
 use crate::upstream::{Site, Upstream, read_set};
 
 /// The error of a link begins with this while its creator lacks a right that it needs.
-pub const SUSPENDED: &str = "it is suspended";
+const SUSPENDED: &str = "it is suspended";
 
 /// Everything that a link's task starts from. A link restarts when its plan changes.
 #[derive(Clone, PartialEq)]

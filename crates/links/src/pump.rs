@@ -17,6 +17,7 @@ use menzil_core::{Consume, Rejection, Request};
 use menzil_model::{DeliveryTag, Name, Table, Value};
 use tokio::time::Instant;
 
+use crate::cause::Cause;
 use crate::end::{End, Event, Fault};
 use crate::federation::{Bound, binding};
 use crate::headers::Headers;
@@ -58,7 +59,7 @@ pub(crate) enum Ending {
     Restarted,
     /// Its lifetime is over.
     Finished,
-    Failed(String),
+    Failed(Fault),
 }
 
 enum Destination {
@@ -135,8 +136,7 @@ async fn open_first_destination(cx: &Arc<Context>) -> Result<End, Fault> {
         let end = open_destination(Arc::clone(cx), pause).await?;
         match end.room() {
             Err(reason) if cx.spec.imports_from_remote_source() => {
-                cx.link
-                    .fail(&cx.describe(Side::Destination, &reason.into()));
+                cx.fail_destination(&reason.into());
             }
             Ok(_) | Err(_) => return Ok(end),
         }
@@ -183,7 +183,7 @@ fn is_unlimited(queue: &Queue) -> bool {
 
 impl Pump {
     /// Connects the destination, then the source. `remaining` is what is left of a count.
-    pub(crate) async fn connect(cx: &Arc<Context>, remaining: Option<u64>) -> Result<Self, String> {
+    pub(crate) async fn connect(cx: &Arc<Context>, remaining: Option<u64>) -> Result<Self, Fault> {
         loop {
             let destination = open_first_destination(cx)
                 .await
@@ -507,7 +507,7 @@ impl Pump {
             self.window.retry();
         }
         if self.window.is_at_end() && matches!(self.destination, Destination::Up(_)) {
-            self.cx.link.fail(TOO_LARGE);
+            self.cx.link.fail(Cause::Other, TOO_LARGE);
         }
         let end = match &mut self.destination {
             Destination::Up(end) if self.window.can_send() => end,
@@ -598,7 +598,7 @@ impl Pump {
                 if spec.consumer.on_demand_of.is_none() {
                     fault.extend([", or set ", DROP_UNROUTABLE, " to drop such messages"]);
                 }
-                link.fail(&self.cx.describe(Side::Destination, &fault.into()));
+                self.cx.fail_destination(&fault.into());
                 None
             }
             // The outcomes of AMQP 1.0 do not reliably distinguish these two causes.
@@ -620,7 +620,7 @@ impl Pump {
 
     /// Connects again, unless the link does not reconnect.
     fn replace_destination(&mut self, fault: &Fault) -> Option<Ending> {
-        let reason = self.cx.describe(Side::Destination, fault);
+        let fault = self.cx.describe(Side::Destination, fault);
         let connecting = open_destination(Arc::clone(&self.cx), self.backoff.pause());
         self.destination = Destination::Connecting(Box::pin(connecting));
         self.retry_at = None;
@@ -628,9 +628,9 @@ impl Pump {
         // The new leader's shovel waits for this one, and the supervisor's next poll can be late.
         let is_replaced = handover::check_leadership(&self.cx).is_err();
         if is_replaced || self.cx.spec.options.reconnect_delay.is_zero() {
-            return Some(Ending::Failed(reason));
+            return Some(Ending::Failed(fault));
         }
-        self.cx.link.fail(&reason);
+        self.cx.link.fail(fault.cause, &fault.text);
         None
     }
 

@@ -9,12 +9,10 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::Notify;
 
+use crate::cause::Cause;
 use crate::endpoints::Endpoints;
 use crate::history::{Change, History};
 use crate::pump::KnownStreams;
-
-/// [`Status::blocked`] begins with this while a bridge runs without one of its subscriptions.
-pub const REFUSED_SUBSCRIPTION: &str = "the broker refuses the subscription";
 
 /// A link's identity on a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -134,8 +132,11 @@ pub struct Status {
     pub since_ms: u64,
     /// Why the destination takes no messages now.
     pub blocked: Option<String>,
+    /// Whether `blocked` only reports that a bridge runs without one of its subscriptions.
+    pub lacks_subscription: bool,
     /// The latest error and its time. It stays after the link has recovered.
     pub last_error: Option<(String, u64)>,
+    pub last_error_cause: Cause,
     pub errors: u64,
     /// How often a connection to the source has ended, which returns the messages in transit.
     pub source_disconnects: u64,
@@ -259,17 +260,18 @@ impl Link {
 
     /// Records an error after which the link keeps its state.
     pub(crate) fn record_error(&self, reason: &str) {
-        self.note_error(&mut self.status.lock(), reason);
+        self.note_error(&mut self.status.lock(), Cause::Other, reason);
     }
 
-    fn note_error(&self, status: &mut Status, reason: &str) {
+    fn note_error(&self, status: &mut Status, cause: Cause, reason: &str) {
+        status.last_error_cause = cause;
         status.last_error = Some((reason.to_owned(), clock::system_ms()));
         status.errors += 1;
         self.history.lock().record(status.state, Some(reason));
     }
 
     /// Enters the failed state. An error that repeats is logged once.
-    pub(crate) fn fail(&self, reason: &str) {
+    pub(crate) fn fail(&self, cause: Cause, reason: &str) {
         let mut status = self.status.lock();
         let has_failed = status.state == State::Failed;
         if !has_failed {
@@ -282,7 +284,7 @@ impl Link {
                 .last_error
                 .as_ref()
                 .is_some_and(|(text, _)| text == reason);
-        self.note_error(&mut status, reason);
+        self.note_error(&mut status, cause, reason);
         drop(status);
         if !repeats {
             self.log(log::warn, "link failed", Some(("why", &reason)));

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::cause::Cause;
 use crate::end::Opener;
 use crate::endpoints::Endpoints;
 use crate::federation::Bindings;
@@ -435,7 +436,8 @@ fn set_initial_status(link: &Link, plan: &Plan) {
     }
     match (&plan.work, &plan.suspension) {
         _ if plan.is_paused => link.enter(State::Paused),
-        (Err(reason), _) | (_, Some(reason)) => link.fail(reason),
+        (Err(reason), _) => link.fail(Cause::Other, reason),
+        (Ok(_), Some(reason)) => link.fail(Cause::Suspended, reason),
         (Ok(_), None) => link.enter(State::Starting),
     }
 }

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::bridge;
+use crate::cause::Cause;
 use crate::end::{End, Fault, NOT_FOUND, Opener};
 use crate::federation::{Bindings, SUFFIXES, binding, delete_exchange, internal_name};
 use crate::plan::{Plan, Work};
@@ -104,17 +105,24 @@ impl Context {
         Ok((End::open(uri, &self.opener).await?, uri))
     }
 
-    /// The text of a fault, with the side's name and URI.
-    pub(crate) fn describe(&self, side: Side, fault: &Fault) -> String {
+    /// Returns the fault with the side's name and URI added to its text.
+    pub(crate) fn describe(&self, side: Side, fault: &Fault) -> Fault {
         let status = self.link.status.lock();
-        match side {
+        let text = match side {
             Side::Source => format!("source {}: {}", status.source_uri, fault.text),
-            Side::Destination if fault.text.contains("user_id property set to") => format!(
+            Side::Destination if fault.cause == Cause::UserIdMismatch => format!(
                 "destination {}: {}; give that user the tag impersonator",
                 status.destination_uri, fault.text
             ),
             Side::Destination => format!("destination {}: {}", status.destination_uri, fault.text),
-        }
+        };
+        Fault { text, ..*fault }
+    }
+
+    /// Puts the link into the failed state because of its destination.
+    pub(crate) fn fail_destination(&self, fault: &Fault) {
+        let fault = self.describe(Side::Destination, fault);
+        self.link.fail(fault.cause, &fault.text);
     }
 
     /// Completes when the link is to disconnect. It is cancel safe.
@@ -211,7 +219,7 @@ pub(crate) async fn run(
             None => tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(clean_up(&cx, order))).await,
         };
         if let Err(fault) = cleaned.unwrap_or_else(|_| Err("no answer".into())) {
-            let reason = cx.describe(Side::Source, &fault);
+            let reason = cx.describe(Side::Source, &fault).text;
             let message =
                 "a link could not remove its queue or bindings: delete them on the source";
             cx.link.log(log::warn, message, Some(("why", &reason)));
@@ -254,16 +262,17 @@ async fn keep_connected(cx: &Arc<Context>) -> bool {
             backoff.reset();
         }
 
-        if let Ending::Failed(reason) = &ending {
+        if let Ending::Failed(fault) = &ending {
+            let reason = &fault.text;
             let is_exhausted = connections_left == Some(0);
             if is_exhausted {
-                link.fail(&format!(
+                link.fail(fault.cause, &format!(
                     "src-disconnects-max is reached, and the source could discard messages that are \
                      returned again; give its queue a dead-letter exchange or no delivery limit, and \
                      restart the shovel (last error: {reason})"
                 ));
             } else {
-                link.fail(reason);
+                link.fail(fault.cause, reason);
             }
             ending = tokio::select! {
                 ending = cx.interrupted() => ending,
@@ -338,7 +347,7 @@ async fn persist(
     while *order.borrow() == Order::Run {
         let change = Arc::clone(&change);
         match tokio::task::spawn_blocking(move || change()).await {
-            Ok(Err(reason)) => link.fail(&format!("{failure}: {reason}")),
+            Ok(Err(reason)) => link.fail(Cause::Other, &format!("{failure}: {reason}")),
             Ok(Ok(())) | Err(_) => return,
         }
         tokio::select! {

@@ -1,6 +1,6 @@
 //! Links that move no messages, or only some.
 
-use menzil_links::{Family, Links, REFUSED_SUBSCRIPTION, SUSPENDED, State};
+use menzil_links::{Cause, Family, Links, State};
 use menzil_model::{Name, Value, text_of};
 use menzil_node::metadata::catalog::link::{UPSTREAM, UPSTREAM_SET};
 
@@ -45,6 +45,7 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
                 "resume_federation_upstream` or `resume_federation_set",
             )
         };
+        let cause = status.last_error_cause;
         let (kind, text, fix) = match (status.state, status.last_error, status.blocked) {
             (State::Paused, ..) => (
                 Kind::LinkPaused,
@@ -54,18 +55,17 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
                      deletes the messages in its own queue, if it has one."
                 ),
             ),
-            (State::Failed, Some((reason, _)), _) if reason.starts_with(SUSPENDED) => (
+            (State::Failed, Some((reason, _)), _) if cause == Cause::Suspended => (
                 Kind::Suspended,
                 format!("{subject} moves no messages, because {reason}."),
                 "Restore the creator's rights, or adopt the definition: as an administrator, set it again with `menzil ctl set_parameter`. Its messages wait at the source.".to_owned(),
             ),
-            (State::Failed, Some((reason, _)), _)
-                if reason.contains("refused for user") || reason.contains("has no access to vhost") => (
+            (State::Failed, Some((reason, _)), _) if cause == Cause::AccessDenied => (
                 Kind::LinkFailing,
                 format!("{subject} moves no messages: {}.", reason.trim_end_matches('.')),
                 "Grant that user the permission with `menzil ctl set_permissions` or `set_topic_permissions`, on the broker that refuses it. Its messages wait at the source.".to_owned(),
             ),
-            (State::Running, _, Some(reason)) if reason.starts_with(REFUSED_SUBSCRIPTION) => (
+            (State::Running, _, Some(reason)) if status.lacks_subscription => (
                 Kind::LinkFailing,
                 format!("{subject} runs without a subscription: {reason}."),
                 "Allow the subscription on the other broker, or correct its topic line. Until then, messages that match only that line are not kept for the bridge.".to_owned(),

@@ -109,7 +109,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             Ok(()) => tokio::select! {
                 ending = stop => Ok(ending),
                 relayed = self.relay() => {
-                    relayed.map(|()| Ending::Failed(self.refusal.take().unwrap_or_default()))
+                    relayed.map(|()| Ending::Failed(self.refusal.take().unwrap_or_default().into()))
                 }
             },
             Err(fault) => Err(fault),
@@ -129,7 +129,7 @@ impl<'a, 'b> Relay<'a, 'b> {
         let mut status = self.link.status.lock();
         status.pending = 0;
         status.rate = 0;
-        let ending = relayed.unwrap_or_else(|fault| Ending::Failed(fault.text));
+        let ending = relayed.unwrap_or_else(Ending::Failed);
         (ending, is_refused)
     }
 
@@ -252,8 +252,9 @@ impl<'a, 'b> Relay<'a, 'b> {
         let mut status = self.link.status.lock();
         let waiting = self.waiting_out.len() + self.waiting_in.len();
         status.pending = self.outgoing.in_flight() + self.incoming + waiting as u64;
-        let blocked = blocked.or_else(|| self.subscriptions.problem());
-        status.blocked = blocked.map(str::to_owned);
+        let problem = self.subscriptions.problem();
+        status.lacks_subscription = blocked.is_none() && problem.is_some();
+        status.blocked = blocked.or(problem).map(str::to_owned);
         if now >= sample.at + SAMPLE_PERIOD {
             status.set_rate(sample.forwarded, now - sample.at);
             sample.at = now;

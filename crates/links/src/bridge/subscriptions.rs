@@ -17,7 +17,7 @@ use super::packets::{explanation, id, quoted};
 use super::topic::Route;
 use super::{Bridge, Direction};
 use crate::end::Fault;
-use crate::status::{Link, REFUSED_SUBSCRIPTION};
+use crate::status::Link;
 
 pub(super) struct Subscriptions<'a> {
     bridge: &'a Bridge,
@@ -174,7 +174,7 @@ impl<'a> Subscriptions<'a> {
     /// Records that a line has no subscription. That is an error if no other line is left.
     fn fail(&mut self, route: &'a Route, reason: &str) -> Result<(), Fault> {
         let filter = quoted(route.filter.as_bytes());
-        let reason = format!("{REFUSED_SUBSCRIPTION} {filter}: {reason}");
+        let reason = format!("the broker refuses the subscription {filter}: {reason}");
         let is_new = self
             .problems
             .insert(&route.filter, reason.clone())

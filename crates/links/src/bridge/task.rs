@@ -90,7 +90,7 @@ async fn keep_connected(
             ending = &mut stop => Err(ending),
             result = timeout(CONNECT_TIMEOUT, Box::pin(handshake.connect(link, node))) => {
                 let result = result.unwrap_or_else(|_| Err("no answer to CONNECT".into()));
-                result.map_err(|fault| Ending::Failed(fault.text))
+                result.map_err(Ending::Failed)
             }
         };
         drop(round);
@@ -118,13 +118,13 @@ async fn keep_connected(
             Err(ending) => ending,
         };
 
-        if let Ending::Failed(reason) = &ending {
+        if let Ending::Failed(fault) = &ending {
             let note = if bridge.reconnects {
                 ""
             } else {
                 "; start_type is once, so pause and resume the bridge to connect again"
             };
-            link.fail(&format!("{uri}: {reason}{note}"));
+            link.fail(fault.cause, &format!("{uri}: {}{note}", fault.text));
             let pause = backoff.pause().max(bridge.pause_min);
             ending = tokio::select! {
                 ending = &mut stop => ending,

@@ -6,7 +6,7 @@ use menzil_core::forwarding::{MessageId, is_transient};
 use menzil_core::{Publish, Request};
 use menzil_model::{Name, Properties};
 
-use super::{CANCELLED, Event, Fault, Opener};
+use super::{Event, Fault, Opener};
 use crate::spec::Queue;
 use crate::uri::Uri;
 
@@ -125,7 +125,7 @@ impl Remote {
                 Received::Other(method) => match raw::decode(&method)? {
                     Method::BasicConsumeOk(_) => Event::Consuming,
                     Method::QueueDeclareOk(reply) => Event::Length(reply.message_count),
-                    Method::BasicCancel(_) => return Err(CANCELLED.into()),
+                    Method::BasicCancel(_) => return Err(Fault::consumer_cancelled()),
                     _ => continue,
                 },
             });

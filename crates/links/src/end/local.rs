@@ -13,7 +13,8 @@ use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 
-use super::{CANCELLED, Event, Fault, Opener};
+use super::{Event, Fault, Opener};
+use crate::cause::{Cause, NO_VHOST_ACCESS};
 
 pub(crate) struct Local {
     pub(super) client: Client,
@@ -29,10 +30,7 @@ impl From<Failure> for Fault {
                 let code = violation.code.number();
                 let text = violation.text();
                 let text = format!("{code} {}", String::from_utf8_lossy(&text));
-                Self {
-                    text,
-                    code: Some(code),
-                }
+                Self::of_reply(Some(code), text)
             }
             Failure::Unavailable(reason) => reason.into(),
         }
@@ -162,7 +160,7 @@ impl Local {
         };
         self.client.next_batch(on_output).await?;
         if is_cancelled {
-            Err(CANCELLED.into())
+            Err(Fault::consumer_cancelled())
         } else {
             Ok(())
         }
@@ -181,7 +179,8 @@ fn current_identity(node: &Node, creator: Option<&Name>, vhost: &Name) -> Result
     }
     if !identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes())) {
         let user = &identity.name;
-        return Err(format!("the link's creator '{user}' has no access to vhost '{vhost}'").into());
+        let text = format!("the link's creator '{user}' {NO_VHOST_ACCESS} '{vhost}'");
+        return Err(Fault::new(Cause::AccessDenied, text));
     }
     Ok(identity)
 }

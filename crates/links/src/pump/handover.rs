@@ -8,6 +8,7 @@ use std::time::Duration;
 use menzil_base::log;
 use tokio::time::{Instant, sleep};
 
+use crate::cause::Cause;
 use crate::end::{End, Fault};
 use crate::spec::Queue;
 use crate::task::Context;
@@ -49,11 +50,14 @@ pub(super) async fn wait_until_unused(
     let mut counts = source.counts(queue).await?;
     if counts.consumers > 0 {
         // `menzil migrate` recognizes the wait by the key at the start.
-        cx.link.fail(&format!(
-            "src-consumer-wait: the source queue has another consumer, which may hold earlier \
+        cx.link.fail(
+            Cause::Other,
+            &format!(
+                "src-consumer-wait: the source queue has another consumer, which may hold earlier \
              messages; if it stays for {} seconds, the shovel starts and may not keep the order",
-            wait.as_secs_f64()
-        ));
+                wait.as_secs_f64()
+            ),
+        );
     }
     while counts.consumers > 0 && Instant::now() < deadline {
         sleep(CONSUMER_POLL).await;

@@ -4,7 +4,8 @@
 use menzil_core::Publish;
 use menzil_model::{Name, Properties, Value};
 
-use crate::end::{CANCELLED, End, Fault, NOT_FOUND};
+use crate::cause::Cause;
+use crate::end::{End, Fault, NOT_FOUND};
 use crate::headers::{Headers, find};
 use crate::spec::Queue;
 use crate::task::{Context, Side};
@@ -73,7 +74,7 @@ pub(super) fn note_delivery(cx: &Context, source: &End, queue: &Queue, message: 
 
 /// Records that the source stream is gone, if the source's fault shows that.
 pub(super) fn note_fault(cx: &Context, queue: &Queue, fault: &Fault) {
-    let is_gone = fault.code == Some(NOT_FOUND) || fault.text == CANCELLED;
+    let is_gone = fault.code == Some(NOT_FOUND) || fault.cause == Cause::ConsumerCancelled;
     if is_gone && is_stream(cx, Side::Source, queue) {
         cx.link.streams.lock().deleted = Some(queue.name.clone());
     }

@@ -109,7 +109,10 @@ impl Frame {
             _ => return None,
         };
         let error = self.error_at(error_index).unwrap_or_default();
-        Some(format!("the broker closed the {what}{error}").into())
+        Some(Fault::of_reply(
+            None,
+            format!("the broker closed the {what}{error}"),
+        ))
     }
 
     /// Formats the error in the field with this index.
@@ -229,10 +232,8 @@ async fn log_in(
     let outcome = expect(transport, code::SASL_OUTCOME).await?;
     let (fields, _) = outcome.fields()?;
     if fields.fields().map(number) != [Some(0)] {
-        return Err(Fault {
-            text: format!("the broker refused the login with SASL {}", uri.mechanism),
-            code: Some(crate::end::ACCESS_REFUSED),
-        });
+        let text = format!("the broker refused the login with SASL {}", uri.mechanism);
+        return Err(Fault::of_reply(Some(crate::end::ACCESS_REFUSED), text));
     }
     Ok(())
 }

@@ -16,6 +16,7 @@ use menzil_core::{Publish, Request};
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Name, text_of};
 
+use crate::cause::Cause;
 use crate::end::{Event, Fault, amqp091};
 
 pub(super) enum Order {
@@ -121,10 +122,12 @@ impl Answer {
                 is_stream: flag(reader)?,
                 count: reader.u32().ok()?,
             },
-            FAILED => Self::Failed(Fault {
-                code: Some(reader.u16().ok()?).filter(|code| *code != 0),
-                text: text_of(reader.rest()),
-            }),
+            FAILED => {
+                let code = Some(reader.u16().ok()?).filter(|code| *code != 0);
+                let text = text_of(reader.rest());
+                let cause = Cause::of_tunnel_text(&text);
+                Self::Failed(Fault { text, code, cause })
+            }
             BLOCKED => Self::Blocked((!rest.is_empty()).then(|| text_of(rest))),
             tag => Self::Event(event(tag, reader)?),
         })

@@ -1,0 +1,47 @@
+//! The causes of a link's errors that need their own handling or advice.
+
+/// The text of [`Cause::ConsumerCancelled`]. Other nodes recognize it, so it must not change.
+pub(crate) const CANCELLED: &str =
+    "the broker cancelled the consumer, for example because its queue was deleted";
+/// Part of the text for a creator without access. Other nodes recognize it, so it must not change.
+pub(crate) const NO_VHOST_ACCESS: &str = "has no access to vhost";
+
+/// The cause of a link's error.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Cause {
+    /// The link does not run, because its creator lacks a right that it needs.
+    Suspended,
+    /// A broker has refused an operation for which the link's user has no permission.
+    AccessDenied,
+    /// A broker has refused a message whose `user_id` is not the link's user.
+    UserIdMismatch,
+    /// The source has cancelled the link's consumer.
+    ConsumerCancelled,
+    #[default]
+    Other,
+}
+
+impl Cause {
+    /// Classifies an AMQP error by RabbitMQ's wording, which Menzil shares. The reply codes do not
+    /// distinguish these causes from others.
+    pub(crate) fn of_reply_text(text: &str) -> Self {
+        if text.contains("user_id property set to") {
+            Self::UserIdMismatch
+        } else if text.contains("refused for user") {
+            Self::AccessDenied
+        } else {
+            Self::Other
+        }
+    }
+
+    /// Classifies an error from another node. The tunnel's frame has no field for the cause.
+    pub(crate) fn of_tunnel_text(text: &str) -> Self {
+        if text == CANCELLED {
+            Self::ConsumerCancelled
+        } else if text.contains(NO_VHOST_ACCESS) {
+            Self::AccessDenied
+        } else {
+            Self::of_reply_text(text)
+        }
+    }
+}
