@@ -21,7 +21,7 @@ pub use amqp::{AmqpTarget, Endpoint};
 pub use local::{set_settings_reader, usual_folder};
 pub use target::{Target, of_folder};
 
-use crate::error::{Error, Exit};
+use crate::error::{Cause, Error, Exit};
 use crate::output::{escaped, field, items, joined, text, warning};
 
 /// A client for one server, with the credentials for its requests.
@@ -287,19 +287,21 @@ impl Client {
             )
         };
         let alarms = items(field(error_body, "alarms"));
-        match status.as_u16() {
-            503 if reason.starts_with("no quorum") => Exit::Unavailable.because(format!(
+        let kind = field(error_body, "error").as_str();
+        let cause = Cause::of_response(status.as_u16(), kind, &reason);
+        let mut error = match status.as_u16() {
+            503 if cause == Cause::NoQuorum => Exit::Unavailable.because(format!(
                 "{reason}; start the stopped nodes, or see `menzil ctl cluster_status`"
             )),
-            401 if reason == "Not management user" => Exit::Denied.because(format!(
+            401 if cause == Cause::NoManagementTag => Exit::Denied.because(format!(
                 "{}: {reason}; an administrator can grant access with `menzil ctl set_user_tags USER management`",
                 self.place
             )),
             401 | 403 | 429 => Exit::Denied.because(format!("{}: {reason}", self.place)),
-            404 if field(error_body, "error") == "not_found" && reason.contains(' ') => {
-                Exit::Data.because(reason)
+            404 if cause == Cause::UnexplainedNotFound => {
+                Exit::Data.because(format!("{path}: {reason}"))
             }
-            404 => Exit::Data.because(format!("{path}: {reason}")),
+            404 => Exit::Data.because(reason),
             503 if !alarms.is_empty() => {
                 let names = alarms
                     .iter()
@@ -307,7 +309,9 @@ impl Client {
                 Exit::Unavailable.because(format!("{reason}: {}", joined(names, ", ")))
             }
             _ => Exit::Unavailable.because(reason),
-        }
+        };
+        error.cause = cause;
+        error
     }
 
     fn unreachable(&self, error: &ureq::Error) -> Error {

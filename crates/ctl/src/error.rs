@@ -30,7 +30,32 @@ pub struct Error {
     pub is_unanswered: bool,
     /// The HTTP status, if this is the server's refusal.
     pub status: Option<u16>,
+    pub(crate) cause: Cause,
     text: String,
+}
+
+/// The refusals that an HTTP status alone does not identify.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    NoQuorum,
+    NoManagementTag,
+    /// A 404 that does not say what is missing.
+    UnexplainedNotFound,
+    Other,
+}
+
+impl Cause {
+    /// Classifies a response by its status and its fields `error` and `reason`. RabbitMQ and
+    /// released servers distinguish these cases only by the reason.
+    pub(crate) fn of_response(status: u16, error: Option<&str>, reason: &str) -> Self {
+        let is_sentence = reason.contains(' ');
+        match status {
+            503 if reason.starts_with("no quorum") => Self::NoQuorum,
+            401 if reason == "Not management user" => Self::NoManagementTag,
+            404 if error != Some("not_found") || !is_sentence => Self::UnexplainedNotFound,
+            _ => Self::Other,
+        }
+    }
 }
 
 impl Error {
@@ -52,6 +77,7 @@ impl Error {
             exit: Exit::Unavailable,
             is_unanswered: true,
             status: None,
+            cause: Cause::Other,
             text,
         }
     }
@@ -66,6 +92,7 @@ impl Exit {
             exit: self,
             is_unanswered: false,
             status: None,
+            cause: Cause::Other,
             text: text.to_string(),
         }
     }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::local::variable;
 use super::target::decoded;
 use super::{Client, Target, listeners, of_folder};
-use crate::error::{Error, Exit};
+use crate::error::{Cause, Error, Exit};
 use crate::importer::Importer;
 use crate::output::{field, items};
 use crate::verbs::poll;
@@ -259,7 +259,7 @@ impl AmqpTarget {
         connect: &impl Fn(&str, &str) -> Result<C, String>,
     ) -> Result<String, Error> {
         let overview = client.get(&["overview"]).map_err(|error| {
-            if error.to_string().contains("Not management user") {
+            if error.cause == Cause::NoManagementTag {
                 let place = &client.place;
                 Exit::Denied.because(format!("{place}: the user has no management tag; {FIX}"))
             } else {

@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 
 use super::show::Output;
 use crate::client::{Client, path};
-use crate::error::{Error, Exit};
+use crate::error::{Cause, Error, Exit};
 use crate::output::{field, joined, safe, warning};
 
 /// The server's `limit` for a `find` that has none.
@@ -140,7 +140,7 @@ impl Server {
 
     /// As [`Self::explain`], for a route of `feature`, which an older server lacks.
     pub(super) fn explain_missing(&self, error: Error, feature: &str) -> Error {
-        if error.status != Some(404) || !error.to_string().starts_with('/') {
+        if error.cause != Cause::UnexplainedNotFound {
             return error;
         }
         let builtin = self.client.get(&["exchanges", &self.vhost, "amq.direct"]);
