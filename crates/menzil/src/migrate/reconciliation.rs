@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::EXIT_BLOCKERS;
 use super::limits::DeliveryLimit;
-use super::shovel::{Moving, NOT_IMPORTED, Outcome, SourceQueue};
+use super::shovel::{Moving, Outcome, SourceQueue};
 use super::source::{Source, describe, describe_listed, flag, key, number, text};
 use crate::{Failure, print};
 
@@ -185,12 +185,11 @@ impl Attempts {
                 lines.push(format!("{}: {TARGET_RESTARTED}", describe(vhost, queue)));
             }
             // After any other failure to start, the shovel of an earlier run has not been checked.
-            let is_absent =
-                matches!(&attempt.outcome, Outcome::Failed(reason) if reason == NOT_IMPORTED);
+            let is_absent = attempt.outcome == Outcome::NotImported;
             let had_nothing = attempt.expected.map_or(is_absent, |count| count == 0)
                 && attempt.moved == 0
                 && empty.contains(&(vhost.as_str(), queue.as_str()));
-            if !had_nothing && let Outcome::Failed(reason) = &attempt.outcome {
+            if !had_nothing && let Some(reason) = attempt.outcome.failure() {
                 lines.push(format!("{}: {reason}", describe(vhost, queue)));
             }
         }
@@ -246,7 +245,7 @@ impl Reconciliation {
                 return;
             }
             (_, Some(0)) => return,
-            (Some(Outcome::Failed(_)), _) => "its shovel failed",
+            (Some(Outcome::NotImported | Outcome::Failed(_)), _) => "its shovel failed",
             (Some(Outcome::NotStarted(reason)), _) => {
                 self.failures
                     .push(format!("{name}: not started, because {reason}"));
@@ -299,7 +298,7 @@ impl Reconciliation {
         if let Some(expected) = attempt.expected
             && !attempt.may_have_lost_messages
             && found < expected
-            && !matches!(attempt.outcome, Outcome::Failed(_))
+            && attempt.outcome.failure().is_none()
         {
             self.failures.push(format!(
                 "{name}: only {found} of its {expected} listed messages arrived or remain; unless \

@@ -16,7 +16,7 @@ use super::reconciliation::movable_queues;
 use super::source::{Source, key, number, text};
 use crate::print;
 
-pub(super) const NOT_IMPORTED: &str =
+const NOT_IMPORTED: &str =
     "the target does not have it: import the definitions first, with --apply";
 /// The key that makes a shovel wait for other consumers. During the wait, the `reason` in the
 /// shovel's status starts with this key.
@@ -46,7 +46,44 @@ pub(super) enum Outcome {
     Busy,
     /// A shovel could lose messages, for this reason.
     NotStarted(String),
+    /// The target lacks the queue or its virtual host.
+    NotImported,
     Failed(String),
+}
+
+impl Outcome {
+    /// Returns the reason if the attempt has failed.
+    pub(super) fn failure(&self) -> Option<&str> {
+        match self {
+            Self::NotImported => Some(NOT_IMPORTED),
+            Self::Failed(reason) => Some(reason),
+            Self::Drained | Self::Busy | Self::NotStarted(_) => None,
+        }
+    }
+}
+
+/// Why a shovel does not move messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StallCause {
+    OtherConsumer,
+    MissingDestination,
+    SourceError,
+    Other,
+}
+
+impl StallCause {
+    /// Classifies the reason in a shovel's status, which released servers report only as text.
+    fn of_reason(reason: &str) -> Self {
+        if reason.starts_with(CONSUMER_WAIT_KEY) {
+            Self::OtherConsumer
+        } else if reason.starts_with("destination") && reason.contains(": 404 NOT_FOUND") {
+            Self::MissingDestination
+        } else if reason.starts_with("source") {
+            Self::SourceError
+        } else {
+            Self::Other
+        }
+    }
 }
 
 /// A queue whose shovel runs.
@@ -99,7 +136,7 @@ impl Moving<'_> {
             && match outcome {
                 Outcome::Drained | Outcome::NotStarted(_) => false,
                 Outcome::Busy => true,
-                Outcome::Failed(_) => self.may_hold_messages(target),
+                Outcome::NotImported | Outcome::Failed(_) => self.may_hold_messages(target),
             }
     }
 
@@ -129,7 +166,7 @@ impl Moving<'_> {
         text(&status, "state") == "starting"
             || number(&status, "lag") > Some(0)
             || number(&status, "src_disconnects") > Some(0)
-            || text(&status, "reason").starts_with(CONSUMER_WAIT_KEY)
+            || StallCause::of_reason(text(&status, "reason")) == StallCause::OtherConsumer
     }
 
     /// Deletes the shovel and waits until it is gone, so that the next pass does not read its

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use serde_json::Value;
 
-use super::{CONSUMER_WAIT_KEY, NOT_IMPORTED, Outcome, STALL_TIMEOUT};
+use super::{Outcome, STALL_TIMEOUT, StallCause};
 use crate::migrate::source::{describe, number, text};
 use crate::print;
 
@@ -99,10 +99,9 @@ impl Progress {
         let reason = ["blocked", "reason"]
             .into_iter()
             .find_map(|key| status.get(key).and_then(Value::as_str));
-        if reason.is_some_and(|reason| {
-            reason.contains(": 404 NOT_FOUND") && reason.starts_with("destination")
-        }) {
-            return Some(Outcome::Failed(NOT_IMPORTED.to_owned()));
+        let cause = reason.map_or(StallCause::Other, StallCause::of_reason);
+        if cause == StallCause::MissingDestination {
+            return Some(Outcome::NotImported);
         }
 
         // A connection that is lost without a reset looks like this until its heartbeats time out.
@@ -114,9 +113,7 @@ impl Progress {
         {
             self.silent_at = Instant::now();
         }
-        if self.waiting_since.is_none()
-            && reason.is_some_and(|reason| reason.starts_with(CONSUMER_WAIT_KEY))
-        {
+        if self.waiting_since.is_none() && cause == StallCause::OtherConsumer {
             self.waiting_since = Some(Instant::now());
             self.is_explained = false;
         }
@@ -136,7 +133,7 @@ impl Progress {
         let reason = reason.unwrap_or(
             "no message arrives, for example because another consumer is the only active one",
         );
-        let advice = if reason.starts_with("source") {
+        let advice = if cause == StallCause::SourceError {
             "; check --from-amqp, and the user's permissions in that virtual host"
         } else {
             ""

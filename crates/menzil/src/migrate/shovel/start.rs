@@ -8,8 +8,7 @@ use serde_json::{Value, json};
 use super::checks::{allows_transient, check_address, check_imports, check_quorum_queue};
 use super::progress::Progress;
 use super::{
-    CONSUMER_WAIT_KEY, Moving, NOT_IMPORTED, Outcome, SourceQueue, TRANSIENT_KEY, is_connected,
-    shovel_name,
+    CONSUMER_WAIT_KEY, Moving, Outcome, SourceQueue, TRANSIENT_KEY, is_connected, shovel_name,
 };
 use crate::migrate::address::{Address, escaped};
 use crate::migrate::limits::{DISCONNECTS_MAX, prefetch_count};
@@ -168,11 +167,11 @@ fn earlier_definition(
 }
 
 fn failure_of(error: &menzil_ctl::Error) -> Outcome {
-    Outcome::Failed(match error.status {
-        Some(404) => NOT_IMPORTED.to_owned(),
-        Some(400) if error.to_string().contains("vhost_not_found") => NOT_IMPORTED.to_owned(),
-        _ => error.to_string(),
-    })
+    match error.status {
+        Some(404) => Outcome::NotImported,
+        Some(400) if error.to_string().contains("vhost_not_found") => Outcome::NotImported,
+        _ => Outcome::Failed(error.to_string()),
+    }
 }
 
 /// Describes the source queue, because the shovel cannot learn its type and limit over AMQP. They
