@@ -156,6 +156,11 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// whether that node has answered the last frame of the handshake.
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8>;
 
+    /// As [`Self::closing_bytes`], when a tunnel that cannot resume has lost its leader.
+    fn failover_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {
+        self.closing_bytes(is_open, text)
+    }
+
     /// A relay that has seen nothing yet, for a client that is tunnelled to another node.
     fn new_relay(&self) -> Option<Box<dyn Relay>> {
         None
@@ -216,9 +221,10 @@ pub(crate) enum ServerClose<'a> {
     Maintenance,
     /// An operator has closed the connection with this reason.
     Operator(&'a str),
-    /// The client should reconnect: the connection cannot follow its virtual host to the next
-    /// leader, or its authorization backend is unavailable.
+    /// The connection cannot follow its virtual host to the next leader, and should reconnect.
     Transfer(&'a str),
+    /// The authorization backend is unavailable, so the client should reconnect.
+    BackendUnavailable(&'a str),
 }
 
 impl<'a> ServerClose<'a> {
@@ -227,7 +233,9 @@ impl<'a> ServerClose<'a> {
         match self {
             Self::Shutdown => "broker forced connection closure with reason 'shutdown'",
             Self::Maintenance => menzil_node::connections::maintenance::CLOSE_TEXT,
-            Self::Operator(reason) | Self::Transfer(reason) => reason,
+            Self::Operator(reason) | Self::Transfer(reason) | Self::BackendUnavailable(reason) => {
+                reason
+            }
         }
     }
 }
@@ -571,7 +579,7 @@ impl<H: Handler> Task<H> {
                 self.handler.state().interrupt();
                 apply_refusals(&mut self.handler);
                 self.handler
-                    .close(ServerClose::Transfer(reason.retry_text()));
+                    .close(ServerClose::BackendUnavailable(reason.retry_text()));
             }
         }
     }

@@ -242,26 +242,50 @@ impl fmt::Display for ChannelLimit {
     }
 }
 
-/// The reason why the connection must be closed, if any, in RabbitMQ's words.
+/// Why a connection can no longer use its virtual host. The texts are RabbitMQ's, where it has one.
+#[derive(Debug)]
+pub enum AccessEnd {
+    /// This node has stopped leading the virtual host.
+    LostLeader(Name),
+    VirtualHostDeleted(Name),
+    UserDeleted(Name),
+    Expired,
+}
+
+impl fmt::Display for AccessEnd {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::LostLeader(vhost) => f.write_str(&lost_leader_text(vhost)),
+            Self::VirtualHostDeleted(vhost) => write!(f, "vhost '{vhost}' is deleted"),
+            Self::UserDeleted(user) => write!(f, "user '{user}' is deleted"),
+            Self::Expired => f.write_str("credential expired"),
+        }
+    }
+}
+
+/// The reason why the connection must be closed, if any.
 pub fn close_reason(
     node: &Node,
     connection: &ConnectionHandle,
     identity: &Identity,
-) -> Option<String> {
+) -> Option<AccessEnd> {
     if let Some(shard) = connection.shard().filter(|shard| shard.is_deleted()) {
-        let deleted = || format!("vhost '{}' is deleted", shard.name);
-        return Some(failover_reason(node, connection).unwrap_or_else(deleted));
+        let vhost = shard.name.clone();
+        if failover_reason(node, connection).is_some() {
+            return Some(AccessEnd::LostLeader(vhost));
+        }
+        return Some(AccessEnd::VirtualHostDeleted(vhost));
     }
     if identity.stamp.is_some()
         && node
             .users
             .look(|directory| directory.account(identity.name.as_bytes()).is_none())
     {
-        return Some(format!("user '{}' is deleted", identity.name));
+        return Some(AccessEnd::UserDeleted(identity.name.clone()));
     }
     identity
         .has_expired(&node.clock)
-        .then(|| "credential expired".to_owned())
+        .then_some(AccessEnd::Expired)
 }
 
 /// The reason to close a connection whose virtual host this node has stopped leading.

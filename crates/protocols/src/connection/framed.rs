@@ -114,6 +114,11 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
     /// As [`Handler::closing_bytes`].
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8>;
 
+    /// As [`Handler::failover_bytes`].
+    fn failover_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {
+        self.closing_bytes(is_open, text)
+    }
+
     fn log_end(&self, end: &End<Self::CloseReason>);
 }
 
@@ -294,6 +299,10 @@ impl<P: FrameHandler> Handler for P {
 
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {
         FrameHandler::closing_bytes(self, is_open, text)
+    }
+
+    fn failover_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {
+        FrameHandler::failover_bytes(self, is_open, text)
     }
 
     fn log_end(&self, end: &End<P::CloseReason>) {

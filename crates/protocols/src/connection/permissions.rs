@@ -5,7 +5,7 @@
 use menzil_base::log;
 use menzil_node::auth::access::PermissionCache;
 use menzil_node::auth::users::Tag;
-use menzil_node::connections::slot::close_reason;
+use menzil_node::connections::slot::{AccessEnd, close_reason};
 
 use super::ConnectionState;
 
@@ -24,6 +24,7 @@ pub(crate) struct Revocation {
     /// The reason in RabbitMQ's words.
     pub(crate) text: String,
     pub(crate) has_expired: bool,
+    pub(crate) has_lost_leader: bool,
 }
 
 impl Permissions {
@@ -50,10 +51,14 @@ impl Permissions {
         }
 
         let has_expired = identity.has_expired(&node.clock);
-        if let Some(text) = close_reason(node, connection, &identity) {
+        if let Some(reason) = close_reason(node, connection, &identity) {
             self.expires_at_ms = None;
             state.revoke(has_expired);
-            return Err(Revocation { text, has_expired });
+            return Err(Revocation {
+                text: reason.to_string(),
+                has_expired,
+                has_lost_leader: matches!(reason, AccessEnd::LostLeader(_)),
+            });
         }
         self.expires_at_ms = identity.expires_at_ms;
         self.is_impersonator = identity.tags_now().has(Tag::Impersonator);

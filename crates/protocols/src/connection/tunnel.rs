@@ -24,7 +24,7 @@ use super::boundary::Boundary;
 use super::closing::{self, ArrivedInput};
 use super::pipe::{Pipe, close_write};
 use super::state::{CLOSED_BY_PEER, with_buffer};
-use super::{ConnectionState, Handler, blocked};
+use super::{ConnectionState, Handler, ServerClose, blocked};
 
 /// How long a replaced leader may take to send its last output.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -51,6 +51,13 @@ pub(crate) struct Tunnel {
     last_input: Option<ArrivedInput>,
     /// While the leader closes the client: the input that it has asked for.
     requested_input: Option<ArrivedInput>,
+}
+
+/// Why this node closes a tunnelled client itself.
+enum ForcedClose {
+    /// This node stops or is drained.
+    Node(ServerClose<'static>),
+    LostLeader,
 }
 
 impl Tunnel {
@@ -82,7 +89,7 @@ impl Tunnel {
         let _ = blocked::enable_keepalive(&connection);
         handler.on_forwarded(&[]);
 
-        let Some(reason) = self.copy(handler).await else {
+        let Some(forced) = self.copy(handler).await else {
             let reason = if self.has_client_left {
                 CLOSED_BY_PEER
             } else {
@@ -91,10 +98,18 @@ impl Tunnel {
             return reason.to_owned();
         };
 
+        let reason = match forced {
+            ForcedClose::Node(cause) => cause.text().to_owned(),
+            ForcedClose::LostLeader => lost_leader_text(&self.vhost),
+        };
+
         // This node can insert its close only between two of the leader's frames.
         let _ = timeout(CLOSE_TIMEOUT, self.finish_frame(handler, &connection)).await;
         if self.boundary.is_reached() && !self.boundary.is_closed && self.to_client.is_empty() {
-            let close = handler.closing_bytes(self.boundary.is_open, &reason);
+            let close = match forced {
+                ForcedClose::Node(_) => handler.closing_bytes(self.boundary.is_open, &reason),
+                ForcedClose::LostLeader => handler.failover_bytes(self.boundary.is_open, &reason),
+            };
             self.to_client.push(connection.writer(), &close);
             let _ = timeout(CLOSE_TIMEOUT, self.flush(&connection)).await;
         }
@@ -102,7 +117,7 @@ impl Tunnel {
     }
 
     /// Copies in both directions. Returns the reason if this node must close the client itself.
-    async fn copy(&mut self, handler: &mut impl Handler) -> Option<String> {
+    async fn copy(&mut self, handler: &mut impl Handler) -> Option<ForcedClose> {
         let state = handler.state();
         let node = Arc::clone(&state.node);
         let connection = Arc::clone(&state.connection);
@@ -115,7 +130,7 @@ impl Tunnel {
             }
             if let Some(cause) = closing::stop_or_drain(handler.state()) {
                 Box::pin(self.finish_input(handler, &connection)).await;
-                return Some(cause.text().to_owned());
+                return Some(ForcedClose::Node(cause));
             }
             tokio::select! {
                 () = poll_fn(|cx| self.poll_copy(cx, handler, &connection)) => break,
@@ -126,7 +141,7 @@ impl Tunnel {
         if self.has_client_left || self.has_leader_closed {
             return None;
         }
-        Some(lost_leader_text(&self.vhost))
+        Some(ForcedClose::LostLeader)
     }
 
     /// Copies until a replaced leader has closed or is unreachable. This node can learn of the next

@@ -228,7 +228,9 @@ impl Handler for Connection {
             ServerClose::Shutdown | ServerClose::Maintenance => {
                 self.redirect_or(ReasonCode::ShuttingDown);
             }
-            ServerClose::Transfer(text) => self.close_for_now(text),
+            ServerClose::Transfer(text) | ServerClose::BackendUnavailable(text) => {
+                self.close_for_now(text)
+            }
             ServerClose::Operator(_) => {
                 // A revoked login has the more specific reason code.
                 self.review(false);

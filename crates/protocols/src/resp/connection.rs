@@ -191,7 +191,9 @@ impl Handler for Connection {
             ServerClose::Shutdown => "shutdown",
             ServerClose::Maintenance => "maintenance",
             ServerClose::Operator(reason) => reason,
-            ServerClose::Transfer(text) => return self.end_with_temporary_error(text),
+            ServerClose::Transfer(text) | ServerClose::BackendUnavailable(text) => {
+                return self.end_with_temporary_error(text);
+            }
         };
         self.end(log::info, &format!("closed by the server: {reason}"));
     }

@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 
 use menzil_base::log;
-use menzil_node::connections::slot::lost_leader_text;
 use menzil_stream::{Code, FrameError, Outgoing, StreamsInUse};
 
 use super::executor::{Executor, PART_BYTES, Stop};
@@ -100,7 +99,12 @@ impl FrameHandler for Connection {
     }
 
     fn on_revocation(&mut self, revocation: Revocation) {
-        self.force_close(None, &revocation.text);
+        let notice = if revocation.has_lost_leader {
+            CloseNotice::LeaderChange
+        } else {
+            CloseNotice::None
+        };
+        self.force_close(notice, &revocation.text);
     }
 
     fn heartbeat_seconds(&self) -> u64 {
@@ -123,7 +127,10 @@ impl FrameHandler for Connection {
     fn handle_alarms(&mut self) -> bool {
         match self.state.check_alarms(|| false) {
             Some(CloseCause::NearLimit) => {
-                self.force_close(None, "blocked by an alarm near a connection limit");
+                self.force_close(
+                    CloseNotice::None,
+                    "blocked by an alarm near a connection limit",
+                );
             }
             Some(CloseCause::PeerGone) => self.state.abort("closed by the peer during an alarm"),
             None => return false,
@@ -132,7 +139,18 @@ impl FrameHandler for Connection {
     }
 
     fn close(&mut self, cause: ServerClose<'_>) {
-        self.force_close(None, cause.text());
+        let is_tunnelled = self.state.connection.tunnel_origin.is_some();
+        let notice = match cause {
+            ServerClose::Transfer(_) => CloseNotice::LeaderChange,
+            ServerClose::Shutdown | ServerClose::Maintenance if is_tunnelled => {
+                CloseNotice::LeaderChange
+            }
+            ServerClose::Shutdown
+            | ServerClose::Maintenance
+            | ServerClose::Operator(_)
+            | ServerClose::BackendUnavailable(_) => CloseNotice::None,
+        };
+        self.force_close(notice, cause.text());
     }
 
     fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
@@ -147,8 +165,14 @@ impl FrameHandler for Connection {
         }
     }
 
-    fn closing_bytes(&self, _is_open: bool, text: &str) -> Vec<u8> {
-        self.streams_to_look_up(text)
+    fn closing_bytes(&self, _is_open: bool, _text: &str) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn failover_bytes(&self, _is_open: bool, _text: &str) -> Vec<u8> {
+        self.handshake
+            .streams
+            .as_ref()
             .map_or_else(Vec::new, StreamsInUse::updates)
     }
 
@@ -159,6 +183,16 @@ impl FrameHandler for Connection {
             &[("user", &self.handshake.user)],
         );
     }
+}
+
+/// What a client receives before the server closes its connection.
+#[derive(Clone, Copy)]
+enum CloseNotice {
+    None,
+    /// A `Close` frame for a protocol error.
+    Error(Code),
+    /// A `MetadataUpdate` for each of the client's streams, as in RabbitMQ.
+    LeaderChange,
 }
 
 impl Connection {
@@ -197,22 +231,27 @@ impl Connection {
             }
             Some(Stop::Refused { tag, code, reason }) => self.refuse(tag, code, reason),
             Some(Stop::OutOfOrder) => {
-                self.force_close(Some(Code::UnknownFrame), "a command came out of order");
+                self.force_close(
+                    CloseNotice::Error(Code::UnknownFrame),
+                    "a command came out of order",
+                );
             }
             Some(Stop::LargeRequest) => {
                 self.force_close(
-                    Some(Code::FrameTooLarge),
+                    CloseNotice::Error(Code::FrameTooLarge),
                     "only a Publish frame may exceed 1 MiB",
                 );
             }
-            Some(Stop::Frame(error)) => self.force_close(Some(error.code()), &self.describe(error)),
+            Some(Stop::Frame(error)) => {
+                self.force_close(CloseNotice::Error(error.code()), &self.describe(error))
+            }
         }
     }
 
     /// Closes the connection. It leaves the shard first, so that `Close` is the last frame. As in
     /// RabbitMQ, only a protocol error gets that frame: the Node client throws an uncaught
     /// exception when it reads one.
-    fn force_close(&mut self, error: Option<Code>, reason: &str) {
+    fn force_close(&mut self, notice: CloseNotice, reason: &str) {
         self.leave();
         let ConnectionState {
             node, connection, ..
@@ -223,29 +262,16 @@ impl Connection {
         {
             connection::discard_uncommitted(node, connection);
         }
-        if let Some(code) = error {
+        if let CloseNotice::Error(code) = notice {
             self.send(Outgoing::Close(code, reason));
-        } else if self.state.end.is_none()
-            && let Some(streams) = self.streams_to_look_up(reason)
+        } else if matches!(notice, CloseNotice::LeaderChange)
+            && self.state.end.is_none()
+            && let Some(streams) = &self.handshake.streams
             && let Some(outbound) = connection.outbound().stream()
         {
             outbound.send_updates(streams);
         }
         self.end(log::info, &format!("closed by the server: {reason}"));
-    }
-
-    /// The client's streams, if the connection is closed because their leader changes. As in
-    /// RabbitMQ, the client then gets a `MetadataUpdate` for each.
-    fn streams_to_look_up(&self, reason: &str) -> Option<&StreamsInUse> {
-        let streams = self.handshake.streams.as_ref()?;
-        let is_stopping =
-            reason == ServerClose::Shutdown.text() || reason == ServerClose::Maintenance.text();
-        let is_leader_leaving = is_stopping && self.state.connection.tunnel_origin.is_some();
-        if is_leader_leaving || reason == lost_leader_text(&self.handshake.virtual_host) {
-            Some(streams)
-        } else {
-            None
-        }
     }
 
     /// Answers a request of the handshake with an error, which ends the connection.

@@ -109,11 +109,12 @@ impl Authorization {
         {
             return Some(refused.advice().to_owned());
         }
-        close_reason(node, connection, identity).or_else(|| {
-            let check = PermissionCheck::virtual_host(connection.shard()?.name.as_bytes());
-            let is_denied = identity.authority.answer(check) == Some(false);
-            is_denied.then(|| "the user's permissions were cleared".to_owned())
-        })
+        if let Some(reason) = close_reason(node, connection, identity) {
+            return Some(reason.to_string());
+        }
+        let check = PermissionCheck::virtual_host(connection.shard()?.name.as_bytes());
+        let is_denied = identity.authority.answer(check) == Some(false);
+        is_denied.then(|| "the user's permissions were cleared".to_owned())
     }
 
     pub fn user(&self) -> &Name {
