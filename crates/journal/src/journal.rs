@@ -51,6 +51,9 @@ pub struct Journal<D: Disk> {
     pub(crate) wake: Condvar,
     /// The records of the commit that is being written.
     pub(crate) in_flight: RwLock<RecordBuffer>,
+    /// The reference changes of that commit, which precede those in `pending`. A thread holds this
+    /// lock while it takes or applies queued changes, so that they are applied in order.
+    pub(crate) in_flight_changes: Mutex<Vec<ReferenceChange>>,
     pub(crate) writer: Mutex<Writer<D::File>>,
     pub(crate) locations: RwLock<LocationIndex<D::File>>,
     pub(crate) preparer: SegmentPreparer<D::File>,

@@ -9,13 +9,14 @@ use std::fmt;
 use std::io;
 use std::sync::atomic::Ordering;
 
-use menzil_model::ShardId;
+use menzil_model::{Map, ShardId};
 
 use crate::append::space::Space;
 use crate::disk::{Disk, is_disk_full};
 use crate::error::StorageError;
 use crate::format::checkpoint_file;
 use crate::format::names::{FileName, write_atomic};
+use crate::index::releases::ReferenceChange;
 use crate::journal::preparer::directory_error;
 use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
 
@@ -206,16 +207,27 @@ impl<D: Disk> Journal<D> {
     /// Applies the queued reference count changes of committed records, so that the next checkpoint
     /// can free their files.
     fn apply_committed_ref_changes(&self) {
+        let mut in_flight = lock_mutex(&self.in_flight_changes);
         let mut pending = lock_mutex(&self.pending);
-        let releases = pending.releases.take_all();
+
+        // Each committed index is read once. If it advanced between two changes of a record, the
+        // later change would be applied before the earlier one.
+        let mut committed_indexes: Map<ShardId, u64> = Map::default();
         let mut applicable = Vec::new();
-        let mut deferred = Vec::new();
-        for release in releases {
-            let (committed, uncommitted) =
-                release.split_at_committed_index(self.committed(release.shard));
-            applicable.extend(committed);
-            deferred.extend(uncommitted);
-        }
+        let mut keep_uncommitted = |changes: &[ReferenceChange]| {
+            let mut deferred = Vec::new();
+            for change in changes {
+                let index = *committed_indexes
+                    .entry(change.shard)
+                    .or_insert_with(|| self.committed(change.shard));
+                let (committed, uncommitted) = change.split_at_committed_index(index);
+                applicable.extend(committed);
+                deferred.extend(uncommitted);
+            }
+            deferred
+        };
+        *in_flight = keep_uncommitted(&in_flight);
+        let deferred = keep_uncommitted(&pending.releases.take_all());
         pending.releases.put_back(deferred);
         drop(pending);
         self.apply_reference_changes(&applicable);
@@ -297,4 +309,44 @@ impl<D: Disk> Journal<D> {
 fn is_older_checkpoint(name: FileName, shard: ShardId, index: u64) -> bool {
     name.checkpoint_position()
         .is_some_and(|(file_shard, file_index)| file_shard == shard && file_index < index)
+}
+
+#[cfg(test)]
+mod tests {
+    use menzil_model::{Class, RecordIndex};
+
+    use super::*;
+    use crate::disk::memory::MemoryDisk;
+    use crate::options::Options;
+    use crate::recovery::replay::NoReplay;
+
+    const SHARD: ShardId = ShardId(1);
+
+    #[test]
+    fn a_release_does_not_overtake_a_retain_whose_commit_is_running() {
+        let options = Options {
+            segment_bytes: 64 << 10,
+            checkpoint_reserve_bytes: 4096,
+            ..Options::default()
+        };
+        let journal = Journal::open(MemoryDisk::new(1), options, &mut NoReplay).unwrap();
+        journal.needs_known();
+        journal.append(SHARD, Class::Message, 1, |bytes| bytes.extend(b"live"));
+        journal.step().unwrap();
+
+        journal.batch().retain_run(SHARD, 1, 1);
+        for _ in 0..100 {
+            journal.append(SHARD, Class::Message, 0, |bytes| bytes.extend([0; 1000]));
+        }
+        let (_, is_running) = journal.commit_one_batch().unwrap();
+        assert!(is_running);
+        journal.batch().release(SHARD, 1, 1);
+        drop(journal.freeze(SHARD));
+        journal.step().unwrap();
+
+        let freeze = journal.freeze(SHARD);
+        journal.install_checkpoint(freeze, &[b"state"]).unwrap();
+        assert_eq!(journal.payload(SHARD, RecordIndex(1)).unwrap(), b"live");
+        assert_eq!(journal.references(SHARD), [(1, 1)]);
+    }
 }

@@ -109,6 +109,7 @@ impl<D: Disk> Journal<D> {
             pending: Mutex::new(PendingAppends::default()),
             wake: Condvar::new(),
             in_flight: RwLock::new(RecordBuffer::default()),
+            in_flight_changes: Mutex::default(),
             writer: Mutex::new(writer),
             locations: RwLock::new(locations),
             preparer: SegmentPreparer::new(ready, spares, sealed, next_id),

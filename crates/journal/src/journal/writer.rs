@@ -6,7 +6,7 @@
 //! segment, until the previous sync has returned.
 //!
 //! ```text
-//! lock order: writer → in_flight → pending; locations alone
+//! lock order: writer → in_flight_changes → in_flight → pending; in_flight_changes → locations
 //! a record is always in pending, in_flight or locations, and moves only in that order
 //! ```
 
@@ -145,8 +145,6 @@ impl<F> ActiveSegment<F> {
 pub(crate) struct FlushProgress {
     /// The number of records that a caller waits for.
     awaited: u64,
-    /// The reference changes to apply once all of the records are committed.
-    releases: Vec<ReferenceChange>,
     cursor: BufferCursor,
 }
 
@@ -286,7 +284,8 @@ impl<D: Disk> Journal<D> {
         self.room.subtract_unwritten_bytes(in_flight.bytes());
         in_flight.clear();
         drop(in_flight);
-        self.apply_reference_changes(&progress.releases);
+        let mut changes = lock_mutex(&self.in_flight_changes);
+        self.apply_reference_changes(&std::mem::take(&mut *changes));
         Ok(())
     }
 
@@ -301,21 +300,22 @@ impl<D: Disk> Journal<D> {
     /// Moves the pending records to the buffer from which they are written. If there are none,
     /// applies the queued reference count changes at once.
     fn take_pending_records(&self) -> Result<Option<FlushProgress>, StorageError> {
+        let mut changes = lock_mutex(&self.in_flight_changes);
         let mut in_flight = write_lock(&self.in_flight);
         let mut pending = lock_mutex(&self.pending);
         if pending.buffer.is_corrupted() {
             return Err(StorageError::Encoder);
         }
         pending.commit_requested = false;
+        *changes = pending.releases.take_all();
         let progress = FlushProgress {
             awaited: std::mem::take(&mut pending.awaited),
-            releases: pending.releases.take_all(),
             cursor: BufferCursor::default(),
         };
         if pending.buffer.is_empty() {
             drop(pending);
             drop(in_flight);
-            self.apply_reference_changes(&progress.releases);
+            self.apply_reference_changes(&std::mem::take(&mut *changes));
             return Ok(None);
         }
         std::mem::swap(&mut pending.buffer, &mut *in_flight);
