@@ -277,20 +277,15 @@ impl<D: Disk> Journal<D> {
         uses_reserve: bool,
     ) -> io::Result<Reclaimed> {
         let mut cold = cold::create_compacted_file(&self.disk, self.next_file_id(), uses_reserve)?;
-        let finished = self
+        let moved = self
             .copy_records(state, &plan.record_sets, &mut cold)
-            .and_then(|moved| Ok((moved, cold::finish_compacted_file(&self.disk, &mut cold)?)));
-        let (moved, (segment, contents)) = match finished {
-            Ok((moved, _)) if moved.is_empty() => {
-                cold::discard_compacted_file(&self.disk, &cold);
-                return Ok(Reclaimed::default());
-            }
-            Ok(finished) => finished,
-            Err(error) => {
-                cold::discard_compacted_file(&self.disk, &cold);
-                return Err(error);
-            }
-        };
+            .inspect_err(|_| cold::discard_compacted_file(&self.disk, &cold))?;
+        if moved.is_empty() {
+            cold::discard_compacted_file(&self.disk, &cold);
+            return Ok(Reclaimed::default());
+        }
+        let (segment, contents) = cold::finish_compacted_file(&self.disk, &mut cold)
+            .inspect_err(|_| cold::discard_compacted_file(&self.disk, &cold))?;
         self.add_to_file_inventory(FileName::Cold(segment.id))?;
         let records = contents.record_count();
         let bytes = contents.end;
@@ -470,3 +465,60 @@ const RECORDS_PER_READ: usize = 256;
 const MOVES_PER_LOCK: usize = 4096;
 /// Space for the file header, and for one batch header with padding.
 const ROOM_FOR_HEADERS: u64 = 2048;
+
+#[cfg(test)]
+mod tests {
+    use menzil_model::Class;
+
+    use super::*;
+    use crate::disk::memory::MemoryDisk;
+    use crate::recovery::replay::NoReplay;
+
+    const SHARD: ShardId = ShardId(1);
+    const LIVE: &[u8] = b"the only live record";
+
+    fn open(disk: &MemoryDisk) -> Journal<MemoryDisk> {
+        let options = Options {
+            segment_bytes: 64 << 10,
+            checkpoint_reserve_bytes: 4096,
+            evacuation_reserve_bytes: 16 << 10,
+            ..Options::default()
+        };
+        Journal::open(disk.clone(), options, &mut NoReplay).unwrap()
+    }
+
+    fn damage_live_record(disk: &MemoryDisk) {
+        for name in disk.list().unwrap() {
+            let mut bytes = disk.bytes(&name).unwrap();
+            if let Some(start) = bytes.windows(LIVE.len()).position(|part| part == LIVE) {
+                bytes[start] ^= 1;
+                disk.set_bytes(&name, &bytes);
+            }
+        }
+    }
+
+    #[test]
+    fn a_step_that_can_read_no_record_on_a_full_disk_leaves_no_cold_file() {
+        let disk = MemoryDisk::new(1);
+        let journal = open(&disk);
+        journal.needs_known();
+        journal.append(SHARD, Class::Message, 1, |bytes| bytes.extend(LIVE));
+        for _ in 0..100 {
+            journal.append(SHARD, Class::Message, 0, |bytes| bytes.extend([0; 8000]));
+            journal.step().unwrap();
+        }
+        let freeze = journal.freeze(SHARD);
+        journal.install_checkpoint(freeze, &[b"state"]).unwrap();
+        journal.prepare().unwrap();
+        damage_live_record(&disk);
+        disk.set_capacity(Some(disk.used()));
+
+        assert_eq!(journal.reclaim_step().unwrap(), None);
+        assert_eq!(lock_mutex(&journal.reclamation.state).unreadable.len(), 1);
+        drop(journal);
+        disk.set_capacity(None);
+        assert_eq!(open(&disk).committed(SHARD), 101);
+        let names = disk.list().unwrap();
+        assert!(!names.iter().any(|name| name.starts_with("cold")));
+    }
+}
