@@ -231,14 +231,14 @@ fn non_local_reason(headers: &[httparse::Header<'_>]) -> Option<String> {
             "the header {name} shows that a proxy forwarded the request"
         ));
     }
-    if let Some(origin) = value(headers, "origin").filter(|origin| !is_local(origin)) {
+    if let Some(origin) = values(headers, "origin").find(|origin| !is_local(origin)) {
         let origin = truncated(origin);
         return Some(format!(
             "the page's Origin is {origin}, not localhost or a loopback address"
         ));
     }
-    value(headers, "host")
-        .filter(|host| !str::from_utf8(host).is_ok_and(is_own_host))
+    values(headers, "host")
+        .find(|host| !str::from_utf8(host).is_ok_and(is_own_host))
         .map(truncated)
         .map(|host| format!("the request's Host is {host}, not a name of this machine"))
 }
@@ -266,19 +266,26 @@ fn refuse(status: &str, reason: &'static str) -> Refused {
 
 /// The trimmed value of a header. Returns `None` if the header is missing or repeated.
 fn value<'header>(headers: &[httparse::Header<'header>], name: &str) -> Option<&'header [u8]> {
-    let mut matching = headers
-        .iter()
-        .filter(|header| header.name.eq_ignore_ascii_case(name));
-    let value = matching.next()?.value.trim_ascii();
+    let mut matching = values(headers, name);
+    let value = matching.next()?;
     matching.next().is_none().then_some(value)
+}
+
+/// The trimmed values of all headers with this name.
+fn values<'header>(
+    headers: &[httparse::Header<'header>],
+    name: &str,
+) -> impl Iterator<Item = &'header [u8]> {
+    headers
+        .iter()
+        .filter(move |header| header.name.eq_ignore_ascii_case(name))
+        .map(|header| header.value.trim_ascii())
 }
 
 /// The comma-separated tokens of all headers with this name.
 fn tokens<'header>(headers: &[httparse::Header<'header>], name: &str) -> Vec<&'header [u8]> {
-    headers
-        .iter()
-        .filter(|header| header.name.eq_ignore_ascii_case(name))
-        .flat_map(|header| header.value.split(|byte| *byte == b','))
+    values(headers, name)
+        .flat_map(|value| value.split(|byte| *byte == b','))
         .map(<[u8]>::trim_ascii)
         .collect()
 }
@@ -416,6 +423,23 @@ mod tests {
             let (taken, _) = take(request.as_bytes(), request.len());
             let reason = taken.unwrap().unwrap().non_local_reason;
             assert_eq!(reason.is_some(), is_foreign, "{origin}");
+        }
+    }
+
+    #[test]
+    fn every_value_of_a_repeated_origin_or_host_is_checked() {
+        for (headers, is_foreign) in [
+            (
+                "Origin: http://localhost\r\nOrigin: https://example.com",
+                true,
+            ),
+            ("Host: example.com", true),
+            ("Host: localhost", false),
+        ] {
+            let request = REQUEST.replace("Host:", &format!("{headers}\r\nHost:"));
+            let (taken, _) = take(request.as_bytes(), request.len());
+            let reason = taken.unwrap().unwrap().why_foreign;
+            assert_eq!(reason.is_some(), is_foreign, "{headers}");
         }
     }
 }
