@@ -294,9 +294,9 @@ impl std::fmt::Debug for Packed {
 fn check_sequences(mut column: Column<'_>, count: u64) -> Option<(Sequence, Sequence)> {
     let mut first = None;
     let mut last = 0_u64;
-    let mut seen = 0;
+    let mut seen = 0_u64;
     while let Some((step, times)) = column.next_run() {
-        seen += times;
+        seen = seen.checked_add(times)?;
         first.get_or_insert(step);
         last = last.checked_add(step.checked_mul(times)?)?;
         if seen > 1 && step == 0 {

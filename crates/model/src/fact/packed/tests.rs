@@ -178,3 +178,14 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn sequences_whose_count_overflows_are_refused() {
+    let longest = u64::MAX >> 1;
+    let mut bytes = Vec::new();
+    for (step, times) in [(0, 1), (1, longest), (1, longest), (1, 1)] {
+        bytes.put_varint(times << 1);
+        bytes.put_varint(step);
+    }
+    assert_eq!(check_sequences(Column::new(&bytes), 1), None);
+}
