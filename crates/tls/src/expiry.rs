@@ -84,9 +84,15 @@ pub fn allow_expired_ca(is_allowed: bool) {
 /// Whether outgoing connections accept a CA outside its validity period.
 pub fn is_expired_ca_allowed() -> bool {
     let setting = *SETTING.lock();
-    setting.unwrap_or_else(|| {
-        std::env::var(VARIABLE).is_ok_and(|value| matches!(&*value, "true" | "on" | "yes" | "1"))
-    })
+    setting.unwrap_or_else(|| std::env::var(VARIABLE).is_ok_and(|value| is_true(&value)))
+}
+
+/// Whether the text is one of the server's spellings of true.
+fn is_true(text: &str) -> bool {
+    matches!(
+        text.to_ascii_lowercase().as_str(),
+        "true" | "on" | "yes" | "1"
+    )
 }
 
 pub(crate) fn check_ca_validity(ca: &Summary, now: UnixTime) -> Result<(), Error> {
@@ -104,4 +110,15 @@ pub(crate) fn check_ca_validity(ca: &Summary, now: UnixTime) -> Result<(), Error
         },
     };
     Err(CertificateError::Other(OtherError(Arc::new(error))).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_variable_is_case_insensitive() {
+        assert!(["true", "TRUE", "On", "Yes", "1"].into_iter().all(is_true));
+        assert!(!["", "FALSE", "off", "0"].into_iter().any(is_true));
+    }
 }
