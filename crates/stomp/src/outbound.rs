@@ -374,9 +374,13 @@ impl Outbound {
         consumer_tag: &Name,
         last: DeliveryTag,
     ) -> Option<Vec<DeliveryTag>> {
-        let tags = &mut self.subscriptions.get_mut(consumer_tag)?.unacknowledged;
-        let at = tags.binary_search(&last).ok()?;
-        Some(tags.drain(..=at).collect())
+        let subscription = self.subscriptions.get_mut(consumer_tag)?;
+        let at = subscription.unacknowledged.binary_search(&last).ok()?;
+        let settled = subscription.unacknowledged.drain(..=at).collect();
+        if subscription.is_cancelled && subscription.unacknowledged.is_empty() {
+            self.subscriptions.remove(consumer_tag);
+        }
+        Some(settled)
     }
 }
 
@@ -436,4 +440,31 @@ fn put_message_head(out: &mut Vec<u8>, delivery: &Delivering<'_>, session: &str,
     }
     put_properties(out, delivery.properties.unwrap_or(properties));
     put_length(out, body_bytes);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cancelled_subscription_is_removed_with_its_last_delivery() {
+        let tag = Name::from("T_1");
+        let deliveries = [DeliveryTag(1), DeliveryTag(2)];
+        let subscription = Subscription {
+            mode: AckMode::Cumulative,
+            queue: Name::from("orders"),
+            binding: None,
+            is_topic: false,
+            is_cancelled: false,
+            unacknowledged: deliveries.into(),
+        };
+        let mut outbound = Outbound::new(Framing::Plain);
+        outbound.subscribe(tag.clone(), subscription);
+        outbound.cancel(&tag);
+
+        for delivery in deliveries {
+            assert_eq!(outbound.take_up_to(&tag, delivery), Some(vec![delivery]));
+        }
+        assert!(outbound.subscriptions.is_empty());
+    }
 }
