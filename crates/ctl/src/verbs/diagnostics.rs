@@ -209,7 +209,7 @@ fn message_sizes(context: &Context) -> Result<(), Error> {
             && let Some((_, rest)) = series.rsplit_once("le=\"")
             && let Some((bound, count)) = rest.split_once("\"} ")
         {
-            let bound = bound.trim_end_matches(".0").parse().unwrap_or(u64::MAX);
+            let bound = parse_bound(bound).unwrap_or(u64::MAX);
             *buckets.entry(bound).or_default() += count.parse().unwrap_or(0);
         }
     }
@@ -236,6 +236,12 @@ fn message_sizes(context: &Context) -> Result<(), Error> {
     Ok(())
 }
 
+/// Parses the bound of a bucket, such as `100.0` or `1e+06`. Returns `None` for `+Inf`.
+fn parse_bound(text: &str) -> Option<u64> {
+    // A whole `f64` is displayed without a fraction or an exponent.
+    text.parse::<f64>().ok()?.to_string().parse().ok()
+}
+
 /// Returns a percentage with two decimals, or 0 if `whole` is 0.
 fn percentage(part: u64, whole: u64) -> f64 {
     let hundredths = (u128::from(part) * 10_000).checked_div(whole.into());
@@ -244,4 +250,17 @@ fn percentage(part: u64, whole: u64) -> f64 {
             .and_then(|hundredths| u32::try_from(hundredths).ok())
             .unwrap_or(0),
     ) / 100.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bucket_bounds_are_read_with_and_without_an_exponent() {
+        assert_eq!(parse_bound("100.0"), Some(100));
+        assert_eq!(parse_bound("1e+06"), Some(1_000_000));
+        assert_eq!(parse_bound("5e+07"), Some(50_000_000));
+        assert_eq!(parse_bound("+Inf"), None);
+    }
 }
