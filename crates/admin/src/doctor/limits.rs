@@ -202,7 +202,7 @@ fn of_user(node: &Node, user: &Name, used: u64) -> Option<Usage> {
         limit,
         fix: format!(
             "Look for clients that leak them, or raise `max-connections` of {} on the console's \
-             Limits page or with `menzil ctl set_user_limits`, which replaces all its limits.",
+             Limits page or with `menzil ctl set_user_limits`.",
             argument(user)
         ),
     })
