@@ -9,6 +9,7 @@ use crate::BenchError;
 use crate::connection::Connection;
 use crate::numbers::{count, length};
 use crate::options::{ExchangeKind, Options};
+use crate::scenario::{Churned, Kind};
 use crate::wire::{self, id};
 use std::hash::{BuildHasher, RandomState};
 
@@ -40,6 +41,8 @@ pub(crate) struct Topology {
     dead_queue_count: u64,
     /// Bindings that match no message.
     non_matching_count: u64,
+    /// Whether the run itself adds and removes non-matching bindings.
+    churns_bindings: bool,
     /// Whether non-matching topic bindings share no word with the routing key.
     apart: bool,
     /// The average number of queues to which a direct exchange routes a message.
@@ -62,6 +65,7 @@ impl Topology {
             queue_count: options.queue_count,
             dead_queue_count: options.dead_queue_count,
             non_matching_count: options.binding_count.saturating_sub(options.queue_count),
+            churns_bindings: options.scenario.kind == Kind::Churn(Churned::Bindings),
             apart: options.apart,
             reach: options.reach,
         }
@@ -275,7 +279,8 @@ impl Topology {
     /// of the queue for non-matching bindings.
     fn all_queues(&self) -> Vec<String> {
         let dead = (0..self.dead_queue_count).map(|index| format!("{}.dead.{index}", self.name));
-        let has_elsewhere = self.kind.has_patterns() || self.non_matching_count > 0;
+        let has_elsewhere =
+            self.kind.has_patterns() || self.non_matching_count > 0 || self.churns_bindings;
         let elsewhere = has_elsewhere.then(|| self.elsewhere());
         let alive = (0..self.queue_count).map(|index| self.queue(index));
         alive.chain(dead).chain(elsewhere).collect()
@@ -461,5 +466,11 @@ mod tests {
         unique.sort();
         unique.dedup();
         assert_eq!(unique.len(), keys.len());
+    }
+
+    #[test]
+    fn churned_bindings_of_a_direct_exchange_have_their_queue() {
+        let topology = topology("--scenario churn-bindings --exchange direct");
+        assert!(topology.all_queues().contains(&topology.elsewhere()));
     }
 }
