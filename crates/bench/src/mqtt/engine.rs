@@ -155,6 +155,9 @@ impl MqttEngine {
         progress: &mut Progress,
     ) -> Result<(), BenchError> {
         self.stored_deliveries = deliveries;
+        for link in &mut self.links {
+            link.handle_buffered(clock(self.epoch), &mut self.tally)?;
+        }
         self.wait_for_all(idle_timeout, progress)
     }
 

@@ -37,7 +37,7 @@ pub(crate) struct Link {
     stream: Stream,
     version: Version,
     pub(crate) role: Role,
-    /// The beginning of a packet that is not whole yet.
+    /// The unhandled input: an incomplete packet, or what followed a CONNACK or a SUBACK.
     partial: Vec<u8>,
     output: Vec<u8>,
     /// How much of `output` the kernel has taken.
@@ -152,7 +152,21 @@ impl Link {
             Err(BenchError::Io(error)) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
             Err(error) => return Err(error),
         };
-        let mut rest = input.get(..filled).unwrap_or_default();
+        self.handle(input.get(..filled).unwrap_or_default(), now, tally)
+    }
+
+    /// Handles the packets that were read together with a CONNACK or a SUBACK.
+    pub(crate) fn handle_buffered(
+        &mut self,
+        now: u64,
+        tally: &mut Tally,
+    ) -> Result<(), BenchError> {
+        let buffered = std::mem::take(&mut self.partial);
+        self.handle(&buffered, now, tally)
+    }
+
+    /// Handles every whole packet, and keeps the remaining bytes.
+    fn handle(&mut self, mut rest: &[u8], now: u64, tally: &mut Tally) -> Result<(), BenchError> {
         let output = &mut self.output;
         while let Some(packet) = wire::split(&mut rest)? {
             match &mut self.role {
@@ -347,4 +361,44 @@ fn refused(error: BenchError, address: SocketAddr) -> BenchError {
         };
     }
     error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mqtt::engine::MqttEngine;
+    use crate::progress::Progress;
+    use std::net::TcpListener;
+
+    #[test]
+    fn a_delivery_that_arrives_with_the_connack_is_drained() {
+        const CONNACK_AND_PUBLISH: &[u8] = b"\x20\x02\x01\x00\x30\x03\x00\x01t";
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let broker = std::thread::spawn(move || {
+            let (mut socket, _) = listener.accept().unwrap();
+            socket.write_all(CONNACK_AND_PUBLISH).unwrap();
+            socket
+        });
+        let connect = Connect {
+            version: Version::V311,
+            client_id: "subscriber",
+            session: Session::Durable,
+            user: None,
+            password: None,
+        };
+        let (mut link, _) = Link::connect(address, None, connect).unwrap();
+        let _socket = broker.join().unwrap();
+        link.role = Role::Subscriber(Subscriber {
+            version: Version::V311,
+            stamped: false,
+        });
+
+        let mut engine = MqttEngine::new(vec![link], 1, 1).unwrap();
+        let mut progress = Progress::new("drain", true);
+        engine
+            .drain(1, Duration::from_secs(1), &mut progress)
+            .unwrap();
+        assert_eq!(engine.lost(), Some(0));
+    }
 }
