@@ -42,6 +42,8 @@ pub(super) struct Jobs {
     failures: u32,
     retry_at: Instant,
     blocks_checked_at: Option<Instant>,
+    /// Whether the running base checks that the store still has the blocks that it reuses.
+    is_checking_blocks: bool,
     is_retention_due: bool,
     /// The oldest base when retention last ran to its end.
     retained: Option<BaseName>,
@@ -82,6 +84,7 @@ impl Jobs {
             failures: 0,
             retry_at: Instant::now(),
             blocks_checked_at: None,
+            is_checking_blocks: false,
             is_retention_due: false,
             retained: None,
         }
@@ -179,6 +182,7 @@ impl Jobs {
 
         let previous = self.bases.last().copied();
         self.log_bytes = 0;
+        self.is_checking_blocks = self.is_block_check_due();
         BaseUpload {
             uploader,
             id: log.id.clone(),
@@ -191,7 +195,7 @@ impl Jobs {
             },
             state: log.state.clone(),
             previous,
-            check_blocks: self.is_block_check_due(),
+            check_blocks: self.is_checking_blocks,
             is_optional: self.has_base(),
             is_cancelled,
         }
@@ -200,6 +204,13 @@ impl Jobs {
     fn is_block_check_due(&self) -> bool {
         self.blocks_checked_at
             .is_none_or(|at| at.elapsed() >= CHECK_BLOCKS_EVERY)
+    }
+
+    /// Restarts the interval between block checks, if the completed base made one.
+    fn record_block_check(&mut self) {
+        if self.is_checking_blocks {
+            self.blocks_checked_at = Some(Instant::now());
+        }
     }
 
     /// Returns the wait after a failed base, which doubles with each failure.
@@ -234,9 +245,7 @@ impl Jobs {
                 self.failures = 0;
                 self.is_base_due = false;
                 self.is_retention_due = true;
-                if self.is_block_check_due() {
-                    self.blocks_checked_at = Some(Instant::now());
-                }
+                self.record_block_check();
                 reporter.end_base(None);
             }
             Outcome::Base(Err(error)) => {
@@ -271,4 +280,20 @@ fn retention_ms(uploader: &Uploader<'_>) -> u64 {
         .settings
         .backup_retention_seconds
         .saturating_mul(1000)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_check_stays_due_until_a_base_has_made_it() {
+        let mut jobs = Jobs::new(Vec::new(), 1, 0);
+        jobs.record_block_check();
+        assert!(jobs.is_block_check_due());
+
+        jobs.is_checking_blocks = true;
+        jobs.record_block_check();
+        assert!(!jobs.is_block_check_due());
+    }
 }
