@@ -203,6 +203,7 @@ impl Move {
                 "the move was interrupted",
                 "the log was not committed",
             );
+            spawn_blocking(move || old_shard.discard());
             return None;
         }
 
@@ -225,6 +226,7 @@ impl Move {
             Err(reason) => {
                 self.count_failure(cluster, LOSSY_TRANSFER, &reason);
                 self.settle(cluster, true);
+                spawn_blocking(move || old_shard.discard());
                 return None;
             }
         };
