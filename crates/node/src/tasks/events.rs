@@ -21,8 +21,9 @@ pub(super) async fn announce_loop(node: Arc<Node>) {
                 None => node.events.posted.notified().await,
                 Some((_, due)) if due.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
                 Some((vhost, due)) => {
-                    let local = relay.forward(&node, &vhost, due).await;
+                    let (local, admission) = relay.forward(&node, &vhost, due).await;
                     announce(&node, &vhost, local);
+                    drop(admission);
                     tokio::task::yield_now().await;
                 }
             }

@@ -71,40 +71,45 @@ impl Relay {
     }
 
     /// Sends the events among `due` to the leader. Returns the notices that this node must publish
-    /// itself, or count as dropped.
+    /// itself, or count as dropped. If this node leads, it also returns the admission that delays a
+    /// move until they are published.
     pub(super) async fn forward(
         &mut self,
         node: &Node,
         vhost: &Name,
         due: Vec<Notice>,
-    ) -> Vec<Notice> {
+    ) -> (Vec<Notice>, Option<Admission>) {
         let is_event = |notice: &Notice| notice.kind == NoticeKind::Event;
         let Some(cluster) = &node.cluster else {
-            return due;
+            return (due, None);
         };
         if !due.iter().any(is_event) {
-            return due;
+            return (due, None);
         }
 
         let deadline = Instant::now() + LEADER_TIMEOUT;
-        while admit(node, vhost).is_none() {
+        loop {
+            if let Some(admission) = admit(node, vhost) {
+                self.is_failing = false;
+                return (due, Some(admission));
+            }
+
             let frame = || encode(due.iter().filter(|notice| is_event(notice)));
             match self.send(cluster, vhost, frame).await {
                 Outcome::Accepted => {
                     self.is_failing = false;
-                    return due.into_iter().filter(|notice| !is_event(notice)).collect();
+                    let others = due.into_iter().filter(|notice| !is_event(notice));
+                    return (others.collect(), None);
                 }
                 Outcome::NoLeader if !self.is_failing && Instant::now() < deadline => {
                     sleep(RETRY_PAUSE).await;
                 }
                 Outcome::NoLeader | Outcome::Unknown => {
                     self.is_failing = true;
-                    return due;
+                    return (due, None);
                 }
             }
         }
-        self.is_failing = false;
-        due
     }
 
     async fn send(
