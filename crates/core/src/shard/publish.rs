@@ -482,7 +482,7 @@ impl Queues {
         for entry in entries {
             if let Some(queue) = self.by_id.get_mut(&entry.queue) {
                 queue
-                    .moved
+                    .commit_wait
                     .wait_for_queue_move_commit(entry.durable, index.max(source_index));
             }
         }

@@ -256,7 +256,7 @@ impl Shard {
                 .add(queue, item.sequence, item.extent.total_bytes);
         }
         queue
-            .moved
+            .commit_wait
             .wait_for_queue_move_commit(false, watermark_index.max(source_index));
         queue.record_arrival(self.queues.arrival_second);
         queue.advance_sequence_past(item.sequence);

@@ -155,7 +155,7 @@ impl ReplayMatcher<'_> {
 
             if must_copy && entry.item.is_journaled() {
                 queue
-                    .moved
+                    .commit_wait
                     .wait_for_queue_move_commit(false, entry.item.origin.index);
             }
             let message_expiry = if queue.role.is_stream() {
