@@ -126,7 +126,7 @@ impl<'a> Series<'a> {
     /// unless earlier documents are still to be counted.
     pub fn append(self, rows: &[Row], from: Cursor, to: Cursor) -> Result<(State, Skipped), Error> {
         self.add(|tables| {
-            tables.db.append(self.name, rows, [from, to])?;
+            tables.db.append(self.name, rows, from, to)?;
             let before = tables.existing_state()?;
             let mut fold = Fold::new(before.clone());
             if before.counted_id >= from.last_id {
@@ -191,7 +191,7 @@ impl<'a> Series<'a> {
         mut work: impl FnMut(&mut Tables<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let mut result = None;
-        self.database.reading(deadline, &mut |db| {
+        self.database.run_read(deadline, &mut |db| {
             result = Some(work(&mut Tables::new(db, self.name))?);
             Ok(())
         })?;
@@ -201,7 +201,7 @@ impl<'a> Series<'a> {
     /// Runs a transaction that stores documents or rollups.
     fn add<T>(self, mut work: impl FnMut(&mut Tables<'_>) -> Result<T, Error>) -> Result<T, Error> {
         let mut result = None;
-        self.database.adding(&mut |db| {
+        self.database.run_write(&mut |db| {
             result = Some(work(&mut Tables::new(db, self.name))?);
             Ok(())
         })?;
@@ -215,7 +215,7 @@ impl<'a> Series<'a> {
         mut work: impl FnMut(&mut Tables<'_>, u64) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let mut result = None;
-        self.database.freeing(&mut |db, rows_max| {
+        self.database.run_deletion(&mut |db, rows_max| {
             result = Some(work(&mut Tables::new(db, self.name), rows_max)?);
             Ok(())
         })?;

@@ -12,14 +12,14 @@ use crate::document::Row;
 /// Runs transactions.
 pub trait Database {
     /// Runs a transaction that changes nothing.
-    fn reading(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error>;
+    fn run_read(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error>;
 
     /// Runs a transaction that stores documents or rollups.
-    fn adding(&self, work: &mut Work<'_>) -> Result<(), Error>;
+    fn run_write(&self, work: &mut Work<'_>) -> Result<(), Error>;
 
     /// Runs a transaction that must also work on a full disk. It is repeated with fewer rows until
     /// it fits.
-    fn freeing(&self, work: &mut Freeing<'_>) -> Result<(), Error>;
+    fn run_deletion(&self, work: &mut Freeing<'_>) -> Result<(), Error>;
 }
 
 /// The statements of a transaction.
@@ -69,7 +69,8 @@ pub trait Transaction {
         &mut self,
         name: &CollectionName,
         rows: &[Row],
-        step: [Cursor; 2],
+        from: Cursor,
+        to: Cursor,
     ) -> Result<(), Error>;
 
     /// [`super::Sink::trim`] for at most `rows_max` documents, whose ids are at most `id_max`.

@@ -23,7 +23,7 @@ struct OpenTransaction<'a> {
 }
 
 impl Database for Postgres {
-    fn reading(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error> {
+    fn run_read(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error> {
         let mut lease = self.readers.lease(deadline)?;
         let timeout = deadline.saturating_duration_since(Instant::now()) + CANCEL_TIMEOUT;
         let connect = || self.connect(Role::Reader);
@@ -37,7 +37,7 @@ impl Database for Postgres {
         })
     }
 
-    fn adding(&self, work: &mut Work<'_>) -> Result<(), Error> {
+    fn run_write(&self, work: &mut Work<'_>) -> Result<(), Error> {
         self.transaction(Intent::Use, |connection| {
             work(&mut OpenTransaction {
                 connection,
@@ -46,8 +46,8 @@ impl Database for Postgres {
         })
     }
 
-    fn freeing(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
-        self.adding(&mut |db| work(db, DOCUMENTS_MAX))
+    fn run_deletion(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
+        self.run_write(&mut |db| work(db, DOCUMENTS_MAX))
     }
 }
 
@@ -129,7 +129,8 @@ impl Transaction for OpenTransaction<'_> {
         &mut self,
         name: &CollectionName,
         rows: &[Row],
-        [from, to]: [Cursor; 2],
+        from: Cursor,
+        to: Cursor,
     ) -> Result<(), Error> {
         self.connection.run(self.timeout, async |db| {
             write::append(db, name, rows, from, to).await

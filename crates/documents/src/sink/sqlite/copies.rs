@@ -367,19 +367,19 @@ impl CopyDatabase<'_> {
 }
 
 impl Database for CopyDatabase<'_> {
-    fn reading(&self, _: Instant, work: &mut Work<'_>) -> Result<(), Error> {
+    fn run_read(&self, _: Instant, work: &mut Work<'_>) -> Result<(), Error> {
         self.copies
             .sqlite()?
             .change(self.name, |db| work(&mut self.check(db)?))
     }
 
-    fn adding(&self, work: &mut Work<'_>) -> Result<(), Error> {
+    fn run_write(&self, work: &mut Work<'_>) -> Result<(), Error> {
         self.copies.sqlite()?.inventory.reserve.keep()?;
         // `reading` also uses the connection that writes, and ignores the deadline.
-        self.reading(Instant::now(), work)
+        self.run_read(Instant::now(), work)
     }
 
-    fn freeing(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
+    fn run_deletion(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
         let sqlite = self.copies.sqlite()?;
         let work = RefCell::new(work);
         if !sqlite.exists()? {

@@ -15,7 +15,7 @@ use crate::sink::{Cursor, Dialect, Retention, SERIES_SCHEMA_VERSION, errors};
 pub(super) struct OpenTransaction<'a>(pub(super) &'a Connection);
 
 impl Database for Sqlite {
-    fn reading(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error> {
+    fn run_read(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error> {
         self.check_undamaged()?;
         let outcome = self.read(deadline, |db| {
             work(&mut OpenTransaction(&*db.transaction()?))
@@ -23,7 +23,7 @@ impl Database for Sqlite {
         outcome.ok_or_else(errors::no_table)
     }
 
-    fn adding(&self, work: &mut Work<'_>) -> Result<(), Error> {
+    fn run_write(&self, work: &mut Work<'_>) -> Result<(), Error> {
         if !self.exists()? {
             return Err(errors::no_table());
         }
@@ -33,7 +33,7 @@ impl Database for Sqlite {
         })
     }
 
-    fn freeing(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
+    fn run_deletion(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
         if !self.exists()? {
             return Err(errors::no_table());
         }
@@ -120,7 +120,8 @@ impl Transaction for OpenTransaction<'_> {
         &mut self,
         name: &CollectionName,
         rows: &[Row],
-        [from, to]: [Cursor; 2],
+        from: Cursor,
+        to: Cursor,
     ) -> Result<(), Error> {
         write::append(self.0, name, rows, from, to)
     }
