@@ -207,7 +207,6 @@ fn export_spans(batches: &Receiver<Vec<Span>>, send: impl Fn(String) -> Result<(
 fn span_json(span: &Span) -> Value {
     // A span ID has 64 bits and must not be zero.
     let span_id = (entropy::entropy() >> 64) | 1;
-    let (start_ms, end_ms) = span.times;
     let nanoseconds = |ms: u64| Duration::from_millis(ms).as_nanos().to_string();
     let attributes: Vec<_> = span
         .attributes
@@ -220,8 +219,8 @@ fn span_json(span: &Span) -> Value {
         "parentSpanId": format!("{:016x}", span.parent_id),
         "name": span.name,
         "kind": SPAN_KIND_INTERNAL,
-        "startTimeUnixNano": nanoseconds(start_ms),
-        "endTimeUnixNano": nanoseconds(end_ms),
+        "startTimeUnixNano": nanoseconds(span.start_ms),
+        "endTimeUnixNano": nanoseconds(span.end_ms),
         "attributes": attributes,
         "status": {"code": if span.is_error { STATUS_ERROR } else { 0 }},
     })

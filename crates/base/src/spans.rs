@@ -10,8 +10,10 @@ pub struct Span {
     pub trace_id: u128,
     pub parent_id: u64,
     pub name: String,
-    /// The start and the end, in milliseconds since 1970.
-    pub times: (u64, u64),
+    /// The start, in Unix milliseconds.
+    pub start_ms: u64,
+    /// The end, in Unix milliseconds.
+    pub end_ms: u64,
     pub is_error: bool,
     pub attributes: Vec<(&'static str, String)>,
 }

@@ -22,12 +22,22 @@ pub(super) fn push(line: &str) {
     lines.push_back((number, truncated.unwrap_or_default().into()));
 }
 
-/// The kept lines whose numbers are above `number`, and the number of the last line.
-pub fn after(number: u64) -> (Vec<String>, u64) {
+/// The result of [`after`].
+pub struct RecentLines {
+    pub lines: Vec<String>,
+    /// The number of the last line in the log, or 0 if there is none.
+    pub last: u64,
+}
+
+/// Returns the kept lines whose numbers are above `number`.
+pub fn after(number: u64) -> RecentLines {
     let lines = LINES.lock();
     let newer = lines
         .iter()
         .filter(|(line_number, _)| *line_number > number);
     let last = lines.back().map_or(0, |(last, _)| *last);
-    (newer.map(|(_, line)| line.to_string()).collect(), last)
+    RecentLines {
+        lines: newer.map(|(_, line)| line.to_string()).collect(),
+        last,
+    }
 }

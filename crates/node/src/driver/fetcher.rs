@@ -246,14 +246,16 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
     }
 }
 
+/// The result of [`read_now`].
+pub(crate) struct DirectRead {
+    pub(crate) messages: Messages,
+    /// Whether no message is only on an unreachable replica.
+    pub(crate) is_final: bool,
+}
+
 /// Reads messages on the calling thread, for a reader other than their queue. A message that is
-/// deleted, damaged or only on an unreachable replica is `None`. The flag is false if any is
-/// unreachable.
-pub(crate) fn read_now(
-    node: &Node,
-    shard: &ShardDriver,
-    wanted: Vec<FetchRequest>,
-) -> (Messages, bool) {
+/// deleted, damaged or only on an unreachable replica is `None`.
+pub(crate) fn read_now(node: &Node, shard: &ShardDriver, wanted: Vec<FetchRequest>) -> DirectRead {
     let fetch = Fetch {
         instance: shard.instance_id(),
         queue: QueueId(0),
@@ -271,7 +273,10 @@ pub(crate) fn read_now(
         });
         messages = with_gaps.collect();
     }
-    (messages, postponed.is_empty())
+    DirectRead {
+        messages,
+        is_final: postponed.is_empty(),
+    }
 }
 
 /// Returns the messages read, and those postponed because only an unreachable replica may have

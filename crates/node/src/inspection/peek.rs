@@ -197,8 +197,8 @@ fn read_stream_run(
     run: StreamRun,
 ) -> impl Iterator<Item = StreamEntry> + use<> {
     let (requests, times): (Vec<_>, Vec<_>) = run.entries.into_iter().unzip();
-    let (contents, _) = fetcher::read_now(node, shard, requests);
-    contents
+    fetcher::read_now(node, shard, requests)
+        .messages
         .into_iter()
         .zip(times)
         .map(move |((end, content), time_ms)| StreamEntry {
@@ -340,9 +340,9 @@ fn read_checked(
         }
     }
     if !whole.is_empty() {
-        let (messages, is_read_final) = fetcher::read_now(node, shard, whole);
-        found.extend(messages);
-        is_final = is_read_final;
+        let read = fetcher::read_now(node, shard, whole);
+        found.extend(read.messages);
+        is_final = read.is_final;
     }
 
     let peeked = entries.into_iter().map(|entry| Peeked {

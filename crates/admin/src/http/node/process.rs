@@ -71,14 +71,14 @@ struct RecentLog {
     params(("after" = Option<u64>, Query, description = "Only lines with a higher number")),
     responses((status = 200, body = RecentLog))))]
 pub(crate) async fn recent_lines(State(node): State<Arc<Node>>, query: Query) -> Reply {
-    let (lines, last) = log::recent::after(query.number("after")?.unwrap_or(0));
+    let recent = log::recent::after(query.number("after")?.unwrap_or(0));
     let file = std::path::absolute(&node.settings.log_file)
         .or_else(|_| std::fs::read_link("/proc/self/fd/2"))
         .ok()
         .filter(|file| file.is_file());
     ok(&RecentLog {
-        lines,
-        last,
+        lines: recent.lines,
+        last: recent.last,
         file: file.map(|file| file.display().to_string()),
     })
 }

@@ -409,7 +409,7 @@ const LOSSY_TRANSFER: &str = "transferring a virtual host without its transient 
 fn encode(node: &Node, shard: &ShardDriver, export: Export) -> Result<Vec<u8>, String> {
     let read = match export.unread() {
         [] => Vec::new(),
-        unread => fetcher::read_now(node, shard, unread.to_vec()).0,
+        unread => fetcher::read_now(node, shard, unread.to_vec()).messages,
     };
     export.encode(read)
 }

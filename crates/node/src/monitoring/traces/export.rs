@@ -112,7 +112,8 @@ fn span(vhost: &Name, envelope: &Envelope, step: &Step, end: u64) -> Option<Span
         trace_id,
         parent_id,
         name: text::kind_name(step.kind).to_owned(),
-        times: (step.at, end.max(step.at)),
+        start_ms: step.at,
+        end_ms: end.max(step.at),
         is_error: matches!(
             step.kind,
             StepKind::Unroutable | StepKind::Nacked | StepKind::Refused | StepKind::Dropped

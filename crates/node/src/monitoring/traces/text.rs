@@ -50,16 +50,28 @@ fn words(kind: StepKind) -> (&'static str, &'static str) {
     }
 }
 
-/// The role's name in the HTTP API, and in a sentence.
-pub fn place_names(kind: PlaceKind) -> (&'static str, &'static str) {
+/// The name of a kind of place in the HTTP API.
+pub fn object_type(kind: PlaceKind) -> &'static str {
     match kind {
-        PlaceKind::Queue => ("queue", "queue"),
-        PlaceKind::Stream => ("stream", "stream"),
-        PlaceKind::Session => ("session", "MQTT session"),
-        PlaceKind::SharedSubscription => ("shared_subscription", "shared subscription"),
-        PlaceKind::Delay => ("exchange", "exchange"),
-        PlaceKind::Retention => ("exchange", "the retained messages of exchange"),
-        PlaceKind::Collection => ("collection", "collection"),
+        PlaceKind::Queue => "queue",
+        PlaceKind::Stream => "stream",
+        PlaceKind::Session => "session",
+        PlaceKind::SharedSubscription => "shared_subscription",
+        PlaceKind::Delay | PlaceKind::Retention => "exchange",
+        PlaceKind::Collection => "collection",
+    }
+}
+
+/// The name of a kind of place in a sentence.
+fn place_noun(kind: PlaceKind) -> &'static str {
+    match kind {
+        PlaceKind::Queue => "queue",
+        PlaceKind::Stream => "stream",
+        PlaceKind::Session => "MQTT session",
+        PlaceKind::SharedSubscription => "shared subscription",
+        PlaceKind::Delay => "exchange",
+        PlaceKind::Retention => "the retained messages of exchange",
+        PlaceKind::Collection => "collection",
     }
 }
 
@@ -68,7 +80,7 @@ pub fn describe(envelope: &Envelope, step: &Step) -> String {
     let (_, opening) = words(step.kind);
     let mut text = opening.to_owned();
     if let Some(place) = &step.place {
-        let (_, noun) = place_names(place.kind);
+        let noun = place_noun(place.kind);
         let _ = write!(text, " {noun} '{}'", place.name);
     } else if step.kind == StepKind::Published {
         text += &destination(envelope);

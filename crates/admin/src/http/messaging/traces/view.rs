@@ -4,7 +4,7 @@ use menzil_base::log::timestamp;
 use menzil_core::Object;
 use menzil_core::story::{Binding, Detail, Envelope, Step, StepKind, Story};
 use menzil_model::{Properties, Table, text_of};
-use menzil_node::monitoring::traces::text::{describe, kind_name, place_names, time};
+use menzil_node::monitoring::traces::text::{describe, kind_name, object_type, time};
 
 use crate::definitions::json_of;
 use crate::http::prelude::*;
@@ -144,10 +144,7 @@ impl TracedStep {
             at: timestamp(at.unwrap_or(step.at)),
             kind: at.map_or("confirming", |_| kind_name(step.kind)),
             text: describe(message, step),
-            object_type: step.place.as_ref().map(|place| {
-                let (object_type, _) = place_names(place.kind);
-                object_type
-            }),
+            object_type: step.place.as_ref().map(|place| object_type(place.kind)),
             object: step.place.as_ref().map(|place| text(&place.name)),
             user: step.client.as_ref().map(|client| text(&client.user)),
             connection: peer.map(|peer| peer.connection.clone()),
