@@ -39,7 +39,7 @@ pub use listing::list;
 pub use menzil_journal::backup::Until;
 pub use mirror::Progress;
 pub use restore::{Note, Restore, Selection};
-pub use single::upload_stream;
+pub use single::{UploadedBackup, upload_stream};
 pub use standby::{Standby, StandbyStatus};
 pub use status::{LAG_SECONDS_MAX, Monitor, Status};
 pub use target::{delete_downloads, is_promoted, needs_restore};

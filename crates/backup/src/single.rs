@@ -15,15 +15,21 @@ use crate::format::{Piece, State};
 use crate::mirror::Progress;
 use crate::names::{BaseName, new_id, new_run};
 
-/// Uploads the stream. Returns the backup's ID, and the server's files of collections that are
-/// missing or damaged.
+/// The result of [`upload_stream`].
+pub struct UploadedBackup {
+    pub id: String,
+    /// The server's files of collections that are missing or damaged.
+    pub damage: Vec<String>,
+}
+
+/// Uploads a server's backup stream.
 pub fn upload_stream(
     archive: &Archive,
     stream: &mut impl Read,
     node: &str,
     is_member: bool,
     progress: &Progress,
-) -> Result<(String, Vec<String>), Error> {
+) -> Result<UploadedBackup, Error> {
     let id = new_id();
     let time_ms = system_ms();
     let report = |bytes| {
@@ -69,7 +75,7 @@ pub fn upload_stream(
         cluster: None,
     };
     let damage = builder.finish(&name, state, BTreeMap::new())?.damage;
-    Ok((id, damage))
+    Ok(UploadedBackup { id, damage })
 }
 
 /// Converts an error from reading the stream, and explains an early end.

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use menzil_backup::{Archive, Error, Note, Progress, Restore, Selection, Until, time_text};
+use menzil_backup::{
+    Archive, Error, Note, Progress, Restore, Selection, Until, UploadedBackup, time_text,
+};
 use menzil_ctl::Client;
 use serde_json::Value;
 
@@ -94,10 +96,9 @@ pub(super) fn backup(
         .and_then(Value::as_str)
         .unwrap_or("a server");
     let is_member = cluster.get("enabled") == Some(&Value::Bool(true));
-    let (id, damage, bytes) = with_bar("{bytes} uploaded", |progress, _| {
-        let (id, damage) =
-            menzil_backup::upload_stream(archive, stream, node, is_member, progress)?;
-        Ok((id, damage, progress.done.load(Ordering::Relaxed)))
+    let (UploadedBackup { id, damage }, bytes) = with_bar("{bytes} uploaded", |progress, _| {
+        let uploaded = menzil_backup::upload_stream(archive, stream, node, is_member, progress)?;
+        Ok((uploaded, progress.done.load(Ordering::Relaxed)))
     })
     .map_err(Failure::new)?;
     print(&format!("{archive}: {bytes} bytes copied as backup {id}\n"));
