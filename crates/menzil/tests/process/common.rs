@@ -137,14 +137,14 @@ impl Drop for Server {
     }
 }
 
-/// A frame that came: its channel, and class and method where it is one.
+/// A received frame, with its channel and, for a method frame, its class and method.
 #[derive(Debug)]
-pub(crate) struct Came {
+pub(crate) struct ReceivedFrame {
     pub(crate) kind: u8,
     pub(crate) payload: Vec<u8>,
 }
 
-impl Came {
+impl ReceivedFrame {
     pub(crate) fn id(&self) -> MethodId {
         let number = |at: usize| u16::from_be_bytes([self.payload[at], self.payload[at + 1]]);
         MethodId {
@@ -400,7 +400,7 @@ impl Client {
     }
 
     /// The next frame that is no heartbeat; `None` at the end of the socket.
-    pub(crate) fn next(&mut self) -> Option<Came> {
+    pub(crate) fn next(&mut self) -> Option<ReceivedFrame> {
         loop {
             let came = self.next_any()?;
             if came.kind != frame::HEARTBEAT {
@@ -409,10 +409,10 @@ impl Client {
         }
     }
 
-    pub(crate) fn next_any(&mut self) -> Option<Came> {
+    pub(crate) fn next_any(&mut self) -> Option<ReceivedFrame> {
         loop {
             if let Split::Whole(frame, length) = split(&self.input, u32::MAX) {
-                let came = Came {
+                let came = ReceivedFrame {
                     kind: frame.kind,
                     payload: frame.payload.to_vec(),
                 };

@@ -249,7 +249,7 @@ fn a_client_that_does_not_answer_holds_the_stop_up_for_a_bounded_time() {
 #[test]
 fn a_second_signal_ends_the_stop_and_the_journal_is_closed_all_the_same() {
     let dir = tempfile::tempdir().unwrap();
-    // Without the second signal the test would wait longer than it has patience.
+    // Without the second signal the test would time out.
     let mut server = Server::start(dir.path(), &["--set", "stop_seconds=3600"]);
     let mut silent = Client::open(server.port);
     server.signal(Signal::INT);
