@@ -32,7 +32,8 @@ const TUNING_KEYS: [&str; 6] = [
 pub fn permit(
     node: &Node,
     owner: &Owner,
-    [vhost, component]: [&str; 2],
+    vhost: &str,
+    component: &str,
     value: &Value,
 ) -> Result<(), Denial> {
     let settings = &node.settings;

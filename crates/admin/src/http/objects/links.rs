@@ -468,7 +468,7 @@ pub(crate) async fn put(
     let [vhost, component, _] = key.clone();
     let definition = value.clone();
     let creator = creator(&node, &caller, move |node, owner| {
-        menzil_links::permit(node, owner, [&vhost, &component], &definition)
+        menzil_links::permit(node, owner, &vhost, &component, &definition)
     })
     .await?;
     change(node, caller, move |draft| {
