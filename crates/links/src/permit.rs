@@ -7,6 +7,7 @@ use menzil_model::Name;
 use menzil_node::auth::access::{Denial, Owner};
 use menzil_node::auth::users::Tag;
 use menzil_node::driver::Node;
+use menzil_node::feature_level;
 use menzil_node::metadata::catalog::link::{SHOVEL, UPSTREAM};
 use serde_json::{Map, Value};
 
@@ -39,7 +40,8 @@ pub fn permit(
     let settings = &node.settings;
     if component == SHOVEL {
         let spec = shovel::read(value, &shovel::Origin::default()).map_err(Denial::Refused)?;
-        if spec.rewrite.import_into.is_some() && !node.has_feature_level(3) {
+        if spec.rewrite.import_into.is_some() && !node.has_feature_level(feature_level::RELEASE_0_4)
+        {
             let reason = "dest-import needs feature level 3: upgrade every node of the cluster";
             return Err(Denial::Refused(reason.to_owned()));
         }

@@ -13,6 +13,7 @@ use menzil_core::{Right, Subject};
 use menzil_model::{Name, text_of};
 use menzil_node::auth::access::Owner;
 use menzil_node::driver::{LinkSources, Node};
+use menzil_node::feature_level;
 use menzil_node::metadata::catalog::Catalog;
 use menzil_node::metadata::catalog::link::{SHOVEL, STATIC_SHOVEL, UPSTREAM};
 use serde_json::Value;
@@ -145,7 +146,9 @@ impl Sources {
         self.refused = refused;
 
         for (downstream, vhosts) in &self.upstreams {
-            if !self.reports.contains_key(downstream) && node.has_feature_level(3) {
+            if !self.reports.contains_key(downstream)
+                && node.has_feature_level(feature_level::RELEASE_0_4)
+            {
                 for vhost in vhosts {
                     // The empty name tells the shard that it may have further sources.
                     Arc::make_mut(&mut new.entry(vhost.clone()).or_default().names)

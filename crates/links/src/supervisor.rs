@@ -12,6 +12,7 @@ use menzil_node::auth::sessions::TopicRules;
 use menzil_node::auth::users::UserTable;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::feature_level;
 use menzil_node::metadata::catalog::link::{BRIDGE, CAPTURE, INGEST_RULE, SHOVEL};
 use menzil_node::metadata::catalog::{CLUSTER_NAME, Catalog};
 use parking_lot::Mutex;
@@ -142,7 +143,7 @@ impl Links {
         let mut reports = self.reports.subscribe();
         loop {
             let encoded = report::encode(&reports.borrow_and_update());
-            if !encoded.is_empty() && self.node.has_feature_level(3) {
+            if !encoded.is_empty() && self.node.has_feature_level(feature_level::RELEASE_0_4) {
                 let view = cluster.view();
                 cluster
                     .ask::<()>(&view.alive, REPORT_SERVICE, &encoded, REPORT_PERIOD)

@@ -14,6 +14,7 @@
 //! | [`connections`] | Connection limits and maintenance mode |
 //! | [`resources`] | Limits and alarms for memory and disk space |
 //! | [`cluster`] | Replication, planned moves and operations on a cluster |
+//! | [`feature_level`] | The feature levels of a cluster |
 //! | [`client`] | The in-process client |
 //! | [`inspection`] | Reading a queue's messages without consuming them |
 //! | [`monitoring`] | Metrics, events, traces and warnings |
@@ -34,6 +35,7 @@ pub mod client;
 pub mod cluster;
 pub mod connections;
 pub mod driver;
+pub mod feature_level;
 pub mod inspection;
 pub mod metadata;
 pub mod monitoring;

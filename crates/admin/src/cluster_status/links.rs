@@ -7,6 +7,7 @@ use std::time::Duration;
 use menzil_cluster::GroupId;
 use menzil_node::cluster::state::Cluster;
 use menzil_node::driver::Node;
+use menzil_node::feature_level;
 
 const SERVICE: &str = "configured-links";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,7 +34,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 /// Returns the configured links that other replicas lack. Blocks the thread while it asks them.
 pub(crate) fn partial_links(node: &Node, cluster: &Cluster) -> Vec<PartialLink> {
     let local_keys = keys(node);
-    if local_keys.is_empty() || !node.has_feature_level(2) {
+    if local_keys.is_empty() || !node.has_feature_level(feature_level::RELEASE_0_3) {
         return Vec::new();
     }
     let catalog = node.catalog.read();

@@ -11,6 +11,7 @@ use menzil_node::auth::owners;
 use menzil_node::auth::users::{Account, Directory};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::feature_level;
 use menzil_node::metadata::catalog::link::{INGEST_RULE, is_paused};
 use menzil_node::metadata::catalog::{Catalog, VirtualHost};
 use menzil_node::metadata::changes::CatalogLock;
@@ -166,7 +167,9 @@ impl Export {
             let is_restricted = !Owner::stored(&node.users, creator).is_administrator()
                 || suspended.iter().any(|(other, _)| other.as_bytes() == name);
             let created_by = match creator {
-                Some(creator) if is_restricted && node.has_feature_level(2) => {
+                Some(creator)
+                    if is_restricted && node.has_feature_level(feature_level::RELEASE_0_3) =>
+                {
                     Some(creator.to_owned())
                 }
                 _ => None,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use menzil_cluster::NodeId;
 use menzil_documents::Error;
 use menzil_documents::sink::{CopyState, Page};
+use menzil_node::feature_level;
 use menzil_peers::{FRAME_BYTES_MAX, PeerStream, read_frame, write_frame};
 
 use super::message::{Address, Reply, Request};
@@ -40,7 +41,12 @@ impl<'a> Connection<'a> {
 
     /// Whether the member's file replaces a lost one.
     pub(super) fn is_fetching(&mut self) -> Result<bool, Error> {
-        if !self.leader.has_copies() || !self.leader.node.has_feature_level(2) {
+        if !self.leader.has_copies()
+            || !self
+                .leader
+                .node
+                .has_feature_level(feature_level::RELEASE_0_3)
+        {
             return Ok(false);
         }
         match self.call(&Request::IsFetching)? {

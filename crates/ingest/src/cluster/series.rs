@@ -10,6 +10,7 @@ use menzil_documents::Error;
 use menzil_documents::series::{Page, Position, Series, State};
 use menzil_documents::sink::{Copies, Generation};
 use menzil_model::CollectionName;
+use menzil_node::feature_level;
 use serde::{Deserialize, Serialize};
 
 use super::connection::{Connection, malformed};
@@ -86,7 +87,7 @@ fn list(copies: &Copies) -> Result<SeriesReply, Error> {
 impl Sender {
     /// Asks a member how far its series are counted.
     pub(super) fn list(leader: &Leader, connection: &mut Connection<'_>) -> Result<(), Error> {
-        if !leader.has_copies() || !leader.node.has_feature_level(2) {
+        if !leader.has_copies() || !leader.node.has_feature_level(feature_level::RELEASE_0_3) {
             return Ok(());
         }
         let SeriesReply::Counted(counts) = connection.series(SeriesRequest::List)? else {

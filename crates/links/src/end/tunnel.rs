@@ -11,6 +11,7 @@ use menzil_core::{Publish, Request};
 use menzil_model::Name;
 use menzil_node::client::UNCONFIRMED_MAX;
 use menzil_node::cluster::state::Unavailable;
+use menzil_node::feature_level;
 
 use super::{Event, Fault, Opener};
 pub(crate) use leader::serve;
@@ -44,7 +45,7 @@ impl Tunnel {
             Ok(_) | Err(Unavailable::NoVirtualHost) => return Ok(None),
             Err(reason) => return Err(reason.to_string().into()),
         };
-        if !node.has_feature_level(2) {
+        if !node.has_feature_level(feature_level::RELEASE_0_3) {
             return Err(format!(
                 "another node leads vhost '{vhost}': finish the upgrade of all nodes, or use a URI \
                  with a host and a login"

@@ -5,12 +5,13 @@ use menzil_model::{ConnectionId, text_of};
 
 use super::Node;
 use super::dispatch::EffectDispatcher;
+use crate::feature_level;
 use crate::metadata::catalog::audit::{Actor, Record};
 
 impl Node {
     /// Whether actions are recorded in the audit trail.
     pub fn is_auditing(&self) -> bool {
-        self.settings.audit_records_max > 0 && self.has_feature_level(2)
+        self.settings.audit_records_max > 0 && self.has_feature_level(feature_level::RELEASE_0_3)
     }
 
     /// Keeps a record in memory until the catalog can take it.

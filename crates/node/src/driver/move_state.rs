@@ -13,6 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Node;
 use super::shard_driver::ShardDriver;
+use crate::feature_level;
 
 /// The maximum number of virtual hosts that move away from a node at once.
 const MOVES_MAX: usize = 8;
@@ -135,7 +136,7 @@ impl Node {
     pub fn keeps_connections(&self) -> bool {
         self.cluster.is_some()
             && self.settings.cluster_keep_connections
-            && self.has_feature_level(2)
+            && self.has_feature_level(feature_level::RELEASE_0_3)
     }
 }
 

@@ -11,6 +11,7 @@ use menzil_model::{CollectionName, Name, text_of};
 
 use crate::auth::access::{Denial, Owner};
 use crate::auth::users::Users;
+use crate::feature_level;
 use crate::metadata::catalog::Catalog;
 use crate::metadata::catalog::link::INGEST_RULE;
 
@@ -187,7 +188,8 @@ impl InEffect {
 
 /// Whether every member can read the rules that describe readings, and what they store.
 pub fn supports_readings(catalog: &Catalog) -> bool {
-    catalog.members.iter().len() == 0 || catalog.cluster_entry().feature_level >= 2
+    catalog.members.iter().len() == 0
+        || catalog.cluster_entry().feature_level >= feature_level::RELEASE_0_3
 }
 
 /// Returns the rule's exchange, with `amq.default` replaced by the empty name.

@@ -10,6 +10,7 @@ use menzil_model::ConnectionId;
 use crate::cluster::state::{Cluster, Listener};
 use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
+use crate::feature_level;
 
 const SERVICE: &str = "listeners";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -103,7 +104,7 @@ fn clients_per_round(clients: usize) -> usize {
 /// Whether clients are disconnected gradually. `stop_app` closes them all at once, and so does a
 /// drain before the cluster's upgrade is complete.
 fn is_gradual(node: &Node) -> bool {
-    !node.maintenance.is_stopped() && node.has_feature_level(2)
+    !node.maintenance.is_stopped() && node.has_feature_level(feature_level::RELEASE_0_3)
 }
 
 /// Whether this node has the client's socket, and the client has opened a virtual host.

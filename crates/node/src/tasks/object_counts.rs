@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::driver::Node;
+use crate::feature_level;
 
 const SERVICE: &str = "object-counts";
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
@@ -21,7 +22,7 @@ pub(super) async fn watch(node: Arc<Node>) {
         std::future::ready((local.queues.here(), local.exchanges.here()))
     });
     while let Some(_round) = node.next_round(REFRESH_EVERY).await {
-        if !node.has_feature_level(2) {
+        if !node.has_feature_level(feature_level::RELEASE_0_3) {
             continue;
         }
         let nodes = cluster.view().alive.clone();

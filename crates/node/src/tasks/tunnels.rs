@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::driver::Node;
+use crate::feature_level;
 
 pub(super) async fn watch(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else {
         return;
     };
     let shared_node = Arc::clone(&node);
-    let is_enabled = move || shared_node.has_feature_level(2);
+    let is_enabled = move || shared_node.has_feature_level(feature_level::RELEASE_0_3);
     // The trunks outlive this task, because a stopping node's clients still need them.
     tokio::spawn(Arc::clone(&cluster.trunks).run(cluster.view.subscribe(), is_enabled));
     let mut changes = cluster.view.subscribe();

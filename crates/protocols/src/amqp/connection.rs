@@ -18,6 +18,7 @@ use menzil_node::auth::access::PermissionCache;
 use menzil_node::cluster::moves::Exported;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::Refused;
+use menzil_node::feature_level;
 
 use self::resumption::Rejoining;
 use crate::amqp::executor::{AuthRequest, Executor};
@@ -254,7 +255,7 @@ impl Connection {
         let config = sasl::session_config(&state.node, &listener.config, &state.connection);
         let config = with_cluster_name(&state.node, config);
         let mut inbound = Inbound::new(config, state.connection.id, since_ms);
-        inbound.set_offers_import(state.node.has_feature_level(3));
+        inbound.set_offers_import(state.node.has_feature_level(feature_level::RELEASE_0_4));
         if state.connection.tunnel_origin.is_some() {
             inbound.set_replayed();
         }

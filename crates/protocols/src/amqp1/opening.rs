@@ -10,6 +10,7 @@ use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::ConnectionHandle;
 use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
+use menzil_node::feature_level;
 
 use super::connection::{Connection, Stage};
 use crate::connection::{NotOpened, ServerClose, Wait, await_catalog, describe_open_error};
@@ -201,7 +202,7 @@ impl Connection {
         let features = Features {
             address_v1: node.settings.amqp1_address_v1,
             bare_filters: node.settings.amqp1_bare_filters,
-            exact_annotations: node.has_feature_level(2),
+            exact_annotations: node.has_feature_level(feature_level::RELEASE_0_3),
         };
         self.endpoint(|endpoint| endpoint.set_features(features));
         let channel_max = self

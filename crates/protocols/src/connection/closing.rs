@@ -14,6 +14,7 @@ use std::time::Duration;
 use menzil_base::log;
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::connections::slot::lost_leader_text;
+use menzil_node::feature_level;
 use tokio::time::timeout;
 
 use super::{
@@ -135,7 +136,7 @@ impl ArrivedInput {
     /// `None` if the leader may not know [`TunnelMessage::Interrupt`]. Such a leader would take the
     /// end of the input for the client's own close.
     pub(super) fn of_tunnel<R>(state: &ConnectionState<R>) -> Option<Self> {
-        if !state.node.has_feature_level(3) {
+        if !state.node.has_feature_level(feature_level::RELEASE_0_4) {
             return None;
         }
         Some(Self::new(state, stop_ms(state) * 3 / 4))
@@ -169,7 +170,7 @@ fn arrived_bytes<R>(state: &ConnectionState<R>) -> u64 {
 fn request_flush<R>(state: &ConnectionState<R>) -> bool {
     if let Some(substream) = state.connection.substream()
         && state.connection.shard().is_some()
-        && state.node.has_feature_level(3)
+        && state.node.has_feature_level(feature_level::RELEASE_0_4)
     {
         substream.send_control(&TunnelMessage::Flush.encode());
         return true;

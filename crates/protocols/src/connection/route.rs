@@ -13,6 +13,7 @@ use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::{ConnectionHandle, TunnelOrigin};
 use menzil_node::driver::shard_driver::Admission;
+use menzil_node::feature_level;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::{Instant, timeout};
 
@@ -285,7 +286,7 @@ async fn open(
     client: &Handover,
     is_resumable: bool,
 ) -> io::Result<Accepted> {
-    if !node.has_feature_level(2) {
+    if !node.has_feature_level(feature_level::RELEASE_0_3) {
         return open_connection(cluster, leader, client)
             .await
             .map(Accepted::Plain);

@@ -9,6 +9,7 @@
 use menzil_base::log;
 use menzil_node::audit::collector;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::feature_level;
 use menzil_node::metadata::catalog::audit::{Record, Revision, Stage};
 
 use crate::http::prelude::*;
@@ -61,7 +62,7 @@ impl PendingRecord {
     /// Writes the record ahead of the action. This is skipped below feature level 3, where the
     /// record could not be updated.
     pub(crate) async fn begin(&mut self) {
-        if self.is_outside_vhost || !self.node.has_feature_level(3) {
+        if self.is_outside_vhost || !self.node.has_feature_level(feature_level::RELEASE_0_4) {
             return;
         }
         self.record.revision = Some(Revision::first());

@@ -13,6 +13,7 @@ use menzil_node::auth::access::Owner;
 use menzil_node::auth::owners;
 use menzil_node::auth::users::Tag;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::feature_level;
 use menzil_node::metadata::catalog::MessageTrace;
 use menzil_node::metadata::changes;
 use menzil_node::monitoring::traces;
@@ -150,7 +151,7 @@ pub(crate) async fn start(change: Change, Body(body): Body<TraceRequest>) -> Rep
             creator: None,
             object: None,
         };
-        if change.node.has_feature_level(3) {
+        if change.node.has_feature_level(feature_level::RELEASE_0_4) {
             // The rights of a backend's user are unknown after the login, so it is not a creator.
             let owner = Owner::present(&change.node.users, &change.caller.identity);
             trace.creator = owner.creator().ok().flatten();

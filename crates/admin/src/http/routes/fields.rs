@@ -5,6 +5,8 @@
 
 use Usage::{DryRun, Presence, Unrecorded, Value};
 
+use menzil_node::feature_level;
+
 use crate::http::request::message_bound;
 
 pub(crate) struct Field {
@@ -62,7 +64,7 @@ const fn response(name: &'static str) -> Field {
 }
 
 const MESSAGE_BOUND: Field = Field {
-    feature_level: 3,
+    feature_level: feature_level::RELEASE_0_4,
     ..query(message_bound::OPTION, Unrecorded)
 };
 

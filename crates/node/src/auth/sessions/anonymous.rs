@@ -9,6 +9,7 @@ use menzil_model::{Name, QueueId};
 
 use crate::auth::access::{self, Identity};
 use crate::driver::Node;
+use crate::feature_level;
 
 /// The identity of anonymous clients that are listed under that name.
 pub fn identity(node: &Node, name: Name) -> Identity {
@@ -79,7 +80,7 @@ pub(super) fn marks_file_user(node: &Node, name: &Name, scope: &Name) -> bool {
     const MARK_BYTES: usize = 3;
     node.users.table().defines(name.as_bytes())
         && name.as_bytes().len() + scope.as_bytes().len() + MARK_BYTES <= Name::BYTES_MAX
-        && node.has_feature_level(3)
+        && node.has_feature_level(feature_level::RELEASE_0_4)
 }
 
 /// Encodes the owner of this client's sessions. Returns `None` if a session record has no room for
@@ -88,7 +89,7 @@ pub fn stored_owner(node: &Node, identity: &Identity) -> Option<Name> {
     let stored = owner_of(node, identity).encode_on(identity.scope.as_bytes())?;
     let is_internal =
         identity.stamp.is_some() || identity.authority.account().is_some() || identity.is_owner;
-    if is_internal || !node.has_feature_level(3) {
+    if is_internal || !node.has_feature_level(feature_level::RELEASE_0_4) {
         return Some(stored);
     }
     Some(SessionOwner::mark_external(stored))

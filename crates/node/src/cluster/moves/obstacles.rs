@@ -10,6 +10,7 @@ use menzil_core::Shard;
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
+use crate::feature_level;
 
 const SERVICE: &str = "move-obstacles";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,7 +35,7 @@ pub(crate) fn ask_obstacles(
     cluster: &Cluster,
     groups: impl IntoIterator<Item = GroupId>,
 ) -> BTreeMap<GroupId, String> {
-    if !node.has_feature_level(2) {
+    if !node.has_feature_level(feature_level::RELEASE_0_3) {
         return BTreeMap::new();
     }
     let Some(shared_node) = node.this.upgrade() else {

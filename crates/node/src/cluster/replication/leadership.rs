@@ -20,6 +20,7 @@ use crate::cluster::moves;
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
+use crate::feature_level;
 use crate::metadata::catalog::Catalog;
 use crate::metadata::changes;
 use crate::storage::commit_log::CommitMarks;
@@ -100,8 +101,9 @@ fn promote(
     shard.set_arrival_time(now_ms);
     shard.set_replicated();
     shard.set_resumable(node.keeps_connections());
-    shard.set_quorum_priorities(catalog.cluster_entry().feature_level >= 2);
-    if catalog.cluster_entry().feature_level >= 3 {
+    shard
+        .set_quorum_priorities(catalog.cluster_entry().feature_level >= feature_level::RELEASE_0_3);
+    if catalog.cluster_entry().feature_level >= feature_level::RELEASE_0_4 {
         shard.enable_durable_holds();
     }
     let sources = node

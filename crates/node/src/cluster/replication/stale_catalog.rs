@@ -12,6 +12,7 @@ use menzil_cluster::GroupId;
 
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
+use crate::feature_level;
 
 const SERVICE: &str = "catalog-is-current";
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -44,7 +45,7 @@ pub(super) async fn watch(node: Arc<Node>) {
             );
             cluster.engine().resign();
         }
-        if node.has_feature_level(2) {
+        if node.has_feature_level(feature_level::RELEASE_0_3) {
             hand_over(cluster).await;
         }
     }

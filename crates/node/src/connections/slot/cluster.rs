@@ -12,6 +12,7 @@ use menzil_model::Name;
 
 use crate::connections::counts::Usage;
 use crate::driver::Node;
+use crate::feature_level;
 
 const SERVICE: &str = "user-usage";
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
@@ -57,7 +58,7 @@ fn connected_users_with_limits(node: &Node) -> Vec<Name> {
 /// Returns the usage of these users, summed over the other nodes. Only the leaders of virtual hosts
 /// have connections that count.
 async fn ask(node: &Node, users: &[Name]) -> HashMap<Name, Usage> {
-    if users.is_empty() || !node.has_feature_level(2) {
+    if users.is_empty() || !node.has_feature_level(feature_level::RELEASE_0_3) {
         return HashMap::new();
     }
     let Some(cluster) = &node.cluster else {

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use super::grant::Grant;
 use crate::auth::sessions::review;
 use crate::cluster::state::Cluster;
+use crate::feature_level;
 use menzil_model::{Fact, ShardId};
 use parking_lot::MutexGuard;
 use std::cell::RefCell;
@@ -224,11 +225,13 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
 
 /// Notifies the shards and connections that the change affects.
 fn notify_affected(node: &Node, changed: &Catalog) {
-    if changed.cluster.changes().next().is_some() && changed.cluster_entry().feature_level >= 2 {
+    if changed.cluster.changes().next().is_some()
+        && changed.cluster_entry().feature_level >= feature_level::RELEASE_0_3
+    {
         for shard in node.shards.all() {
             shard.enable_quorum_priorities();
         }
-        if changed.cluster_entry().feature_level >= 3 {
+        if changed.cluster_entry().feature_level >= feature_level::RELEASE_0_4 {
             for shard in node.shards.all() {
                 shard.enable_durable_holds(node);
             }

@@ -10,6 +10,7 @@ use menzil_model::fact::PolicyDefinition;
 use menzil_model::{TableBuilder, Value};
 
 use super::{CatalogDraft, ChangeError};
+use crate::feature_level;
 use crate::metadata::catalog::{Expression, Limits, Permission};
 
 impl CatalogDraft<'_> {
@@ -20,7 +21,7 @@ impl CatalogDraft<'_> {
         name: &str,
     ) -> Result<(), ChangeError> {
         let all_know_streams = self.catalog.members.iter().len() == 0
-            || self.catalog.cluster_entry().feature_level >= 2;
+            || self.catalog.cluster_entry().feature_level >= feature_level::RELEASE_0_3;
         let (prefers_quorum, prefers_stream) = match name {
             // Exports say this for a virtual host that follows the node's default.
             "" | "undefined" if self.settings.default_queue_type != "classic" => return Ok(()),

@@ -15,6 +15,7 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::driver::Node;
+use crate::feature_level;
 
 const SERVICE: &str = "log-lines";
 const LINES_AT_ONCE_MAX: usize = 64;
@@ -77,7 +78,7 @@ async fn next_lines(node: &Node, receiver: &mut Receiver<(LogLevel, String)>) ->
 /// confirmed them.
 async fn forward(node: &Node, vhost: &Name, lines: &Lines) -> Option<()> {
     let cluster = node.cluster.as_ref()?;
-    if !node.has_feature_level(2) {
+    if !node.has_feature_level(feature_level::RELEASE_0_3) {
         return None;
     }
     let leader = cluster.leader_of(vhost.as_bytes()).ok()?;
