@@ -25,7 +25,6 @@ const NOTICE_DELAY: Duration = Duration::from_secs(3);
 const EXIT_INTERRUPTED: i32 = 130;
 
 /// One import into one queue.
-#[doc(hidden)]
 pub struct Importer {
     client: Client,
     route: String,
@@ -41,7 +40,6 @@ pub struct Importer {
 }
 
 /// The lines of one request.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct ImportBatch {
     /// The line numbers, which are consecutive.
@@ -50,7 +48,6 @@ pub struct ImportBatch {
 }
 
 /// The result of sending a batch.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct ImportOutcome {
     pub stored: u64,

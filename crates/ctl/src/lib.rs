@@ -21,23 +21,24 @@ use std::time::Duration;
 
 use clap::Args;
 
-#[doc(hidden)]
-pub use audit::Audit;
-#[doc(hidden)]
-pub use client::{AmqpTarget, Endpoint, set_settings_reader};
 pub use client::{Client, Target, of_folder, usual_folder};
 pub use commands::Command;
 pub use commands::definitions::import as import_definitions;
-#[doc(hidden)]
-pub use commands::messages::Messages;
 pub use commands::trace::Trace;
 pub use error::{Error, Exit};
-#[doc(hidden)]
-pub use importer::{ImportBatch, ImportOutcome, Importer};
 use output::Output;
 pub use top::Top;
 pub use verbs::read_file;
 use verbs::{Context, Verb};
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
+#[doc(hidden)]
+pub use self::{
+    audit::Audit,
+    client::{AmqpTarget, Endpoint, set_settings_reader},
+    commands::messages::Messages,
+    importer::{ImportBatch, ImportOutcome, Importer},
+};
 
 /// Reads a password from the terminal or from standard input.
 pub type AskPassword = fn() -> Result<String, String>;

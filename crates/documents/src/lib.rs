@@ -2,15 +2,17 @@
 //!
 //! The crate knows nothing of the broker. Its functions block, so async tasks must not call them.
 
-#[doc(hidden)]
-pub mod control;
 pub mod document;
 mod error;
 pub mod query;
-#[doc(hidden)]
-pub mod series;
 pub mod sink;
-#[doc(hidden)]
-pub mod time;
 
 pub use error::Error;
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
+#[doc(hidden)]
+pub mod control;
+#[doc(hidden)]
+pub mod series;
+#[doc(hidden)]
+pub mod time;

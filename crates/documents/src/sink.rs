@@ -9,8 +9,6 @@ pub(crate) mod pool;
 mod postgres;
 mod shared;
 mod sqlite;
-#[doc(hidden)]
-pub mod transaction;
 mod trim;
 
 use std::collections::HashMap;
@@ -26,12 +24,14 @@ use sea_query::{SelectStatement, SimpleExpr};
 use crate::Error;
 use crate::document::Row;
 
-#[doc(hidden)]
-pub use errors::is_foreign;
 pub use shared::Fence;
 pub use sqlite::copies::{Copies, CopyState, Generation, Page};
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]
-pub use sqlite::damage::CollectionFile;
+pub mod transaction;
+#[doc(hidden)]
+pub use self::{errors::is_foreign, sqlite::damage::CollectionFile};
 
 /// The collections of all virtual hosts.
 pub struct Store {

@@ -14,8 +14,6 @@
 mod backlogs;
 mod copies;
 mod frame;
-#[doc(hidden)]
-pub mod parts;
 mod receiver;
 mod restore;
 mod saved;
@@ -23,11 +21,15 @@ mod sender;
 mod staging;
 
 pub use receiver::Receiver;
-#[doc(hidden)]
-pub use restore::move_file;
 pub use restore::{finish_restore, restore};
 pub use saved::Saved;
 pub use sender::Sender;
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
+#[doc(hidden)]
+pub mod parts;
+#[doc(hidden)]
+pub use restore::move_file;
 
 const DOCUMENTS: &str = "documents";
 const INDEXES: &str = "indexes";

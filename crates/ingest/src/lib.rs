@@ -12,15 +12,9 @@ pub mod backup;
 mod batch;
 mod cluster;
 mod feeder;
-#[doc(hidden)]
-pub mod files;
-#[doc(hidden)]
-pub mod flaws;
 mod identity;
 mod lag;
 mod monitor;
-#[doc(hidden)]
-pub mod rules;
 mod series;
 mod writer;
 
@@ -43,6 +37,14 @@ pub use lag::Lag;
 
 use cluster::Leader;
 use feeder::Feeder;
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
+#[doc(hidden)]
+pub mod files;
+#[doc(hidden)]
+pub mod flaws;
+#[doc(hidden)]
+pub mod rules;
 
 /// How long a stop waits for the feeders.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -24,12 +24,12 @@ pub use menzil_base::login::LoginRefused;
 pub use menzil_base::password::{Hashing, PasswordHash, ScramKeys};
 pub use menzil_node::auth::users::Users;
 pub use menzil_node::driver::recovery::inventory::Census;
-#[doc(hidden)]
-pub use menzil_node::metadata::changes::check_defaults;
 pub use menzil_node::startup::format_advice;
 pub use server::{Ready, Server, StartError};
+
+// These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]
-pub use signals::exit_on_early_signal;
+pub use {menzil_node::metadata::changes::check_defaults, signals::exit_on_early_signal};
 
 /// Settings, their defaults, and how file, environment and flags are layered.
 pub mod config {

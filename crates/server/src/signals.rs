@@ -14,7 +14,6 @@ static IS_STARTING: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(Atomic
 /// Makes SIGTERM and SIGINT end process 1 of a container until the server handles them. The kernel
 /// discards a signal to that process unless it has a handler. Exiting is safe at any point of a
 /// start.
-#[doc(hidden)]
 pub fn exit_on_early_signal() -> io::Result<()> {
     use signal_hook::consts::{SIGINT, SIGTERM};
     if std::process::id() == 1 {

@@ -28,7 +28,6 @@ const FIX: &str =
     "name the AMQP listener with --url amqp://USER:PASSWORD@HOST:PORT or MENZIL_AMQP_URL";
 
 /// The flags that select an AMQP broker.
-#[doc(hidden)]
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Server")]
 pub struct AmqpTarget {
@@ -60,7 +59,6 @@ pub struct AmqpTarget {
 }
 
 /// A listener, and the login for it.
-#[doc(hidden)]
 pub struct Endpoint {
     /// `HOST:PORT`, or `HOST` for the default port.
     pub address: String,

@@ -26,7 +26,6 @@ type SettingsReader = fn() -> Result<PathBuf, String>;
 static SETTINGS_READER: OnceLock<SettingsReader> = OnceLock::new();
 
 /// Lets `MENZIL_CONFIG` select a server. This crate cannot read settings files itself.
-#[doc(hidden)]
 pub fn set_settings_reader(reader: SettingsReader) {
     SETTINGS_READER.get_or_init(|| reader);
 }

@@ -35,7 +35,6 @@ pub(super) fn foreign_schema(schema: &str) -> Error {
 }
 
 /// Whether the error says that another broker owns the PostgreSQL schema.
-#[doc(hidden)]
 pub fn is_foreign(error: &str) -> bool {
     error.contains(FOREIGN)
 }

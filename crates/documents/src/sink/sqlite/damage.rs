@@ -21,7 +21,6 @@ const STRUCTURE_BYTES_MAX: u64 = 1 << 30;
 const MISSING: &str = "is missing";
 
 /// The SQLite file of a virtual host.
-#[doc(hidden)]
 pub struct CollectionFile(Arc<dyn Removable>);
 
 #[doc(hidden)]
