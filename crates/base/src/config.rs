@@ -39,7 +39,6 @@ pub use declaration::is_reloadable;
 pub use foreign::Notice;
 pub use ingest::{IngestOverflow, IngestRule};
 pub use layers::{ConfigError, Flag, Sources, distance, load, load_with_notices};
-#[doc(hidden)]
 pub use options::{pairs, url_path};
 pub use settings::Settings;
 pub use size::Size;

@@ -17,7 +17,6 @@ pub mod json_table;
 pub mod lines;
 pub mod log;
 pub mod login;
-#[doc(hidden)]
 pub mod message_line;
 #[cfg(feature = "otlp")]
 pub mod otlp;

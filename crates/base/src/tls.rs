@@ -71,7 +71,6 @@ impl Tls {
     }
 
     /// The subjects of the clients' CAs that may not issue certificates.
-    #[doc(hidden)]
     pub fn unusable_cas(&self) -> Vec<String> {
         self.material()
             .map_or_else(Vec::new, |material| material.unusable_cas())

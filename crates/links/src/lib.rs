@@ -6,6 +6,8 @@
 //!
 //! Invariant: unless its `ack-mode` says otherwise, a link acknowledges a message at its source only
 //! after the destination has confirmed it.
+//!
+//! This crate is internal, and has no stable interface.
 #![expect(missing_docs, reason = "internal crate")]
 #![expect(
     clippy::wildcard_enum_match_arm,

@@ -37,11 +37,9 @@ use crate::driver::shard_driver::{Batch, FlushList, ShardDriver};
 use crate::inspection::reader::Reader;
 
 pub use audit::Attribution;
-#[doc(hidden)]
 pub use import::ImportError;
 pub use replay::{Missed, ReplayKind, ReplayWork, Replayed};
 pub use session::Session;
-#[doc(hidden)]
 pub use transfer::{Action, Destination, Transfer, TransferStop, Transferred};
 
 /// Publishes whose confirm may be unread at one time.
@@ -166,7 +164,6 @@ impl Client {
     }
 
     /// As [`Client::ask`], but only if the condition holds. No command comes between the two.
-    #[doc(hidden)]
     pub async fn ask_if(
         &mut self,
         request: Request,
@@ -347,7 +344,6 @@ impl Client {
     }
 
     /// Replaces the cached permissions by those of `identity`. The client's tags do not change.
-    #[doc(hidden)]
     pub fn reload_permissions(&mut self, identity: &Identity) {
         let now_ms = self.node.clock.now_ms();
         self.permissions =

@@ -375,7 +375,6 @@ impl Node {
     }
 
     /// The reason that `connection.blocked` reports, if publishers are blocked.
-    #[doc(hidden)]
     pub fn blocked_reason(&self) -> Option<&'static str> {
         self.alarms.reason()
     }

@@ -21,7 +21,6 @@ pub trait Broker {
     fn is_forbidden(&mut self, request: &Request) -> bool;
 
     /// Keeps a durable queue from being deleted with a subscription that has lost its permission.
-    #[doc(hidden)]
     fn hold_queue(&mut self, _name: &[u8]) {}
 
     /// Executes a request without checking permissions. It never has to wait.

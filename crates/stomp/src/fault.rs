@@ -39,7 +39,6 @@ impl Fault {
     }
 
     /// Whether a limit of the broker has caused the error.
-    #[doc(hidden)]
     pub fn is_limit(&self) -> bool {
         self.is_limit
     }

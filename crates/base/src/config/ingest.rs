@@ -151,7 +151,6 @@ impl IngestRule {
     }
 
     /// Whether it has a field that release 0.2.0 cannot read.
-    #[doc(hidden)]
     pub fn describes_readings(&self) -> bool {
         let texts = [&self.time_field, &self.topic_levels];
         let flags = [self.keep_headers, self.split, self.series];
@@ -240,7 +239,6 @@ impl IngestRule {
     }
 
     /// Checks one rule against the others of its virtual host.
-    #[doc(hidden)]
     pub fn check_beside<'a>(&self, others: impl Iterator<Item = &'a Self>) -> Result<(), String> {
         for (count, other) in (2..).zip(others) {
             if count > RULES_MAX {

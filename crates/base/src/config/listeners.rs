@@ -25,10 +25,8 @@ pub struct Listener {
     pub settings: Settings,
     /// The name of its table, if that has a mount point or files of its own. Otherwise it is empty,
     /// and the top-level files apply.
-    #[doc(hidden)]
     pub scope: String,
     /// The prefix of its clients' topics.
-    #[doc(hidden)]
     pub mount_point: String,
 }
 

@@ -28,7 +28,6 @@ pub struct Certificate {
     /// too long is omitted, because its truncated form could be another user's.
     pub user_names: Vec<Name>,
     /// The MQTT client identifiers that its owner may use. If there are none, any is allowed.
-    #[doc(hidden)]
     pub client_ids: Vec<String>,
 }
 

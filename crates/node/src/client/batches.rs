@@ -8,7 +8,6 @@ const OUTPUTS_AT_ONCE: usize = 1024;
 
 impl Client {
     /// Records the client's user as a reader of the queue, which [`Client::get`] does not do.
-    #[doc(hidden)]
     pub fn note_reader(&self, queue: &menzil_model::Name) {
         self.in_batch(|batch, touched| batch.note_reader(self.key, queue, touched));
     }

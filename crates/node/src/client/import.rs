@@ -27,7 +27,6 @@ impl Client {
     /// Executes a publish of [`menzil_core::import`]. The caller must sync the log before it reports
     /// the result. All messages of the request share the random `target.step`. `waits` counts
     /// how often they have waited for consumers.
-    #[doc(hidden)]
     pub async fn import(
         &mut self,
         publish: Publish,

@@ -98,7 +98,6 @@ pub enum TransferStop {
 impl Client {
     /// Moves, copies or deletes the selected messages for a limited time. It fails only if it
     /// changed nothing. The caller must sync the log before it reports the result.
-    #[doc(hidden)]
     pub async fn transfer(&mut self, mut work: Transfer) -> Result<Transferred, Failure> {
         self.if_all_permitted(work.requests(), |_, _, _| ()).await?;
         let mut deadline = None;

@@ -7,7 +7,6 @@ use crate::inspection::reader::Reader;
 
 impl Client {
     /// Makes transfers and replays take a turn of this reader for each read.
-    #[doc(hidden)]
     pub fn set_reader(&mut self, reader: Option<Arc<Reader>>) {
         self.reader = reader;
     }

@@ -35,7 +35,6 @@ use tokio::sync::{Notify, mpsc};
 use self::lock::{TimedMutex, YieldingGuard};
 pub use self::moves::Admission;
 pub(crate) use self::moves::ShardExport;
-#[doc(hidden)]
 pub use self::viewer::Viewer;
 use super::Node;
 use super::connection::{ConnectionHandle, OutboundGuard};
@@ -68,7 +67,6 @@ pub struct ShardDriver {
     pub(crate) bridges:
         Mutex<Map<ConnectionId, mpsc::UnboundedSender<(u64, menzil_core::SessionOutput)>>>,
     /// Empty unless this is the `event_virtual_host`.
-    #[doc(hidden)]
     pub recent_events: Mutex<crate::monitoring::events::recent::RecentEvents>,
     /// Traffic received from MQTT clients.
     pub mqtt_received: Mutex<Traffic>,

@@ -3,7 +3,6 @@
 //! Any thread may add to it while holding any lock; one task publishes in order. Invariant: adding
 //! never waits. What does not fit is dropped and counted.
 
-#[doc(hidden)]
 pub mod recent;
 
 use std::collections::VecDeque;

@@ -170,7 +170,6 @@ pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
 
 /// Puts the sessions of the users that a reload has removed on hold. This includes the sessions
 /// without the mark of a file's user, which a later review would take for an external backend's.
-#[doc(hidden)]
 pub fn hold_sessions_of_removed(node: &Node, previous: &UserTable) {
     let current = node.users.table();
     let is_removed = |stored: &Name| {

@@ -77,7 +77,6 @@ impl Batch<'_> {
     }
 
     /// See [`menzil_core::Shard::stream_identity`]. It has the same form as in a consumer tag.
-    #[doc(hidden)]
     pub fn stream_identity(&mut self, name: &[u8], touched: &mut FlushList) -> Option<String> {
         let (shard, mut effects, log) = self.parts(touched);
         let identity = shard.stream_identity(effects.now_ms, name, entropy(), log, &mut effects)?;

@@ -9,7 +9,6 @@ use super::ShardDriver;
 use crate::driver::Node;
 
 /// A viewer of MQTT topics. Dropping it removes the viewer from its shard.
-#[doc(hidden)]
 pub struct Viewer {
     shard: Arc<ShardDriver>,
     id: ViewerId,
