@@ -243,7 +243,7 @@ impl Connection {
                 );
             }
             Some(Stop::Frame(error)) => {
-                self.force_close(CloseNotice::Error(error.code()), &self.describe(error))
+                self.force_close(CloseNotice::Error(error.code()), &self.describe(error));
             }
         }
     }
