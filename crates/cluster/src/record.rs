@@ -128,7 +128,7 @@ impl Record {
         };
         match Self::decode_fields(*tag, &mut Reader::new(fields)) {
             Ok(Some(record)) => Ok(Some(record)),
-            Ok(None) => Err(ReplicaError::UnknownRecord { tag }),
+            Ok(None) => Err(ReplicaError::UnknownRecord { tag: *tag }),
             Err(Truncated) => Err(ReplicaError::TruncatedRecord),
         }
     }
