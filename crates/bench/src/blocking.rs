@@ -1,5 +1,7 @@
 //! A blocking, buffered socket for protocols whose frames begin with their size or end with NUL.
 
+use menzil_parse::amqp_url::split_address;
+
 use std::ffi::CStr;
 use std::io::{BufWriter, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
@@ -8,7 +10,6 @@ use std::time::Duration;
 use crate::BenchError;
 use crate::cli::refuse;
 use crate::numbers::length;
-use crate::uri::split_port;
 
 const STALL_SECONDS: u64 = 30;
 const WRITE_BYTES: usize = 128 << 10;
@@ -24,7 +25,7 @@ pub(crate) struct Socket {
 
 impl Socket {
     pub(crate) fn connect(address: &str, default_port: u16) -> Result<Self, BenchError> {
-        let Some(host_and_port) = split_port(address, default_port) else {
+        let Ok(host_and_port) = split_address(address, default_port) else {
             return refuse("--connect expects HOST:PORT");
         };
         let socket = TcpStream::connect(host_and_port).map_err(|error| BenchError::Connect {

@@ -6,6 +6,8 @@ use clap::builder::PossibleValuesParser;
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, Parser};
+use menzil_parse::duration;
+use menzil_parse::size::{self, Kilobyte};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -167,18 +169,18 @@ pub(crate) fn count<T: TryFrom<u64>>(
     min: u64,
     max: u64,
 ) -> impl Fn(&str) -> Result<T, String> + Clone {
-    move |text| within(scaled(text, 1000), min, max)
+    move |text| within(parse_count(text), min, max)
 }
 
-/// A parser for `1024`, `2k` (2,048) and `1M`.
+/// A parser for a size, such as `1024`, `2k` (2,048) or `1MB`.
 pub(crate) fn bytes(min: u64, max: u64) -> impl Fn(&str) -> Result<usize, String> + Clone {
-    move |text| within(scaled(text, 1024), min, max)
+    move |text| within(size::parse(text, Kilobyte::Decimal).ok(), min, max)
 }
 
-fn scaled(text: &str, kilo: u64) -> Option<u64> {
+fn parse_count(text: &str) -> Option<u64> {
     let (digits, scale) = match (text.strip_suffix(['k', 'K']), text.strip_suffix(['m', 'M'])) {
-        (Some(digits), _) => (digits, kilo),
-        (_, Some(digits)) => (digits, kilo * kilo),
+        (Some(digits), _) => (digits, 1000),
+        (_, Some(digits)) => (digits, 1_000_000),
         _ => (text, 1),
     };
     let number: u64 = digits.replace('_', "").parse().ok()?;
@@ -193,10 +195,8 @@ fn within<T: TryFrom<u64>>(value: Option<u64>, min: u64, max: u64) -> Result<T, 
 }
 
 pub(crate) fn seconds(text: &str) -> Result<Duration, &'static str> {
-    text.parse()
-        .ok()
-        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
-        .ok_or("expected a number of seconds, such as 3 or 0.5")
+    duration::parse(text, duration::Options::SECONDS)
+        .map_err(|_| "expected a number of seconds, such as 3 or 0.5")
 }
 
 fn run_seconds(text: &str) -> Result<Duration, &'static str> {
@@ -218,12 +218,12 @@ mod tests {
 
     #[test]
     fn numbers_may_be_written_short() {
-        assert_eq!(scaled("10k", 1000), Some(10_000));
-        assert_eq!(scaled("1M", 1024), Some(1 << 20));
-        assert_eq!(scaled("1_000", 1000), Some(1000));
-        assert_eq!(scaled("99999999999999999999", 1), None);
-        assert_eq!(scaled("18446744073709551615k", 1000), None);
-        assert_eq!(scaled("k", 1000), None);
+        assert_eq!(parse_count("10k"), Some(10_000));
+        assert_eq!(bytes(0, u64::MAX)("1M"), Ok(1 << 20));
+        assert_eq!(parse_count("1_000"), Some(1000));
+        assert_eq!(parse_count("99999999999999999999"), None);
+        assert_eq!(parse_count("18446744073709551615k"), None);
+        assert_eq!(parse_count("k"), None);
     }
 
     #[test]

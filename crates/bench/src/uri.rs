@@ -1,9 +1,12 @@
-//! Parses `amqp://user:password@host:port/vhost` and `amqps://` URIs, with percent escapes.
+//! The broker that an `amqp://` or `amqps://` URI names.
+
+use std::path::Path;
+
+use menzil_parse::amqp_url::{AmqpUrl, Syntax, UrlError};
 
 use crate::BenchError;
 use crate::cli::refuse;
 use crate::stream::Tls;
-use std::path::Path;
 
 /// The broker's address, and the credentials for it.
 #[derive(Debug, Clone)]
@@ -23,38 +26,29 @@ impl Target {
     /// Parses a URI. The defaults are `guest:guest` and the scheme's port. As in most clients, an
     /// empty path means the virtual host `/`.
     pub(crate) fn parse(uri: &str) -> Result<Self, String> {
-        let (rest, secure) = match uri.split_once("://") {
-            Some(("amqp", rest)) => (rest, false),
-            Some(("amqps", rest)) => (rest, true),
-            Some(_) => {
-                return Err("expected amqp://USER:PASSWORD@HOST:PORT/VHOST or amqps://".to_owned());
+        Self::read(uri).map_err(|error| match error {
+            UrlError::MissingScheme => format!("missing scheme; use --uri amqp://{uri}"),
+            UrlError::UnknownScheme => {
+                "expected amqp://USER:PASSWORD@HOST:PORT/VHOST or amqps://".to_owned()
             }
-            None => return Err(format!("missing scheme; use --uri amqp://{uri}")),
-        };
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let (login, address) = authority
-            .rsplit_once('@')
-            .unwrap_or(("guest:guest", authority));
-        let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        let default_port = if secure { 5671 } else { 5672 };
-        let (host, port) = split_port(address, default_port).ok_or("invalid port")?;
-        if host.is_empty() {
-            return Err("missing host".to_owned());
-        }
+            UrlError::MissingHost => "missing host".to_owned(),
+            UrlError::InvalidHost => "invalid host".to_owned(),
+            UrlError::InvalidPort => "invalid port".to_owned(),
+            UrlError::InvalidEscape => "invalid % escape".to_owned(),
+        })
+    }
 
-        let decoded = |part: &str| unescape(part).ok_or("invalid % escape");
-        let virtual_host = if path.is_empty() {
-            "/".to_owned()
-        } else {
-            decoded(path)?
-        };
+    fn read(uri: &str) -> Result<Self, UrlError> {
+        let url = AmqpUrl::split(uri, Syntax::WithoutQuery)?;
+        let (host, port) = url.host_and_port()?;
+        let (user, password) = url.credentials()?;
         Ok(Self {
-            user: decoded(user)?,
-            password: decoded(password)?,
+            user,
+            password,
             host: host.to_owned(),
             port,
-            virtual_host,
-            secure,
+            virtual_host: url.vhost_or("/")?,
+            secure: url.is_tls,
             tls: None,
         })
     }
@@ -77,37 +71,6 @@ impl Target {
             format!("{}:{}", self.host, self.port)
         }
     }
-}
-
-/// Splits `HOST`, `HOST:PORT` or `[IPV6]:PORT`.
-pub(crate) fn split_port(address: &str, default_port: u16) -> Option<(&str, u16)> {
-    if let Some(inside) = address.strip_prefix('[') {
-        let (host, rest) = inside.split_once(']')?;
-        let port = rest
-            .strip_prefix(':')
-            .map_or(Some(default_port), |text| text.parse().ok())?;
-        return Some((host, port));
-    }
-    match address.split_once(':') {
-        Some((host, port)) => Some((host, port.parse().ok()?)),
-        None => Some((address, default_port)),
-    }
-}
-
-fn unescape(text: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, tail)) = rest.split_first() {
-        rest = tail;
-        if first == b'%' {
-            let (digits, tail) = rest.split_at_checked(2)?;
-            bytes.push(u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?);
-            rest = tail;
-        } else {
-            bytes.push(first);
-        }
-    }
-    String::from_utf8(bytes).ok()
 }
 
 #[cfg(test)]
@@ -155,8 +118,8 @@ mod tests {
             "http://h",
             "amqp://",
             "amqp://h:port",
-            "amqp://h/%2",
-            "amqp://h/%zz",
+            "amqp://u:%2@h",
+            "amqp://u:%zz@h",
             "amqp://[::1",
         ] {
             assert!(Target::parse(uri).is_err(), "{uri}");

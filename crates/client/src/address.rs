@@ -5,7 +5,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use percent_encoding::percent_decode_str;
+use menzil_parse::amqp_url::{AmqpUrl, Syntax, UrlError};
 
 use crate::Error;
 use crate::tls::TlsFiles;
@@ -61,36 +61,24 @@ impl Address {
         }
     }
 
-    fn read(url: &str) -> Result<Self, String> {
-        let (scheme, rest) = url.split_once("://").ok_or(FORM)?;
-        let (tls, default_port) = match scheme.to_ascii_lowercase().as_str() {
-            "amqp" => (None, 5672),
-            "amqps" => (Some(TlsFiles::default()), 5671),
-            _ => return Err(FORM.into()),
-        };
-        let (login, rest) = rest.rsplit_once('@').unwrap_or(("guest:guest", rest));
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        if login.contains(['/', '?']) || path.contains('/') || url.contains('#') {
-            return Err(ESCAPE.into());
-        }
-        let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        let (host, port) = host_and_port(authority, default_port)?;
+    fn read(text: &str) -> Result<Self, String> {
+        let url = AmqpUrl::split(text, Syntax::WithQuery).map_err(describe)?;
+        let (user, password) = url.credentials().map_err(describe)?;
+        let (host, port) = url.host_and_port().map_err(describe)?;
         let mut address = Self {
             host: host.to_owned(),
             port,
-            user: decode(user)?,
-            password: decode(password)?,
-            virtual_host: decode(if path.is_empty() { "/" } else { path })?,
-            tls,
+            user,
+            password,
+            virtual_host: url.vhost_or("/").map_err(describe)?,
+            tls: url.is_tls.then(TlsFiles::default),
             ..Self::default()
         };
         if address.virtual_host.len() > 255 {
             return Err("the virtual host has more than 255 bytes".into());
         }
-        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-            let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-            address.set(name, decode(value)?)?;
+        for (name, value) in url.parameters().map_err(describe)? {
+            address.set(name, value)?;
         }
         Ok(address)
     }
@@ -130,32 +118,15 @@ impl Address {
     }
 }
 
-fn host_and_port(authority: &str, default_port: u16) -> Result<(&str, u16), String> {
-    let bracketed = authority
-        .strip_prefix('[')
-        .and_then(|rest| rest.split_once(']'));
-    let (host, rest) = bracketed
-        .unwrap_or_else(|| authority.split_at(authority.find(':').unwrap_or(authority.len())));
-    let is_allowed =
-        |character: char| character.is_ascii_alphanumeric() || ".-_:%".contains(character);
-    if host.is_empty() || !host.chars().all(is_allowed) {
-        return Err(format!("the host is missing or malformed; {FORM}"));
+fn describe(error: UrlError) -> String {
+    match error {
+        UrlError::MissingScheme | UrlError::UnknownScheme => FORM.to_owned(),
+        UrlError::MissingHost | UrlError::InvalidHost => {
+            format!("the host is missing or malformed; {FORM}")
+        }
+        UrlError::InvalidPort => format!("the port must be from 1 to 65535; {FORM}"),
+        UrlError::InvalidEscape => ESCAPE.to_owned(),
     }
-    let port = match rest.strip_prefix(':') {
-        Some(port) => port.parse().ok().filter(|port| *port > 0),
-        None => rest.is_empty().then_some(default_port),
-    };
-    let port = port.ok_or_else(|| format!("the port must be from 1 to 65535; {FORM}"))?;
-    Ok((host, port))
-}
-
-fn decode(part: &str) -> Result<String, &'static str> {
-    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    if !part.split('%').skip(1).all(is_escape) {
-        return Err(ESCAPE);
-    }
-    let text = percent_decode_str(part).decode_utf8().map_err(|_| ESCAPE)?;
-    Ok(text.into_owned())
 }
 
 /// `HOST:PORT`.
@@ -183,6 +154,7 @@ mod tests {
     fn parts_are_decoded_and_have_defaults() {
         for (url, expected) in [
             ("amqp://h", "guest guest h:5672 /"),
+            ("amqp://h//", "guest guest h:5672 /"),
             ("AMQPS://h/", "guest guest h:5671 /"),
             ("amqp://a%3Ab:p%2F:@x@[::1]:1/%2f", "a:b p/:@x [::1]:1 /"),
             ("amqp://u@h:2/v%20w?heartbeat=5", "u  h:2 v w"),
@@ -209,7 +181,6 @@ mod tests {
             ("amqp://u:1?secret@h", "%3F"),
             ("amqp://u:secret#@h", "%23"),
             ("amqp://u:secret%@h", "%25"),
-            ("amqp://u:secret@h//", "%2F"),
             ("amqp://h?secret=1", "heartbeat"),
             ("amqp://h?heartbeat=secret", "number"),
             ("amqp://h?cacertfile=secret", "amqps://"),

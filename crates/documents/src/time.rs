@@ -2,23 +2,14 @@
 //!
 //! The time zone database is part of the program, so all nodes and sinks give the same results.
 
-use jiff::Timestamp;
-use jiff::fmt::temporal::Pieces;
-use jiff::tz::{Offset, TimeZone};
+use jiff::tz::TimeZone;
+use menzil_parse::time;
 
 use crate::Error;
 
 /// Parses a name such as `Europe/Istanbul`, or an offset such as `+03:00`, `+0300` or `+03`.
 pub fn zone(name: &str) -> Result<TimeZone, Error> {
-    let zone = match name {
-        "Z" | "UTC" => Some(TimeZone::UTC),
-        _ if name.starts_with(['+', '-']) => Pieces::parse(&format!("2000-01-01T00:00{name}"))
-            .ok()
-            .and_then(|pieces| pieces.to_numeric_offset())
-            .map(Offset::to_time_zone),
-        _ => TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()),
-    };
-    zone.ok_or_else(|| {
+    time::parse_zone(name).map_err(|_| {
         Error::Invalid(format!(
             "the timezone {name:?} is unknown: use a name such as \"Europe/Istanbul\", or an offset \
              such as \"+03:00\""
@@ -28,13 +19,7 @@ pub fn zone(name: &str) -> Result<TimeZone, Error> {
 
 /// Parses an ISO 8601 date, with or without a time. Without an offset, it is local to `zone`.
 pub fn parse_iso(text: &str, zone: &TimeZone) -> Option<i64> {
-    let pieces = Pieces::parse(text).ok()?;
-    let local = pieces.date().to_datetime(pieces.time().unwrap_or_default());
-    let time = match pieces.to_numeric_offset() {
-        Some(offset) => offset.to_timestamp(local),
-        None => zone.to_timestamp(local),
-    };
-    time.ok().map(Timestamp::as_millisecond)
+    time::parse_iso(text, zone).ok()
 }
 
 /// 1 January 2000. A device whose clock was never set reports this time or an earlier one.
@@ -45,14 +30,7 @@ const LEAD_MAX: i64 = 86_400_000;
 
 /// Reads a number of seconds, milliseconds, microseconds or nanoseconds since 1970, by its size.
 pub fn from_epoch(number: f64) -> Option<i64> {
-    let milliseconds = match number.abs() {
-        ..1e11 => (number * 1e3).round(),
-        1e11..1e14 => number,
-        1e14..1e17 => number / 1e3,
-        _ => number / 1e6,
-    };
-    #[expect(clippy::cast_possible_truncation, reason = "the conversion saturates")]
-    number.is_finite().then(|| milliseconds.floor() as i64)
+    time::from_epoch(number).ok()
 }
 
 /// Parses a number as [`from_epoch`] reads it, or a time in ISO 8601.

@@ -9,9 +9,12 @@ use menzil_client::ConnectOptions;
 use menzil_client::raw::Restrictions as _;
 use menzil_model::Name;
 use menzil_node::auth::users::GUEST;
-use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use menzil_parse::amqp_url::{AmqpUrl, Syntax};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::restrictions::Restrictions;
+
+const FORMS: &str = "write amqp://USER:PASSWORD@HOST/VHOST, or amqp:///VHOST for this broker";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
@@ -54,35 +57,32 @@ impl Uri {
         protocol: Protocol,
         default_vhost: &str,
     ) -> Result<Self, String> {
-        let (scheme, rest) = text
-            .split_once("://")
-            .map(|(scheme, rest)| (scheme.to_ascii_lowercase(), rest))
-            .filter(|(scheme, _)| ["amqp", "amqps"].contains(&scheme.as_str()))
-            .ok_or("write amqp://USER:PASSWORD@HOST/VHOST, or amqp:///VHOST for this broker")?;
-        let (login, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let vhost = if path.is_empty() {
-            default_vhost.to_owned()
-        } else {
-            decode(path)?
-        };
+        let url = AmqpUrl::split(text, Syntax::WithQuery).map_err(|_| FORMS)?;
+        let vhost = url
+            .vhost_or(default_vhost)
+            .map_err(|_| "the virtual host is not UTF-8")?;
 
+        let scheme = url.scheme();
+        let login = url
+            .login
+            .map(|login| format!("{login}@"))
+            .unwrap_or_default();
+        let host = url.address;
         let escaped = utf8_percent_encode(&vhost, NON_ALPHANUMERIC);
         let mut uri = Self {
             protocol,
             vhost: Name::new(vhost.as_bytes()).ok_or("the virtual host has more than 255 bytes")?,
-            shown: format!("{scheme}://{rest}"),
+            shown: format!("{scheme}://{host}{}", url.path),
             mechanism: if login.is_empty() {
                 "ANONYMOUS"
             } else {
                 "PLAIN"
             },
-            hostname: (!path.is_empty()).then(|| format!("vhost:{vhost}")),
+            hostname: (!url.raw_vhost().is_empty()).then(|| format!("vhost:{vhost}")),
             container_id: None,
             idle_timeout_ms: None,
             restrictions: Restrictions::default(),
-            tls: (scheme == "amqps").then(Box::default),
+            tls: url.is_tls.then(Box::default),
             url: format!("{scheme}://{login}{host}/{escaped}?"),
         };
 
@@ -99,11 +99,10 @@ impl Uri {
         uri.options()?;
         if protocol == Protocol::Local {
             // As in RabbitMQ, a local end uses only the virtual host of its URI.
-            let path = rest.strip_prefix(host).unwrap_or_default();
-            return Self::parse(&format!("amqp://{path}"), protocol, default_vhost);
+            return Self::parse(&format!("amqp://{}", url.path), protocol, default_vhost);
         }
 
-        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+        for parameter in url.raw_parameters() {
             uri.set(parameter)?;
         }
         uri.options()?;
@@ -145,13 +144,6 @@ impl Uri {
         let options = ConnectOptions::new(&self.url);
         options.map(|options| options.files()).unwrap_or_default()
     }
-}
-
-fn decode(text: &str) -> Result<String, &'static str> {
-    let decoded = percent_decode_str(text).decode_utf8();
-    decoded
-        .map(String::from)
-        .map_err(|_| "the virtual host is not UTF-8")
 }
 
 #[cfg(test)]

@@ -350,14 +350,12 @@ fn time(seconds: u32) -> impl Display {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.into()))
 }
 
+/// Parses a time into seconds since 1970.
 pub(crate) fn parse_time(text: &str) -> Result<u32, &'static str> {
-    let seconds = || {
-        let since = humantime::parse_rfc3339(text)
-            .ok()?
-            .duration_since(UNIX_EPOCH);
-        since.ok()?.as_secs().try_into().ok()
-    };
-    seconds().ok_or("expected a UTC time, such as 2026-12-31T09:59:00Z")
+    const EXPECTED: &str = "expected a UTC time, such as 2026-12-31T09:59:00Z";
+    let options = menzil_parse::time::Options::now();
+    let time_ms = menzil_parse::time::parse(text, &options).map_err(|_| EXPECTED)?;
+    u32::try_from(time_ms.div_euclid(1000)).map_err(|_| EXPECTED)
 }
 
 fn parse_position(text: &str) -> Result<Position, &'static str> {

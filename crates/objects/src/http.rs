@@ -4,11 +4,10 @@
 //! identifiers. URLs are signed, and stores repeat parts of the request in their messages.
 
 use std::io;
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use ipnet::IpNet;
+use menzil_parse::proxy::ProxyRule;
 use menzil_tls::{Authorities, CaValidityError, ServerVerifier, Trust, https_agent};
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
@@ -59,7 +58,7 @@ impl Client {
             .timeout_connect(Some(SILENCE_MAX))
             .timeout_per_write(Some(SILENCE_MAX));
         let agent = if url.scheme() == "https" {
-            let proxy = proxy(url.host_str().unwrap_or_default(), environment)?;
+            let proxy = proxy(url, environment)?;
             if proxy.is_some() {
                 variables.push_str(", HTTPS_PROXY, NO_PROXY");
             }
@@ -266,28 +265,23 @@ fn is_disconnection(error: &io::Error) -> bool {
     )
 }
 
-/// The proxy for an HTTPS host. `NO_PROXY` lists domains, addresses and networks, or is `*`.
-fn proxy(host: &str, environment: &Environment) -> Result<Option<Proxy>, Error> {
-    let host = host.trim_matches(['[', ']']);
-    let is_match = |entry: &str| {
-        if let (Ok(network), Ok(address)) = (entry.parse::<IpNet>(), host.parse::<IpAddr>()) {
-            return network.contains(&address);
-        }
-        let domain = entry.trim_start_matches(['*', '.']).to_ascii_lowercase();
-        entry == "*" || host == domain || host.ends_with(&format!(".{domain}"))
+/// The proxy for an HTTPS URL, or `None` for a direct connection.
+fn proxy(url: &Url, environment: &Environment) -> Result<Option<Proxy>, Error> {
+    let lookup = |name: &str| environment.get(name).map(str::to_owned);
+    let Some(rule) = ProxyRule::from_variables(&lookup) else {
+        return Ok(None);
     };
-    let (_, exceptions) = environment
-        .first(&["no_proxy", "NO_PROXY"])
-        .unwrap_or_default();
-    match environment.first(&["https_proxy", "HTTPS_PROXY"]) {
-        Some((name, url)) if !exceptions.split(',').map(str::trim).any(is_match) => {
-            let text = format!("{name} is malformed; set it to http://[USER:PASSWORD@]HOST:PORT");
-            match Proxy::new(url) {
-                Ok(proxy) if !url.starts_with("socks") => Ok(Some(proxy)),
-                Ok(_) | Err(_) => Err(Error::refused(text)),
-            }
-        }
-        _ => Ok(None),
+    let host = url.host_str().unwrap_or_default();
+    let port = url.port_or_known_default().unwrap_or_default();
+    if !rule.applies_to(host, port) {
+        return Ok(None);
+    }
+    match Proxy::new(&rule.url) {
+        Ok(proxy) if !rule.url.starts_with("socks") => Ok(Some(proxy)),
+        Ok(_) | Err(_) => Err(Error::refused(format!(
+            "{} is malformed; set it to http://[USER:PASSWORD@]HOST:PORT",
+            rule.variable
+        ))),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use menzil_parse::size::{self, Kilobyte};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// A number of bytes: `1048576`, `"1 MiB"`, `"512KiB"`, `"2MB"`.
@@ -32,36 +33,13 @@ impl FromStr for Size {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let number = text.trim_end_matches(char::is_alphabetic);
-        let unit = text.strip_prefix(number).unwrap_or_default();
-        number
-            .trim()
-            .parse::<u64>()
-            .ok()
-            .zip(bytes_of(unit))
-            .and_then(|(number, unit)| number.checked_mul(unit))
+        size::parse(text, Kilobyte::Decimal)
             .map(Self)
-            .ok_or_else(|| format!("{text:?} is not a size: write {FORMS}"))
+            .map_err(|_| format!("{text:?} is not a size: write {FORMS}"))
     }
 }
 
 pub(super) const FORMS: &str = "a whole number of bytes, or one with a unit such as MB or MiB";
-
-/// RabbitMQ's units, in any case.
-fn bytes_of(unit: &str) -> Option<u64> {
-    Some(match unit.to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "kb" => 1000,
-        "mb" => 1_000_000,
-        "gb" => 1_000_000_000,
-        "tb" => 1_000_000_000_000,
-        "k" | "ki" | "kib" => 1 << 10,
-        "m" | "mi" | "mib" => 1 << 20,
-        "g" | "gi" | "gib" => 1 << 30,
-        "t" | "ti" | "tib" => 1 << 40,
-        _ => return None,
-    })
-}
 
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

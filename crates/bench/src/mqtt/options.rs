@@ -8,9 +8,9 @@ use crate::cli::{self, Common, bytes, count, listed, refuse};
 use crate::publisher::STAMP_BYTES;
 use crate::scenario::Scenario;
 use crate::stream::Tls;
-use crate::uri::split_port;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Parser};
+use menzil_parse::amqp_url::split_address;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
@@ -195,7 +195,7 @@ impl Options {
         } else {
             None
         };
-        let Some((host, port)) = split_port(given.unwrap_or("127.0.0.1"), TLS_PORT) else {
+        let Ok((host, port)) = split_address(given.unwrap_or("127.0.0.1"), TLS_PORT) else {
             return refuse("--connect needs brackets around an IPv6 address");
         };
         self.address.set_port(port);

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use menzil_parse::amqp_url::{AmqpUrl, Syntax};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
@@ -71,19 +72,17 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Parses a URL that [`AmqpTarget::with_flags`] has returned.
-    fn of(url: &str) -> Option<Self> {
-        let (scheme @ ("amqp" | "amqps"), _) = url.split_once("://")? else {
-            return None;
-        };
-        let (login, rest) = split_login(url);
-        let (user, password) = login?.split_once(':')?;
-        let (rest, query) = rest.split_once('?')?;
-        let (address, vhost) = rest.split_once('/')?;
-        let mut parameters = query.rsplit('&');
-        let ca_file = parameters.find_map(|parameter| parameter.strip_prefix("cacertfile="));
+    fn of(text: &str) -> Option<Self> {
+        let url = AmqpUrl::split(text, Syntax::WithQuery).ok()?;
+        let (user, password) = url.raw_credentials();
+        let vhost = url.raw_vhost();
+        let ca_file = url
+            .raw_parameters()
+            .rev()
+            .find_map(|parameter| parameter.strip_prefix("cacertfile="));
         Some(Self {
-            address: address.to_owned(),
-            is_tls: scheme == "amqps",
+            address: url.address.to_owned(),
+            is_tls: url.is_tls,
             user: decoded(user),
             password: decoded(password),
             vhost: decoded(if vhost.is_empty() { "/" } else { vhost }),
@@ -127,7 +126,7 @@ impl AmqpTarget {
             self.ca_file = None;
         }
         let client = self.api(Some(&url)).client(TIMEOUT)?;
-        let (login, _) = split_login(&url);
+        let login = api_login(&url);
         let amqp = self.verified_url(&client, login, &connect)?;
         let mut endpoint = Endpoint::of(&amqp).ok_or_else(malformed)?;
         let (host, port) = endpoint.address.rsplit_once(':').ok_or_else(malformed)?;
@@ -199,7 +198,7 @@ impl AmqpTarget {
                 continue;
             }
             let client = self.api(Some(url)).client(TIMEOUT)?;
-            let (login, _) = split_login(url);
+            let login = api_login(url);
             match self.verified_url(&client, login, &connect) {
                 Ok(url) => urls.push(url),
                 Err(error) if error.is_unanswered => unreachable = unreachable.or(Some(error)),
@@ -323,15 +322,13 @@ impl AmqpTarget {
     }
 
     /// Replaces the parts of an AMQP URL that flags set. A malformed URL stays malformed.
-    fn with_flags(&self, url: &str) -> String {
-        let Some((scheme, _)) = url.split_once("://") else {
-            return url.to_owned();
+    fn with_flags(&self, text: &str) -> String {
+        let Ok(original) = AmqpUrl::split(text, Syntax::WithQuery) else {
+            return text.to_owned();
         };
-        let (login, rest) = split_login(url);
-        let login = login.unwrap_or("guest:guest");
-        let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (address, vhost) = rest.split_once('/').unwrap_or((rest, ""));
+        let AmqpUrl { address, query, .. } = original;
+        let scheme = original.scheme();
+        let (user, password) = original.raw_credentials();
         let part = |flag: &Option<String>, from_url: &str| {
             flag.as_deref().map_or_else(|| from_url.to_owned(), escaped)
         };
@@ -339,7 +336,7 @@ impl AmqpTarget {
             "{scheme}://{}:{}@{address}/{}?{query}",
             part(&self.username, user),
             part(&self.password, password),
-            part(&self.vhost, vhost)
+            part(&self.vhost, original.raw_vhost())
         );
         for (name, file) in [
             ("cacertfile", &self.ca_file),
@@ -370,11 +367,11 @@ fn lists_connection(client: &Client, overview: &Value, name: &str) -> Result<boo
     })
 }
 
-/// The login of a URL, and what follows it.
-fn split_login(url: &str) -> (Option<&str>, &str) {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    rest.rsplit_once('@')
-        .map_or((None, rest), |(login, rest)| (Some(login), rest))
+/// The login in the URL of the HTTP API.
+fn api_login(url: &str) -> Option<&str> {
+    let (_, rest) = url.split_once("://")?;
+    let (login, _) = rest.rsplit_once('@')?;
+    Some(login)
 }
 
 fn escaped(text: &str) -> String {

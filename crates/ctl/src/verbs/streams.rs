@@ -4,6 +4,7 @@ mod messages;
 mod offsets;
 
 use clap::{ArgGroup, Args, Subcommand};
+use menzil_parse::duration::{self, Calendar};
 use serde_json::{Value, json};
 
 use self::messages::Search;
@@ -127,17 +128,12 @@ impl SuperStream {
 }
 
 /// The length of an ISO 8601 duration. As in RabbitMQ, a month has 30 days and a year 365.
-fn iso_seconds(text: &str) -> Option<i64> {
-    let span: jiff::Span = Some(text)
-        .filter(|text| text.starts_with('P'))?
-        .parse()
-        .ok()?;
-    let days = i64::from(span.get_years()) * 365
-        + i64::from(span.get_months()) * 30
-        + i64::from(span.get_weeks()) * 7
-        + i64::from(span.get_days());
-    let hours = days * 24 + i64::from(span.get_hours());
-    Some((hours * 60 + span.get_minutes()) * 60 + span.get_seconds())
+fn iso_seconds(text: &str) -> Option<u64> {
+    if !text.starts_with('P') {
+        return None;
+    }
+    let options = duration::Options::unit_required(Calendar::WHOLE_DAYS);
+    duration::parse(text, options).ok().map(|age| age.as_secs())
 }
 
 impl Verb {

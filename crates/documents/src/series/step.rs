@@ -5,6 +5,7 @@ use std::fmt;
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
+use menzil_parse::duration::{self, Calendar};
 
 use crate::Error;
 
@@ -40,7 +41,19 @@ pub struct Step {
 
 /// Parses a length such as `90s` or `2d` into milliseconds. `name` is for the error.
 pub fn parse_duration(name: &str, text: &str) -> Result<i64, Error> {
-    Step::parse(name, text).map(Step::milliseconds)
+    let options = duration::Options::unit_required(Calendar::GREGORIAN);
+    let length = duration::parse(text, options).map_err(|_| invalid_length(name, text))?;
+    match i64::try_from(length.as_millis()) {
+        Ok(milliseconds @ 1..=LENGTH_MAX) => Ok(milliseconds),
+        _ => Err(invalid_length(name, text)),
+    }
+}
+
+fn invalid_length(name: &str, text: &str) -> Error {
+    Error::Invalid(format!(
+        "{name}: {text:?} is not a length of time up to 100 years; write a whole number and one \
+         of ms, s, m, h, d, w, mo and y, such as 15m"
+    ))
 }
 
 impl Step {
@@ -56,12 +69,7 @@ impl Step {
                 unit_ms,
             })
         });
-        step.ok_or_else(|| {
-            Error::Invalid(format!(
-                "{name}: {text:?} is not a length of time up to 100 years; write a whole number \
-                 and one of ms, s, m, h, d, w, mo and y, such as 15m"
-            ))
-        })
+        step.ok_or_else(|| invalid_length(name, text))
     }
 
     pub(super) fn usual() -> impl Iterator<Item = Self> {

@@ -3,13 +3,14 @@
 //! Invariant: a message is acknowledged only after its whole line has been written.
 
 use std::io;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use clap::Args;
 use futures_util::FutureExt as _;
 use indicatif::ProgressBar;
 use menzil_client::{Delivery, Event, Events, FieldValue, Subscription, SubscriptionOptions};
 use menzil_ctl::AmqpTarget;
+use menzil_parse::time;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::coop::unconstrained;
@@ -183,6 +184,10 @@ fn is_loss(event: &Event) -> bool {
 }
 
 fn start_offset(text: &str) -> Result<FieldValue, &'static str> {
+    const EXPECTED: &str = "expected first, last, next, an offset, an age such as 12h \
+                            (units s m h D M Y), or a UTC time such as 2026-12-31T09:59:00Z";
+
+    // The broker applies an age in the form of `x-max-age` itself, by its own clock.
     let is_age = text
         .strip_suffix(['s', 'm', 'h', 'D', 'M', 'Y'])
         .is_some_and(|count| count.parse::<u32>().is_ok_and(|count| count > 0));
@@ -192,13 +197,14 @@ fn start_offset(text: &str) -> Result<FieldValue, &'static str> {
     if let Ok(offset @ 0..) = text.parse::<i64>() {
         return Ok(offset.into());
     }
-    let time = humantime::parse_rfc3339(text).ok();
-    time.and_then(|time| time.duration_since(UNIX_EPOCH).ok())
-        .map(|time| FieldValue::Timestamp(time.as_secs()))
-        .ok_or(
-            "expected first, last, next, an offset, an age such as 12h (units s m h D M Y), \
-                or a UTC time such as 2026-12-31T09:59:00Z",
-        )
+
+    let options = time::Options {
+        number_is_time: false,
+        ..time::Options::now()
+    };
+    let time_ms = time::parse(text, &options).map_err(|_| EXPECTED)?;
+    let seconds = u64::try_from(time_ms.div_euclid(1000)).map_err(|_| EXPECTED)?;
+    Ok(FieldValue::Timestamp(seconds))
 }
 
 fn write_failure(error: &io::Error) -> Failure {

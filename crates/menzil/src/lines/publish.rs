@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use menzil_client::{Publisher, PublisherOptions};
 use menzil_ctl::{AmqpTarget, Importer};
+use menzil_parse::duration;
 
 use super::decoder::Decoder;
 use super::input::Input;
@@ -65,7 +66,7 @@ pub(crate) struct Arguments {
     discard_failed: bool,
     /// Give up when lines have waited this long without
     /// any answer, as in 90, 30s or 5m [default: 60s]
-    #[arg(long, value_name = "TIME", value_parser = duration, verbatim_doc_comment)]
+    #[arg(long, value_name = "TIME", value_parser = parse_timeout, verbatim_doc_comment)]
     #[arg(default_value = "60s", hide_default_value = true)]
     timeout: Duration,
     /// Lines of more bytes fail [default: 33554432, and
@@ -331,13 +332,9 @@ impl Run {
     }
 }
 
-fn duration(text: &str) -> Result<Duration, &'static str> {
-    let seconds = text
-        .parse()
-        .ok()
-        .and_then(|number| Duration::try_from_secs_f64(number).ok());
-    seconds
-        .or_else(|| humantime::parse_duration(text).ok())
-        .filter(|time| !time.is_zero())
-        .ok_or("expected a time above zero, such as 90, 30s or 5m")
+fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
+    match duration::parse(text, duration::Options::SECONDS) {
+        Ok(Duration::ZERO) | Err(_) => Err("expected a time above zero, such as 90, 30s or 5m"),
+        Ok(timeout) => Ok(timeout),
+    }
 }

@@ -3,10 +3,9 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
-use menzil_base::clock::system_ms;
 use menzil_base::log::timestamp;
-use menzil_documents::time;
 use menzil_node::metadata::catalog::audit::{Category, Record};
+use menzil_parse::time;
 
 use crate::http::prelude::*;
 use crate::http::response::list::Listed;
@@ -130,20 +129,12 @@ fn time_of(query: &Query, name: &str) -> Result<Option<u64>, ApiError> {
     let Some(text) = query.text(name) else {
         return Ok(None);
     };
-    let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
-    let relative = units.into_iter().find_map(|(unit, seconds)| {
-        let count: u64 = text.strip_suffix(unit)?.parse().ok()?;
-        Some(system_ms().saturating_sub(count.saturating_mul(seconds * 1000)))
-    });
-    let absolute = || {
-        let time_ms = time::parse(text, &time::zone("UTC").ok()?)?;
-        Some(u64::try_from(time_ms).unwrap_or(0))
-    };
-    relative.or_else(absolute).map(Some).ok_or_else(|| {
+    let time_ms = time::parse(text, &time::Options::now()).map_err(|_| {
         ApiError::bad_request(format_args!(
             "{name}: expected a time such as 2026-05-01T14:30:00Z, or an age such as 30m, 12h or 7d"
         ))
-    })
+    })?;
+    Ok(Some(u64::try_from(time_ms).unwrap_or(0)))
 }
 
 /// The size and completeness of the audit trail.

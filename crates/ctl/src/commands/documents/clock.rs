@@ -1,8 +1,8 @@
 //! Formats times, which are milliseconds since 1970, on the clock of a time zone.
 
-use jiff::fmt::temporal::Pieces;
 use jiff::tz::{Offset, TimeZone};
 use jiff::{Span, Timestamp, ZonedDateTime};
+use menzil_parse::time::parse_zone;
 
 const SECOND: i64 = 1000;
 const MINUTE: i64 = 60 * SECOND;
@@ -36,19 +36,11 @@ impl Default for Clock {
 
 impl Clock {
     pub(super) fn parse(name: &str) -> Result<Self, &'static str> {
-        let zone = if name == "Z" || name.starts_with(['+', '-']) {
-            let time = format!("2000-01-01T00:00{name}");
-            let offset = Pieces::parse(&time)
-                .ok()
-                .and_then(|pieces| pieces.to_numeric_offset());
-            offset.map(Offset::to_time_zone)
-        } else {
-            TimeZone::get(name).ok().filter(|zone| !zone.is_unknown())
-        };
+        let zone = parse_zone(name)
+            .map_err(|_| "expected a name such as Europe/Istanbul, or an offset such as +03:00")?;
         Ok(Self {
             name: name.to_owned(),
-            zone: zone
-                .ok_or("expected a name such as Europe/Istanbul, or an offset such as +03:00")?,
+            zone,
         })
     }
 

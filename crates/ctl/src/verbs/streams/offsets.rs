@@ -1,7 +1,7 @@
 //! Lists the lag of the named consumers of streams, and resets their offsets.
 
 use clap::Args;
-use jiff::{SignedDuration, Timestamp};
+use menzil_parse::time;
 use serde_json::{Value, json};
 
 use super::table;
@@ -29,16 +29,16 @@ impl Position {
         if let Ok(offset) = text.parse() {
             return Ok(Self::Offset(offset));
         }
-        let age = text
-            .parse::<SignedDuration>()
-            .ok()
-            .filter(|age| !age.is_negative());
-        let ago = age.and_then(|age| Timestamp::now().checked_sub(age).ok());
-        let time = ago.or_else(|| text.parse::<Timestamp>().ok());
-        time.map(|time| Self::Time(time.as_millisecond().max(0))).ok_or(
+        let options = time::Options {
+            number_is_time: false,
+            clock_is_age: true,
+            ..time::Options::now()
+        };
+        let time_ms = time::parse(text, &options).map_err(|_| {
             "expected first, last, next, an offset, an age such as 90m or 48h, or a time such as \
-             2026-01-31T14:00:00Z",
-        )
+             2026-01-31T14:00:00Z"
+        })?;
+        Ok(Self::Time(time_ms.max(0)))
     }
 }
 

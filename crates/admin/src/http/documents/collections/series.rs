@@ -14,6 +14,7 @@ use menzil_documents::time;
 use menzil_ingest::rules::Rules;
 use menzil_model::CollectionName;
 use menzil_node::metadata::ingest_rules;
+use menzil_parse::time::Options as TimeOptions;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -262,29 +263,15 @@ impl Request {
     fn range(&self) -> Result<Range, ApiError> {
         let zone = self.query.text("timezone").unwrap_or("UTC");
         let zone = time::zone(&zone.replace(' ', "+"))?;
-        let parse = |key: &str, text: &str| match text.strip_prefix("now") {
-            Some("") => Ok(self.now()),
-            Some(rest) if rest.starts_with('-') => {
-                Ok(self.now() - series::parse_duration(key, rest.trim_start_matches('-'))?)
-            }
-            _ => {
-                let with_plus = || {
-                    text.rsplit_once(' ')
-                        .map(|(time, offset)| format!("{time}+{offset}"))
-                };
-                let time = time::parse(text, &zone).or_else(|| time::parse(&with_plus()?, &zone));
-                time.ok_or_else(|| {
-                    ApiError::bad_request(format_args!(
-                        "{key}: {text:?} is not a time; use ISO 8601 such as 2026-12-27T06:00:00Z, \
-                         milliseconds since 1970, or such as now-24h"
-                    ))
-                })
-            }
+        let options = TimeOptions {
+            now_ms: self.now(),
+            zone: zone.clone(),
+            ..TimeOptions::now()
         };
         let time = |key| {
             self.query
                 .text(key)
-                .map(|text| parse(key, text))
+                .map(|text| parse_time(key, text, &options))
                 .transpose()
         };
         let buckets = self.query.number("buckets")?.unwrap_or(BUCKETS_DEFAULT);
@@ -403,4 +390,25 @@ fn plus_restored(filter: &str) -> String {
         .split('/')
         .map(|level| if level == " " { "+" } else { level });
     levels.collect::<Vec<_>>().join("/")
+}
+
+/// Parses the time in the query parameter `key`.
+fn parse_time(key: &str, text: &str, options: &TimeOptions) -> Result<i64, ApiError> {
+    // An invalid length of time has its own error message.
+    if let Some(age) = text.strip_prefix("now-") {
+        return Ok(options.now_ms - series::parse_duration(key, age.trim_start_matches('-'))?);
+    }
+    let mut parsed = menzil_parse::time::parse(text, options);
+    // The `+` of an offset may have arrived as a space.
+    if parsed.is_err()
+        && let Some((local, offset)) = text.rsplit_once(' ')
+    {
+        parsed = menzil_parse::time::parse(&format!("{local}+{offset}"), options);
+    }
+    parsed.map_err(|_| {
+        ApiError::bad_request(format_args!(
+            "{key}: {text:?} is not a time; use ISO 8601 such as 2026-12-27T06:00:00Z, \
+             milliseconds since 1970, or such as now-24h"
+        ))
+    })
 }

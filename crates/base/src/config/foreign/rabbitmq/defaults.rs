@@ -1,10 +1,13 @@
 //! What RabbitMQ gives a new virtual host: its queue type, users, limits and operator policies.
 
+use menzil_parse::duration::{self, Calendar};
+use menzil_parse::size::{self, Kilobyte};
 use toml::{Table, Value};
 
 use super::super::entry::{Entries, Entry};
 use super::Translation;
 use crate::config::ConfigError;
+use crate::config::size::FORMS;
 
 const UNKNOWN: &str = "unknown key: correct or remove it";
 
@@ -91,18 +94,16 @@ fn integer(entry: &Entry) -> Result<i64, ConfigError> {
 
 /// Parses `max_length_bytes`, in which RabbitMQ reads `KB`, `MB` and `GB` as binary units.
 fn bytes(entry: &Entry) -> Result<i64, ConfigError> {
-    let binary = Entry {
-        value: entry.value.trim_end_matches(['B', 'b']).to_owned(),
-        ..entry.clone()
-    };
-    Ok(binary.size()?.try_into().unwrap_or(i64::MAX))
+    let bytes = size::parse(&entry.value, Kilobyte::Binary).map_err(|_| entry.invalid(FORMS))?;
+    Ok(bytes.try_into().unwrap_or(i64::MAX))
 }
 
 fn milliseconds(entry: &Entry) -> Result<i64, ConfigError> {
     if let Ok(number) = entry.value.parse() {
         return Ok(number);
     }
-    humantime::parse_duration(&entry.value)
+    let options = duration::Options::unit_required(Calendar::JULIAN);
+    duration::parse(&entry.value, options)
         .ok()
         .and_then(|duration| duration.as_millis().try_into().ok())
         .ok_or_else(|| entry.invalid("a duration such as 500ms, 30s, 5m, 12h or 1d"))
