@@ -50,6 +50,7 @@ pub struct ImportBatch {
 /// The result of sending a batch.
 #[derive(Default)]
 pub struct ImportOutcome {
+    /// The number of messages that were stored.
     pub stored: u64,
     /// The part of `stored` for which a message may have been discarded.
     pub incomplete: u64,
@@ -108,6 +109,7 @@ impl Importer {
         Arc::clone(&self.is_interrupted)
     }
 
+    /// Sends a batch to the server, and returns what became of its lines.
     pub fn send(&mut self, mut batch: ImportBatch) -> ImportOutcome {
         if !self.is_checked
             && !batch.numbers.is_empty()
@@ -221,6 +223,7 @@ impl ImportBatch {
         self.text.push(b'\n');
     }
 
+    /// The numbers of the batch's lines.
     pub fn numbers(&self) -> &[u64] {
         &self.numbers
     }

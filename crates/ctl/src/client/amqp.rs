@@ -63,10 +63,15 @@ pub struct AmqpTarget {
 pub struct Endpoint {
     /// `HOST:PORT`, or `HOST` for the default port.
     pub address: String,
+    /// Whether the listener uses TLS.
     pub is_tls: bool,
+    /// The user to log in as.
     pub user: String,
+    /// The user's password.
     pub password: String,
+    /// The virtual host to open.
     pub vhost: String,
+    /// The file of the CAs that verify the listener's certificate.
     pub ca_file: Option<String>,
 }
 
