@@ -65,8 +65,13 @@ impl<'a> Assembly<'a> {
             }
         };
         if cut_seconds.is_none() {
-            backup::restore_whole(&source, &disk, &mirror.state.mark, &mut restore_collections)
-                .map_err(Error::at(&directory))?;
+            backup::restore_downloaded(
+                &source,
+                &disk,
+                &mirror.state.mark,
+                &mut restore_collections,
+            )
+            .map_err(Error::at(&directory))?;
         }
 
         let end_ms = mirror

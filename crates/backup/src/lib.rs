@@ -6,7 +6,6 @@
 //!
 //! `docs/internals/backup-format.md` describes the objects. Invariant: an object never changes, no
 //! two processes write different contents under one key, and a base's manifest is written last.
-
 //!
 //! This crate is internal, and has no stable interface.
 #![expect(missing_docs, reason = "internal crate")]

@@ -44,7 +44,7 @@ pub fn upload_stream(
 
     loop {
         let chunk = Chunk::read(&mut journal).map_err(stream_error)?;
-        mark.pass(&chunk);
+        mark.advance(&chunk);
         // A chunk without a name ends the stream.
         if chunk.name.is_empty() {
             break;

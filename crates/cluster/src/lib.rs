@@ -16,7 +16,6 @@
 //!
 //! Invariant: a fact index names the same fact on every replica once it is committed, and the
 //! journal counts only the references of committed facts.
-
 //!
 //! This crate is internal, and has no stable interface.
 #![expect(missing_docs, reason = "internal crate")]

@@ -105,7 +105,7 @@ impl Offline {
         self.last_shard += 1;
         let mut incoming = Incoming::new(ShardId(self.last_shard), settings);
         while let Some(piece) = outgoing.next_piece(other_journal, &mut |_| RecordCopy::Unknown)? {
-            incoming.take(journal, &piece)?;
+            incoming.add_piece(journal, &piece)?;
         }
         start.offsets = Offsets::default();
         write(journal, incoming.shard, &Record::Start(start));

@@ -255,7 +255,7 @@ impl Incoming {
     }
 
     /// Stores the next piece. Returns the snapshot after the last piece.
-    pub fn take<D: Disk>(
+    pub fn add_piece<D: Disk>(
         &mut self,
         journal: &Journal<D>,
         piece: &[u8],

@@ -37,7 +37,7 @@ use crate::error::OpenError;
 pub use self::{
     chunk::{Chunk, is_file_name},
     tail::{Base, Extent, Mark, Step, Tail},
-    whole::{restore_whole, seal},
+    whole::{restore_downloaded, seal},
 };
 
 /// An error during a backup or a restore.

@@ -23,7 +23,7 @@ pub use menzil_base::fatal::EXIT_STORAGE;
 pub use menzil_base::login::LoginRefused;
 pub use menzil_base::password::{Hashing, PasswordHash, ScramKeys};
 pub use menzil_node::auth::users::Users;
-pub use menzil_node::driver::recovery::inventory::Census;
+pub use menzil_node::driver::recovery::inventory::InferredInventory as Census;
 pub use menzil_node::startup::format_advice;
 pub use server::{Ready, Server, StartError};
 

@@ -170,7 +170,7 @@ impl<'a> Log<'a> {
             let pieces = self.read(tail, extent.as_ref(), start..end)?;
             // Only the last object of a round carries the new state.
             if end == range.end {
-                tail.pass(next.mark.clone());
+                tail.advance(next.mark.clone());
                 if self.is_behind {
                     let seconds = tail.next_seconds().ok().flatten().unwrap_or_default();
                     next.time_ms = (u64::from(seconds) * 1000).max(self.state.time_ms);

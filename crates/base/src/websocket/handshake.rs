@@ -438,7 +438,7 @@ mod tests {
         ] {
             let request = REQUEST.replace("Host:", &format!("{headers}\r\nHost:"));
             let (taken, _) = take(request.as_bytes(), request.len());
-            let reason = taken.unwrap().unwrap().why_foreign;
+            let reason = taken.unwrap().unwrap().non_local_reason;
             assert_eq!(reason.is_some(), is_foreign, "{headers}");
         }
     }

@@ -203,7 +203,7 @@ impl<D: Disk> Tail<'_, D> {
     }
 
     /// Moves the tail to the end of a step that has been copied.
-    pub fn pass(&mut self, mark: Mark) {
+    pub fn advance(&mut self, mark: Mark) {
         // If the pin was revoked, the next read fails.
         let _ = self.release_before(mark.floor);
         self.mark = mark;
@@ -372,7 +372,7 @@ impl Mark {
 
     /// Moves the mark to the end of a chunk of a backup stream. Only the fields that a restore
     /// needs are updated, so a tail cannot resume from the result.
-    pub fn pass(&mut self, chunk: &Chunk) {
+    pub fn advance(&mut self, chunk: &Chunk) {
         if chunk.name.is_empty() {
             self.batch = chunk.offset;
         } else if let FileName::Segment(id) = FileName::parse(&chunk.name) {

@@ -31,7 +31,7 @@ pub fn seal(backup: &OsDisk, end: &Mark) -> Result<(), BackupError> {
 
 /// Restores a sealed backup to its end, as [`super::restore_with`] does. Files that no server
 /// changes are linked rather than copied, so delete the backup before a server reuses them.
-pub fn restore_whole(
+pub fn restore_downloaded(
     backup: &OsDisk,
     target: &OsDisk,
     end: &Mark,

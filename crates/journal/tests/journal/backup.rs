@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use menzil_journal::backup::{BackupError, Extent, Next, Receiver, Sender, Tail, Until};
-use menzil_journal::backup::{restore, restore_whole, seal, span};
+use menzil_journal::backup::{restore, restore_downloaded, seal, span};
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Disk, Journal, Options, OsDisk, Space, verify};
 use menzil_model::{Position, ShardId};
@@ -239,7 +239,7 @@ fn a_base_and_the_log_that_overlaps_it_are_restored_whole() {
             load.run(3);
             while let Some(step) = tail.next_step().unwrap() {
                 copy(&mut tail, &step.extent, backup.path());
-                tail.pass(step.mark);
+                tail.advance(step.mark);
             }
             assert_eq!(tail.bytes_behind(), 0);
         }
@@ -252,7 +252,7 @@ fn a_base_and_the_log_that_overlaps_it_are_restored_whole() {
         let step = tail.next_step().unwrap().unwrap();
         copy(&mut tail, &step.extent, backup.path());
         seal(&backup, &end).unwrap();
-        restore_whole(&backup, &target, &end, &mut || Ok(())).unwrap();
+        restore_downloaded(&backup, &target, &end, &mut || Ok(())).unwrap();
         assert!(verify(&target).unwrap().is_sound(), "seed {seed}");
         let restored = Journal::open(target, options(), &mut Replayed::default()).unwrap();
         let committed = restored.committed(ShardId(1)) + restored.committed(ShardId(2));
@@ -272,7 +272,7 @@ fn a_tail_resumes_only_in_the_log_that_it_has_followed() {
     let mut load = Load::new(&ours, 0);
     load.run(3);
     while let Some(step) = tail.next_step().unwrap() {
-        tail.pass(step.mark);
+        tail.advance(step.mark);
     }
     load.run(1);
     Load::new(&other, 1).run(4);

@@ -14,7 +14,7 @@ use menzil_model::wire::Reader;
 use menzil_model::{Class, Fact, Name, Position, ShardId};
 
 use crate::metadata::catalog::Catalog;
-use inventory::Census;
+use inventory::InferredInventory;
 
 /// The state of the shards and the catalog while the journal is replayed.
 pub(crate) struct Recovery {
@@ -23,7 +23,7 @@ pub(crate) struct Recovery {
     /// Shards whose virtual host was deleted.
     pub(crate) vacant: BTreeSet<ShardId>,
     shards: BTreeMap<ShardId, Shard>,
-    census: Census,
+    inferred: InferredInventory,
     quarantined: u64,
     /// When the current record was written; 0 during checkpoints.
     written_ms: u64,
@@ -44,7 +44,7 @@ impl Recovery {
             catalog: Catalog::default(),
             vacant: BTreeSet::new(),
             shards: BTreeMap::new(),
-            census: Census::default(),
+            inferred: InferredInventory::default(),
             quarantined: 0,
             written_ms: 0,
         }
@@ -137,7 +137,7 @@ impl Replay for Recovery {
                 .long_string()
                 .map_err(|_| "the checkpoint is truncated")?;
             let fact = decode(bytes)?;
-            self.census.learn(shard, &fact, true);
+            self.inferred.learn(shard, &fact, true);
             self.apply(shard, index, fact)?;
         }
         Ok(())
@@ -145,7 +145,7 @@ impl Replay for Recovery {
 
     fn record(&mut self, position: Position, _class: Class, payload: &[u8]) -> Result<(), String> {
         let fact = decode(payload)?;
-        self.census.learn(position.shard, &fact, false);
+        self.inferred.learn(position.shard, &fact, false);
         self.apply(position.shard, position.index, fact)
     }
 
@@ -160,7 +160,7 @@ impl Replay for Recovery {
     }
 
     fn missing_shards(&self) -> Vec<ShardId> {
-        self.census.missing_shards()
+        self.inferred.missing_shards()
     }
 
     fn quarantined(&mut self, position: Position, class: Class, damage: &Damage) {

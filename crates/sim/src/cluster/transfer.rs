@@ -200,7 +200,7 @@ impl World {
             return Ok(true);
         }
         if let Some(piece) = transfer.pieces.pop_front() {
-            transfer.staged = incoming.take(&host.journal, &piece)?;
+            transfer.staged = incoming.add_piece(&host.journal, &piece)?;
         }
         Ok(false)
     }

@@ -140,7 +140,7 @@ impl Receiving {
     fn take(&mut self, piece: &[u8]) -> Result<(), TransferError> {
         if let Some(incoming) = &mut self.incoming
             && let Some(cluster) = &self.node.cluster
-            && let Some(staged) = incoming.take(&self.node.journal, piece)?
+            && let Some(staged) = incoming.add_piece(&self.node.journal, piece)?
         {
             self.incoming = None;
             let installed = cluster.engine().install_snapshot(staged);

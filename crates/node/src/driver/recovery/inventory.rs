@@ -6,7 +6,7 @@ use menzil_model::{Fact, Name, ShardId};
 
 /// The virtual hosts that the replayed facts mention.
 #[derive(Debug, Default)]
-pub struct Census {
+pub struct InferredInventory {
     /// `None` for a shard whose virtual host was deleted.
     shards: BTreeMap<ShardId, Option<Name>>,
     /// The virtual hosts in the catalog's checkpoint. One added by a later record may have no shard
@@ -14,7 +14,7 @@ pub struct Census {
     catalogued: BTreeSet<Name>,
 }
 
-impl Census {
+impl InferredInventory {
     /// Records a replayed fact.
     pub fn learn(&mut self, shard: ShardId, fact: &Fact, is_checkpoint: bool) {
         for fact in fact.parts() {
