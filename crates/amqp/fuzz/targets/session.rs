@@ -33,7 +33,7 @@ fuzz_target!(|input: &[u8]| {
 /// Performs the actions. Returns true if a login or virtual host check was answered.
 fn perform(session: &mut AmqpSession, actions: Vec<Action>) -> bool {
     let mut answered = false;
-let mut out = Vec::new();
+    let mut out = Vec::new();
     for action in actions {
         match action {
             Action::Authenticate { .. } => {
