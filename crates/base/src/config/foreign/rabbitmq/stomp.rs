@@ -22,7 +22,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
 }
 
 /// Translates the user of clients without a login. Menzil checks only the password of `guest`
-/// there, so that user is limited to local clients.
+/// there, so the default user is limited to local clients.
 fn default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let password = entries.take("stomp.default_pass");
     let user = entries.take("stomp.default_user");
