@@ -14,7 +14,7 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use crate::config::{LogLevel, Settings};
-use crate::http_client::{self, Failure, Remote};
+use crate::http_client::{self, Failure, HttpClient};
 use crate::log::{Field, name};
 use crate::spans::{self, Span};
 use crate::{entropy, host, tls};
@@ -58,14 +58,14 @@ fn connect(
     signal: &str,
 ) -> Result<impl Fn(String) -> Result<(), Failure> + use<>, String> {
     let url = http_client::url(setting, url)?;
-    let mut remote = Remote::with_tls("otlp", settings, tls::collector_config(settings)?);
-    remote.headers = headers(settings, signal)?;
+    let mut client = HttpClient::direct(tls::collector_config(settings)?);
+    client.headers = headers(settings, signal)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| thread_error(&error))?;
     Ok(move |body| {
-        let sent = remote.send(&url, "application/json", Some(body));
+        let sent = client.post_json(&url, body);
         runtime.block_on(async { tokio::time::timeout(TIMEOUT, sent).await?.map(drop) })
     })
 }

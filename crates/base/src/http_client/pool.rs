@@ -1,43 +1,104 @@
-//! HTTP connections that are kept open between requests.
+//! Keeps connections open between requests, in the pool of `hyper-util`.
+//!
+//! The library returns a connection to its pool in a background task. A request waits for that task,
+//! because the next request could otherwise overtake it and open a needless connection.
 
-use std::time::{Duration, Instant};
+use std::cell::Cell;
+use std::pin::Pin;
+use std::time::Duration;
 
-use hyper::Uri;
-use hyper::client::conn::http1::SendRequest;
-use parking_lot::Mutex;
+use hyper::body::Incoming;
+use hyper::rt::Executor;
+use hyper::{Request, Response};
+use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
+use hyper_util::client::legacy::{Client, Error};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
-use super::{QUESTIONS_MAX, is_same_origin};
+use super::connector::Connector;
+use super::limiter::CONCURRENT_REQUESTS_MAX;
+use crate::config::Settings;
 
 /// Firewalls drop idle connections without notice, so an older one is not used again.
 const IDLE_MAX: Duration = Duration::from_secs(30);
+/// A connection that is slow to close must not hold back a complete response.
+const RELEASE_WAIT_MAX: Duration = Duration::from_millis(250);
 
-/// At most [`QUESTIONS_MAX`] idle connections, the most recently used last.
-#[derive(Default)]
-pub(super) struct Pool(Mutex<Vec<Idle>>);
-
-struct Idle {
-    url: Uri,
-    sender: SendRequest<String>,
-    since: Instant,
+/// The open connections to an authentication backend.
+pub(super) struct Pool {
+    client: Client<Connector, String>,
 }
 
 impl Pool {
-    pub(super) fn take(&self, url: &Uri) -> Option<SendRequest<String>> {
-        let mut all = self.0.lock();
-        all.retain(|one| !one.sender.is_closed() && one.since.elapsed() < IDLE_MAX);
-        let at = all.iter().rposition(|one| is_same_origin(&one.url, url))?;
-        Some(all.remove(at).sender)
+    pub(super) fn new(mut connector: Connector, settings: &Settings) -> Self {
+        // If another connection becomes free first, an attempt to connect outlives its request.
+        connector.timeout = Duration::from_secs(settings.auth_timeout_seconds);
+        // The client has no retries and no `pool_timer`, because `Spawner` would mistake their
+        // tasks for a release. The caller retries, and a checkout drops expired connections.
+        let client = Client::builder(Spawner)
+            .pool_max_idle_per_host(CONCURRENT_REQUESTS_MAX)
+            .pool_idle_timeout(IDLE_MAX)
+            .retry_canceled_requests(false)
+            .build(connector);
+        Self { client }
     }
 
-    pub(super) fn put(&self, url: &Uri, sender: SendRequest<String>) {
-        let mut all = self.0.lock();
-        if all.len() == QUESTIONS_MAX {
-            all.remove(0);
+    /// Sends a request. The caller reads the response's body, and then waits for the release.
+    pub(super) async fn send(
+        &self,
+        mut request: Request<String>,
+    ) -> Result<(Response<Incoming>, Release), Error> {
+        let state = RequestState {
+            connection: capture_connection(&mut request),
+            release_task: Cell::new(None),
+        };
+        let exchange = async {
+            let response = self.client.request(request).await?;
+            let task = CURRENT_REQUEST.with(|state| state.release_task.take());
+            Ok((response, Release { task }))
+        };
+        CURRENT_REQUEST.scope(state, exchange).await
+    }
+}
+
+/// The return of a connection to the pool.
+pub(super) struct Release {
+    /// `None` if the connection has already been returned.
+    task: Option<JoinHandle<()>>,
+}
+
+impl Release {
+    /// Waits until the connection is idle or closed.
+    pub(super) async fn wait(self) {
+        if let Some(task) = self.task {
+            let _ = timeout(RELEASE_WAIT_MAX, task).await;
         }
-        all.push(Idle {
-            url: url.clone(),
-            sender,
-            since: Instant::now(),
+    }
+}
+
+tokio::task_local! {
+    static CURRENT_REQUEST: RequestState;
+}
+
+struct RequestState {
+    connection: CaptureConnection,
+    release_task: Cell<Option<JoinHandle<()>>>,
+}
+
+/// Starts the library's background tasks, and records the one that releases a connection.
+#[derive(Clone)]
+struct Spawner;
+
+type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+impl Executor<Task> for Spawner {
+    fn execute(&self, task: Task) {
+        let handle = tokio::spawn(task);
+        // Once a request has its connection, the release is the only task that it starts.
+        let _ = CURRENT_REQUEST.try_with(|state| {
+            if state.connection.connection_metadata().is_some() {
+                state.release_task.set(Some(handle));
+            }
         });
     }
 }

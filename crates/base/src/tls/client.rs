@@ -24,7 +24,7 @@ pub struct ClientOptions<'a> {
 
 impl ClientOptions<'_> {
     /// Builds a configuration that trusts `ca`, or else `auth_ca`, or else the system's CAs.
-    pub(crate) fn config(self, settings: &Settings) -> Result<ClientConfig, String> {
+    pub fn config(self, settings: &Settings) -> Result<ClientConfig, String> {
         let setting = |key: &str| format!("{}.{key}", self.table);
         let file = match self.ca {
             Some(path) => PemFile::read_file_or_directory(&setting("ca"), path)?,

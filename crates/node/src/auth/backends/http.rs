@@ -8,7 +8,7 @@ use std::sync::Arc;
 use hyper::Uri;
 use menzil_base::clock::Clock;
 use menzil_base::config::Settings;
-use menzil_base::http_client::{self, Failure, Remote};
+use menzil_base::http_client::{self, Failure, HttpClient, RequestLimiter};
 use menzil_base::login::LoginRefused::{self, Credentials};
 use menzil_base::tls::ClientOptions;
 use menzil_core::resume::read_name;
@@ -24,7 +24,8 @@ use crate::auth::users::Tags;
 
 /// The client of the authentication web service.
 pub(super) struct WebService {
-    remote: Remote,
+    http: HttpClient,
+    limiter: RequestLimiter,
     is_get: bool,
     user: Uri,
     vhost: Option<Uri>,
@@ -71,7 +72,8 @@ impl WebService {
             key_password: config.key_password.as_deref(),
         };
         Ok(Arc::new(Self {
-            remote: Remote::new("http", settings, tls)?.with_pool(),
+            http: HttpClient::with_pool(tls.config(settings)?, settings),
+            limiter: RequestLimiter::new("http", settings),
             is_get: match config.http_method.as_deref() {
                 None | Some("post") => false,
                 Some("get") => true,
@@ -93,8 +95,8 @@ impl WebService {
             .iter()
             .map(|(key, value)| format!("{key}={}", percent_encode(value, NON_ALPHANUMERIC)))
             .collect();
-        self.remote
-            .ask(self.submit(url, pairs.join("&")))
+        self.limiter
+            .run(self.submit(url, pairs.join("&")))
             .await?
             .ok_or(Credentials)
     }
@@ -103,11 +105,11 @@ impl WebService {
     async fn submit(&self, url: &Uri, form: String) -> Result<Option<Tags>, Failure> {
         let body = if self.is_get {
             let separator = if url.query().is_some() { '&' } else { '?' };
-            self.remote
+            self.http
                 .fetch(&format!("{url}{separator}{form}").parse()?, None)
                 .await?
         } else {
-            self.remote.fetch(url, Some(form)).await?
+            self.http.fetch(url, Some(form)).await?
         };
         let text = str::from_utf8(&body)?.to_ascii_lowercase();
         let mut words = text.split_ascii_whitespace();

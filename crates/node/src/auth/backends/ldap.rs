@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 
 use menzil_base::clock::Clock;
 use menzil_base::config::Settings;
-use menzil_base::http_client::{Failure, Remote};
+use menzil_base::http_client::{Failure, RequestLimiter};
 use menzil_base::log;
 use menzil_base::login::LoginRefused::Credentials;
 use menzil_base::tls::ClientOptions;
 use menzil_model::Name;
 use parking_lot::Mutex;
+use rustls::ClientConfig;
 
 use super::{Backend, Claim, Proof, Verdict, scopes};
 use crate::auth::access::{Authority, AuthorityKind};
@@ -31,7 +32,8 @@ pub(super) struct Directory {
     servers: Vec<Server>,
     use_starttls: bool,
     queries: Queries,
-    remote: Remote,
+    tls: Arc<ClientConfig>,
+    limiter: RequestLimiter,
 }
 
 struct Server {
@@ -62,7 +64,8 @@ impl Directory {
             servers: config.servers.iter().map(server).collect(),
             use_starttls: config.use_starttls,
             queries: Queries::new(config)?,
-            remote: Remote::new("ldap", settings, tls)?,
+            tls: Arc::new(tls.config(settings)?),
+            limiter: RequestLimiter::new("ldap", settings),
         })
     }
 
@@ -79,7 +82,7 @@ impl Directory {
         for server in servers {
             // The servers that have not been tried share the remaining time.
             let untried = u32::try_from(self.servers.len() - failures.len())?;
-            let share = self.remote.patience.saturating_sub(start.elapsed()) / untried;
+            let share = self.limiter.timeout.saturating_sub(start.elapsed()) / untried;
             let query = Box::pin(self.ask(server, user, proof));
             let reason = match tokio::time::timeout(share, query).await {
                 Ok(Ok(scopes)) => return Ok(scopes),
@@ -104,7 +107,7 @@ impl Directory {
         user: &str,
         proof: Proof<'_>,
     ) -> Result<Option<Vec<&str>>, Failure> {
-        let tls = Arc::clone(&self.remote.tls);
+        let tls = Arc::clone(&self.tls);
         let mut connection = Connection::open(&server.url, self.use_starttls, tls).await?;
         self.queries.scopes(&mut connection, user, proof).await
     }
@@ -136,8 +139,8 @@ impl Backend for Directory {
             }
             let name = Name::new(claim.user).ok_or(Credentials)?;
             let found = self
-                .remote
-                .ask(self.query_servers(user, claim.proof))
+                .limiter
+                .run(self.query_servers(user, claim.proof))
                 .await?
                 .ok_or(Credentials)?;
             Ok(scopes::identity(name, &found, &|word| {

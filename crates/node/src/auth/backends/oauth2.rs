@@ -16,7 +16,7 @@ use std::sync::Arc;
 use base64ct::{Base64UrlUnpadded, Encoding as _};
 use menzil_base::clock::Clock;
 use menzil_base::config::{OAuth2Settings, Settings};
-use menzil_base::http_client::Remote;
+use menzil_base::http_client::HttpClient;
 use menzil_base::login::LoginRefused::{self, Credentials, Unproved};
 use menzil_base::tls::ClientOptions;
 use parking_lot::RwLock;
@@ -244,13 +244,13 @@ impl<'a> SignedToken<'a> {
 }
 
 /// The HTTP client for the issuer's endpoints.
-fn remote(settings: &Settings, config: &OAuth2Settings) -> Result<Remote, String> {
+fn http_client(settings: &Settings, config: &OAuth2Settings) -> Result<HttpClient, String> {
     let tls = ClientOptions {
         table: "oauth2",
         ca: config.ca.as_deref(),
         ..ClientOptions::default()
     };
-    Ok(Remote::new("oauth2", settings, tls)?.with_proxy())
+    Ok(HttpClient::with_proxy(tls.config(settings)?))
 }
 
 fn decode_json<T: DeserializeOwned>(part: &str) -> Option<T> {

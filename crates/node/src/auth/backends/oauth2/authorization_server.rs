@@ -3,7 +3,7 @@
 use base64ct::{Base64, Encoding as _};
 use hyper::{StatusCode, Uri};
 use menzil_base::config::{OAuth2Settings, Settings};
-use menzil_base::http_client::{Failure, Remote};
+use menzil_base::http_client::{Failure, HttpClient, RequestLimiter};
 use menzil_base::login::LoginRefused;
 use menzil_base::rate_limit::RateLimiter;
 use menzil_base::{Secret, clock, log};
@@ -23,7 +23,8 @@ pub struct AuthorizationServer {
     client_secret: Option<Secret>,
     discovery: Option<Uri>,
     endpoints: OnceCell<Endpoints>,
-    remote: Remote,
+    http: HttpClient,
+    limiter: RequestLimiter,
     log_limiter: RateLimiter,
 }
 
@@ -123,7 +124,8 @@ impl AuthorizationServer {
             client_secret: client_secret.map(|text| Secret::new(text.trim())),
             discovery,
             endpoints: OnceCell::new_with(endpoints),
-            remote: super::remote(settings, &config)?,
+            limiter: RequestLimiter::new("oauth2", settings),
+            http: super::http_client(settings, &config)?,
             log_limiter: RateLimiter::default(),
             settings: config,
         })
@@ -136,7 +138,7 @@ impl AuthorizationServer {
         state: &str,
         challenge: &str,
     ) -> Result<String, LoginRefused> {
-        let url = &self.remote.ask(self.endpoints()).await?.authorization;
+        let url = &self.limiter.run(self.endpoints()).await?.authorization;
         let scope = self.settings.login_scopes.as_deref();
         let fields = [
             ("client_id", self.client_id.as_str()),
@@ -163,7 +165,7 @@ impl AuthorizationServer {
 
     /// Exchanges a grant for tokens.
     pub async fn tokens(&self, grant: Grant<'_>) -> Result<Tokens, TokenError> {
-        let refusal = match self.remote.ask(self.request_tokens(grant)).await {
+        let refusal = match self.limiter.run(self.request_tokens(grant)).await {
             Ok(Ok(tokens)) => return Ok(tokens),
             Ok(Err(refusal)) => refusal,
             Err(_) => return Err(TokenError::Unavailable),
@@ -187,7 +189,7 @@ impl AuthorizationServer {
         for method in endpoints.methods {
             let (body, header) = self.token_request(grant, *method);
             let response = self
-                .remote
+                .http
                 .post(&endpoints.token, body, header.as_deref())
                 .await?;
             let status = response.status();
@@ -251,7 +253,7 @@ impl AuthorizationServer {
     async fn endpoints(&self) -> Result<&Endpoints, Failure> {
         let discover = || async {
             let url = self.discovery.as_ref().ok_or("oauth2.issuer is not set")?;
-            let document: Value = serde_json::from_slice(&self.remote.document(url).await?)?;
+            let document: Value = serde_json::from_slice(&self.http.document(url).await?)?;
             Endpoints::new(&self.settings, &document)
                 .map_err(|error| format!("in the issuer's discovery document, {error}").into())
         };

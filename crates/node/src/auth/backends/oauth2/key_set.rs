@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use hyper::Uri;
 use menzil_base::config::{OAuth2Settings, Settings};
-use menzil_base::http_client::{self, Failure, Remote};
+use menzil_base::http_client::{self, Failure, HttpClient, RequestLimiter};
 use menzil_base::login::LoginRefused;
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
@@ -20,7 +20,8 @@ use super::key::Key;
 /// A cache of the issuer's signing keys.
 pub(super) struct KeySet {
     source: Source,
-    remote: Remote,
+    http: HttpClient,
+    limiter: RequestLimiter,
     refresh: Duration,
     fetches: watch::Sender<Fetches>,
     fetch_requested: Notify,
@@ -58,7 +59,8 @@ impl KeySet {
         };
         Ok(Some(Self {
             source,
-            remote: super::remote(settings, config)?,
+            limiter: RequestLimiter::new("oauth2", settings),
+            http: super::http_client(settings, config)?,
             refresh: Duration::from_secs(config.jwks_refresh_seconds.unwrap_or(300).into()),
             fetches: watch::Sender::default(),
             fetch_requested: Notify::new(),
@@ -104,7 +106,7 @@ impl KeySet {
             let until_refresh = self.refresh.saturating_sub(FETCH_INTERVAL_MIN);
             let _ = tokio::time::timeout(until_refresh, self.fetch_requested.notified()).await;
             self.fetches.send_modify(|state| state.begun += 1);
-            let fetched = self.remote.ask(self.fetch()).await.ok();
+            let fetched = self.limiter.run(self.fetch()).await.ok();
             self.fetches.send_modify(|state| {
                 state.ended += 1;
                 state.has_last_failed = fetched.is_none();
@@ -139,7 +141,7 @@ impl KeySet {
     }
 
     async fn document(&self, url: &Uri) -> Result<Value, Failure> {
-        Ok(serde_json::from_slice(&self.remote.document(url).await?)?)
+        Ok(serde_json::from_slice(&self.http.document(url).await?)?)
     }
 }
 
