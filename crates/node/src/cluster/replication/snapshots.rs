@@ -46,7 +46,11 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
             ),
             Err(reason) => log::warn(
                 "cannot send a snapshot; it will be retried",
-                &[("of", &group_name), ("node", &node_name), ("why", &reason)],
+                &[
+                    ("of", &group_name),
+                    ("node", &node_name),
+                    ("why", &reason.to_string()),
+                ],
             ),
         }
     });
@@ -109,7 +113,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
         let node = Arc::clone(&node);
         async move {
             if let Err(reason) = receive(node, stream).await {
-                log::warn("cannot receive a snapshot", &[("why", &reason)]);
+                log::warn("cannot receive a snapshot", &[("why", &reason.to_string())]);
             }
         }
     });
