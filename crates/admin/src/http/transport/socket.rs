@@ -89,7 +89,7 @@ impl Socket {
             let api = api.clone();
             tokio::spawn(async move {
                 let api = api.for_system_user(system_user::of_peer(&stream).await);
-                let served = api.serve(&node, &mut stream, (Peer::Owner, &slot), false);
+                let served = api.serve(&node, &mut stream, Peer::Owner, &slot, false);
                 slot.hold(async {
                     served.await;
                 })
