@@ -4,8 +4,13 @@
 //! journal, collections ─ upload ─► base + log objects ─ mirror ─► backup directory ─ assembly ─► data directory
 //! ```
 //!
-//! `docs/internals/backup-format.md` describes the objects. Invariant: an object never changes, no
-//! two processes write different contents under one key, and a base's manifest is written last.
+//! `docs/internals/backup-format.md` describes the objects.
+//!
+//! Invariants:
+//! - No commit waits for a backup.
+//! - An object never changes, and no two processes write different contents under one key.
+//! - A writer deletes only its own objects.
+//! - A base's manifest is written last.
 //!
 //! This crate is internal, and has no stable interface.
 #![expect(missing_docs, reason = "internal crate")]

@@ -14,8 +14,11 @@
 //! [`Incoming`]) begins and ends in the engine and runs outside of it. The host runs checkpoints and
 //! reloads one at a time. A read must wait for neither, because a checkpoint may wait for it.
 //!
-//! Invariant: a fact index names the same fact on every replica once it is committed, and the
-//! journal counts only the references of committed facts.
+//! Invariants:
+//! - A fact index names the same fact on every replica once it is committed, and the journal counts
+//!   only the references of committed facts.
+//! - A leader counts no acknowledgement of an entry that differs from its own.
+//! - A node drops a replica only after its group has committed an entry without that replica.
 //!
 //! This crate is internal, and has no stable interface.
 #![expect(missing_docs, reason = "internal crate")]

@@ -4,6 +4,19 @@
 //! [`Log`], applies it, and emits instructions for the driver (effects). Time, IDs and randomness
 //! are passed as arguments, and nothing here blocks.
 //!
+//! Invariants:
+//! - Applying a fact never makes a decision and never allocates an identifier.
+//! - A transient message enters the journal only for a quorum queue, a stream, a delay or a
+//!   collection, or when it is moved from a place in the journal. Other backlogs are paged to
+//!   unnamed files, and a paged address never reaches a fact or a checkpoint.
+//! - Decompression, filters and patterns spend one budget for each batch of commands (`budget.rs`).
+//! - The bindings of a deleted queue or exchange are in no route, view or checkpoint, although they
+//!   are freed later.
+//! - A viewer is never a recipient or a consumer. It gets its copy of a message after the routing
+//!   decision (ADR 0042).
+//! - Every message that an operator moves, copies, replays, imports or migrates is stored by
+//!   `shard/operator/destination.rs`, unchanged or not at all (ADR 0044).
+//!
 //! A module imports only from lower layers. The layers, lowest first:
 //!
 //! 1. `api` (commands and effects of all protocols), `budget` and `statistics`

@@ -1,6 +1,9 @@
 //! Collections of JSON documents in SQLite or PostgreSQL, and MongoDB's queries on them.
 //!
 //! The crate knows nothing of the broker. Its functions block, so async tasks must not call them.
+//!
+//! Invariant: no statement for PostgreSQL depends on the state of a session, and each write checks
+//! the schema's owner.
 
 pub mod document;
 mod error;

@@ -5,8 +5,11 @@
 //! transaction of the sink → the entry is settled
 //! ```
 //!
-//! Invariant: an entry is settled only after the sink has stored it, and is never stored if the
-//! sink's cursor is past it.
+//! Invariants:
+//! - An entry leaves the backlog only after the sink has durably stored it with its cursor. It is
+//!   never stored if the sink's cursor is past it.
+//! - While series are enabled, retention deletes no document that they have not counted. In a
+//!   cluster, they must have counted it on a majority.
 
 pub mod backup;
 mod batch;

@@ -26,7 +26,12 @@
 //!
 //! This crate is internal; the stable paths are those that `menzil-server` re-exports.
 //!
-//! Invariant: no lock is held across an await, and nothing is awaited per message.
+//! Invariants:
+//! - No lock is held across an await, and nothing is awaited per message.
+//! - In a cluster, a wait for a commit belongs to one period of leadership, and fails when that
+//!   period ends. The outcome of the commit is then unknown.
+//! - A permission check on the queue of a shared subscription includes its topic filter
+//!   (`auth/access/backlog.rs`).
 #![expect(missing_docs, reason = "internal crate")]
 
 pub mod audit;

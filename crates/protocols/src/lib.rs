@@ -1,6 +1,10 @@
 //! The connection tasks of AMQP, MQTT, STOMP, Redis and stream clients: they join sockets, protocol
 //! sessions and a node.
 //!
+//! Invariants:
+//! - The broker's last frame follows the confirms of all messages that commit in time (ADR 0043).
+//! - A planned close first executes the input that has arrived.
+//!
 //! This crate is internal; the stable paths are those that `menzil-server` re-exports.
 #![expect(missing_docs, reason = "internal crate")]
 
