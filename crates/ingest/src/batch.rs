@@ -1,4 +1,7 @@
 //! Reads committed entries from a backlog and turns them into rows.
+//!
+//! A backlog is the queue in which a collection's messages wait. The sink is the database that
+//! stores the rows, and its cursor names the last entry that it has stored.
 
 use menzil_core::{EntryState, PeekedEntry, QueueSlice};
 use menzil_documents::Error;
@@ -37,9 +40,9 @@ const SPARE_BYTES_MAX: usize = 128;
 pub(crate) struct Batch {
     /// The rows of the entries that are past the cursor.
     pub(crate) rows: Vec<Row>,
-    /// The flaws, each with the index in `rows` of its message's first row.
+    /// The problems found in payloads, each with the index in `rows` of its message's first row.
     pub(crate) flaws: Vec<(Flaw, usize)>,
-    /// The memory of the rows.
+    /// The memory that the rows occupy.
     bytes: usize,
     /// Entries whose message cannot be read.
     pub(crate) damaged: Vec<Sequence>,
@@ -89,6 +92,7 @@ impl Batch {
         self.bytes >= ROW_BYTES_MAX
     }
 
+    /// Loads the messages of `entries` and adds their rows, until the batch is full.
     fn extend(
         &mut self,
         ingest: &Ingest,
@@ -102,6 +106,7 @@ impl Batch {
         };
         self.last = last.sequence();
         self.has_more = last.behind > 0;
+        // After a restart, the backlog can have entries that the sink has already stored.
         entries.retain(|entry| entry.sequence().0 > self.cursor.sequence);
         self.rows.reserve(entries.len());
 
@@ -133,6 +138,7 @@ impl Batch {
             self.damaged.push(entry.sequence());
             return;
         };
+        // The id is the entry's sequence, unless an earlier row has reached that number.
         let id = self.cursor.sequence.max(self.cursor.last_id + 1);
         let entry = Entry {
             receipt: entry.receipt(),
@@ -165,6 +171,7 @@ fn unreadable_error(shard: &ShardDriver) -> Error {
     )
 }
 
+/// Returns the entries after `after` that fit into one read, without removing them.
 fn peek_entries(shard: &ShardDriver, backlog: QueueId, after: Sequence) -> Vec<PeekedEntry> {
     let first = Sequence(after.0 + 1);
     let slice = shard.inspect(|shard| shard.peek(backlog, EntryState::Ready, first, MESSAGES_MAX));

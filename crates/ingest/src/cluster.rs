@@ -3,6 +3,10 @@
 //!
 //! Invariant: an entry is settled only after a majority of the voters has its row, and a leader
 //! feeds a collection only after it has the best copy of a majority.
+//!
+//! The sink is the database of the collections, and the feeder is the thread that writes to it. An
+//! entry is settled when it is removed from its collection's backlog. A link is a thread that sends
+//! rows to one other member.
 
 mod catch_up;
 mod connection;
@@ -39,8 +43,10 @@ pub(crate) struct Leader {
     pub(crate) shard: Arc<ShardDriver>,
     leadership: Arc<Leadership>,
     pub(crate) sink: Arc<dyn Sink>,
-    /// `None` with PostgreSQL.
+    /// This node's copies of the collections. It is `None` with PostgreSQL, which all nodes share.
     copies: Option<Copies>,
+    /// Describes where the collections are stored. Other members check that they use the same
+    /// store.
     location: String,
     /// `Ok` once the collections that were deleted while this node was away are removed from the
     /// file.
@@ -83,7 +89,8 @@ impl Leader {
         self.copies.as_ref().is_some_and(Copies::is_fetching)
     }
 
-    /// See [`Copies::fetch_attempt`].
+    /// Identifies the current attempt to fetch a lost file's rows from other nodes, if there is
+    /// one.
     pub(crate) fn fetch_attempt(&self) -> Option<u64> {
         self.copies.as_ref()?.fetch_attempt()
     }
@@ -120,7 +127,7 @@ impl Leader {
         is_prepared
     }
 
-    /// Proves that this node still leads, and that all of the shard is committed.
+    /// Waits until the shard's facts are committed, which proves that this node still leads.
     pub(crate) fn sync(&self) -> Result<(), Error> {
         sync(&self.node, &self.shard.marks)
     }
@@ -129,6 +136,7 @@ impl Leader {
     pub(crate) fn replicate(&self, backlog: &BacklogView, sequence: u64) -> Result<(), Error> {
         let wanted = Progress {
             sequence,
+            // Any version of the indexes is sufficient.
             index_version: 0,
         };
         self.replicate_progress(&backlog.collection, wanted, followers::TIMEOUT)
@@ -139,6 +147,7 @@ impl Leader {
         let Some(copies) = &self.copies else {
             return Ok(());
         };
+        // Raise the index version by one, with no minimum, and wait only for that version.
         let wanted = Progress {
             sequence: 0,
             index_version: copies.raise_index_version(name, 1, 0)?.index_version,
@@ -146,6 +155,7 @@ impl Leader {
         self.replicate_progress(name, wanted, INDEX_TIMEOUT)
     }
 
+    /// Returns the identifier that distinguishes a collection from earlier ones of the same name.
     fn generation(&self, backlog: QueueId) -> Generation {
         Generation {
             group: self.leadership.group.0,
@@ -167,7 +177,8 @@ impl Leader {
     }
 }
 
-/// Lets the voters of a virtual host without collections change.
+/// Approves the intended voters of a virtual host that has no collections. A change of voters
+/// normally waits until the new voters have the documents, but here there are none to copy.
 pub(crate) fn approve_if_empty(node: &Node, shard: &ShardDriver) {
     let Some(leadership) = shard.marks.leadership() else {
         return;

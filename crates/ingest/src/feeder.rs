@@ -1,7 +1,9 @@
-//! The thread that serves the collections of one virtual host in turn.
+//! The feeder is the thread that moves one virtual host's messages from the backlogs of its
+//! collections to the sink (the database).
 //!
-//! The thread polls, so a publish never has to wake it. Only a query that waits for documents wakes
-//! it.
+//! It works in rounds. In a round, each collection gets one turn, in which its `Writer` does a
+//! bounded amount of work. The thread polls, so a publish never has to wake it. A query that waits
+//! for documents does wake it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,15 +34,17 @@ type Outcome = Result<(), String>;
 
 #[derive(Default)]
 pub(crate) struct Feeder {
-    /// In a cluster, a feeder serves one leadership.
+    /// The state of the period of leadership that this feeder serves, or `None` on a single node.
     pub(crate) leader: Option<Arc<Leader>>,
-    /// Locked while a collection is written.
+    /// The writer of each backlog. The lock is held while a collection is written, so that the
+    /// collection cannot be deleted meanwhile.
     pub(crate) writers: Mutex<Map<QueueId, Writer>>,
     /// The outcome of each collection's last turn, and when it ended.
     outcomes: Mutex<Map<QueueId, (Outcome, Instant)>>,
     /// For each collection, the number of refusals that have been logged, and when that last
     /// happened.
     reported: Mutex<Map<QueueId, (u64, Instant)>>,
+    /// The counts of problems found in each collection's payloads.
     pub(crate) flaws: Mutex<Map<QueueId, Flaws>>,
     is_woken: Mutex<bool>,
     woken: Condvar,
@@ -90,6 +94,7 @@ impl Feeder {
         self.wake();
     }
 
+    /// Feeds the collections on a single node, until the server stops or none is left.
     fn run(&self, ingest: &Ingest, vhost: &Name) {
         let mut is_deletion_failing = false;
         loop {
@@ -121,6 +126,7 @@ impl Feeder {
         let shard = &leader.shard;
         let mut last_attempt = None;
         while !leader.is_over() && ingest.has_collections(shard) {
+            // A fetch attempt exists while a lost file is being refilled from other nodes.
             let attempt = leader.fetch_attempt();
             if attempt.is_some() && attempt != last_attempt {
                 // The file has been replaced, so every collection must be opened again.
@@ -178,6 +184,7 @@ impl Feeder {
                 continue;
             }
             let mut writers = self.writers.lock();
+            // Skip a backlog that was deleted before the lock was taken.
             if shard
                 .inspect(|shard| shard.next_arrival(backlog.id))
                 .is_none()
@@ -229,6 +236,7 @@ impl Feeder {
         }
     }
 
+    /// Logs how many publishes the backlog has refused, at most once in `REPORT_EVERY`.
     fn report_refusals(&self, shard: &ShardDriver, backlog: &BacklogView) {
         let mut reported = self.reported.lock();
         let last = reported.get(&backlog.id);
@@ -247,14 +255,15 @@ impl Feeder {
         }
     }
 
-    /// Removes the collections of a deleted virtual host. Returns whether that failed.
+    /// Removes the collections of a deleted virtual host. Returns whether that failed. `has_failed`
+    /// says whether the previous attempt failed, in which case the warning is not repeated.
     fn delete_all(&self, ingest: &Ingest, vhost: &Name, has_failed: bool) -> bool {
         self.writers.lock().clear();
         self.outcomes.lock().clear();
         self.reported.lock().clear();
         self.flaws.lock().clear();
 
-        let forget = || {
+        let remove_catalog_entry = || {
             changes::change(&ingest.node, &Name::from("menzil"), |draft| {
                 Ok(draft.catalog.deleted_collections.remove([vhost]))
             })
@@ -262,7 +271,7 @@ impl Feeder {
         let result = ingest
             .store
             .drop_vhost(&text_of(vhost.as_bytes()))
-            .and_then(|()| ingest.with_journal(forget))
+            .and_then(|()| ingest.with_journal(remove_catalog_entry))
             .and_then(|result| result.map_err(|error| Error::Unavailable(error.to_string())));
         let Err(error) = result else {
             ingest.progress.notify_waiters();

@@ -2,6 +2,8 @@
 //!
 //! Invariant: a file that is missing or damaged is never replaced by an empty one silently. A
 //! member fetches it again, and a single node does not start until a repair has accepted the loss.
+//!
+//! Each virtual host with collections has one file. The inventory lists the files that must exist.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,13 +18,15 @@ use menzil_node::startup::lock_directory;
 
 use crate::{identity, sqlite_directory};
 
-/// A start reads at most this much of the files completely. The rest is checked in the background.
+/// At startup, files are checked completely up to this total size, smallest first. The others are
+/// checked completely in the background.
 const START_BYTES_MAX: u64 = 64 << 20;
 
 /// The SQLite files of a data directory.
 pub struct Files {
     data_dir: PathBuf,
     store: Store,
+    /// Whether the directory belongs to a member of a cluster.
     is_member: bool,
     /// The files of the virtual hosts that have collections, by name.
     needed: BTreeMap<String, NeededFile>,
@@ -36,10 +40,10 @@ struct NeededFile {
 
 /// A file that is missing, damaged or incomplete.
 pub struct Problem {
-    /// A sentence without its full stop.
+    /// Describes the problem in a sentence without a full stop.
     pub text: String,
-    /// False if the documents may be in PostgreSQL, which a directory of release 0.2.0 does not
-    /// show.
+    /// Whether documents are certainly affected. A directory of release 0.2.0 does not record
+    /// whether it used PostgreSQL, in which case no file is expected.
     pub is_certain: bool,
     file: CollectionFile,
 }
@@ -59,6 +63,7 @@ impl Files {
             }
             let file = NeededFile {
                 vhost: text_of(name.as_bytes()),
+                // A backlog that has had entries and is now empty has passed them on to the file.
                 has_documents: backlogs
                     .iter()
                     .any(|backlog| backlog.last.0 > 0 && backlog.head.is_none()),
@@ -77,6 +82,7 @@ impl Files {
     pub fn verify(&self) -> Result<Vec<Problem>, Error> {
         let mut problems = self.missing_files()?;
         for (name, file) in self.wanted_files()? {
+            // The argument requests a complete check.
             let text = match file.inspect(true)? {
                 Some(damage) => damage,
                 None if file.is_fetching() => {
@@ -173,6 +179,7 @@ impl Files {
     /// Finds the missing files of a directory without an inventory, where only the journal shows
     /// that they existed.
     fn missing_files(&self) -> Result<Vec<Problem>, Error> {
+        // The identity file shows that the collections are in PostgreSQL.
         if self.is_member || self.store.has_inventory() || identity::path(&self.data_dir).exists() {
             return Ok(Vec::new());
         }

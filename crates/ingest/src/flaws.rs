@@ -1,4 +1,5 @@
-//! Counts what was wrong with the messages of a collection, for the doctor and the metrics.
+//! Counts flaws, which are problems in a collection's messages that do not prevent storing them.
+//! `menzil doctor` and the metrics report the counts.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -23,7 +24,7 @@ pub struct Flaws {
     pub not_json: Tally,
     /// Whether the collection seems to be meant for JSON.
     pub expects_json: bool,
-    /// Documents that are stored under their arrival time.
+    /// Documents whose time field is missing or invalid, so that their arrival time is used.
     pub times: Tally,
     /// Arrays that were too long to be split.
     pub not_split: Tally,
@@ -36,7 +37,7 @@ pub struct Flaws {
 /// The occurrences of one kind of flaw.
 #[derive(Clone, Default)]
 pub struct Tally {
-    /// How often it occurred.
+    /// The number of all occurrences.
     pub total: u64,
     /// Some recent topics.
     pub topics: BTreeSet<String>,
@@ -75,6 +76,7 @@ impl Flaws {
             };
             tally.add(1, [topic]);
         }
+        // A single payload that is or resembles JSON suggests that JSON is intended.
         self.expects_json |= plain_payloads < count;
     }
 
@@ -87,7 +89,7 @@ impl Flaws {
 }
 
 impl Tally {
-    /// How often it occurred recently.
+    /// Returns the number of recent occurrences, as defined by `RECENT`.
     pub fn recent(&self) -> u64 {
         self.recent
             .filter(|(_, updated_at)| updated_at.elapsed() < RECENT)

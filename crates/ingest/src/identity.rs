@@ -13,6 +13,7 @@ use menzil_base::entropy::entropy;
 use menzil_base::log;
 use menzil_documents::sink::Identity;
 
+/// The word in the ID's file that marks a directory as restored from a backup.
 const RESTORED: &str = "restored";
 
 /// Returns the path of the ID's file, which exists once the directory has been used with

@@ -1,4 +1,7 @@
 //! The wait that lets a query see everything that was acknowledged before it.
+//!
+//! An acknowledged message first waits in its collection's backlog, until the feeder thread writes
+//! it to the sink (the database). Queries read only the sink.
 
 use std::fmt;
 use std::sync::Arc;
@@ -45,11 +48,13 @@ impl Ingest {
         targets.retain(|backlog| wanted(&backlog.collection));
         let mut is_leader = self.node.cluster.is_none();
         let wait = async {
-            // A former leader does not know what its successor has acknowledged.
+            // Confirm the leadership with a commit, because a former leader does not know what its
+            // successor has acknowledged.
             if !is_leader {
                 is_leader = self.node.log.sync(&shard.marks).await.is_ok();
             }
             loop {
+                // Subscribe before checking, so that no notification is missed.
                 let progress = self.progress.notified();
                 if self.lag(shard, &targets).is_none() || shard.marks.is_over() {
                     return;
@@ -74,6 +79,7 @@ impl Ingest {
         }
         match outcome {
             Some(Ok(())) => Ok(()),
+            // The wait timed out, or the server is stopping.
             Some(Err(_)) | None => self.lag(shard, &targets).map_or(Ok(()), Err),
         }
     }

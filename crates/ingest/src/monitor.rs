@@ -23,13 +23,14 @@ const FIRST_CHECK_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 struct Monitor {
-    /// When the last attempt failed, for each virtual host.
+    /// For each virtual host, when shrinking or replacing its file last failed.
     failures: BTreeMap<Name, Instant>,
-    /// The virtual hosts whose damage is in the log.
+    /// The virtual hosts whose damage has already been logged.
     reported: BTreeSet<Name>,
 }
 
-/// Shrinks files and handles their damage, until the server stops.
+/// Shrinks files and handles their damage, until the server stops. The result is always `None`, and
+/// exists only to allow `?`.
 pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
     let node = &ingest.node;
     let mut monitor = Monitor::default();
@@ -44,7 +45,7 @@ pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
     None
 }
 
-/// Reads all files from time to time, until the server stops.
+/// Reads all files periodically to find damage. Returns `None` when the server stops.
 pub(crate) async fn check(ingest: Arc<Ingest>) -> Option<()> {
     let node = &ingest.node;
     let mut pause = FIRST_CHECK_AFTER;
@@ -52,7 +53,7 @@ pub(crate) async fn check(ingest: Arc<Ingest>) -> Option<()> {
         let began = Instant::now();
         for vhost in node.vhost_names() {
             if let Some(file) = ingest.file(&vhost) {
-                // The file records damage, and the next check repeats one that was interrupted.
+                // The result can be ignored: the file records any damage, which `run` then handles.
                 let _ = node
                     .until_stopped(spawn_blocking(move || file.check()))
                     .await?;

@@ -1,4 +1,7 @@
 //! Applies the ingest rules of one collection to its documents and series.
+//!
+//! A rule selects messages by MQTT topic filter, or by exchange and binding key. It can also shape
+//! their documents, by naming a time field or topic levels, or by keeping headers.
 
 use std::borrow::Cow;
 
@@ -27,7 +30,9 @@ struct Rule {
 /// An entry of a backlog.
 #[derive(Clone, Copy)]
 pub(crate) struct Entry<'a> {
+    /// When the message arrived, and whether a rule matched it by its MQTT topic name.
     pub(crate) receipt: Receipt,
+    /// Whether a payload that is an array becomes one document for each element.
     pub(crate) is_split: bool,
     pub(crate) message: &'a Message,
 }
@@ -117,11 +122,13 @@ impl Rules {
         names
     }
 
-    /// The named levels of a series' topic name or routing key.
+    /// Returns the name and value of each named level in a series' topic name or routing key. If no
+    /// rule matches, the first rule that names levels is used.
     pub fn levels<'a>(&'a self, topic: &'a str) -> Vec<(&'a str, &'a str)> {
         if let Some(rule) = self.rule_for_topic(topic.as_bytes()) {
             return rule.levels(topic, '/');
         }
+        // A series does not record its exchange.
         if let Some(rule) = self.rule_for_key(None, topic.as_bytes()) {
             return rule.levels(topic, '.');
         }
@@ -154,7 +161,8 @@ impl Rules {
         })
     }
 
-    /// Appends the rows of an entry, from the id `id` on.
+    /// Appends the rows of an entry to `rows`, with ids that start at `id`. Problems with the
+    /// payload are appended to `flaws`.
     pub(crate) fn rows(
         &self,
         id: u64,
@@ -165,6 +173,7 @@ impl Rules {
         let Entry {
             receipt, message, ..
         } = entry;
+        // A message from MQTT keeps its topic name and properties in its notes.
         let notes = TopicNotes::read(message.notes());
         let exchange = message.exchange();
         let routing_key = message.routing_key();
@@ -214,8 +223,9 @@ impl Rules {
             .find(|rule| rule.config.topic.as_ref().is_some_and(is_match))
     }
 
-    /// Returns the rule on an exchange that fits a message best. None has to fit exactly: the
-    /// message can have come through another exchange, and some exchanges ignore the binding key.
+    /// Returns the exchange rule that fits a message best, preferring a matching exchange to a
+    /// matching key. The fit need not be exact: the message can have come through another exchange,
+    /// and some exchanges ignore the binding key.
     fn rule_for_key(&self, exchange: Option<&[u8]>, key: &[u8]) -> Option<&Rule> {
         let mut candidates = self
             .rules

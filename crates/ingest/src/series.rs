@@ -2,6 +2,10 @@
 //!
 //! Invariant: while series are on, retention deletes no document that they have yet to count. In a
 //! cluster, the series of a majority must have counted it.
+//!
+//! Counting a document adds its readings to the rollups, which summarize each quarter hour, hour
+//! and day. Filling counts the documents that are already stored. After each change, `Target::send`
+//! has the change replicated to the other members of a cluster.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +17,7 @@ use menzil_node::metadata::ingest_rules::supports_readings;
 
 use crate::writer::Target;
 
-/// How long a collection counts stored documents before the others have their turn.
+/// How long one call counts stored documents, so that other collections are not delayed.
 const FILL_TIME: Duration = Duration::from_millis(500);
 
 /// The value of [`SeriesWriter::starts`] while no rollup expires.
@@ -21,9 +25,9 @@ const KEEP_ALL: [i64; 3] = [0; 3];
 
 #[derive(Default)]
 pub(crate) struct SeriesWriter {
-    /// `None` if the collection has never had series.
+    /// The stored state of the series, or `None` if the collection has never had any.
     state: Option<State>,
-    /// `None` while new documents are not counted.
+    /// The settings in effect, or `None` while series are off.
     settings: Option<Settings>,
     /// For each resolution, the start of the earliest period that the last trim kept.
     starts: [i64; 3],
@@ -44,6 +48,7 @@ impl SeriesWriter {
         })
     }
 
+    /// Returns the id of the last document that has been counted, or 0.
     pub(crate) fn counted_id(&self) -> u64 {
         self.state.as_ref().map_or(0, |state| state.counted_id)
     }
@@ -51,6 +56,7 @@ impl SeriesWriter {
     /// Turns the series on or off, as the rules say.
     pub(crate) fn configure(&mut self, target: &Target<'_>) -> Result<(), Error> {
         let mut settings = target.rules.series_settings();
+        // Series stay off until the feature level supports them.
         if settings.is_some() && !supports_readings(&target.ingest.node.catalog.read()) {
             settings = None;
         }
@@ -132,7 +138,8 @@ impl SeriesWriter {
             None => local_id,
         };
         if majority_id < local_id {
-            // While the last counted document remains, the other copies see that they miss none.
+            // Keep the last document that the majority has counted. Its presence shows the other
+            // members that no later document has been deleted.
             majority_id.saturating_sub(1)
         } else if target.rules.has_series() {
             local_id

@@ -1,4 +1,9 @@
 //! Finds the backlogs of a restored journal, and what happened to them after the restore point.
+//!
+//! A backlog is the internal queue in which messages wait until the sink (the database) has stored
+//! them in a collection. A snapshot is the backup's copy of a collection's rows. The restored
+//! journal ends at the restore point, but the backup's journal and the snapshot can go further. The
+//! restore uses the counts from this module to leave out those later rows.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,20 +33,21 @@ pub(super) struct Backlogs {
     vhosts: BTreeMap<ShardId, Name>,
     /// The index of the last record that was read of each shard.
     last_indexes: BTreeMap<ShardId, u64>,
-    /// The logs of the restored journal.
+    /// Identifies the records that are valid parts of each shard's log in the restored journal.
     pub(super) logs: Logs,
 }
 
 /// The backlog of one collection at the restore point.
 pub(super) struct Backlog {
     pub(super) key: Key,
-    /// The index of its declaration, or of the checkpoint that has it.
-    since: u64,
-    /// The sequences that it held at that checkpoint.
-    held: Option<RangeInclusive<u64>>,
-    /// Whether it had entries before that checkpoint, which the journal may no longer have.
+    /// The index of the record that declares the backlog, or of the checkpoint that contains it.
+    since_index: u64,
+    /// The sequences of the entries that the backlog held at that checkpoint, if there were any.
+    checkpoint_sequences: Option<RangeInclusive<u64>>,
+    /// Whether the backlog had entries before that checkpoint. The journal may no longer have their
+    /// messages.
     pub(super) predates_journal: bool,
-    /// Its last sequence.
+    /// The sequence of the last entry that was added to the backlog.
     pub(super) last: u64,
     pub(super) later: Later,
 }
@@ -51,7 +57,8 @@ pub(super) struct Backlog {
 pub(super) struct Later {
     /// The index of the record that deletes the backlog.
     pub(super) deleted: Option<u64>,
-    /// Entries that the sink had stored when the snapshot began.
+    /// The number of later entries that the sink had stored when the snapshot began. It is
+    /// `u64::MAX` if damage makes the number unknown.
     pub(super) in_snapshot: u64,
     /// The number of entries that the sink had not stored by then.
     pub(super) others: u64,
@@ -81,22 +88,23 @@ impl BacklogId {
 }
 
 impl Backlog {
-    /// Whether an entry of the record at `index` belongs to this backlog. Dead records can name an
-    /// earlier backlog with the same id.
+    /// Whether an entry of the record at `index` belongs to this backlog. Obsolete records that are
+    /// still on disk can name an earlier backlog with the same id.
     pub(super) fn owns(&self, index: u64, entry: &Entry) -> bool {
-        let was_held = |held: &RangeInclusive<u64>| held.contains(&entry.sequence.0);
-        index > self.since || self.held.as_ref().is_some_and(was_held)
+        let was_held = |checkpoint_sequences: &RangeInclusive<u64>| checkpoint_sequences.contains(&entry.sequence.0);
+        index > self.since_index || self.checkpoint_sequences.as_ref().is_some_and(was_held)
     }
 
     /// Returns the collection's snapshot, if this backlog existed from its start to its end.
     pub(super) fn snapshot<'a>(&self, saved: &'a Saved) -> Option<&'a Snapshot> {
         let deleted = self.later.deleted.unwrap_or(u64::MAX);
         let snapshot = saved.snapshot(&self.key)?;
-        (self.since <= snapshot.began && snapshot.ended < deleted).then_some(snapshot)
+        (self.since_index <= snapshot.began && snapshot.ended < deleted).then_some(snapshot)
     }
 }
 
 impl Backlogs {
+    /// Finds the backlogs by replaying the checkpoints and records of the restored journal.
     pub(super) fn read(journal: &OsDisk) -> io::Result<Self> {
         let mut backlogs = Self::default();
         let logs = Logs::read(journal).map_err(io::Error::other)?;
@@ -164,6 +172,7 @@ impl Backlogs {
         Some((position, Fact::decode(payload, Content::Skip).ok()?))
     }
 
+    /// Rebuilds a shard from the facts of its checkpoint, and adds the shard's backlogs.
     fn apply_checkpoint(&mut self, Position { shard, index }: Position, payload: &[u8]) {
         let mut state = Shard::new(ShardSettings::default());
         let mut reader = Reader::new(payload);
@@ -176,8 +185,8 @@ impl Backlogs {
         for view in state.backlogs() {
             let backlog = Backlog {
                 key: Key::new(shard, state.name(), &view.collection),
-                since: index,
-                held: view.head.map(|head| head.0..=view.last.0),
+                since_index: index,
+                checkpoint_sequences: view.head.map(|head| head.0..=view.last.0),
                 predates_journal: view.last.0 > 0,
                 last: view.last.0,
                 later: Later::default(),
@@ -188,6 +197,7 @@ impl Backlogs {
         self.last_indexes.insert(shard, index);
     }
 
+    /// Updates the backlogs with a fact from before the restore point.
     fn apply(&mut self, Position { shard, index }: Position, fact: &Fact) {
         if let Fact::VirtualHostCreated { name } = fact {
             self.vhosts.insert(shard, name.clone());
@@ -200,8 +210,8 @@ impl Backlogs {
                 .entry(BacklogId::new(shard, queue.id))
                 .or_insert_with(|| Backlog {
                     key: Key::new(shard, vhost, &collection),
-                    since: index,
-                    held: None,
+                    since_index: index,
+                    checkpoint_sequences: None,
                     predates_journal: false,
                     last: 0,
                     later: Later::default(),
@@ -239,6 +249,7 @@ impl Backlogs {
 }
 
 impl Later {
+    /// Counts a later entry, which was published in the record at `index`.
     fn add(&mut self, index: u64, sequence: u64, snapshot: Option<&Snapshot>) {
         self.overlaps_snapshot |= snapshot.is_some_and(|snapshot| index <= snapshot.ended);
         if snapshot.is_some_and(|snapshot| sequence <= snapshot.sequence) {

@@ -14,14 +14,17 @@ use crate::Ingest;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const POLL_EVERY: Duration = Duration::from_millis(50);
 
-/// Blocks until the copies have the rows of all entries that are settled by now. Returns the
-/// collections that have had an entry; the copy of any other is left from a deleted one.
+/// Blocks until this node's copies have the rows of all entries that are settled by now. Returns
+/// the collections that have ever had an entry. If any other collection has a copy, that copy is
+/// left over from a deleted collection of the same name.
 pub(super) fn wait(
     ingest: &Ingest,
     cluster: &Cluster,
     vhost: &Name,
 ) -> io::Result<Vec<CollectionName>> {
     let deadline = Instant::now() + TIMEOUT;
+    // The sequence that each copy must reach. It is fixed when the backlog is first seen, so that
+    // new messages do not prolong the wait.
     let mut targets = BTreeMap::<QueueId, u64>::new();
     loop {
         if let Some(mut backlogs) = backlogs(ingest, cluster, vhost) {
@@ -58,6 +61,7 @@ fn backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Vec<Back
     }
     let group = cluster.group_of(vhost.as_bytes());
     let engine = cluster.engine();
+    // `locate` serves only to test whether this node has a replica of the group.
     match group.filter(|group| engine.locate(*group, 0).is_some()) {
         Some(group) => {
             let (shard, ..) = engine.follower_shard(group)?;

@@ -30,7 +30,9 @@ pub(super) enum Frame {
     Rows(Vec<Row>),
     /// A page of the next snapshot's series, which are read after its rows.
     Series(Box<Page>),
+    /// Ends the copy of one collection, and describes the rows since the previous snapshot.
     Snapshot(Snapshot),
+    /// Follows the last snapshot. The number of snapshots lets a reader detect a missing one.
     End {
         is_sqlite: bool,
         snapshots: usize,
@@ -44,8 +46,8 @@ pub(super) enum Frame {
     Rules(Vec<RuleChange>),
 }
 
-/// A collection. Collections that exist one after the other can have the same key, and are told
-/// apart by the indexes of their shard's records.
+/// Identifies a collection. A collection that is deleted and created again keeps its key, so the
+/// two are told apart by the indexes of their shard's journal records.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Key {
     pub(super) shard: u32,
@@ -53,17 +55,18 @@ pub(super) struct Key {
     pub(super) collection: String,
 }
 
-/// Describes the rows that precede it.
+/// Describes the backup's copy of one collection, whose rows are in the preceding frames.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Snapshot {
     pub(super) key: Key,
-    /// The shard's last record before the first row was read.
+    /// The index of the shard's last journal record before the first row was read.
     pub(super) began: u64,
-    /// The shard's last record after the last row was read, or `u64::MAX` if the table was deleted
-    /// meanwhile.
+    /// The index of the shard's last journal record after the last row was read, or `u64::MAX` if
+    /// the table was deleted meanwhile.
     pub(super) ended: u64,
-    /// The collection's cursor when the first row was read.
+    /// The sequence of the last backlog entry that was stored when the first row was read.
     pub(super) sequence: u64,
+    /// The last document id that was assigned at that time.
     pub(super) last_id: u64,
     pub(super) rows: u64,
     /// The number of rows that come from the same message as the preceding row.
@@ -77,7 +80,7 @@ pub(super) struct Snapshot {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Indexes {
     pub(super) key: Key,
-    /// The shard's last record after the paths were read.
+    /// The index of the shard's last journal record after the paths were read.
     pub(super) seen: u64,
     pub(super) paths: Vec<String>,
 }
@@ -134,6 +137,7 @@ impl Frame {
             let mut magic = [0; 4];
             stream.read_exact(&mut magic)?;
             if magic != MAGIC {
+                // These four bytes belong to the rest of the stream, so put them back.
                 return Ok(io::Cursor::new(magic).chain(stream));
             }
             let frame = Self::read(&mut magic.as_slice().chain(&mut *stream))?;

@@ -25,6 +25,7 @@ pub enum Part {
 }
 
 impl Part {
+    /// Classifies an encoded frame. Frames of rows are recognized without decoding them.
     pub fn of(mut frame: &[u8]) -> io::Result<Self> {
         if frame.get(HEADER_BYTES) == Some(&ROWS_TAG) {
             return Ok(Self::Rows);

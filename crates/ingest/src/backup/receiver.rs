@@ -31,7 +31,9 @@ impl Receiver {
         }
     }
 
-    /// Stores the frames that precede a round of the journal, and returns the rest of the stream.
+    /// Stores the collections' frames at the start of `stream`, and returns the rest of the stream.
+    /// The server sends the journal in increments, called rounds, and these frames can precede each
+    /// round.
     pub fn round<'a, R: Read>(&mut self, stream: &'a mut R) -> io::Result<impl Read + use<'a, R>> {
         Frame::read_leading(stream, &mut |frame| self.write(frame))
     }
@@ -92,7 +94,8 @@ impl Receiver {
     }
 }
 
-/// Creates a private directory. The journal syncs its parent before it changes the manifest.
+/// Creates a directory that only its owner can access. The parent directory is not synced here,
+/// because the journal does that before it changes the backup's manifest.
 pub(super) fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(path)
 }

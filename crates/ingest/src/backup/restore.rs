@@ -1,5 +1,9 @@
 //! Builds the SQLite files of a restored journal: each collection gets the rows of its snapshot
 //! that precede the restore point, and then the journal's later messages.
+//!
+//! A snapshot is the backup's copy of one collection. A backlog is the queue in the journal through
+//! which messages reach a collection. The inventory lists the SQLite files that must exist, so that
+//! the server notices a lost file.
 
 use std::path::Path;
 use std::{fs, io};
@@ -24,6 +28,7 @@ use crate::{identity, sqlite_directory};
 
 /// The marker file that exists from a restore until the first start.
 const RESTORED: &str = "restored";
+/// The temporary database in which the journal's messages are sorted.
 const STAGING: &str = "staging.tmp";
 
 /// A transaction ends with the row that reaches this size.
@@ -34,6 +39,8 @@ const BATCH_BYTES: usize = 8 << 20;
 pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::Result<Vec<String>> {
     let mut backlogs = Backlogs::read(target)?;
     if saved.is_some_and(|saved| !saved.is_sqlite) {
+        // The collections are in PostgreSQL. Give the directory an owner ID that is marked as
+        // restored.
         identity::create(target.path(), true)?;
     }
     if backlogs.by_id.is_empty() {
@@ -80,6 +87,7 @@ pub fn move_file(from: &Path, to: &Path, vhost: &Name) -> io::Result<()> {
     let directory = sqlite_directory(to);
     let store = Store::sqlite_with_inventory(&directory).map_err(io::Error::other)?;
     if directory.join(&name).exists() {
+        // The callback confirms that the file is still unwanted, which is always so here.
         store
             .remove_file(&name, &|| true)
             .map_err(io::Error::other)?;
@@ -108,11 +116,11 @@ fn add_to_inventory(store: &Store, file_name: &str) -> io::Result<()> {
     }
 }
 
-/// Clears the marks of deleted collections at the first start after a restore. Call it at every
-/// start, before [`crate::Ingest::run`].
+/// Clears the catalog's list of collections to delete, if this is the first start after a restore.
+/// Call it at every start, before [`crate::Ingest::run`].
 ///
-/// The deletion of a virtual host first marks its collections for removal, so a restore point just
-/// before the deletion has that mark. Restored files hold only collections that must stay.
+/// A virtual host is added to that list before it is deleted, so a restore point between the two
+/// steps would otherwise lose its collections. Restored files hold only collections that must stay.
 pub fn finish_restore(node: &Node) -> Result<(), String> {
     let directory = sqlite_directory(&node.settings.data_dir);
     let marker = directory.join(RESTORED);
@@ -128,6 +136,7 @@ pub fn finish_restore(node: &Node) -> Result<(), String> {
         .map_err(|error| format!("cannot delete {}: {error}", marker.display()))
 }
 
+/// Restores the collection of each backlog into `directory`, and returns the warnings.
 fn restore_collections(
     directory: &Path,
     journal: &OsDisk,
@@ -224,9 +233,11 @@ struct Table<'a> {
     sink: &'a dyn Sink,
     name: CollectionName,
     cursor: Cursor,
+    /// The rows that wait for the next transaction.
     rows: Vec<Row>,
+    /// The size of the documents in `rows`.
     bytes: usize,
-    /// The first and last id of its rows.
+    /// The first and last id of all rows that have been added.
     ids: Option<(u64, u64)>,
 }
 
@@ -242,8 +253,11 @@ impl<'a> Table<'a> {
         })
     }
 
-    /// Adds the rows of a snapshot that precede the restore point. An id is its entry's sequence,
-    /// or higher if the clock was behind after a restore, so the later rows are counted as well.
+    /// Adds the rows of a snapshot that precede the restore point.
+    ///
+    /// A row's id is normally the sequence of its backlog entry, but it can be higher, for example
+    /// if the clock was behind after an earlier restore. A row is therefore kept if either its id
+    /// or the count of earlier messages places it before the restore point.
     fn copy_rows(
         &mut self,
         saved: &Saved,
@@ -258,7 +272,8 @@ impl<'a> Table<'a> {
                 return Ok(());
             };
             for row in rows {
-                // All rows of one message are kept or dropped together.
+                // All rows of one message are kept or dropped together. If the message was a split
+                // array, `element` returns the row's position in that array.
                 let starts_message =
                     snapshot.continuations == 0 || element(&row).is_none_or(|number| number == 0);
                 if is_kept.is_none() || starts_message {
@@ -303,6 +318,8 @@ impl<'a> Table<'a> {
 
             let first_id = staged.sequence.max(last_id + 1);
             let mut rows = Vec::new();
+            // The last argument collects problems with the payload, which a restore does not
+            // report.
             rules.rows(first_id, entry, &mut rows, &mut Vec::new());
             last_id = rows.last().map_or(first_id, |row| row.id);
             rows.into_iter().try_for_each(|row| self.push(row))
@@ -317,6 +334,7 @@ impl<'a> Table<'a> {
     /// documents when it starts. Returns whether some rollups keep readings from after that point.
     fn copy_series(&self, saved: &Saved, backlog: &Backlog, last_id: u64) -> io::Result<bool> {
         let series = Series::new(self.sink.database().map_err(io::Error::other)?, &self.name);
+        // Without rows, use an empty range of ids.
         let (first_id, kept_id) = self.ids.unwrap_or((i64::MAX.cast_unsigned(), 0));
         let precedes_snapshot = backlog.later.in_snapshot > 0;
         let last_id = if precedes_snapshot { kept_id } else { last_id };
@@ -342,6 +360,7 @@ impl<'a> Table<'a> {
         self.commit(self.cursor)
     }
 
+    /// Stores the waiting rows and moves the collection's cursor in one transaction.
     fn commit(&mut self, cursor: Cursor) -> Result<(), Error> {
         self.sink
             .append(&self.name, &self.rows, self.cursor, cursor)?;

@@ -1,4 +1,6 @@
 //! Verifies and reads the collections of a backup directory. It changes nothing.
+//!
+//! A snapshot is the backup's copy of one collection. The module `frame` defines the file format.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,8 +26,8 @@ pub struct Saved {
 }
 
 impl Saved {
-    /// Reads and checks everything. Returns `None` for a data directory, and for a backup of
-    /// release 0.1.0.
+    /// Opens a backup and verifies all its files of collections. Returns `None` if `backup` is a
+    /// plain data directory, or a backup of release 0.1.0, which has no collections.
     pub fn open(backup: &Path) -> Result<Option<Self>, String> {
         let directory = sqlite_directory(backup);
         if !backup.join(MANIFEST).exists() || !directory.exists() {
@@ -59,6 +61,8 @@ impl Saved {
         &self.damage
     }
 
+    /// Verifies the file of documents and locates its snapshots. The indexes and rules of the
+    /// result are left empty.
     fn scan(directory: &Path) -> io::Result<Self> {
         let mut documents = File::open(directory.join(DOCUMENTS))?;
         let mut found = BTreeMap::new();
@@ -123,7 +127,9 @@ impl Saved {
             .collect()
     }
 
-    /// Returns the last indexed paths of a collection from before the record index `deleted`.
+    /// Returns the paths that were last indexed in a collection. `deleted` is the index of the
+    /// journal record that deletes the collection; later changes belong to a successor of the same
+    /// name.
     pub(super) fn paths(&self, key: &Key, deleted: u64) -> &[String] {
         self.indexes
             .iter()

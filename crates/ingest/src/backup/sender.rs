@@ -1,4 +1,8 @@
 //! Reads the collections of a running server for a backup. It takes no lock that ingestion needs.
+//!
+//! A backup first gets a snapshot of each collection, which consists of its rows and series. The
+//! journal then follows in increments, called rounds. Changes of indexes and ingest rules are sent
+//! before each round.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,12 +34,13 @@ type SendFrame<'a> = dyn Fn(Vec<u8>) -> io::Result<()> + 'a;
 pub struct Sender<'a> {
     ingest: &'a Ingest,
     index_changes: Vec<Indexes>,
-    /// The paths of each collection's last change.
+    /// The indexed paths of each collection as last recorded, for detecting changes.
     paths: BTreeMap<Key, Vec<String>>,
     rules: Vec<RuleChange>,
     /// When the rules were last read.
     rules_read_ms: u64,
-    /// Whether this sender continues a log, whose last indexes and rules are unknown.
+    /// Whether this sender appends to the log of a continuous backup. It does not know what that
+    /// log already has, so it sends the first indexes and rules that it sees as changes.
     continues_log: bool,
 }
 
@@ -76,6 +81,7 @@ impl<'a> Sender<'a> {
     /// round.
     pub fn start(ingest: &'a Ingest, send: &SendFrame<'_>) -> io::Result<Self> {
         let mut sender = Self {
+            // The first rules that are sent apply to all earlier messages.
             rules_read_ms: 0,
             continues_log: false,
             ..Self::follow(ingest)
@@ -86,8 +92,8 @@ impl<'a> Sender<'a> {
         let mut damage = Vec::new();
         for vhost in sender.vhosts() {
             let collections = sender.collections(&vhost)?;
-            let noted = sender.record_index_changes(&vhost, FIRST_LIST_TIMEOUT);
-            sender.unless_damaged(&vhost, noted)?;
+            let recorded = sender.record_index_changes(&vhost, FIRST_LIST_TIMEOUT);
+            sender.default_if_damaged(&vhost, recorded)?;
             for collection in &collections {
                 let is_sent = sender.send_snapshot(&vhost, collection, send)?;
                 if is_sent {
@@ -120,6 +126,8 @@ impl<'a> Sender<'a> {
         }
         send(Frame::Indexes(self.index_changes.clone()).encode()?)?;
         if self.continues_log {
+            // The log keeps earlier frames. A backup directory replaces its file, and so needs the
+            // whole list each time.
             self.index_changes.clear();
         }
         Ok(())
@@ -180,10 +188,11 @@ impl<'a> Sender<'a> {
         let is_expected =
             rules.has_series() && ingest_rules::supports_readings(&node.catalog.read());
 
-        // A cluster member waits until it has the series without a gap.
+        // A cluster member may not have received the series yet, or they may have a gap (documents
+        // that were deleted before they were counted). Wait for the leader to send them.
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            match self.unless_damaged(vhost, series.state())? {
+            match self.default_if_damaged(vhost, series.state())? {
                 Some(state) if !state.has_gap || node.cluster.is_none() => break,
                 None if !is_expected || node.cluster.is_none() => return Ok(true),
                 Some(_) | None if Instant::now() < deadline => std::thread::sleep(POLL_EVERY),
@@ -197,7 +206,7 @@ impl<'a> Sender<'a> {
 
         let mut next = Some(Position::default());
         while let Some(position) = next {
-            let Some(page) = self.unless_damaged(vhost, series.page(position))? else {
+            let Some(page) = self.default_if_damaged(vhost, series.page(position))? else {
                 return Ok(false);
             };
             next = page.next;
@@ -226,6 +235,7 @@ impl<'a> Sender<'a> {
         let catalog = node.catalog.read();
         let replicas = catalog.groups.iter().filter_map(|([name], group)| {
             Some(Vhost {
+                // Any index serves to find the local replica's shard, so 0 is used.
                 id: cluster.engine().locate(GroupId(group.id), 0)?.shard,
                 name: name.clone(),
             })
@@ -233,6 +243,7 @@ impl<'a> Sender<'a> {
         replicas.collect()
     }
 
+    /// Lists the collections to copy. A cluster member first waits until its copies are current.
     fn collections(&self, vhost: &Vhost) -> io::Result<Vec<CollectionName>> {
         let node = &self.ingest.node;
         if let Some(cluster) = &node.cluster {
@@ -246,6 +257,7 @@ impl<'a> Sender<'a> {
             .collect())
     }
 
+    /// Describes the damage of the virtual host's SQLite file, if any is known.
     fn damage(&self, vhost: &Vhost) -> Option<String> {
         self.ingest.file(&vhost.name)?.damage()
     }
@@ -253,7 +265,7 @@ impl<'a> Sender<'a> {
     /// Replaces the error of a damaged file on a single node by an empty result, so that everything
     /// else is still backed up. In a cluster the error remains, because another node has the
     /// documents.
-    fn unless_damaged<T: Default>(&self, vhost: &Vhost, read: Result<T, Error>) -> io::Result<T> {
+    fn default_if_damaged<T: Default>(&self, vhost: &Vhost, read: Result<T, Error>) -> io::Result<T> {
         match read {
             Err(_) if self.ingest.node.cluster.is_none() && self.damage(vhost).is_some() => {
                 Ok(T::default())
@@ -294,7 +306,7 @@ impl<'a> Sender<'a> {
     ) -> io::Result<bool> {
         let Ingest { node, store, .. } = self.ingest;
         let key = Key::new(vhost.id, &vhost.name, name);
-        let read_page = |after| self.unless_damaged(vhost, store.export(&key.vhost, name, after));
+        let read_page = |after| self.default_if_damaged(vhost, store.export(&key.vhost, name, after));
         let began = node.journal.appended(vhost.id);
         if self.ingest.is_being_deleted(&vhost.name) {
             return Ok(false);
@@ -308,10 +320,13 @@ impl<'a> Sender<'a> {
         let rules = Rules::new(&vhost_rules, name.as_str());
         let mut count = 0;
         let mut continuations = 0;
+        // The loop yields the journal index at which the copy ended, or `u64::MAX` if the table
+        // became unreadable before the copy was complete.
         let ended = loop {
             let Some((_, mut rows)) = next else {
                 break u64::MAX;
             };
+            // Rows that were stored after the snapshot began are restored from the journal.
             rows.retain(|row| row.id <= cursor.last_id);
             let Some(last_id) = rows.last().map(|row| row.id) else {
                 // The series are read last, so that they cover every row that retention has
@@ -324,6 +339,7 @@ impl<'a> Sender<'a> {
                 };
             };
             for row in &rows {
+                // Later elements of a split array come from the same message as the preceding row.
                 if count > 0 && element(row).is_some_and(|number| number > 0) {
                     continuations += 1;
                 }

@@ -1,5 +1,7 @@
-//! Sorts the messages of backlogs in a temporary database. A journal's files do not have them in
-//! order, can have them twice, and keep large bodies in records of their own.
+//! Sorts the messages of collections' backlogs in a temporary database during a restore.
+//!
+//! The journal's files can hold messages out of order or twice, and they keep large bodies in
+//! separate records, called chunks.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -33,9 +35,11 @@ pub(super) struct Staging {
 /// An entry of a backlog.
 pub(super) struct Staged {
     pub(super) sequence: u64,
+    /// When the message arrived, and whether an ingest rule matched it by its MQTT topic name.
     pub(super) receipt: Receipt,
+    /// Whether a payload that is an array becomes one document for each element.
     pub(super) is_split: bool,
-    /// `None` if a part of its body is damaged.
+    /// The message, or `None` if a part of its body is damaged.
     pub(super) message: Option<Arc<Message>>,
 }
 
@@ -50,6 +54,7 @@ impl Staging {
         for_each_record(journal, |position, payload| {
             staging.add(position, payload, backlogs, &mut chunks)
         })?;
+        // The first pass has found out which chunks are needed, and a second pass copies them.
         if !chunks.is_empty() {
             let mut insert = staging
                 .connection
@@ -74,6 +79,7 @@ impl Staging {
         chunks: &mut BTreeSet<Position>,
     ) -> Result<(), Error> {
         let logs = &backlogs.logs;
+        // Skip the records of Raft entries that are incomplete or were superseded.
         if logs.fact_of(Position { shard, index }).is_none() {
             return Ok(());
         }
@@ -101,6 +107,7 @@ impl Staging {
                     shard.0,
                     entry.queue.number(),
                     entry.sequence.0,
+                    // A backlog entry keeps its encoded receipt in the field for the expiry time.
                     entry.expires_at.unwrap_or_default(),
                     logs.record_of(shard, body.first),
                     body.count,
@@ -145,6 +152,7 @@ impl Staging {
                 sequence,
                 receipt: Receipt::decode(receipt),
                 is_split: Receipt::is_split(receipt),
+                // `add` stored each part of a fact separately, so the message is part 0.
                 message: read_message(&fact, 0, chunks).ok(),
             })?;
         }

@@ -1,4 +1,8 @@
 //! Brings a new leader's file up to date before it is written or queried.
+//!
+//! Each member keeps a copy of every collection. A generation distinguishes a collection from
+//! earlier ones of the same name. A backlog entry is settled only once a majority has its row, so
+//! the most advanced copy in any majority has all settled rows, unless files were lost.
 
 use std::time::{Duration, Instant};
 
@@ -11,8 +15,9 @@ use super::connection::Connection;
 use super::followers::TIMEOUT;
 use super::{Leader, node_name, not_leader};
 
-/// How long a collection copies rows before the others have their turn.
-const TURN_MAX: Duration = Duration::from_secs(4);
+/// How long one call copies from another member. The call then fails and is repeated later, so that
+/// other collections are not delayed.
+const COPY_TIME_MAX: Duration = Duration::from_secs(4);
 
 impl Leader {
     /// Deletes the copies of collections that no longer exist, and adopts those of a single node.
@@ -22,6 +27,7 @@ impl Leader {
         };
         let local_copies = copies.list()?;
         let existing = self.generations();
+        // Confirm the leadership, because a former leader's list of collections may be outdated.
         self.sync()?;
         let catalog = self.node.catalog.read();
         // A group without founders was converted from a single node.
@@ -37,6 +43,7 @@ impl Leader {
                 .iter()
                 .find(|(name, _)| *name == copy.name)
                 .map(|(_, generation)| *generation);
+            // A single node's collections have the default generation.
             if is_converted && copy.generation == Generation::default() {
                 if let Some(generation) = current {
                     copies.adopt(&copy.name, generation)?;
@@ -52,9 +59,11 @@ impl Leader {
     /// The entries up to the sequence `settled` are known to be settled.
     pub(crate) fn catch_up(&self, backlog: &BacklogView, settled: u64) -> Result<(), Error> {
         let Some(copies) = &self.copies else {
+            // With PostgreSQL, a majority only has to answer that it uses the same database.
             return self.wait_for_majority(&|_| true, TIMEOUT).map(drop);
         };
-        // The number of a backlog that is not committed could be given out again.
+        // Commit the backlog first. Otherwise its number, which is part of the generation, could be
+        // reused after a change of leader.
         self.sync()?;
         let generation = self.generation(backlog.id);
         let opened = copies.open(&backlog.collection, generation);
@@ -70,7 +79,7 @@ impl Leader {
         if let Some((from, best)) = best {
             local = self.pull(copies, local, *from, best)?;
         }
-        self.pull_series(copies, &local.name, generation, Instant::now() + TURN_MAX)?;
+        self.pull_series(copies, &local.name, generation, Instant::now() + COPY_TIME_MAX)?;
         copies.truncate(&local)?;
 
         let latest = others
@@ -79,7 +88,8 @@ impl Leader {
             .chain([&local])
             .max_by_key(|copy| copy.index_version)
             .unwrap_or(&local);
-        // The term in the upper half overrides a change that an earlier leader made on a minority.
+        // Put the Raft term in the upper half of the version, so that these indexes override a
+        // change that an earlier leader made only on a minority.
         let version = latest.index_version.max(self.leadership.term << 32);
         copies
             .set_indexes(&local, &latest.indexes, version)
@@ -96,6 +106,7 @@ impl Leader {
     ) -> Result<Vec<(NodeId, CopyState)>, Error> {
         let local_id = self.cluster()?.me();
         let is_fetching = self.is_fetching();
+        // Wait for reports from a majority, whatever their content.
         let followers = self.wait_for_majority(&|_| true, TIMEOUT)?;
         let mut others = Vec::new();
         let mut answered = vec![local_id];
@@ -115,7 +126,8 @@ impl Leader {
             .map(|copy| copy.cursor.sequence)
             .max()
             .unwrap_or(0);
-        // While entries of an earlier leader wait, it is unknown which one was settled last.
+        // While entries from an earlier leader remain in the backlog, it is unknown which entry was
+        // settled last. A copy is then certainly complete only if it has the first remaining entry.
         let inherited_head = backlog
             .head
             .filter(|head| settled == 0 && *head <= backlog.recovered);
@@ -152,7 +164,7 @@ impl Leader {
         from: NodeId,
         best: &CopyState,
     ) -> Result<CopyState, Error> {
-        let deadline = Instant::now() + TURN_MAX;
+        let deadline = Instant::now() + COPY_TIME_MAX;
         let name = node_name(self.cluster()?, from);
         let failed = |reason: &dyn std::fmt::Display| {
             Error::Unavailable(format!("copying the collection from node {name}: {reason}"))

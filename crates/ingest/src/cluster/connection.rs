@@ -17,7 +17,7 @@ use super::{Leader, not_leader};
 pub(super) struct Connection<'a> {
     leader: &'a Leader,
     pub(super) to: NodeId,
-    /// `None` at first and after an error.
+    /// The open stream. It is `None` at first and after an error, and the next call then connects.
     stream: Option<Box<PeerStream>>,
 }
 
@@ -39,7 +39,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Whether the member's file replaces a lost one.
+    /// Asks whether the member has lost its SQLite file and is still fetching the rows again. The
+    /// answer is false if the cluster uses PostgreSQL or does not support this request.
     pub(super) fn is_fetching(&mut self) -> Result<bool, Error> {
         if !self.leader.has_copies()
             || !self

@@ -1,6 +1,11 @@
 //! What a leader knows of the other members' copies, and its waits for a majority.
 //!
 //! Invariant: once new voters are approved, a majority of them also has everything that is settled.
+//!
+//! A link is the thread that sends rows to one member and reports that member's copies here. A row
+//! is settled once its entry has left the collection's backlog. Series have counted a document once
+//! they include its readings. A change of the Raft group's voters waits for approval from this
+//! module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,12 +20,13 @@ use parking_lot::MutexGuard;
 
 use super::{Leader, intended_voters, node_name, not_leader, not_prepared};
 
-/// How long a collection waits for a majority before the others have their turn.
+/// How long a write waits for a majority before the feeder goes on to other collections.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often a wait checks the leadership and the membership.
 const RECHECK_EVERY: Duration = Duration::from_millis(100);
 
+/// The state that a leader's feeder thread shares with its links.
 #[derive(Default)]
 pub(super) struct Followers {
     /// For each member with a link: its copies, or why they are unknown.
@@ -86,7 +92,7 @@ impl Followers {
 
 impl Leader {
     /// Records that the feeder has read a collection's cursor, so that its rows may be sent to
-    /// other nodes.
+    /// other nodes. `counted_id` is the last document that this node's series have counted.
     pub(crate) fn mark_opened(
         &self,
         backlog: &BacklogView,
@@ -180,7 +186,10 @@ impl Leader {
     }
 
     /// Waits until the copies of a majority meet a condition. This node always counts as meeting
-    /// it.
+    /// it. Both the current and the approved voters need a majority.
+    ///
+    /// Returns the lock's guard, so that the caller can record progress before other voters are
+    /// approved.
     pub(super) fn wait_for_majority(
         &self,
         condition: &dyn Fn(&[CopyState]) -> bool,
@@ -240,6 +249,7 @@ impl Leader {
         let followers = self.followers.lock();
         let is_safe = |(name, generation): (CollectionName, Generation)| {
             if !self.has_copies() {
+                // With PostgreSQL, any successful report shows that the member shares the database.
                 return followers.is_majority(&voters, cluster.me(), &|_| true);
             }
             match followers.opened.get(&name) {
@@ -265,6 +275,7 @@ impl Leader {
     /// Returns the group's members, or `None` until the cluster's view shows this leadership.
     pub(super) fn members(&self) -> Option<Members> {
         let view = self.cluster().ok()?.view();
+        // A claim is a leader's announcement of its term and its group's members.
         let claim = view.claims.get(&self.leadership.group)?;
         (claim.term == self.leadership.term).then(|| claim.members.clone())
     }

@@ -1,5 +1,8 @@
 //! The thread that sends a leader's rows to one other member. With PostgreSQL it only checks that
 //! the member uses the same database.
+//!
+//! This thread is called a link. It sends rows in batches, called pages, and records the state of
+//! the member's copies of the collections in `Followers`, where the leader waits for a majority.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +34,7 @@ struct Link<'a> {
     connection: Connection<'a>,
     /// The member's copies.
     remote_copies: Vec<CopyState>,
-    /// The revision of each collection that was sent completely.
+    /// For each collection, the last value of its change counter that was sent completely.
     sent: BTreeMap<Generation, u64>,
     series: Sender,
 }
@@ -64,6 +67,7 @@ impl Leader {
 }
 
 impl<'a> Link<'a> {
+    /// Serves the member `to` for as long as the link is needed, retrying after errors.
     fn run(leader: &'a Leader, to: NodeId) {
         let mut link = Self {
             leader,
@@ -98,11 +102,12 @@ impl<'a> Link<'a> {
         self.leader.needs_link(self.to) && !self.leader.followers.lock().is_closed
     }
 
-    /// Asks for the member's copies, and sends changes for a while.
+    /// Asks for the member's copies, and then sends changes until it is time to ask again.
     fn serve(&mut self) -> Result<(), Error> {
         let leader = self.leader;
         let listed = self.connection.states(&Request::List)?;
         if listed != self.remote_copies {
+            // The copies have changed unexpectedly, so every collection must be compared again.
             self.sent.clear();
             self.series = Sender::default();
         }
@@ -115,14 +120,16 @@ impl<'a> Link<'a> {
         let began = Instant::now();
         while self.is_needed() && began.elapsed() < CHECK_EVERY {
             let revision = leader.followers.lock().revision;
-            let can_finish = is_fetching && leader.has_opened_all();
+            // A member that has lost its file is fetching until it has been sent every collection.
+            // Test this before sending, so that no collection is opened in between and missed.
+            let can_finish_fetch = is_fetching && leader.has_opened_all();
             if let Some(copies) = &leader.copies {
                 self.remove_deleted()?;
                 if self.send_pages(copies)? {
                     continue;
                 }
             }
-            if can_finish {
+            if can_finish_fetch {
                 self.connection.states(&Request::FinishFetch)?;
                 is_fetching = false;
                 self.report_fetching(false);
@@ -141,6 +148,8 @@ impl<'a> Link<'a> {
         Ok(())
     }
 
+    /// Removes the member's copies of collections that no longer exist. Copies with the default
+    /// generation come from a single node, and are kept.
     fn remove_deleted(&mut self) -> Result<(), Error> {
         let existing = self.leader.generations();
         let is_deleted = |copy: &&CopyState| {
@@ -156,7 +165,8 @@ impl<'a> Link<'a> {
             .cloned()
             .collect();
         for copy in deleted {
-            // A former leader does not know the collections that its successor has made.
+            // Confirm the leadership first. A former leader would mistake the collections that its
+            // successor has created for deleted ones.
             self.leader.sync()?;
             self.sent.remove(&copy.generation);
             self.remote_copies.retain(|other| other.name != copy.name);
@@ -228,6 +238,8 @@ impl<'a> Link<'a> {
         }
     }
 
+    /// Publishes the member's copies, or why they are unknown. The report may complete a majority
+    /// for a waiting write or for a change of voters.
     fn report(&self, report: Result<Vec<CopyState>, String>) {
         self.leader.followers.lock().reports.insert(self.to, report);
         self.leader.changed.notify_all();

@@ -1,11 +1,11 @@
-//! The frames between a leader and another member. Numbers are varints, and texts have a length.
+//! The frames with which a leader replicates collections to another member. Numbers are varints,
+//! and texts are prefixed with their length.
 //!
-//! ```text
-//! request   virtual host | group | location | kind | fields
-//! reply     kind | fields
-//! ```
+//! `request = virtual host | group | location | kind | fields`
 //!
-//! The fields of a frame about series are one text, which is JSON.
+//! `reply = kind | fields`
+//!
+//! A frame about series has a single field, which is a JSON text.
 
 use menzil_documents::document::Row;
 use menzil_documents::sink::{CopyState, Cursor, Generation, Page};
@@ -37,12 +37,16 @@ pub(super) struct Address {
 }
 
 pub(super) enum Request {
+    /// Asks for the state of the member's copy of each collection.
     List,
     /// Asks for the page of rows that follows an id.
     Read(CollectionName, u64),
+    /// Stores a page of rows in the member's copy.
     Write(Page),
+    /// Deletes the member's copy of a collection, if it has the given generation.
     Remove(CollectionName, Generation),
-    /// Asks whether the member's file replaces a lost one. Needs feature level 2.
+    /// Asks whether the member has lost its file and is still fetching the rows again. The request
+    /// needs feature level 2.
     IsFetching,
     /// Tells the member that it has been sent the rows of all collections. Needs feature level 2.
     FinishFetch,

@@ -1,5 +1,8 @@
-//! Keeps the series of all copies equal (ADR 0035). A member counts the documents that it receives.
-//! If retention has deleted some that it lacks, it gets the rollups instead.
+//! Keeps the time series of a collection equal on all members (ADR 0035).
+//!
+//! A member normally counts the documents that it receives, which means that it adds their readings
+//! to its rollups (summaries for each period). If retention has deleted documents before the member
+//! counted them, its series have a gap, and the rollups themselves are transferred in pages.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -23,10 +26,13 @@ type Key = (String, u64, u64);
 /// A request about a member's series. It needs feature level 2.
 #[derive(Serialize, Deserialize)]
 pub(super) enum SeriesRequest {
+    /// Asks how far the series of each collection are counted.
     List,
     /// Makes the member take one step towards the leader's state.
     Follow(Key, State),
+    /// Asks for the page of rollups at a position.
     Read(Key, Position),
+    /// Stores a page of rollups on the member.
     Write(Key, Page),
 }
 
@@ -69,6 +75,7 @@ pub(super) fn answer(copies: &Copies, request: &SeriesRequest) -> Result<SeriesR
             SeriesReply::State(state, has_more)
         }
         SeriesRequest::Read(_, position) => SeriesReply::Page(series.page(*position)?),
+        // After a page, the member always needs another request.
         SeriesRequest::Write(_, page) => SeriesReply::State(series.put(page)?, true),
     })
 }
@@ -110,7 +117,8 @@ impl Sender {
         self.transfers.contains_key(&generation)
     }
 
-    /// Makes one request for a collection. Returns whether more are needed.
+    /// Sends the next page of a collection's transfer, or otherwise the leader's state. Returns
+    /// whether more requests are needed.
     pub(super) fn send(
         &mut self,
         leader: &Leader,
@@ -153,6 +161,7 @@ impl Sender {
             .or_default()
             .insert(generation, state.counted_id);
         drop(followers);
+        // A change of voters may have been waiting for this member's progress.
         leader.approve_voters();
         Ok(has_more || state.has_gap)
     }
@@ -216,8 +225,9 @@ impl Leader {
         counted
     }
 
-    /// Takes the rollups of the member that has counted furthest, if this node may lack documents
-    /// that it has counted. It continues where its last call reached the deadline.
+    /// Copies the rollups of the member that has counted furthest, if this node may lack documents
+    /// that the member has counted. At the deadline the call fails, and the next call continues
+    /// from the same position.
     pub(super) fn pull_series(
         &self,
         copies: &Copies,

@@ -1,7 +1,8 @@
-//! Answers a leader's requests for this node's copies.
+//! Answers a leader's requests for this node's copies of the collections.
 //!
-//! Invariant: a request of a former leader does no harm. Its rows are those of committed entries,
-//! and what it deletes is named by its generation.
+//! Invariant: a request from a former leader does no harm. It can only write rows of committed
+//! entries, and a deletion names the collection's generation, so it cannot affect a newer
+//! collection of the same name.
 
 use std::sync::Arc;
 
@@ -28,7 +29,8 @@ pub(crate) fn serve(ingest: &Arc<Ingest>, cluster: &Cluster) {
     });
 }
 
-/// Answers the requests of one connection, until it fails or a request is malformed.
+/// Answers the requests of one connection, until it fails or a request is malformed. The result is
+/// always `None`, and exists only to allow `?`.
 async fn answer_all(ingest: &Arc<Ingest>, mut stream: PeerStream) -> Option<()> {
     loop {
         let frame = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
@@ -53,6 +55,7 @@ fn answer(
     check_address(ingest, cluster, address).map_err(Error::Unavailable)?;
     let vhost = text_of(address.vhost.as_bytes());
     let Some(copies) = ingest.store.copies(&vhost, &cluster_id(cluster)) else {
+        // With PostgreSQL there are no copies, and only the check above matters.
         return Ok(Reply::States(Vec::new()));
     };
     Ok(match request {

@@ -27,10 +27,12 @@ const PAUSE: Duration = Duration::from_millis(500);
 struct Sweep {
     /// For each file, the group that owned it when the copies of earlier groups were removed.
     checked: BTreeMap<String, u64>,
+    /// Whether the last sweep failed. Only the first of consecutive failures is logged.
     is_failing: bool,
 }
 
-/// Sweeps after the catalog or the view has changed, until the server stops.
+/// Sweeps whenever the catalog or this node's view of the cluster changes. Returns `None` when the
+/// server stops, and at once on a single node.
 pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
     let node = &ingest.node;
     let cluster = node.cluster.as_ref()?;
@@ -51,6 +53,7 @@ pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
         if !is_running {
             return None;
         }
+        // An unfinished sweep is repeated now. A finished one waits for a change.
         while is_done
             && Arc::ptr_eq(&catalog, &node.catalog.read())
             && Arc::ptr_eq(&view, &cluster.view())
@@ -66,7 +69,8 @@ impl Sweep {
         let Some(cluster) = &ingest.node.cluster else {
             return false;
         };
-        // The catalog that a node recovers may lack virtual hosts whose files it has.
+        // Wait for a current catalog. After a restart, it may lack virtual hosts whose files must
+        // stay.
         if cluster
             .check_catalog(ingest.node.clock.uptime_ms())
             .is_err()
@@ -89,6 +93,8 @@ impl Sweep {
         result == Ok(true)
     }
 
+    /// Deletes the files of virtual hosts without a replica here. In the other files, deletes the
+    /// collections of earlier virtual hosts of the same name.
     fn remove_files(&mut self, ingest: &Ingest, cluster: &Cluster) -> Result<(), Error> {
         let files = ingest.store.files()?;
         if files.is_empty() {
@@ -98,6 +104,7 @@ impl Sweep {
         self.checked.retain(|file, _| replicas.contains_key(file));
         for file in files {
             let Some((vhost, group)) = replicas.get(&file) else {
+                // The store checks again just before deleting, in case a replica has been added.
                 let is_unwanted = || !self::replicas(ingest, cluster).contains_key(&file);
                 ingest.store.remove_file(&file, &is_unwanted)?;
                 continue;
@@ -105,6 +112,7 @@ impl Sweep {
             if self.checked.get(&file) != Some(group)
                 && let Some(copies) = ingest.store.copies(vhost, &cluster_id(cluster))
             {
+                // Group ids increase. Group 0 marks a single node's collections, which are kept.
                 let is_earlier = |number: u64| (1..*group).contains(&number);
                 for copy in copies.list()? {
                     if is_earlier(copy.generation.group) {
@@ -144,8 +152,8 @@ fn remove_listed(ingest: &Ingest, cluster: &Cluster) -> Result<bool, Error> {
         return Ok(false);
     };
 
-    // The catalog is read again as its leader, so that it has no entry that an earlier leader has
-    // removed.
+    // Read the catalog again now that this node is known to lead it. The first read could include
+    // an entry that an earlier leader has since removed.
     let catalog = node.catalog.read();
     let exists = |id: u64| catalog.groups.iter().any(|(_, group)| group.id == id);
     let view = cluster.view();
@@ -154,12 +162,13 @@ fn remove_listed(ingest: &Ingest, cluster: &Cluster) -> Result<bool, Error> {
         .keys()
         .any(|group| *group != GroupId::CATALOG && !exists(group.0))
     {
-        // The deleted virtual host's leader could create its tables again.
+        // A node still claims to lead a deleted virtual host, and could create its tables again.
         return Ok(false);
     }
 
     let marks = CommitMarks::Leader(leadership);
     for ([vhost], ()) in catalog.deleted_collections.iter() {
+        // The fence makes the deletion fail if this node no longer leads the catalog.
         let fence = fence(node, cluster, &marks);
         ingest
             .store
