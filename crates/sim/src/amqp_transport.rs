@@ -26,6 +26,7 @@ pub(crate) struct AmqpTransport {
     session: AmqpSession,
     /// Bytes that the broker has sent and the client has not received yet.
     to_client: Vec<u8>,
+    /// Whether to plant a bug that sends confirms without waiting for their commit.
     confirms_early: bool,
 }
 
@@ -38,6 +39,7 @@ impl AmqpTransport {
     ) -> Self {
         let config = SessionConfig {
             chunk_bytes,
+            // The handshake must not time out, however far the simulated clock advances.
             handshake_ms: 1 << 40,
             ..SessionConfig::default()
         };
@@ -55,10 +57,13 @@ impl AmqpTransport {
         let bytes = self.client.take_outgoing(count);
         let mut actions = Vec::new();
         let mut entropy = prng.clone();
+        // Advance the main generator once, however many numbers the session takes from the clone.
         prng.next();
         let mut random = || u128::from(entropy.next()) << 64 | u128::from(entropy.next());
         self.session.receive(now, &bytes, &mut random, &mut actions);
         let mut tasks = Vec::new();
+        // Every login is granted. The session pauses until it has the answer, so it is then called
+        // with no new bytes to process the input that it has buffered.
         while !actions.is_empty() {
             for action in std::mem::take(&mut actions) {
                 match action {

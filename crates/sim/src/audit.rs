@@ -1,4 +1,7 @@
 //! Starts a node on a copy of a disk and drains every queue, as a client would.
+//!
+//! The oracle, which is the reference model of the broker, compares the result with what the broker
+//! promised to its clients.
 
 use std::collections::BTreeMap;
 
@@ -31,10 +34,12 @@ pub(crate) fn audit(disk: &MemoryDisk, settings: &NodeSettings, now: u64) -> Rec
     }
 }
 
+/// A client that reads the whole state of a recovered node.
 struct Auditor {
     node: Node,
     now: u64,
     level: FeatureLevel,
+    /// The number of channels opened so far.
     channels: u16,
     found: Recovered,
 }
@@ -251,6 +256,8 @@ impl Auditor {
         })
     }
 
+    /// Empties a queue with `basic.get`. Returns the number and the `redelivered` flag of each
+    /// message.
     fn drain(&mut self, key: ChannelKey, queue: &Name) -> Vec<(u64, bool)> {
         let mut messages = Vec::new();
         loop {
@@ -288,6 +295,7 @@ impl Auditor {
                 exchange: Name::from(route.exchange),
                 routing_key: Name::from(route.key),
                 mandatory: false,
+                // The only property is delivery mode 1 (transient).
                 properties: Bytes::from_static(&[0x10, 0, 1]),
                 body: vec![Bytes::from_static(b"!")],
             };
@@ -323,6 +331,7 @@ impl Auditor {
         }
     }
 
+    /// Returns the number of ready messages in each queue, by the queue's index in [`QUEUES`].
     fn ready(&self) -> BTreeMap<usize, u64> {
         self.node
             .shard

@@ -72,7 +72,9 @@ pub(crate) struct Channel {
     pub(crate) state: State,
     /// Requests that wait for their reply, in order.
     pub(crate) pending: VecDeque<RequestKind>,
+    /// The sequence number of the last publish in confirm mode.
     pub(crate) sequence: u64,
+    /// The messages that await a confirm, by sequence number.
     pub(crate) unconfirmed: BTreeMap<u64, MessageNumber>,
     /// The tags of unacknowledged deliveries.
     pub(crate) deliveries: Vec<u64>,
@@ -109,6 +111,8 @@ impl Channel {
         self.pending.contains(&RequestKind::Get)
     }
 
+    /// Checks that `reply` answers the oldest pending request. Violations are reported to the
+    /// oracle, which is the reference model of the broker.
     pub(crate) fn on_reply(&mut self, reply: &Reply, oracle: &mut Oracle) {
         if *reply == Reply::ChannelClosed {
             // Closing the channel drops a `basic.get` that is still waiting for its message.
@@ -123,6 +127,7 @@ impl Channel {
         }
     }
 
+    /// Records a delivery. `consumer_tag` is `None` for the reply to a `basic.get`.
     pub(crate) fn on_delivery(
         &mut self,
         consumer_tag: Option<&[u8]>,

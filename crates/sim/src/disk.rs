@@ -71,6 +71,8 @@ impl Disk for SimDisk {
 #[derive(Debug)]
 pub(crate) struct SimFile {
     file: MemoryFile,
+    /// Whether this is a cold file, into which space reclamation copies old records that are still
+    /// needed.
     is_cold: bool,
     /// Whether the file has had its first sync, which prepares it. All later syncs are commits.
     is_prepared: AtomicBool,

@@ -30,6 +30,7 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
+    /// Picks a random fault. The weights are in the order of the match arms.
     pub(crate) fn any(prng: &mut Prng, is_short_of_space: bool) -> Self {
         let full = if is_short_of_space { 60 } else { 3 };
         match prng.weighted(&[6, 6, 3, 3, 2, 2, full, 4]) {
@@ -100,18 +101,23 @@ impl World {
         self.full_until = None;
     }
 
+    /// Cuts the power after `changes` more disk operations, during a commit or a checkpoint, and
+    /// restarts the node.
     fn power_off_after(&mut self, changes: u64) {
         self.disk.power_off_after(changes);
         if let Some(node) = &mut self.node {
             if self.prng.one_in(2) {
                 node.freeze();
             }
+            // Errors are expected here, because the disk may lose power at any point.
             let _ = node.step();
             let _ = node.install();
         }
         self.crash_and_restart(true);
     }
 
+    /// Stops the node cleanly and restarts it. The power is sometimes cut in between, which must
+    /// lose nothing.
     fn stop_cleanly(&mut self) {
         self.close_links();
         let Some(node) = self.node.take() else { return };

@@ -17,7 +17,8 @@ use crate::prng::Prng;
 pub(crate) struct Link {
     pub(crate) id: ConnectionId,
     transport: Transport,
-    /// The bytes of deliveries sent since the last `Command::Drained`.
+    /// The bytes of deliveries sent since the last `Command::Drained`, which returns them to the
+    /// shard as flow-control credit.
     pub(crate) drained: u64,
 }
 
@@ -39,7 +40,8 @@ struct Direct {
 }
 
 impl Link {
-    /// Creates a connection that passes commands and effects directly.
+    /// Creates a connection that passes commands and effects directly. `confirms_early` plants a
+    /// bug that sends confirms before their commit.
     pub(crate) fn direct(id: ConnectionId, confirms_early: bool) -> Self {
         let mut outbox = Outbox::default();
         outbox.confirms_early = confirms_early;

@@ -1,4 +1,7 @@
 //! Connects the shard to the journal. Planted bugs drop, split and reorder facts here.
+//!
+//! A fact is the content of a journal record. A planted bug ([`Sabotage`]) is a deliberate error
+//! that the simulation must detect.
 
 use menzil_core::Log;
 use menzil_journal::Journal;
@@ -59,7 +62,8 @@ impl<'a> NodeLog<'a> {
         }
     }
 
-    /// Writes the publish that was held back, after a settlement that should have followed it.
+    /// Writes the publish that [`Sabotage::SettleBeforePublish`] held back, if there is one. It is
+    /// preceded by `settle` or by an empty settlement, whose index is returned.
     pub(crate) fn write_held_publish(&mut self, settle: Option<&Fact>) -> u64 {
         let Some(held) = self.held.take() else {
             return self.last();
@@ -78,6 +82,7 @@ impl<'a> NodeLog<'a> {
         self.journal.appended(SHARD)
     }
 
+    /// Whether the planted bug drops `fact` instead of writing it.
     fn is_lost(&self, fact: &Fact) -> bool {
         match (self.sabotage, fact) {
             (Some(Sabotage::DeliveringLost), Fact::Delivering { .. })
@@ -91,6 +96,8 @@ impl<'a> NodeLog<'a> {
         }
     }
 
+    /// Returns the facts that the planted bug writes in place of `fact`, or `None` if the bug does
+    /// not affect it.
     fn sabotage_fact(&self, fact: &Fact) -> Option<Vec<Fact>> {
         match (self.sabotage, fact) {
             (Some(Sabotage::GroupSplit), Fact::Group(facts)) => {
@@ -111,6 +118,8 @@ impl<'a> NodeLog<'a> {
                 let mut published = published.clone();
                 for entry in &mut published.entries {
                     if entry.queue.is_store() {
+                        // The sequence number of a delayed message holds its due time above the low
+                        // 22 bits.
                         entry.sequence.0 -= EARLY_MS << 22;
                     }
                 }
@@ -160,6 +169,7 @@ impl Log for NodeLog<'_> {
         }
         if self.sabotage == Some(Sabotage::SettleBeforePublish) && is_inline(fact) {
             self.held = Some(fact.clone());
+            // The publish will get this index, because one settlement is written before it.
             return self.last() + 2;
         }
         self.write(fact, references)

@@ -1,4 +1,7 @@
 //! One node: a shard and its journal, driven as the server drives them, one step at a time.
+//!
+//! The shard is the state of the virtual host. A planted bug ([`Sabotage`]) is a deliberate error
+//! that the simulation must detect.
 
 use std::sync::Arc;
 
@@ -54,9 +57,10 @@ pub(crate) struct Node {
     pub(crate) shard: Shard,
     pub(crate) journal: Journal<SimDisk>,
     pub(crate) fetches: Vec<Fetch>,
+    /// The checkpoint that is captured but not installed yet.
     frozen: Option<Frozen>,
     /// The number of batches that the journal had written at the last checkpoint.
-    checkpoint_at: u64,
+    batches_at_checkpoint: u64,
     requeue_at_tail: RequeueAtTail,
     prng: Prng,
     settings: NodeSettings,
@@ -80,6 +84,8 @@ impl Node {
         if !recovery.quarantined.is_empty() {
             return Err(format!("quarantined records: {:?}", recovery.quarantined));
         }
+        // Tell the journal which records the recovered queues refer to, so that it can free the
+        // others.
         let mut shard = recovery.shard;
         shard.needs(&mut |first, count, references| {
             journal.need(SHARD, first, count, references);
@@ -94,7 +100,7 @@ impl Node {
             journal,
             fetches: Vec::new(),
             frozen: None,
-            checkpoint_at: 0,
+            batches_at_checkpoint: 0,
             requeue_at_tail: RequeueAtTail::default(),
             prng,
             settings: settings.clone(),
@@ -187,6 +193,7 @@ impl Node {
             shard.set_policy(now, policy, &mut log, &mut effects).ok()
         } else {
             let name = Name::from(policy::POLICY);
+            // This is an ordinary policy, not an operator policy.
             shard.clear_policy(now, &name, false, &mut log, &mut effects)
         };
         debug_assert!(effects.is_empty(), "nobody hears of a policy");
@@ -266,10 +273,10 @@ impl Node {
         }
     }
 
-    /// Whether the server would write a checkpoint now. On a full disk it writes one each second,
-    /// and a second's settlements fill a few batches.
+    /// Whether a full disk calls for a checkpoint now. The server then writes one each second,
+    /// which the simulation approximates by [`FULL_BATCHES_MAX`] journal batches.
     pub(crate) fn is_checkpoint_due(&self) -> bool {
-        let written = self.journal.counters().batches - self.checkpoint_at;
+        let written = self.journal.counters().batches - self.batches_at_checkpoint;
         self.journal.space() == Space::Full && written >= FULL_BATCHES_MAX
     }
 
@@ -283,7 +290,7 @@ impl Node {
             return Ok(false);
         };
         let payload: &[&[u8]] = &[&frozen.payload];
-        self.checkpoint_at = self.journal.counters().batches;
+        self.batches_at_checkpoint = self.journal.counters().batches;
         let result = self.journal.install_checkpoint(frozen.freeze, payload);
         match result {
             Ok(()) => Ok(true),

@@ -47,6 +47,7 @@ impl Outbox {
             let mut kept = VecDeque::new();
             for (after, output) in std::mem::take(outputs) {
                 if is_held || after > committed {
+                    // Later output may overtake a waiting confirm, but nothing else.
                     is_held |= !matches!(output, Output::Confirm { .. });
                     kept.push_back((after, output));
                     continue;

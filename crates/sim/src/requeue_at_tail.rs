@@ -11,7 +11,9 @@ use bytes::Bytes;
 /// Keeps delivered messages, so that they can be published again.
 #[derive(Debug, Default)]
 pub(crate) struct RequeueAtTail {
+    /// The queue name and message of each delivery, by channel and delivery tag.
     delivered: BTreeMap<(ChannelKey, u64), (Name, Arc<Message>)>,
+    /// Whether the internal connection that republishes messages has been opened.
     is_open: bool,
 }
 
@@ -47,6 +49,7 @@ impl RequeueAtTail {
                 ..
             } = effect
             {
+                // The consumer tags of simulated clients begin with the queue name.
                 let queue = consumer_tag.as_bytes().split(|byte| *byte == b'|').next();
                 let queue = Name::cut(queue.unwrap_or_default());
                 self.delivered

@@ -1,4 +1,7 @@
 //! The settings of a run, and the parameters derived from its seed.
+//!
+//! A run is one simulation of a single node. A field whose name ends in `_one_in` gives an event
+//! the probability of one in that number.
 
 use menzil_core::ShardSettings;
 use menzil_core::testing::MemoryScratch;
@@ -76,7 +79,9 @@ pub(crate) struct Scenario {
     pub(crate) chunk_bytes: usize,
     /// Whether clients use AMQP sessions instead of sending commands directly to the shard.
     pub(crate) uses_amqp: bool,
+    /// The approximate maximum size of a large message body.
     pub(crate) large_bytes: usize,
+    /// The maximum number of unconfirmed publishes on a channel.
     pub(crate) window: u64,
     pub(crate) transient_one_in: u64,
     pub(crate) purge_one_in: u64,
@@ -86,12 +91,14 @@ pub(crate) struct Scenario {
     pub(crate) clients: u64,
     /// A fault occurs in one of this many steps, on average.
     pub(crate) fault_one_in: u64,
-    /// The disk is full most of the time.
+    /// Whether the disk is full most of the time.
     pub(crate) is_short_of_space: bool,
     pub(crate) disconnect_one_in: u64,
     /// The policy changes in one of this many steps, on average.
     pub(crate) policy_one_in: u64,
+    /// How rarely a copy of the disk is recovered and compared with the model.
     pub(crate) audit_one_in: u64,
+    /// How rarely a batch of commands checks the shard's invariants.
     pub(crate) check_one_in: u64,
     /// The relative probability that a step is a journal commit.
     pub(crate) commit_weight: u64,
@@ -128,7 +135,8 @@ impl Scenario {
             evacuate_bytes: 8 << 10,
             ..Options::default()
         };
-        // Enough for the chunks of the largest message and their overhead.
+        // A publish requires enough free space for the chunks of the largest message and their
+        // overhead.
         let room_bytes = Some(12_000);
         Self {
             node: NodeSettings {

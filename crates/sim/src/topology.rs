@@ -48,6 +48,7 @@ impl QueueSpec {
 /// Index of a queue in [`QUEUES`].
 pub(crate) type QueueNumber = usize;
 
+/// A durable queue without arguments, which supplies the defaults for [`QUEUES`].
 const PLAIN: QueueSpec = QueueSpec {
     name: "",
     durable: true,
@@ -65,6 +66,8 @@ const PLAIN: QueueSpec = QueueSpec {
     policy_max: None,
 };
 
+/// All queues. The tables in this file refer to a queue by its index here, and each
+/// [`FeatureLevel`] uses a prefix of each table.
 pub(crate) static QUEUES: [QueueSpec; 33] = [
     QueueSpec {
         name: "d0",
@@ -278,6 +281,7 @@ const fn route(exchange: &'static str, key: &'static str, queues: &'static [usiz
 /// The number of routes at feature level 0.
 pub(crate) const PLAIN_ROUTES: usize = 20;
 
+/// The routes on which clients publish. A route that is listed twice is picked twice as often.
 pub(crate) static ROUTES: [Route; 45] = [
     route("", "d0", &[0]),
     route("", "d1", &[1]),
@@ -329,6 +333,7 @@ pub(crate) static ROUTES: [Route; 45] = [
     route("mix", "w", &[1, 25, 26, 27, 29]),
 ];
 
+/// The name and type of each exchange.
 const EXCHANGES: [(&str, &str); 9] = [
     ("fan", "fanout"),
     ("direct", "direct"),
@@ -344,6 +349,7 @@ const EXCHANGES: [(&str, &str); 9] = [
 /// The dead-letter exchange. Its binding keys are the names of the source queues.
 const DEAD_LETTER_EXCHANGE: &str = "dead";
 
+/// The exchange, binding key and queue of each binding.
 const BINDINGS: [(&str, &str, QueueNumber); 47] = [
     ("fan", "", 0),
     ("fan", "", 1),
@@ -453,6 +459,7 @@ pub(crate) fn declarations(level: FeatureLevel) -> Vec<Request> {
             requests.push(bind(DEAD_LETTER_EXCHANGE, queue.name, *target));
         }
     }
+    // This request must come last, because it tells the oracle that the topology is complete.
     requests.push(Request::ExchangeBind(menzil_core::ExchangeBind {
         destination: Name::from("fan"),
         source: Name::from("fan2"),

@@ -57,6 +57,7 @@ impl Trace {
     }
 }
 
+/// Adds `bytes` to a 64-bit FNV-1a hash.
 fn mix(hash: u64, bytes: &[u8]) -> u64 {
     let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     bytes.iter().fold(hash, mix)

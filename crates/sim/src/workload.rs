@@ -1,4 +1,8 @@
 //! Generates random client requests according to each channel's role.
+//!
+//! Publishes are registered with the oracle, the reference model that checks the broker. A feature
+//! level selects a part of the topology: higher levels add queues with features such as
+//! dead-lettering and delays.
 
 use bytes::Bytes;
 use menzil_core::{Consume, ExchangeDeclare, Publish, QueueBind, QueueDeclare, Rejection, Request};
@@ -60,12 +64,14 @@ impl Workload<'_> {
         }
     }
 
+    /// Sends a request and records that it awaits a reply.
     fn call(&mut self, channel: &mut Channel, pending: RequestKind, request: Request) {
         channel.pending.push_back(pending);
         self.outgoing
             .push(ClientMessage::Request(channel.number, request));
     }
 
+    /// Sends a request that has no reply.
     fn send_async(&mut self, channel: &Channel, request: Request) {
         self.outgoing
             .push(ClientMessage::Request(channel.number, request));
@@ -137,7 +143,7 @@ impl Workload<'_> {
             return self.publish_unroutable(channel);
         }
         let deduplicates = route.key == DEDUPLICATED;
-        if deduplicates && is_confirmed(channel) && self.prng.one_in(3) {
+        if deduplicates && is_in_confirm_mode(channel) && self.prng.one_in(3) {
             return self.resend(channel, route);
         }
         let persistent = !self.prng.one_in(self.scenario.transient_one_in) || deduplicates;
@@ -166,7 +172,7 @@ impl Workload<'_> {
             length,
             ttl_ms,
             priority,
-            confirm: is_confirmed(channel),
+            confirm: is_in_confirm_mode(channel),
         };
         let number = self.oracle.record_publish(&sent);
         let mandatory = self.prng.one_in(4);
@@ -189,15 +195,15 @@ impl Workload<'_> {
     /// Picks a feature level, then one of the routes that it adds.
     fn route(&mut self) -> Route {
         let level = self.level();
-        let below = level.checked_sub(1).map_or(0, |below| routes(below).len());
-        self.prng.pick(&routes(level)[below..])
+        let first = level.checked_sub(1).map_or(0, |lower| routes(lower).len());
+        self.prng.pick(&routes(level)[first..])
     }
 
     /// Picks a feature level, then one of the queues that it adds.
     fn queue(&mut self) -> QueueNumber {
         let level = self.level();
-        let below = level.checked_sub(1).map_or(0, |below| queues(below).len());
-        below + self.prng.index(queues(level).len() - below)
+        let first = level.checked_sub(1).map_or(0, |lower| queues(lower).len());
+        first + self.prng.index(queues(level).len() - first)
     }
 
     fn publish_unroutable(&mut self, channel: &mut Channel) {
@@ -215,7 +221,7 @@ impl Workload<'_> {
             length: self.length(),
             ttl_ms: None,
             priority: 0,
-            confirm: is_confirmed(channel),
+            confirm: is_in_confirm_mode(channel),
             delay_ms: None,
             group_key: None,
             resends: None,
@@ -300,6 +306,8 @@ impl Workload<'_> {
     fn consume_from(&mut self, channel: &mut Channel, queue: usize) {
         let no_ack = channel.role == Role::AutoAckConsumer;
         channel.consumer_count += 1;
+        // The oracle reads the queue and the mode from the consumer tag: `n` means `no_ack`, and
+        // `a` means manual acknowledgements.
         let tag = format!(
             "{}|{}|{}",
             QUEUES[queue].name,
@@ -518,6 +526,7 @@ impl Workload<'_> {
                     exchange: Name::empty(),
                     routing_key: queue,
                     mandatory: false,
+                    // The only property is delivery mode 2 (persistent).
                     properties: Bytes::from_static(&[0x10, 0, 2]),
                     body: vec![Bytes::from_static(b"chaos")],
                 };
@@ -550,7 +559,7 @@ impl Workload<'_> {
 }
 
 /// Whether the channel is in confirm mode.
-fn is_confirmed(channel: &Channel) -> bool {
+fn is_in_confirm_mode(channel: &Channel) -> bool {
     matches!(channel.role, Role::Publisher | Role::Worker)
 }
 

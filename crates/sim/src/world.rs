@@ -1,4 +1,8 @@
 //! The main loop of the single-node simulation: clients, connections, node, disk, clock and faults.
+//!
+//! Each step performs one random action. The oracle is the reference model that checks the results,
+//! and a link is one client connection. An audit recovers a copy of the disk and compares it with
+//! the oracle.
 
 use std::collections::BTreeMap;
 
@@ -221,6 +225,7 @@ impl World {
         if self.settings.later > 1 && self.prng.one_in(self.scenario.policy_one_in) {
             return self.change_policy();
         }
+        // These are the relative probabilities of the match arms below, in the same order.
         let weights = [
             self.scenario.act_weight,
             20,
@@ -246,7 +251,7 @@ impl World {
                     self.evacuate();
                 }
             }
-            _ => self.drain(),
+            _ => self.return_credit(),
         }
     }
 
@@ -327,7 +332,7 @@ impl World {
         });
     }
 
-    fn any_link(&mut self, wanted: impl Fn(&Link) -> bool) -> Option<ConnectionId> {
+    fn random_link(&mut self, wanted: impl Fn(&Link) -> bool) -> Option<ConnectionId> {
         let links: Vec<_> = self
             .links
             .values()
@@ -339,7 +344,7 @@ impl World {
 
     /// Has the node read from a random connection and execute the resulting commands.
     fn node_receive(&mut self) {
-        let Some(id) = self.any_link(Link::has_client_output) else {
+        let Some(id) = self.random_link(Link::has_client_output) else {
             return;
         };
         let Some(link) = self.links.get_mut(&id) else {
@@ -351,6 +356,7 @@ impl World {
             match task {
                 Task::Command(command) => commands.push(command),
                 Task::Send(outgoing) => {
+                    // Execute the earlier commands first, so that the output keeps its order.
                     self.execute(std::mem::take(&mut commands));
                     if let Some(link) = self.links.get_mut(&id) {
                         link.send(outgoing);
@@ -371,22 +377,25 @@ impl World {
         let step = self.step;
         let now = self.now;
         let is_checked = self.prng.one_in(self.scenario.check_one_in);
-        let is_split = node.batch(now, commands, &mut |shard: &Shard, command, effects| {
-            if let Some(command) = command {
-                trace.note(format_args!("{step} > {}", describe::of_command(command)));
-                oracle.record_command(now, command);
-            } else if is_checked {
-                shard.check_invariants();
-            }
-            dispatch_effects(step, effects, oracle, links, trace);
-        });
+        let has_committed_in_batch =
+            node.batch(now, commands, &mut |shard: &Shard, command, effects| {
+                if let Some(command) = command {
+                    trace.note(format_args!("{step} > {}", describe::of_command(command)));
+                    oracle.record_command(now, command);
+                } else if is_checked {
+                    shard.check_invariants();
+                }
+                dispatch_effects(step, effects, oracle, links, trace);
+            });
         if node.has_excess_releases() {
             let what = "a record was released more often than it was needed";
             self.oracle.fail(what.to_owned());
         }
         self.release();
         self.checkpoint_if_full();
-        if is_split && self.step > 0 && self.prng.one_in(4) {
+        // A commit in the middle of a batch could expose half of an atomic change, so sometimes
+        // test a crash here.
+        if has_committed_in_batch && self.step > 0 && self.prng.one_in(4) {
             self.audit_crashed_copy();
         }
     }
@@ -416,7 +425,7 @@ impl World {
 
     /// Lets a random client handle some messages from the node.
     fn client_receive(&mut self) {
-        let Some(id) = self.any_link(Link::has_node_output) else {
+        let Some(id) = self.random_link(Link::has_node_output) else {
             return;
         };
         let count = 1 + self.prng.index(8);
@@ -560,6 +569,7 @@ impl World {
         self.release();
     }
 
+    /// Captures the node's state for a checkpoint.
     fn freeze(&mut self) {
         if let Some(node) = &mut self.node {
             node.freeze();
@@ -585,6 +595,7 @@ impl World {
         }
     }
 
+    /// Writes the captured checkpoint if its records are committed, and then reclaims space.
     fn install(&mut self) {
         let Some(node) = &mut self.node else { return };
         match node.install() {
@@ -603,7 +614,7 @@ impl World {
     }
 
     /// Returns the credit of sent deliveries to the shard.
-    fn drain(&mut self) {
+    fn return_credit(&mut self) {
         let drained: Vec<Command> = self
             .links
             .values_mut()
@@ -620,7 +631,7 @@ impl World {
 
     /// Breaks a random connection. Both sides notice at once.
     fn disconnect_random(&mut self) {
-        let Some(id) = self.any_link(|_| true) else {
+        let Some(id) = self.random_link(|_| true) else {
             return;
         };
         self.trace
@@ -690,7 +701,7 @@ impl World {
             self.fetch();
             self.expire();
             self.commit();
-            self.drain();
+            self.return_credit();
             self.client_receive();
         }
         self.oracle.fail("it never comes to rest".to_owned());
@@ -757,6 +768,7 @@ impl World {
         self.oracle.check_answered();
     }
 
+    /// Replaces all clients with one consumer that drains every queue.
     fn empty_queues(&mut self) {
         self.clients = vec![Client::new(1000, vec![Role::AutoAckConsumer])];
         self.connect(0);
@@ -794,6 +806,8 @@ impl World {
 /// The seconds within which all pending dead letters and delayed messages must be routed.
 const RETRIES_MAX: usize = 100;
 
+/// Creates a client with random roles. The first two clients always publish, and the second also
+/// changes the topology.
 fn client(number: u64, prng: &mut Prng) -> Client {
     const ROLES: [Role; 14] = [
         Role::Publisher,

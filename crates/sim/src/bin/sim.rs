@@ -51,7 +51,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs `--seeds` seeds, then continues until `--operations` is reached or a seed has failed.
+/// Runs the simulation of a cluster; `mode` is `cluster` or `resume`. It runs `--seeds` seeds, then
+/// continues until `--operations` is reached or a seed has failed. An error describes an invalid
+/// argument.
 fn run_cluster(mode: &str, mut words: impl Iterator<Item = String>) -> Result<ExitCode, String> {
     let mut settings = cluster::Settings::new(1, 3000);
     let mut seeds = 1;
@@ -106,6 +108,7 @@ fn run_cluster(mode: &str, mut words: impl Iterator<Item = String>) -> Result<Ex
     })
 }
 
+/// The sums of the reports of all seeds in the simulation of a single node.
 #[derive(Default)]
 struct Total {
     runs: u64,

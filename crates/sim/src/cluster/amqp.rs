@@ -35,12 +35,15 @@ struct Consumer {
     unsettled: VecDeque<(DeliveryTag, MessageNumber)>,
 }
 
+/// A client that alternately binds and unbinds the queue [`Target::Bound`].
 #[derive(Default)]
 struct Binder {
     is_waiting: bool,
+    /// Whether the next request is a bind rather than an unbind.
     binds: bool,
 }
 
+/// Creates the AMQP clients of one virtual host.
 pub(super) fn roles() -> Vec<Box<dyn Role>> {
     let mut roles: Vec<Box<dyn Role>> = vec![Box::<Binder>::default()];
     for mode in [Mode::Confirms, Mode::Transactions, Mode::Mandatory] {
@@ -214,18 +217,20 @@ impl Role for Consumer {
         let is_recovering = context.env.is_recovering;
         // Some messages stay unacknowledged for a long time, so that space reclamation moves their
         // records.
-        let kept = if is_recovering {
+        let unsettled_kept = if is_recovering {
             0
         } else {
             context.env.prng.pick(&[1, 1, 2, 10])
         };
-        while let Some((delivery_tag, number)) = self.unsettled.remove(kept) {
+        while let Some((delivery_tag, number)) = self.unsettled.remove(unsettled_kept) {
             let reject = |requeue| Request::Reject {
                 delivery_tag,
                 multiple: false,
                 requeue,
                 method: Rejection::Nack,
             };
+            // Out of 16 deliveries, one is requeued on average, and on the work queue five are
+            // dead-lettered. The others are acknowledged.
             let settle = match context.env.prng.below(16) {
                 0 if !is_recovering => reject(true),
                 1..6 if self.target == Target::Work => reject(false),
@@ -264,6 +269,7 @@ impl Role for Binder {
             output_of(effect, context)
         {
             let history = &mut context.env.history;
+            // Every message that is published after a bind-ok must reach the queue.
             let bound_from = (reply == Reply::QueueBindOk).then(|| history.next_number());
             history.group(context.group).bound_from = bound_from;
             self.is_waiting = false;
@@ -277,6 +283,7 @@ impl Role for Binder {
             return;
         }
         self.is_waiting = true;
+        // Until the reply arrives, it is unknown whether the binding exists.
         context.env.history.group(context.group).bound_from = None;
         let change = if self.binds {
             Request::QueueBind

@@ -1,4 +1,7 @@
 //! Checks the replicas themselves: their states, their records and their reference counts.
+//!
+//! A fact is one change to the durable state of a virtual host. Replicas that have applied the same
+//! facts must have the same state.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +21,7 @@ const STATES_MAX: usize = 16;
 #[derive(Default)]
 pub(super) struct States(BTreeMap<GroupId, BTreeMap<u64, (NodeId, State)>>);
 
+/// The comparable contents of a replica's checkpoint: its queue entries and its other facts.
 #[derive(PartialEq)]
 struct State {
     entries: Vec<(QueueId, StoredEntry)>,
@@ -25,7 +29,9 @@ struct State {
 }
 
 impl World {
+    /// Checks the term of every replica, and the state and journal records of every follower.
     pub(super) fn audit(&mut self) -> CheckResult {
+        // A snapshot that omitted unreadable records leaves the reference counts incomplete.
         let checks_records = !self.env.has_lossy_snapshot;
         for group in self.plan().placements.keys().copied().collect::<Vec<_>>() {
             for host in self.hosts.values() {
@@ -55,7 +61,8 @@ impl World {
         Ok(())
     }
 
-    /// Compares leaders with their followers too. All facts must be committed.
+    /// Checks the state and records of all replicas, including the leaders. All facts must be
+    /// committed, because a leader applies a fact before its followers do.
     pub(super) fn audit_all(&mut self) -> CheckResult {
         for host in self.hosts.values() {
             for group in self.plan().virtual_hosts() {
@@ -74,6 +81,8 @@ impl World {
 }
 
 impl States {
+    /// Compares `shard` with the state that was first recorded at index `fact`. If there is no such
+    /// state, it records this one.
     fn compare(&mut self, group: GroupId, fact: u64, node: NodeId, shard: &Shard) -> CheckResult {
         let states = self.0.entry(group).or_default();
         let state = State::of(shard);
@@ -128,6 +137,8 @@ impl State {
 }
 
 impl Host {
+    /// Checks that every journal record that `shard` refers to is readable and has the right
+    /// reference count.
     fn check_records(&self, group: GroupId, shard: &Shard) -> CheckResult {
         let id = self.id;
         let mut facts = BTreeMap::<u64, u32>::new();
@@ -139,6 +150,7 @@ impl Host {
             .iter()
             .map(|(fact, count)| (locate(*fact).index, *count))
             .collect();
+        // All facts of a replica are stored under the same shard ID, so any index serves.
         let shard = locate(0).shard;
         let records = needed.iter().map(|(index, _)| RecordIndex(*index));
         for (fact, read) in facts.keys().zip(self.journal.payloads(shard, records)) {

@@ -1,5 +1,7 @@
 //! A simulated client. It connects to a node that acts as the leader of its group, and reconnects
 //! when the node steps down or stops responding.
+//!
+//! A group is the Raft group of one virtual host. Time is counted in steps of the simulation.
 
 use std::collections::BTreeMap;
 
@@ -64,6 +66,7 @@ pub(super) struct ClientContext<'a> {
     /// The term of the leader.
     pub(super) term: u64,
     pub(super) inputs: Vec<Input>,
+    /// Whether the client closes its connection after this batch.
     pub(super) closes: bool,
 }
 
@@ -80,6 +83,7 @@ impl<'a> ClientContext<'a> {
             cancel_notify: true,
         };
         let mut inputs = Vec::new();
+        // Connection IDs increase, so a higher ID is a connection that the shard does not know yet.
         if connection.0 > env.last_connection {
             inputs.push(Input::Command(opened));
         }
@@ -100,6 +104,7 @@ impl<'a> ClientContext<'a> {
         self.inputs.push(input);
     }
 
+    /// Registers a message of random length that must reach `targets`, and returns its number.
     pub(super) fn new_message(&mut self, targets: &[Target]) -> MessageNumber {
         let prng = &mut self.env.prng;
         let chunk_bytes = self.env.scenario.shard.chunk_bytes;
@@ -125,6 +130,7 @@ impl<'a> ClientContext<'a> {
 }
 
 impl Client {
+    /// Creates all clients of `group`.
     pub(super) fn all_of(group: GroupId, env: &Env) -> impl Iterator<Item = Self> + use<> {
         let mut roles: Vec<_> = amqp::roles().into_iter().chain(mqtt::roles()).collect();
         if env.scenario.resumes {
@@ -143,6 +149,8 @@ impl Client {
 
     /// Connects if necessary, handles the committed output, and sends the next batch of requests.
     pub(super) fn run(&mut self, hosts: &mut BTreeMap<NodeId, Host>, env: &mut Env) -> CheckResult {
+        // The connection is taken out here and put back at the end, so each early return
+        // disconnects the client.
         let is_new = self.current.is_none();
         let Some(mut current) = self
             .current
@@ -180,6 +188,8 @@ impl Client {
             }
             let has_old_confirm_bug = context.env.bug == Some(Bug::OldConfirm);
             let has_early_stream_bug = context.env.bug == Some(Bug::EarlyStream);
+            // An effect reaches the client once the log index `after` is committed. Two planted
+            // bugs release it earlier.
             let is_due = |(after, effect): &mut (u64, Effect)| {
                 *after <= driver.leadership.committed()
                     || (has_early_stream_bug && is_stream_confirm(effect))
@@ -254,6 +264,7 @@ fn is_stream_confirm(effect: &Effect) -> bool {
     )
 }
 
+/// Returns the flow-control credit, in bytes, that the client gives back when it reads `effect`.
 fn credit_of(effect: &Effect) -> u64 {
     match effect {
         Effect::Channel {
@@ -272,6 +283,7 @@ fn credit_of(effect: &Effect) -> u64 {
     }
 }
 
+/// Returns the commands that end a connection and its MQTT session, if it has one.
 pub(super) fn closing(connection: ConnectionId) -> [Input; 2] {
     let request = SessionRequest::Leave {
         with_will: true,

@@ -1,4 +1,5 @@
-//! A node's disk. It reports synced messages to the oracle, and can corrupt bodies on reads.
+//! A simulated node's disk. It finds message bodies in the written bytes and records which ones are
+//! synced, so that confirms can be checked. It can also corrupt bodies on reads.
 
 use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +14,8 @@ use crate::body::MessageNumber;
 /// The first bytes of every body. The message number follows.
 pub(super) const MARKER: [u8; 4] = *b"\xF0SIM";
 
-/// For each message, a bit for each node that has synced it.
+/// The nodes that have synced each message, as a bit mask indexed by node ID. All disks share this
+/// map.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SyncedReplicas(Arc<Mutex<menzil_model::Map<MessageNumber, u64>>>);
 
@@ -29,6 +31,7 @@ pub(super) struct NodeDisk {
 pub(super) struct NodeFile {
     file: MemoryFile,
     disk: NodeDisk,
+    /// The messages that were written to this file since its last sync.
     unsynced: Mutex<Vec<MessageNumber>>,
 }
 

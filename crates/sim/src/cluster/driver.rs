@@ -1,4 +1,9 @@
 //! The shard of a group that a node leads, driven as the server's `ShardDriver` drives it.
+//!
+//! A shard is the state of one virtual host. It executes commands in batches, appends facts
+//! (durable changes) to the log of its Raft group, and produces effects (output for clients). A
+//! resuming client keeps its connection when the leader changes, and a move is a planned change of
+//! leader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,13 +26,16 @@ pub(super) struct Driver {
     journal: Arc<Journal<NodeDisk>>,
     /// The pending output of each connection, with the fact index that must commit first.
     pub(super) outputs: BTreeMap<ConnectionId, VecDeque<(u64, Effect)>>,
-    /// Likewise, the progress of each connection of a resuming client.
+    /// Reports of how much input of each resuming client was executed, each with the fact index
+    /// that must commit first.
     pub(super) reports: BTreeMap<ConnectionId, VecDeque<(u64, Progress)>>,
-    /// The imported connections whose clients have yet to arrive.
+    /// The connections that were imported in a move, and whose clients have not reached this leader
+    /// yet.
     pub(super) moved: BTreeMap<ClientId, MovedClient>,
     pub(super) planned_move: Option<Move>,
-    /// The shard has been exported, and executes nothing more.
+    /// Whether the shard was exported for a move. It then executes no more commands.
     pub(super) is_exported: bool,
+    /// The messages that queues have asked to have read from the journal.
     pub(super) fetches: VecDeque<(QueueId, Vec<FetchRequest>)>,
     /// Commands that run before the next batch.
     pub(super) queued: Vec<Input>,
@@ -104,6 +112,8 @@ impl Driver {
             || !self.shard.pending_clients().is_empty()
     }
 
+    /// Executes the queued commands and `inputs` as one batch, with no further work. `node_ms` is
+    /// the time on the node's clock.
     pub(super) fn batch(&mut self, node_ms: u64, inputs: Vec<Input>) {
         self.queued.extend(inputs);
         self.batch_with(node_ms, |_, _, _, _| ());
@@ -132,6 +142,8 @@ impl Driver {
             log.proposal().begin_batch();
         }
 
+        // The barrier makes replies wait for a commit, so that a deposed leader cannot answer from
+        // stale state.
         let mut barrier = self.leadership.barrier();
         let mut effects = Vec::new();
         for input in self.queued.drain(..) {
@@ -192,6 +204,8 @@ impl Input {
 }
 
 impl<'a> GroupLog<'a> {
+    /// Whether [`Bug::EarlyRelease`] applies to fact `index`. That bug changes a record's reference
+    /// count at once, before the change is committed.
     fn releases_early(&self, index: u64) -> bool {
         let is_committed = index <= self.leadership.committed() && !self.leadership.is_over();
         self.bug == Some(Bug::EarlyRelease) && is_committed
@@ -209,6 +223,8 @@ impl Log for GroupLog<'_> {
         if matches!(fact.parts(), [Fact::Stream { .. }, _, ..]) {
             *self.regrouped += 1;
         }
+        // Plant the selected bug: end the proposal in the middle of a message, or keep a fact for
+        // the next leader to append again.
         match (self.bug, fact) {
             (Some(Bug::SplitBatch), Fact::Chunk(_)) => self.proposal = None,
             (Some(Bug::StaleFacts), Fact::Published(published))

@@ -1,4 +1,8 @@
 //! Injects faults into nodes, disks, clocks and the network.
+//!
+//! Each method that injects a fault returns the name of the fault's counter in the report. `until`
+//! is the simulation step at which a fault ends. A machine is a node's disk and clock, and a host
+//! is the process that runs on it.
 
 use menzil_cluster::NodeId;
 
@@ -31,6 +35,7 @@ enum Fault {
     Transfer,
     Drain,
     Idleness,
+    /// The operator changes the nodes, the groups or the placement of replicas.
     NewPlan,
 }
 
@@ -56,8 +61,8 @@ const WEIGHTS: [(Fault, u64); 19] = [
     (Fault::NewPlan, 10),
 ];
 
-/// With resuming clients, most faults change a leader. A full disk excuses many outcomes, so it is
-/// rare.
+/// The weights for clients that stay connected across changes of leader. Most of these faults
+/// change a leader. A full disk is rare, because many checks are relaxed after one.
 const RESUMPTION_WEIGHTS: [(Fault, u64); 14] = [
     (Fault::Transfer, 60),
     (Fault::Kill, 30),
@@ -85,7 +90,7 @@ impl Fault {
 
     /// Picks a random fault. A run with a planted bug has only the faults that expose the bug, so
     /// that the run can be short.
-    fn any(bug: Option<Bug>, resumes: bool, has_relay_bug: bool, prng: &mut Prng) -> Self {
+    fn random(bug: Option<Bug>, resumes: bool, has_relay_bug: bool, prng: &mut Prng) -> Self {
         match bug {
             None if has_relay_bug => Self::Kill,
             None if resumes => Self::weighted(&RESUMPTION_WEIGHTS, prng),
@@ -129,7 +134,7 @@ impl World {
 
         let host = self.hosts.get_mut(&id).expect("it runs");
         let machine = self.machines.get_mut(&id).expect("it exists");
-        let kind = match Fault::any(self.env.bug, resumes, self.env.relay_bug.is_some(), prng) {
+        let kind = match Fault::random(self.env.bug, resumes, self.env.relay_bug.is_some(), prng) {
             Fault::Partition => self.partition(id, other, until),
             Fault::Isolation => self.isolate(id, until),
             Fault::UnreliableNetwork => {
@@ -245,6 +250,8 @@ impl World {
         }
     }
 
+    /// Separates node `id`, sometimes together with `other`, from the remaining nodes. In a bridge
+    /// partition, one node still reaches both sides.
     fn partition(&mut self, id: NodeId, other: NodeId, until: u64) -> &'static str {
         let prng = &mut self.env.prng;
         let cuts = &mut self.env.network.cuts;
@@ -294,7 +301,7 @@ impl World {
         "partitions that only one side notices"
     }
 
-    /// The power fails in the middle of a commit, a checkpoint or an evacuation.
+    /// Cuts the node's power in the middle of a commit, a checkpoint or space reclamation.
     fn cut_power_during_writes(&mut self, id: NodeId) -> &'static str {
         let host = self.hosts.get_mut(&id).expect("it runs");
         let operations_max = self.env.prng.pick(&[3, 40]);
@@ -325,7 +332,8 @@ impl World {
                 host.journal.counters().records_evacuated,
             );
         }
-        // A node that is elected as soon as it has started drops the records of all clients.
+        // A node that is elected as soon as it has started cannot resume any client, so an
+        // immediate restart is rare when resumption is tested.
         let delays: &[u64] = if self.env.scenario.resumes {
             &[0, 30, 30, 40, 40, 40, 60, 60]
         } else {

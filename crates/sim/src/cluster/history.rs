@@ -44,7 +44,8 @@ pub(super) struct History {
 pub(super) struct Group {
     /// The group's successive sets of voters.
     pub(super) voters: Vec<Vec<NodeId>>,
-    /// While `Bound` is certainly bound: the first message that was sent after the bind-ok.
+    /// The first message that was sent after [`Target::Bound`] was bound, or `None` if the binding
+    /// may not exist.
     pub(super) bound_from: Option<MessageNumber>,
     pub(super) subscribers: Vec<Target>,
     /// The last retained message that was acknowledged.
@@ -78,6 +79,8 @@ pub(super) struct Delivery<'a> {
     pub(super) message: &'a Message,
     pub(super) target: Target,
     pub(super) term: u64,
+    /// Whether the protocol allows a duplicate: the delivery is marked as redelivered, or has QoS
+    /// 1.
     pub(super) may_repeat: bool,
 }
 
@@ -103,6 +106,7 @@ impl History {
         self.messages.len() as u64
     }
 
+    /// Records a new message that must reach `targets`, and returns its number.
     pub(super) fn send(
         &mut self,
         group: GroupId,
@@ -158,6 +162,8 @@ impl History {
         Ok(())
     }
 
+    /// Records a positive confirm. A routed persistent message must be synced on a majority, and a
+    /// returned message must not have had a binding.
     pub(super) fn confirmed(&mut self, number: MessageNumber) -> CheckResult {
         let sent = self.message(number);
         if sent.is_returned {
@@ -174,6 +180,8 @@ impl History {
         self.check_majority(number, "confirmed")
     }
 
+    /// Checks that a majority of some set of voters since the publish has synced the message.
+    /// `what` names the event for the error message.
     pub(super) fn check_majority(&mut self, number: MessageNumber, what: &str) -> CheckResult {
         let SentMessage {
             group, voters_from, ..
@@ -188,6 +196,7 @@ impl History {
         })
     }
 
+    /// Records a delivery, and checks for duplicates, wrong order and missing durability.
     pub(super) fn delivered(&mut self, delivery: Delivery<'_>) -> CheckResult<MessageNumber> {
         let number = self.identify(delivery.message)?;
         let target = delivery.target;
@@ -217,6 +226,8 @@ impl History {
         Ok(number)
     }
 
+    /// Records a consumer's acknowledgement. A dead letter counts as consumed from the queues that
+    /// it can come from.
     pub(super) fn acknowledged(&mut self, number: MessageNumber, target: Target) {
         self.message(number).acknowledged |= match target {
             Target::DeadLetters => Target::Work.bit() | Target::Expiring.bit(),
@@ -236,19 +247,22 @@ impl History {
             .collect();
         for (number, sent) in self.messages.iter().enumerate() {
             let missing = sent.targets & !sent.acknowledged;
-            let is_due = sent.is_persistent && committed.contains(&sent.transaction);
-            ensure(missing == 0 || !is_due || !exists(sent.group), || {
-                let group = sent.group;
-                let targets = sent.targets;
-                let kind = if sent.is_confirmed {
-                    "confirmed"
-                } else {
-                    "partly delivered"
-                };
-                format!(
-                    "{kind} message {number} of {group:?} is lost in targets {missing:b} of {targets:b}"
-                )
-            })?;
+            let must_be_consumed = sent.is_persistent && committed.contains(&sent.transaction);
+            ensure(
+                missing == 0 || !must_be_consumed || !exists(sent.group),
+                || {
+                    let group = sent.group;
+                    let targets = sent.targets;
+                    let kind = if sent.is_confirmed {
+                        "confirmed"
+                    } else {
+                        "partly delivered"
+                    };
+                    format!(
+                        "{kind} message {number} of {group:?} is lost in targets {missing:b} of {targets:b}"
+                    )
+                },
+            )?;
         }
         Ok(())
     }

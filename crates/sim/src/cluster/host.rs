@@ -1,4 +1,8 @@
 //! A running node. Each `run_` method simulates one iteration of a server thread.
+//!
+//! The engine replicates one Raft group for each virtual host, and one for the catalog, which holds
+//! the plan (the desired layout of the cluster). A driver executes the commands of a virtual host
+//! that this node leads. Time is counted in steps of the simulation.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -28,6 +32,8 @@ pub(super) struct Host {
     pub(super) engine: Engine<NodeDisk>,
     pub(super) drivers: BTreeMap<GroupId, Driver>,
     pub(super) catalog_leadership: Option<Arc<Leadership>>,
+    /// The state that leaders have exported in planned transfers, kept until this node becomes
+    /// leader.
     pub(super) handoffs: BTreeMap<GroupId, Rc<StoredHandoff>>,
     /// Groups whose leader the node has known since it started. The engine may know of more.
     pub(super) has_had_leader: BTreeSet<GroupId>,
@@ -39,7 +45,9 @@ pub(super) struct Host {
     reads: VecDeque<LogRead>,
     /// The node's clock at step 0.
     pub(super) epoch_ms: u64,
+    /// The step at which the engine's timers run next.
     tick_step: u64,
+    /// Whether the engine had work left after its last iteration.
     pub(super) has_more: bool,
     pub(super) paused_until: u64,
     /// The journal writer makes no progress before this step.
@@ -75,6 +83,7 @@ impl Host {
             shard: scenario.shard.clone(),
         };
         let now_ms = epoch_ms + env.step * STEP_MS;
+        // The wake-up callback does nothing, because the simulation polls the engine.
         let mut engine = Engine::new(Arc::clone(&journal), recovered, options, now_ms, || ())
             .map_err(|error| error.to_string())?;
         let missing = engine.counters().records_missing;
@@ -148,6 +157,8 @@ impl Host {
         self.dispatch(env)
     }
 
+    /// Sends the engine's messages, in one bulk frame and one ordinary frame for each peer, and
+    /// queues its other events for the simulated threads.
     fn dispatch(&mut self, env: &mut Env) -> CheckResult {
         let mut frames: BTreeMap<(NodeId, bool), Vec<u8>> = BTreeMap::new();
         for event in self.engine.take_events() {
@@ -207,6 +218,7 @@ impl Host {
         }
     }
 
+    /// Handles the next change of leadership or of the catalog.
     pub(super) fn run_leadership(&mut self, env: &mut Env) -> CheckResult {
         match self.changes.pop_front() {
             Some(Event::Promoted { leadership, shard }) => {
@@ -222,6 +234,7 @@ impl Host {
                     self.catalog_leadership = Some(leadership);
                     return Ok(());
                 };
+                // Only `Bug::StaleFacts` leaves uncommitted facts of the previous leader here.
                 for fact in env.stale_facts.remove(&group).unwrap_or_default() {
                     leadership.propose().append_encoded(&fact);
                 }
@@ -229,6 +242,7 @@ impl Host {
                 if env.scenario.resumes {
                     self.prepare_resumption(&mut driver, env)?;
                 }
+                // An empty batch executes the start command that a new driver has queued.
                 driver.batch(self.now_ms(env), Vec::new());
                 self.drivers.insert(group, driver);
             }

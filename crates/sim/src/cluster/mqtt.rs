@@ -22,6 +22,7 @@ const RETAINED_TOPIC: &[u8] = b"t/retained";
 /// The client-side state of a session.
 #[derive(Default)]
 struct Session {
+    /// Whether the broker has ever opened the session. It must then report the session as present.
     exists: bool,
     is_open: bool,
 }
@@ -33,13 +34,14 @@ struct Publisher {
     last_id: u16,
 }
 
+/// A publish whose acknowledgement is not complete.
 #[derive(Clone, Copy)]
 struct Packet {
     id: u16,
     number: MessageNumber,
     qos: u8,
     retain: bool,
-    /// PUBREC has arrived.
+    /// Whether PUBREC has arrived. The client then sends PUBREL instead of PUBLISH.
     is_received: bool,
 }
 
@@ -82,6 +84,7 @@ fn send(context: &mut ClientContext<'_>, request: SessionRequest) {
 fn subscribe(context: &mut ClientContext<'_>, filter: &'static [u8]) {
     let filters = vec![Filter {
         filter: Bytes::from_static(filter),
+        // Subscribe with QoS 2.
         options: Options(2),
         refused: None,
     }];
@@ -95,6 +98,8 @@ fn subscribe(context: &mut ClientContext<'_>, filter: &'static [u8]) {
     );
 }
 
+/// Opens a session. `expiry` is the session expiry interval: 0 asks for a clean session, and
+/// `u32::MAX` for one that never expires.
 fn connect(context: &mut ClientContext<'_>, client_id: String, expiry: u32) {
     let request = SessionRequest::Open(Box::new(SessionOpen {
         repeats_refused: false,
@@ -156,6 +161,7 @@ impl Packet {
             },
             properties: &[],
             expiry: None,
+            // The driver replaces this placeholder with `body`.
             payload: Body::Whole(&[]),
         };
         let body = context.body(self.number);
@@ -164,6 +170,7 @@ impl Packet {
 }
 
 impl Publisher {
+    /// Handles a PUBACK or PUBREC. [`Verdict::Full`] means that the broker refused the message.
     fn handle_acknowledgement(
         &mut self,
         id: u16,
@@ -201,6 +208,7 @@ impl Role for Publisher {
         match self.session.receive(effect, context)? {
             Some(SessionOutput::Opened { .. }) => {
                 for packet in &self.in_flight {
+                    // A resent message is exempt from the check of publishing order.
                     context.env.history.message(packet.number).publisher = None;
                     packet.send(context);
                 }
@@ -253,6 +261,8 @@ impl Subscriber {
         context: &mut ClientContext<'_>,
     ) -> CheckResult {
         let packet_id = copy.packet_id;
+        // A QoS 2 packet whose identifier is not released yet is a retransmission, not a new
+        // delivery.
         if !copy.retain && (copy.qos == 1 || self.unreleased.insert(packet_id)) {
             let number = context.env.history.delivered(Delivery {
                 message: &copy.message,

@@ -25,7 +25,7 @@ pub(super) struct Plan {
 
 #[derive(Default)]
 pub(super) struct Operator {
-    /// The last plan that was committed.
+    /// The version of the last plan that was committed.
     pub(super) committed: usize,
     proposed: Option<ProposedPlan>,
 }
@@ -56,11 +56,13 @@ impl Plan {
         }
     }
 
+    /// Returns the groups of the virtual hosts, which are all but the first group, the catalog.
     pub(super) fn virtual_hosts(&self) -> Vec<GroupId> {
         self.placements.keys().copied().skip(1).collect()
     }
 
-    fn any_voters(&self, voters_min: usize, prng: &mut Prng) -> Members {
+    /// Picks a random set of at least `voters_min` voters, most often three.
+    fn random_voters(&self, voters_min: usize, prng: &mut Prng) -> Members {
         let mut nodes = self.nodes.clone();
         let count = prng
             .pick(&[voters_min, 2, 3, 3, 3, 3, 4, 5])
@@ -84,6 +86,7 @@ impl Plan {
     }
 }
 
+/// Builds the catalog record that stores a plan's version.
 pub(super) fn fact_of(version: usize) -> Fact {
     Fact::Catalogued {
         section: Name::from("plan"),
@@ -109,8 +112,9 @@ impl World {
         let mut plan = self.plan().clone();
         let groups = plan.virtual_hosts();
         let prng = &mut self.env.prng;
+        // A damaged record can be repaired only if there is a second replica.
         let voters_min = if self.env.scenario.has_damage { 2 } else { 1 };
-        let mut members = plan.any_voters(voters_min, prng);
+        let mut members = plan.random_voters(voters_min, prng);
         let new_node = plan.nodes.iter().max().expect("a node") + 1;
         let kind = match prng.below(12) {
             0..3 if groups.len() < GROUPS_MAX => {
@@ -158,6 +162,8 @@ impl World {
                 .hosts
                 .get(&proposed.leader)
                 .and_then(|host| host.catalog_leadership.as_ref());
+            // Wait while the same leader can still commit the proposal. Otherwise propose the plan
+            // again.
             if proposed.leadership.committed() >= proposed.fact_index {
                 self.operator.committed = proposed.version;
             } else if current.is_some_and(|current| Arc::ptr_eq(current, &proposed.leadership)) {
@@ -194,6 +200,7 @@ impl World {
         else {
             return;
         };
+        // A claim is the membership that a group's leader has announced to the other nodes.
         let has_left = |group: &GroupId| {
             self.hosts
                 .values()

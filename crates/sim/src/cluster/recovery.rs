@@ -13,6 +13,8 @@ const STEPS_MAX: u64 = 6000;
 const SEGMENTS_MAX: u64 = 3;
 
 impl World {
+    /// Ends all faults, and checks that the replicas converge, that no message is lost, and that
+    /// disk space is freed.
     pub(super) fn recover(&mut self) -> CheckResult {
         self.env.is_recovering = true;
         self.env.note(format_args!("the faults end"));
@@ -49,6 +51,7 @@ impl World {
     fn recover_without_one(&mut self) -> CheckResult {
         let nodes: Vec<_> = self.machines.keys().copied().collect();
         let absent = self.env.prng.pick(&nodes);
+        // Cut the node's power, and prevent its restart.
         self.stop(absent, true);
         self.machines.get_mut(&absent).expect("it exists").starts_at = u64::MAX;
         self.env.note(format_args!("node {absent} stays down"));
@@ -62,7 +65,7 @@ impl World {
                 };
                 let is_needed = [GroupId::CATALOG, group]
                     .into_iter()
-                    .any(|group| world.may_need(group, absent));
+                    .any(|group| world.may_lack_majority_without(group, absent));
                 ensure(is_needed || world.hosts.values().any(is_idle), || {
                     format!(
                         "{group:?} does not commit without node {absent}{}",
@@ -78,7 +81,7 @@ impl World {
     }
 
     /// Whether the group may lack a majority without `node`.
-    fn may_need(&self, group: GroupId, node: NodeId) -> bool {
+    fn may_lack_majority_without(&self, group: GroupId, node: NodeId) -> bool {
         let mut members = self
             .hosts
             .values()
@@ -96,6 +99,8 @@ impl World {
         lines.collect::<Vec<_>>().concat()
     }
 
+    /// Advances the simulation until `check` passes, trying it every ten steps. Fails after
+    /// [`STEPS_MAX`] steps.
     fn wait_for(&mut self, check: impl Fn(&Self) -> CheckResult) -> CheckResult {
         for _ in 0..STEPS_MAX / 10 {
             (0..10).try_for_each(|_| self.step())?;
@@ -112,6 +117,7 @@ impl World {
             .try_for_each(|client| client.check_done(&self.env.ledger))
     }
 
+    /// Checks that every node has exactly its planned replicas, and that no client is waiting.
     fn check_converged(&self) -> CheckResult {
         let plan = self.plan();
         ensure(self.hosts.len() == self.machines.len(), || {
@@ -149,6 +155,8 @@ impl World {
         })
     }
 
+    /// Checks that the group has a leader, that its replicas have caught up, and that its queues
+    /// are empty.
     fn check_group(&self, group: GroupId) -> CheckResult {
         let members = &self.plan().placements[&group].members;
         let status_of = |host: &Host| host.engine.status(group);
@@ -180,6 +188,7 @@ impl World {
             "has uncommitted facts".into()
         })?;
 
+        // A checkpoint contains a page only if some queue still has entries.
         let mut has_entries = false;
         shard.freeze().write(&mut |fact| {
             has_entries |= matches!(fact, menzil_model::Fact::Page { .. });

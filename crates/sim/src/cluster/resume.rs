@@ -7,6 +7,11 @@
 //!      └───────────────► ledger ◄───────────┘ ◄─── archive
 //! ```
 //! Entry nodes do not fail, and all byte streams are cut at random places.
+//!
+//! An entry node is the node that holds a client's socket. Its relay forwards the input to the
+//! leader and keeps it for resending. A client's record says how much input the leader has
+//! executed, and a client that has a ticket can be resumed. A handoff is the state that a leader
+//! passes on in a planned transfer.
 
 mod amqp;
 mod connection;
@@ -86,6 +91,7 @@ impl Kind {
 }
 
 impl ResumingClient {
+    /// Creates all resuming clients of `group`.
     pub(super) fn all_of(group: GroupId, env: &Env) -> impl Iterator<Item = Self> + use<> {
         // The planted bugs are in the entry node of an AMQP client.
         let mqtt_clients = if env.relay_bug.is_none() { 2 } else { 0 };

@@ -1,4 +1,7 @@
 //! The settings of a run, the parameters derived from its seed, and its report.
+//!
+//! A run is one simulation of a cluster. A planted bug is a deliberate error that the checks must
+//! detect.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -61,11 +64,13 @@ pub(super) struct Scenario {
     pub(super) log_bytes: u64,
     pub(super) spare_bytes: u64,
     pub(super) entry_bytes: usize,
-    /// One node's disk returns damaged bodies. Groups then have at least two voters.
+    /// Whether one node's disk returns damaged bodies. Groups then have at least two voters, so
+    /// that a good copy exists.
     pub(super) has_damage: bool,
+    /// The average number of steps between two faults.
     pub(super) fault_one_in: u64,
     pub(super) checkpoint_one_in: u64,
-    /// The clients stay connected across changes of leader.
+    /// Whether the clients stay connected across changes of leader.
     pub(super) resumes: bool,
 }
 
@@ -144,7 +149,8 @@ impl fmt::Display for Report {
 
 impl Scenario {
     pub(super) fn new(settings: &Settings, prng: &mut Prng) -> Self {
-        let mut scenario = Self::any(settings.seed, prng);
+        let mut scenario = Self::random(settings.seed, prng);
+        // Small limits and frequent checkpoints expose a planted bug within a short run.
         if let Some(bug) = settings.bug {
             scenario.has_damage = bug == Bug::DropDamaged;
             scenario.shard.content_bytes_max = 1000;
@@ -164,7 +170,7 @@ impl Scenario {
         self.checkpoint_one_in = prng.pick(&[30, 100, 300]);
     }
 
-    fn any(seed: u64, prng: &mut Prng) -> Self {
+    fn random(seed: u64, prng: &mut Prng) -> Self {
         Self {
             nodes: if seed.is_multiple_of(2) { 3 } else { 5 },
             batch_max: prng.pick(&[6, 20, 60]),

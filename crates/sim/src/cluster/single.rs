@@ -27,6 +27,7 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
     let mut recovery = Recovery::new(settings.clone());
     let journal = Journal::open(disk.clone(), env.scenario.journal.clone(), &mut recovery)
         .map_err(|error| error.to_string())?;
+    // The journal is new, so there are no references to existing records to declare.
     journal.needs_known();
     let mut catalog = SingleLog {
         journal: &journal,

@@ -1,5 +1,6 @@
-//! A node's checkpoints, reloads and the start of its snapshots. One runs at a time, as under the
-//! server's storage lock, and anything else may happen between two of its stages.
+//! The storage jobs of a simulated node: checkpoints, reloads of replicas, and the start of
+//! snapshots. One job runs at a time, as under the server's storage lock. Jobs are split into
+//! stages, so that other threads and faults can act between them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +27,9 @@ pub(super) struct Storage {
 
 pub(super) enum Job {
     Checkpoint(GroupId),
+    /// Frees the journal space of a shard that no replica uses.
     Release(VacantShard),
+    /// Restores the disk space that the journal reserves for a full disk.
     RenewReserve,
     Reload(GroupId),
     Snapshot(GroupId, NodeId),
@@ -34,11 +37,15 @@ pub(super) enum Job {
 
 #[expect(clippy::large_enum_variant, reason = "a host has one")]
 enum Stage {
+    /// Captures a follower's state for a checkpoint.
     Freeze(GroupId),
+    /// Captures a leader's state, which its driver holds instead of the engine.
     FreezeLeader(GroupId),
+    /// Waits for the cut, which is the log position that matches the captured state.
     AwaitCut(Arc<Leadership>, Box<Frozen>),
     Install(Box<Checkpoint>),
     Installed(Box<Checkpoint>),
+    /// Reports a release to the engine. The flag says whether the shard was removed.
     Released(VacantShard, bool),
     Reload(Reload),
     Reloaded(Reloaded),
@@ -77,6 +84,7 @@ impl Host {
         Ok(())
     }
 
+    /// Starts a job. Returns its first stage, or `None` if nothing remains to be done.
     fn begin(&mut self, job: Job) -> CheckResult<Option<Stage>> {
         Ok(match job {
             Job::Checkpoint(group) => self
@@ -89,7 +97,8 @@ impl Host {
             }
             Job::RenewReserve => {
                 if self.journal.is_reserve_exhausted() {
-                    // The writer reports a failure.
+                    // The error is ignored here, because the journal's writer reports a lack of
+                    // space.
                     drop(self.journal.renew_reserve());
                 }
                 None
@@ -111,6 +120,7 @@ impl Host {
         })
     }
 
+    /// Runs one stage. Returns the next stage, or `None` when the job has ended.
     fn advance(&mut self, stage: Stage, env: &mut Env) -> CheckResult<Option<Stage>> {
         let id = self.id;
         let now_ms = self.now_ms(env);
@@ -120,6 +130,7 @@ impl Host {
                 None => Stage::FreezeLeader(group),
             }),
             Stage::FreezeLeader(group) => self.drivers.get_mut(&group).map(|driver| {
+                // Execute the queued commands before the state is captured.
                 driver.batch(now_ms, Vec::new());
                 let frozen = Box::new(driver.shard.freeze());
                 driver.leadership.propose().request_cut();

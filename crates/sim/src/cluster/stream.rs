@@ -38,6 +38,7 @@ impl Request {
         match self {
             Self::Open => shard.open_stream_client(connection, Name::from("guest"), 2000),
             Self::Action(action) => {
+                // The correlation ID is always 0, and the callback grants every permission.
                 let request = (connection, 0, &action);
                 shard.stream_request(now, request, &mut |_| Some(true), log, effects);
             }
@@ -50,6 +51,7 @@ impl Request {
                         entry: StreamEntry::read(&mut Reader::new(bytes)).expect("an entry"),
                     })
                     .collect();
+                // The client's only publisher has the ID 0.
                 shard.publish_to_stream(now, (connection, 0), &publishes, log, effects);
             }
             Self::Truncate(before) => {
@@ -81,6 +83,7 @@ fn send(context: &mut ClientContext<'_>, request: Request) {
 }
 
 impl StreamClient {
+    /// Records the stream's end offset, and checks that it covers all confirmed and read messages.
     fn check_end(&mut self, end: u64) -> CheckResult {
         self.end = Some(end);
         let confirmed = self.confirmed;
@@ -92,6 +95,8 @@ impl StreamClient {
         })
     }
 
+    /// Checks that a chunk continues at the expected offset, and that an offset which is read again
+    /// still has the same message.
     fn check_chunk(&mut self, chunk: &Chunk) -> CheckResult {
         let mut data = Vec::new();
         let first = chunk.write(&mut data).first_offset;
@@ -130,6 +135,7 @@ impl Role for StreamClient {
         self.sent = self.confirmed;
         self.end = None;
         self.truncated_by_connection = 0;
+        // Replace the usual `ConnectionOpened` command, which stream clients do not use.
         context.inputs = vec![Input::Stream(context.connection, Request::Open)];
         for action in [
             StreamAction::Create {
@@ -211,6 +217,7 @@ impl Role for StreamClient {
                 let mut entry = Vec::new();
                 let fields = [number, context.connection.0];
                 entry.put_long_string(&fields.map(u64::to_be_bytes).concat());
+                // Publishing IDs start at 1, so a confirmed ID is also a count of messages.
                 (number + 1, entry)
             })
             .collect();

@@ -1,4 +1,7 @@
 //! Transfers that use separate connections between nodes: snapshots, and requests for records.
+//!
+//! A fetch is a queue's request to read messages back from the journal. If a local record is
+//! unreadable, the node asks the other replicas for their copy.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -17,6 +20,7 @@ use super::{Bug, CheckResult, ensure};
 /// The messages of a fetch; `None` for one that is damaged on every replica.
 type Fetched = Vec<(Sequence, Option<Arc<Message>>)>;
 
+/// A snapshot of one Raft group on its way from the leader to another node.
 pub(super) struct Transfer {
     group: GroupId,
     from: NodeId,
@@ -27,6 +31,7 @@ pub(super) struct Transfer {
     pieces: VecDeque<Vec<u8>>,
     /// The receiver's state, and the step at which the receiver started.
     incoming: Option<(Incoming, u64)>,
+    /// The completely received snapshot, until it is installed.
     staged: Option<Staged>,
 }
 
@@ -205,6 +210,8 @@ impl World {
         Ok(false)
     }
 
+    /// Asks the other reachable voters for the record with index `fact`, and returns the best
+    /// answer.
     fn ask_replicas(&self, requester: NodeId, group: GroupId, fact: u64) -> RecordCopy {
         let Some(status) = self.hosts[&requester].engine.status(group) else {
             return RecordCopy::Unknown;
@@ -250,13 +257,15 @@ impl World {
                     .report
                     .note("records read from another replica", repairs);
             } else {
+                // Retry this fetch after the others.
                 driver.fetches.rotate_left(1);
             }
         }
         Ok(())
     }
 
-    /// Reads the messages of a fetch. Returns `None` if the read must be retried.
+    /// Reads the messages of a fetch. Returns `None` if the read must be retried. `repairs` counts
+    /// the records that were requested from other replicas.
     pub(super) fn read_messages(
         &self,
         id: NodeId,
@@ -269,6 +278,7 @@ impl World {
             let Some(mut records) = self.read(id, group, wanted, repairs) else {
                 return Ok(None);
             };
+            // The last record is the publish, and those before it are the chunks of its body.
             let message = records
                 .pop()
                 .map(|record| {

@@ -1,4 +1,8 @@
 //! The nodes and clients of a run, and the scheduling of their threads.
+//!
+//! A run is one seeded simulation. It advances in steps of [`STEP_MS`], and fields whose names end
+//! in `_until` or `_at` hold step numbers. A plan is the desired layout of the cluster. Resuming
+//! clients keep their connections when the leader changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -37,7 +41,9 @@ pub(super) struct World {
     pub(super) resuming: Vec<ResumingClient>,
     pub(super) operator: Operator,
     pub(super) states: States,
+    /// The node whose disk corrupts reads, if any.
     pub(super) damaged: Option<NodeId>,
+    /// The nodes whose disks have been full at some time.
     pub(super) was_full: BTreeSet<NodeId>,
     pub(super) partitioned_until: u64,
     pub(super) unreliable_until: u64,
@@ -62,10 +68,10 @@ pub(super) struct Env {
     pub(super) report: Report,
     pub(super) operations: u64,
     pub(super) last_connection: u64,
-    /// The faults have ended, and nothing more is published.
+    /// Whether the final phase has begun, in which there are no faults and no new publishes.
     pub(super) is_recovering: bool,
-    /// A snapshot lacked a record that its sender could not read and the others no longer needed.
-    /// Records are then checked only at the end.
+    /// Whether a snapshot lacked a record that its sender could not read and the other replicas no
+    /// longer needed. Records are then checked only at the end.
     pub(super) has_lossy_snapshot: bool,
     /// With [`Bug::StaleFacts`]: the facts that the next leader of each group appends.
     pub(super) stale_facts: BTreeMap<GroupId, Vec<Vec<u8>>>,
@@ -146,7 +152,8 @@ impl World {
         Ok(report)
     }
 
-    /// Faults are more likely with a planted relay bug, and while clients change their leader.
+    /// Returns the average number of steps between faults. Faults are more frequent with a planted
+    /// relay bug, and while clients change their leader.
     fn fault_one_in(&self) -> u64 {
         let mut drivers = self.hosts.values().flat_map(|host| host.drivers.values());
         if self.env.relay_bug.is_some() {
@@ -233,6 +240,7 @@ impl World {
             if self.hosts.contains_key(&id) {
                 continue;
             }
+            // Discard the frames that arrive while the node is down.
             while env.network.take(id, env.step).is_some() {}
             if env.step >= machine.starts_at {
                 env.note(format_args!("node {id} starts"));
@@ -249,6 +257,8 @@ impl World {
         Ok(())
     }
 
+    /// Runs one iteration of a random thread of the node. The width of each match arm is that
+    /// thread's share of the time.
     fn run_thread(&mut self, id: NodeId) -> CheckResult {
         let env = &mut self.env;
         let Some(host) = self
@@ -268,7 +278,8 @@ impl World {
                 self.run_fetches(id)?;
             }
             6 if can_write => match host.journal.step() {
-                // The server's writer would wait for space, with the same effect on the others.
+                // Kill the node. A real writer would wait for space, which looks the same to the
+                // other nodes.
                 Err(StorageError::Full) => {
                     env.note(format_args!("node {id} has no space left"));
                     env.report.note("stops for lack of space", 1);

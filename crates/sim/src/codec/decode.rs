@@ -36,6 +36,7 @@ pub(super) fn split(buffer: &mut Vec<u8>) -> Option<Frame> {
 }
 
 impl Codec {
+    /// Handles one frame. An error describes how the frame violates the protocol.
     pub(super) fn frame(&mut self, frame: &Frame) -> Result<(), String> {
         if frame.end != wire::FRAME_END {
             return Err(format!("it ends with {}", frame.end));
@@ -69,7 +70,7 @@ impl Codec {
         // The body size follows the class and the weight, of two bytes each.
         let size = reader.bytes(4).and_then(|_| reader.u64());
         partial.missing = Some(size.map_err(|Truncated| "it ends early".to_owned())?);
-        self.complete(frame.channel);
+        self.deliver_if_complete(frame.channel);
         Ok(())
     }
 
@@ -87,12 +88,12 @@ impl Codec {
         };
         *missing = left;
         parts.push(Bytes::copy_from_slice(&frame.payload));
-        self.complete(frame.channel);
+        self.deliver_if_complete(frame.channel);
         Ok(())
     }
 
     /// Passes the channel's message to the client if its body is complete.
-    fn complete(&mut self, channel: u16) {
+    fn deliver_if_complete(&mut self, channel: u16) {
         let is_complete = self
             .partial_messages
             .get(&channel)
@@ -114,6 +115,8 @@ impl Codec {
         });
     }
 
+    /// Handles a method frame. The outer error means that the frame is truncated, and the inner one
+    /// that the method is invalid or unexpected.
     fn method(&mut self, frame: &Frame) -> Result<Result<(), String>, Truncated> {
         let mut reader = Reader::new(&frame.payload);
         let id = (reader.u16()?, reader.u16()?);
@@ -146,7 +149,7 @@ impl Codec {
                     redelivered: reader.u8()? & 1 == 1,
                     body: Vec::new(),
                 };
-                self.assemble(frame.channel, method);
+                self.begin_content(frame.channel, method);
                 return Ok(Ok(()));
             }
             wire::BASIC_GET_OK => {
@@ -156,15 +159,16 @@ impl Codec {
                     redelivered: reader.u8()? & 1 == 1,
                     body: Vec::new(),
                 };
-                self.assemble(frame.channel, method);
+                self.begin_content(frame.channel, method);
                 return Ok(Ok(()));
             }
             wire::BASIC_RETURN => {
+                // Reply code 312 is `NO_ROUTE`.
                 if reader.u16()? != 312 {
                     return Ok(Err("a return that is not 312".to_owned()));
                 }
                 let method = ServerMethod::Returned { body: Vec::new() };
-                self.assemble(frame.channel, method);
+                self.begin_content(frame.channel, method);
                 return Ok(Ok(()));
             }
             _ => match reply(id, &mut reader)? {
@@ -179,7 +183,8 @@ impl Codec {
         Ok(Ok(()))
     }
 
-    fn assemble(&mut self, channel: u16, method: ServerMethod) {
+    /// Holds `method` back until its content header and body have arrived.
+    fn begin_content(&mut self, channel: u16, method: ServerMethod) {
         self.partial_messages.insert(
             channel,
             PartialMessage {
@@ -223,6 +228,7 @@ impl Codec {
     }
 }
 
+/// Decodes the reply to a request. Returns `None` if `id` is not a reply.
 fn reply(id: MethodId, reader: &mut Reader<'_>) -> Result<Option<Reply>, Truncated> {
     Ok(Some(match id {
         wire::CHANNEL_OPEN_OK => Reply::ChannelOpened,

@@ -1,4 +1,7 @@
 //! Encodes the client's frames.
+//!
+//! Fields are written in the order of the AMQP 0-9-1 specification. The zero with which many
+//! methods begin is the reserved `ticket` field.
 
 use menzil_core::{Publish, Rejection, Request};
 use menzil_model::Value;
@@ -53,6 +56,7 @@ pub(super) fn start_ok(out: &mut Vec<u8>) {
     });
 }
 
+/// Appends `connection.tune-ok` for 100 channels, frames of 4096 bytes and no heartbeats.
 pub(super) fn tune_ok(out: &mut Vec<u8>) {
     method(out, 0, wire::CONNECTION_TUNE_OK, |out| {
         out.put_u16(100);
@@ -61,6 +65,7 @@ pub(super) fn tune_ok(out: &mut Vec<u8>) {
     });
 }
 
+/// Appends `connection.open` for the virtual host `/`. The other two fields are reserved.
 pub(super) fn open(out: &mut Vec<u8>) {
     method(out, 0, wire::CONNECTION_OPEN, |out| {
         out.put_short_string(b"/");
@@ -84,6 +89,7 @@ pub(super) fn write_message(out: &mut Vec<u8>, message: &ClientMessage) {
     }
 }
 
+/// Appends the arguments of a normal close: reply code 200, and no failing class or method.
 fn write_close_arguments(out: &mut Vec<u8>) {
     out.put_u16(200);
     out.put_short_string(b"bye");
@@ -268,10 +274,12 @@ fn write_publish(out: &mut Vec<u8>, channel: u16, publish: &Publish) {
         out.put_u16(0);
         out.put_short_string(publish.exchange.as_bytes());
         out.put_short_string(publish.routing_key.as_bytes());
+        // The second flag is `immediate`.
         out.put_u8(bits(&[publish.mandatory, false]));
     });
     let body = publish.body.concat();
     let mut header = Vec::new();
+    // The content header begins with class 60 (`basic`) and a weight of 0.
     header.put_u16(60);
     header.put_u16(0);
     header.put_u64(body.len() as u64);

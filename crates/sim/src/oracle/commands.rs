@@ -1,4 +1,8 @@
 //! Applies the node's commands to the model, in execution order.
+//!
+//! The oracle is the reference model against which the node is checked. An entry is a message's
+//! place in one queue. A potential entry stands for a dead letter that may arrive in a dead-letter
+//! queue at any time.
 
 use menzil_core::{ChannelKey, Command, Rejection, Request};
 use menzil_model::{ConnectionId, Properties};
@@ -21,9 +25,12 @@ enum Settlement {
 /// Whether a delivery that returns to its queue counts towards the delivery limit.
 #[derive(Clone, Copy)]
 pub(super) enum Return {
+    /// The delivery counts towards the limit.
     Failed,
+    /// The delivery does not count.
     Released,
-    /// A refused commit does not tell whether a queue or the disk was full.
+    /// The delivery may count. That depends on whether a queue or the disk was full, which a
+    /// refused commit does not tell.
     Either,
 }
 
@@ -150,6 +157,8 @@ impl Oracle {
         }
     }
 
+    /// Routes a publish, or adds it to the open transaction. `number` is `None` for a message that
+    /// the oracle does not track.
     fn apply_publish(&mut self, key: ChannelKey, number: Option<MessageNumber>) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
@@ -243,6 +252,8 @@ impl Oracle {
         }
     }
 
+    /// Applies an acknowledgement or rejection to the deliveries that `tag` and `multiple` cover.
+    /// In a transaction, it takes effect at the commit.
     fn settle_tags(&mut self, key: ChannelKey, tag: u64, multiple: bool, outcome: Settlement) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;

@@ -1,5 +1,9 @@
 //! Models dead-lettering: a message is either in its source queue or in all of that queue's
 //! dead-letter queues, never in both and never in neither.
+//!
+//! The model cannot know when the broker dead-letters a message. It therefore adds a potential
+//! entry to each dead-letter queue at the time of the publish, and a delivery from that queue makes
+//! the entry certain. The `is_found` callbacks say whether a queue was found to contain a message.
 
 use super::Oracle;
 use super::model::{Entry, Presence};
@@ -54,6 +58,7 @@ impl Oracle {
         if !self.may_have_left(source, origin) {
             return Some(format!("a dead letter, and it did not die in queue {name}"));
         }
+        // The source may itself be a dead-letter queue, so check the whole chain.
         self.dead_letter_violation(source, number)
     }
 

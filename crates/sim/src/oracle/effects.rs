@@ -1,4 +1,8 @@
 //! Checks the node's effects, in the order in which the shard produces them.
+//!
+//! An effect is output for a client, and the shard is the state of the virtual host. The oracle
+//! compares each effect with its reference model, in which an entry is a message's place in one
+//! queue.
 
 use menzil_core::{ChannelKey, Effect, Output, Refusal, Reply};
 use menzil_model::Message;
@@ -39,6 +43,8 @@ impl Oracle {
                 properties: _,
             } => {
                 let tag = consumer_tag.as_bytes();
+                // Simulated clients use consumer tags of the form `queue|mode|counter`, where mode
+                // `n` means `no_ack`.
                 let mut parts = tag.split(|byte| *byte == b'|');
                 let queue = parts.next().and_then(queue_number);
                 let no_ack = parts.next() == Some(b"n");
@@ -108,6 +114,8 @@ impl Oracle {
         }
     }
 
+    /// Checks the body of a delivered message and then the delivery. `delivery.number` is a
+    /// placeholder, which is replaced by the number in the body.
     fn check_outgoing(&mut self, message: &Message, delivery: &Delivery<'_>) {
         match number_of(message) {
             Ok(number)
@@ -209,7 +217,7 @@ impl Oracle {
         if self.must_be_dropped(queue, number, entry) {
             return Some("the length limit dropped it, and it is delivered".to_owned());
         }
-        self.overtaken(queue, number)
+        self.find_skipped_message(queue, number)
             .map(|earlier| format!("overtook message {earlier}, which was ready before it"))
     }
 
@@ -278,7 +286,7 @@ impl Oracle {
 
     /// Finds a message that should have been delivered first: an earlier one from the same channel,
     /// or one with a higher priority.
-    fn overtaken(
+    fn find_skipped_message(
         &self,
         queue: QueueNumber,
         number: body::MessageNumber,
@@ -365,6 +373,7 @@ impl Oracle {
         ))
     }
 
+    /// Checks that a queue which answered `basic.get-empty` has no message that it must deliver.
     fn check_get_empty(&mut self, key: ChannelKey) {
         let get = self
             .channels
@@ -391,6 +400,8 @@ impl Oracle {
         }
     }
 
+    /// Applies an ack or a nack. After a nack, an atomically routed message is in no queue, but any
+    /// other may be in some of its queues.
     fn apply_confirm(&mut self, key: ChannelKey, sequence: u64, accepted: bool) {
         let number = self.channels.get(&key).and_then(|channel| {
             let at = usize::try_from(sequence).ok()?.checked_sub(1)?;

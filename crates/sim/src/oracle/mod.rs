@@ -48,11 +48,13 @@ struct ChannelModel {
     /// Deliveries whose settlement was rolled back. They stay unacknowledged until the channel
     /// closes.
     rolled_back: Vec<(QueueNumber, MessageNumber)>,
+    /// The queue and the `no_ack` flag of each unanswered `basic.get`.
     gets: VecDeque<(Option<QueueNumber>, bool)>,
     pending_replies: VecDeque<PendingReply>,
     /// Publishes in confirm mode, in order.
     published: Vec<Option<MessageNumber>>,
-    /// Deliveries that the node has sent and the client has not received yet.
+    /// Deliveries that the node has sent and the client has not received yet: the delivery tag,
+    /// queue, message and `redelivered` flag.
     in_flight: VecDeque<(u64, Option<QueueNumber>, MessageNumber, bool)>,
     returned: VecDeque<MessageNumber>,
     /// Whether the node has closed the channel with an error.
@@ -250,12 +252,13 @@ impl Oracle {
         self.tally.confirmed += 1;
         self.resend_acked(number);
         if is_durable {
-            self.settles_are_durable(executed);
+            self.mark_settlements_durable(executed);
         }
     }
 
-    /// Marks all settlements before command number `executed` as durable.
-    fn settles_are_durable(&mut self, executed: u64) {
+    /// Marks all settlements before command number `executed` as durable. The journal is written in
+    /// order, so one durable command proves this for all earlier ones.
+    fn mark_settlements_durable(&mut self, executed: u64) {
         while let Some((settled, queue, number)) = self.settled.front().copied() {
             if settled >= executed {
                 break;
@@ -402,7 +405,7 @@ impl Oracle {
             is_durable |= entry.is_some_and(|entry| entry.durable);
         }
         if is_durable {
-            self.settles_are_durable(transaction.command_number + 1);
+            self.mark_settlements_durable(transaction.command_number + 1);
         }
     }
 
@@ -445,8 +448,9 @@ impl Oracle {
         self.topology.restarted();
         for (number, queue) in self.queues.iter_mut().enumerate() {
             let had_consumer = queue.had_consumer;
-            // An entry skipped because its message group was busy lies below the queue's delivery
-            // mark, so it may be flagged redelivered even after a clean stop.
+            // The broker stores only the highest position that it has delivered. An entry that was
+            // skipped because its message group was busy lies below it, and so may be flagged as
+            // redelivered even after a clean stop.
             let is_marked = !is_clean || QUEUES[number].is_grouped;
             for entry in queue.entries.values_mut() {
                 entry.delivered_on = None;

@@ -1,4 +1,7 @@
 //! The oracle's model of messages, queues and queue entries.
+//!
+//! The oracle is the reference model against which the simulated node is checked. The fixed
+//! topology is the set of queues and exchanges that clients never delete.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +23,7 @@ pub(crate) struct MessageModel {
     /// The per-message TTL, counted from when the message enters a queue.
     pub(super) ttl_ms: Option<u64>,
     pub(super) priority: u8,
+    /// Whether the message was published in confirm mode.
     pub(super) confirm: bool,
     /// The time that the message waits in a delayed-message exchange.
     pub(super) delay_ms: Option<u64>,
@@ -33,6 +37,7 @@ pub(crate) struct MessageModel {
     pub(super) is_routed: bool,
     /// The number of the command that published the message, or 0 before it is executed.
     pub(super) command_number: u64,
+    /// The answer that the publisher received: `true` for an ack, and `false` for a nack.
     pub(super) confirm_result: Option<bool>,
     /// The logical times of the publish and of its confirm.
     pub(super) sent_at: u64,
@@ -88,9 +93,9 @@ pub(super) struct Entry {
     pub(super) is_transient_when_due: bool,
     /// Whether the node refused the message, or lost it in a crash before it was on disk.
     pub(super) is_refused: bool,
-    /// An upper bound on the failed deliveries across all restarts. The next field is a lower bound
-    /// since the last start.
+    /// An upper bound on the failed deliveries across all restarts.
     pub(super) failures: u64,
+    /// A lower bound on the failed deliveries since the node last started.
     pub(super) failures_since_start: u64,
     /// The tag of the consumer that holds the entry. Empty for `basic.get`.
     pub(super) consumer: Vec<u8>,

@@ -1,4 +1,8 @@
 //! Compares the state recovered from a disk with the model.
+//!
+//! The fixed topology is the set of queues whose messages the model tracks; dynamic queues and
+//! exchanges are only checked for existence. The `is_found` callbacks say whether a queue was
+//! recovered with a message.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,6 +69,7 @@ impl Oracle {
         }
     }
 
+    /// Checks the recovered messages of one queue for duplicates, invalid entries and wrong order.
     fn audit_queue(&mut self, queue: QueueNumber, recovered: &Recovered, is_real_restart: bool) {
         let name = QUEUES[queue].name;
         let Some(found) = recovered.queues.get(&queue) else {
@@ -72,7 +77,7 @@ impl Oracle {
         };
         self.tally.audited += found.len() as u64;
         let mut last = BTreeMap::new();
-        let mut lowest = u8::MAX;
+        let mut lowest_priority = u8::MAX;
         let mut seen = BTreeSet::new();
         for (number, redelivered) in found {
             if !seen.insert(*number) {
@@ -96,12 +101,12 @@ impl Oracle {
                 continue;
             }
             let priority = message.priority.min(QUEUES[queue].priority_max);
-            if lowest < priority {
+            if lowest_priority < priority {
                 return self.fail(format!(
                     "queue {name} has message {number} behind one of a lower priority"
                 ));
             }
-            lowest = priority;
+            lowest_priority = priority;
             let before = last.insert((message.publisher, priority), *number);
             if let Some(before) = before.filter(|before| before > number) {
                 return self.fail(format!(
@@ -144,13 +149,13 @@ impl Oracle {
     fn find_lost(
         &self,
         queue: QueueNumber,
-        counts: impl Fn(&Entry) -> bool,
+        should_check: impl Fn(&Entry) -> bool,
         is_found: &dyn Fn(QueueNumber, MessageNumber) -> bool,
     ) -> Option<String> {
         let mut promised = self.queues[queue]
             .entries
             .iter()
-            .filter(|(_, entry)| counts(entry) && !entry.is_potential)
+            .filter(|(_, entry)| should_check(entry) && !entry.is_potential)
             .map(|(number, _)| *number)
             .filter(|number| self.is_guaranteed(queue, *number));
         let (number, lacking) = promised
@@ -307,12 +312,12 @@ impl Oracle {
     ) {
         let is_here = is_found(queue, number);
         let letters = QUEUES[queue].dead_letter_queues;
-        let may_move = Self::find_downstream(queue, number, is_found).is_some()
+        let may_await_dead_lettering = Self::find_downstream(queue, number, is_found).is_some()
             && letters
                 .iter()
                 .any(|target| self.queues[*target].is_potential_dead_letter(number));
         let source = self.source_holding(queue, number);
-        if !is_here && !may_move && source.is_none() {
+        if !is_here && !may_await_dead_lettering && source.is_none() {
             let model = &mut self.queues[queue];
             let entry = model.entries.get(&number);
             if entry.is_some_and(|entry| entry.presence == Presence::Present || entry.is_refused) {
@@ -327,11 +332,14 @@ impl Oracle {
         };
         // A dead letter that arrived and was removed, for example by a purge, does not arrive
         // again.
-        if is_here || may_move || source.is_some_and(|source| is_found(source, number)) {
+        if is_here
+            || may_await_dead_lettering
+            || source.is_some_and(|source| is_found(source, number))
+        {
             entry.presence = Presence::Present;
         }
         entry.is_settled = false;
-        entry.is_recovered = is_here || may_move;
+        entry.is_recovered = is_here || may_await_dead_lettering;
         entry.is_rejected &= !is_here;
         entry.is_refused &= !is_here;
         if is_here && let Some(limit) = QUEUES[queue].delivery_limit {
@@ -348,6 +356,7 @@ impl Oracle {
     /// Checks that no confirmed message, persistent or transient, is left undelivered after all
     /// queues are drained.
     pub(crate) fn check_drained(&mut self) {
+        // Check every entry, and treat every queue as empty.
         let lost =
             (0..QUEUES.len()).find_map(|queue| self.find_lost(queue, |_| true, &|_, _| false));
         if let Some(lost) = lost {

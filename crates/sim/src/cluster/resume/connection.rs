@@ -1,4 +1,7 @@
 //! A client's connection on its entry node, which drives the relay and follows the leader.
+//!
+//! The entry node holds the client's socket. Its relay keeps the client's input until the leader
+//! reports it as executed; these reports are called progress. A move is a planned change of leader.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,15 +26,17 @@ pub(super) struct Connection {
     socket: Vec<u8>,
     /// What the client has not read: whole messages, or `None` where a leader crashed.
     unread: VecDeque<Option<Vec<u8>>>,
-    /// `None` while the client is connected to the leader's own node.
+    /// The relay, or `None` while the client is connected to the leader's own node.
     pub(super) relay: Option<Box<dyn Relay>>,
+    /// Whether the leader has registered the client, so that a later leader can resume it.
     pub(super) has_ticket: bool,
+    /// The leader's end of the connection.
     pub(super) served: Served,
     /// Whether the old leader has sent all its output in a move.
     pub(super) is_moved: bool,
     /// The client does nothing before this step.
     paused_until: u64,
-    /// Neither output nor progress arrives before these steps.
+    /// The step until which the leader's output is delayed.
     output_held_until: u64,
     progress_held_until: u64,
     /// With [`RelayBug::StaleTag`]: each channel's last tag at the last crash.
@@ -216,6 +221,7 @@ impl Connection {
         if relay.is_open() && !self.has_ticket {
             self.has_ticket = self.served.record.is_some();
             if !self.has_ticket {
+                // The client cannot be resumed, so its input will never be resent.
                 relay.stop_keeping();
             }
         }
@@ -231,7 +237,8 @@ impl Connection {
         }
     }
 
-    /// Takes the offer of a later leader. Returns whether the connection is still open.
+    /// Continues the connection on a leader of a later term, if there is one, after a random delay.
+    /// Returns whether the connection is still open.
     fn follow_leader(
         &mut self,
         hosts: &mut BTreeMap<NodeId, Host>,
@@ -270,6 +277,7 @@ impl Connection {
         Ok(false)
     }
 
+    /// Switches to the new leader once the relay has received everything that the old one sent.
     fn continue_after_move(&mut self, node: NodeId, driver: &mut Driver, env: &mut Env) {
         if !self.served.output.is_empty() || !self.served.progress.is_empty() {
             return;
@@ -288,6 +296,8 @@ impl Connection {
         env.report.note("connections moved", 1);
     }
 
+    /// Resumes the session on a new leader and resends the input that it has not executed. Returns
+    /// `false` if the relay must close the connection instead.
     fn resume_after_crash(
         &mut self,
         node: NodeId,
@@ -353,6 +363,7 @@ impl Connection {
 
 /// Gives a `basic.ack` with a stale tag the first tag of the current leader.
 fn plant_stale_tag(frame: &mut [u8], stale_tags: &BTreeMap<u16, u64>) {
+    // Match a method frame (type 1) of class 60 and method 80, which is `basic.ack`.
     if let [1, 0, channel, _, _, _, _, 0, 60, 0, 80, tag @ .., _, _] = frame
         && let Some(last) = stale_tags.get(&u16::from(*channel))
         && *tag <= last.to_be_bytes()[..]

@@ -1,4 +1,8 @@
 //! Records what the resuming clients were told about each message, and checks that it was true.
+//!
+//! A resuming client keeps its connection when the leader changes, for which the leader keeps a
+//! record of it. The archive is a queue that is read only at the end, so it shows exactly what was
+//! stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,9 +15,10 @@ use crate::cluster::{CheckResult, ensure};
 #[derive(Default)]
 pub(in crate::cluster) struct Ledger {
     messages: Vec<Sent>,
-    /// A full disk refuses messages and declarations, and makes a leader drop its records.
+    /// Whether any disk has been full. The broker may then refuse messages and declarations, and
+    /// drop its records of clients.
     pub(in crate::cluster) has_had_full_disk: bool,
-    /// Nothing more is published, so the archives are read.
+    /// Whether publishing has ended, so that the archives can be read.
     pub(in crate::cluster) is_final: bool,
     archives_checked: BTreeSet<GroupId>,
     /// The highest term in which each group had a leader.
@@ -25,7 +30,7 @@ pub(in crate::cluster) struct Ledger {
     pub(super) settled: BTreeSet<(u16, u64, MessageNumber)>,
     /// The groups whose queues are certainly bound.
     pub(super) bound: BTreeSet<GroupId>,
-    /// The numbers of the connected clients that have a ticket.
+    /// The numbers of the connected clients that a new leader can resume.
     pub(super) resumable: BTreeSet<u64>,
     last_id: u64,
 }
@@ -91,12 +96,12 @@ pub(super) struct QueuedCopy {
     was_delivered: bool,
     pub(super) holder: Option<Holder>,
     pub(super) is_acknowledged: bool,
-    /// A transaction with the acknowledgement was committed.
+    /// Whether a transaction with the acknowledgement was committed.
     pub(super) is_removed: bool,
 }
 
 impl Ledger {
-    /// A number for a client or a channel.
+    /// Allocates an identifier for a client or a channel.
     pub(super) fn new_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
@@ -143,6 +148,7 @@ impl Ledger {
         &mut self.message(number).copies[queue as usize]
     }
 
+    /// Records what the publisher has learned. Fails if a delivered message is reported as absent.
     pub(super) fn set_fate(&mut self, number: MessageNumber, fate: Fate) -> CheckResult {
         let sent = self.message(number);
         sent.fate = fate;
@@ -156,6 +162,7 @@ impl Ledger {
         })
     }
 
+    /// Records a delivery, and checks that the message may be delivered or redelivered.
     pub(super) fn delivered(
         &mut self,
         number: MessageNumber,
@@ -233,8 +240,8 @@ impl Ledger {
                 Route::Limited => is_consumed(Queue::Limited),
                 Route::Nowhere | Route::Echo => true,
             };
-            let is_due = sent.group == group && sent.is_persistent && is_stored;
-            ensure(is_complete || !is_due, || {
+            let must_be_consumed = sent.group == group && sent.is_persistent && is_stored;
+            ensure(is_complete || !must_be_consumed, || {
                 let route = sent.route;
                 let is_archived = sent.is_archived;
                 format!("message {number} to {route:?} is lost; in the archive: {is_archived}")

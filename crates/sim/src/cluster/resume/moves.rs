@@ -1,4 +1,8 @@
 //! Planned changes of leader: the export of a shard and its connections, and their import.
+//!
+//! Such a change is called a move. The old leader closes its log and exports a handoff, which is
+//! the state that the log does not contain. The successor imports it when it becomes leader. Some
+//! connections and handoffs are left out at random, to test the fallback to crash recovery.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,7 +29,7 @@ struct Exported {
     log: ClosedLog,
 }
 
-/// A handoff that waits for a promotion.
+/// A handoff that a node keeps until it becomes the group's leader.
 pub(in crate::cluster) struct StoredHandoff {
     position: LogPosition,
     shard: Vec<u8>,
@@ -49,7 +53,7 @@ impl Move {
 }
 
 impl World {
-    /// Takes the next step of some moves.
+    /// Advances each move by one stage, with a probability of one half.
     pub(in crate::cluster) fn run_moves(&mut self) -> CheckResult {
         let mut moving = Vec::new();
         for host in self.hosts.values() {
@@ -76,6 +80,7 @@ impl World {
         Ok(())
     }
 
+    /// Exports the shard with the connections that can be suspended, and closes the log.
     fn export(&mut self, node: NodeId, group: GroupId) -> CheckResult {
         let host = self.hosts.get_mut(&node).expect("it runs");
         let now_ms = host.now_ms(&self.env);
@@ -116,7 +121,8 @@ impl World {
         Ok(())
     }
 
-    /// Once the log is committed: suspends the connections, and transfers the leadership.
+    /// Suspends the connections and transfers the leadership. It does nothing until the closed log
+    /// is committed.
     fn hand_over(&mut self, node: NodeId, group: GroupId) -> CheckResult {
         let host = self.hosts.get_mut(&node).expect("it runs");
         let driver = host.drivers.get_mut(&group).expect("it leads");
@@ -155,6 +161,7 @@ impl World {
             host.handoffs.insert(group, Rc::clone(&handoff));
         }
         let host = self.hosts.get_mut(&node).expect("it runs");
+        // The old leader keeps a copy, because it may be elected again.
         host.handoffs.insert(group, handoff);
         if is_sent || self.env.prng.one_in(2) {
             host.engine.complete_transfer(&leadership);
@@ -224,7 +231,8 @@ impl Connection {
 }
 
 impl Host {
-    /// Makes a new leader keep records, and starts it from a handoff for exactly its log, if any.
+    /// Enables resumption on a new leader. If the node has a handoff that was made at the exact end
+    /// of the previous leader's log, the shard starts from it.
     pub(in crate::cluster) fn prepare_resumption(
         &mut self,
         driver: &mut Driver,
@@ -254,6 +262,7 @@ impl Host {
             moved.connection = id;
             driver.moved.insert(client, moved);
         }
+        // Discard the ordinary start command, which `start_after_move` replaces.
         driver.queued.clear();
         let started = driver.batch_with(self.now_ms(env), |shard, now, log, _| {
             shard.start_after_move(now, &Name::from("/"), state, &ids, log)

@@ -1,5 +1,8 @@
 //! A resuming MQTT 5.0 client, which publishes and subscribes with QoS 1 and 2. It checks every
 //! packet against what it has in flight.
+//!
+//! A resuming client keeps its connection when the leader changes. The ledger records what clients
+//! know about each message.
 
 mod session;
 
@@ -35,19 +38,21 @@ pub(super) struct MqttApplication {
     group: GroupId,
     number: u64,
     /// Whether the session is stored. A clean one loses its messages in a crash.
-    is_stored: bool,
+    is_persistent: bool,
     written: Vec<Vec<u8>>,
     last_packet_id: u16,
     /// The publishes without an answer, oldest first.
     unanswered: VecDeque<(u16, MessageNumber)>,
     /// The packet identifiers that await PUBCOMP or SUBACK.
     awaited: BTreeSet<u16>,
-    /// The deliveries in flight, each with the packet that the client sends next.
+    /// The deliveries in flight by packet identifier, each with the type of the packet that the
+    /// client sends next. The type is `None` while the client waits for PUBREL.
     held: BTreeMap<u16, Option<u8>>,
     /// Each message received, with the crashes that the client had seen by then.
     received: BTreeMap<MessageNumber, u64>,
-    /// From this message on, the client must get every stored one.
-    first_due: Option<MessageNumber>,
+    /// The number of the first message that the subscription covers. The client must receive every
+    /// stored message from this one on.
+    first_expected: Option<MessageNumber>,
     crashes: u64,
     is_closed: bool,
 }
@@ -58,18 +63,19 @@ impl MqttApplication {
         let mut client = Self {
             group,
             number,
-            is_stored: env.prng.one_in(2),
+            is_persistent: env.prng.one_in(2),
             written: Vec::new(),
             last_packet_id: 0,
             unanswered: VecDeque::new(),
             awaited: BTreeSet::new(),
             held: BTreeMap::new(),
             received: BTreeMap::new(),
-            first_due: None,
+            first_expected: None,
             crashes: 0,
             is_closed: false,
         };
-        let expiry_s = u8::from(client.is_stored);
+        let expiry_s = u8::from(client.is_persistent);
+        // The properties begin with their length in bytes.
         let properties = [
             8,
             SESSION_EXPIRY_INTERVAL,
@@ -81,17 +87,24 @@ impl MqttApplication {
             0,
             RECEIVE_MAX,
         ];
-        let will = [&[0], &*field(b"will"), &field(&body::body(number, 8))].concat();
-        let id = field(number.to_string().as_bytes());
+        let will = [
+            &[0],
+            &*length_prefixed(b"will"),
+            &length_prefixed(&body::body(number, 8)),
+        ]
+        .concat();
+        let id = length_prefixed(number.to_string().as_bytes());
         client.write(
             CONNECT,
+            // Version 5, with Clean Start, a will of QoS 1 and no keep-alive.
             &[b"\0\x04MQTT\x05\x0E\0\0", &properties, &id, &will],
         );
         let packet_id = client.next_packet_id();
         client.awaited.insert(packet_id);
         client.write(
             SUBSCRIBE,
-            &[&packet_id.to_be_bytes(), &[0], &field(b"+"), &[2]],
+            // The packet has no properties, and subscribes to `+` with QoS 2.
+            &[&packet_id.to_be_bytes(), &[0], &length_prefixed(b"+"), &[2]],
         );
         client
     }
@@ -116,7 +129,12 @@ impl MqttApplication {
         let payload = body::body(number, env.prng.pick(&[8, 20, 20, 40, 40, 300]));
         self.write(
             first,
-            &[&field(b"data"), &packet_id.to_be_bytes(), &[0], &payload],
+            &[
+                &length_prefixed(b"data"),
+                &packet_id.to_be_bytes(),
+                &[0],
+                &payload,
+            ],
         );
         self.unanswered.push_back((packet_id, number));
         env.operations += 1;
@@ -153,8 +171,8 @@ impl MqttApplication {
             }
             Packet::SubAck(ack) => {
                 let is_granted = matches!(ack.codes, [2]);
-                self.first_due = is_granted.then(|| env.ledger.next_number());
-                self.awaited.remove(&ack.packet_id.number()) && self.first_due.is_some()
+                self.first_expected = is_granted.then(|| env.ledger.next_number());
+                self.awaited.remove(&ack.packet_id.number()) && self.first_expected.is_some()
             }
             _ => false,
         };
@@ -168,9 +186,9 @@ impl MqttApplication {
     }
 
     fn on_publish(&mut self, publish: &Publish<'_>, env: &mut Env) -> CheckResult {
-        let is_once = publish.qos.number() == 2;
+        let is_exactly_once = publish.qos.number() == 2;
         if let Some(id) = publish.packet_id {
-            let next = if is_once { PUBREC } else { PUBACK };
+            let next = if is_exactly_once { PUBREC } else { PUBACK };
             ensure(self.held.insert(id.number(), Some(next)).is_none(), || {
                 format!("{id:?} is in flight")
             })?;
@@ -186,8 +204,9 @@ impl MqttApplication {
                 || format!("the will of client {number} is published while it is connected"),
             );
         }
+        // A message may arrive again only after a crash, with the DUP flag, and never with QoS 2.
         match self.received.insert(number, self.crashes) {
-            Some(crashes) if is_once || !publish.dup || crashes == self.crashes => {
+            Some(crashes) if is_exactly_once || !publish.dup || crashes == self.crashes => {
                 let qos = publish.qos.number();
                 let dup = publish.dup;
                 Err(format!(
@@ -222,7 +241,7 @@ impl Application for MqttApplication {
             }
         }
         if env.ledger.bound.contains(&self.group)
-            && self.first_due.is_some()
+            && self.first_expected.is_some()
             && !env.is_recovering
             && self.unanswered.len() + self.awaited.len() < 20
         {
@@ -250,8 +269,8 @@ impl Application for MqttApplication {
 
     fn note_crash(&mut self, ledger: &Ledger) {
         self.crashes += 1;
-        if !self.is_stored {
-            self.first_due = self.first_due.map(|_| ledger.next_number());
+        if !self.is_persistent {
+            self.first_expected = self.first_expected.map(|_| ledger.next_number());
         }
     }
 
@@ -264,7 +283,7 @@ impl Application for MqttApplication {
         ensure(counts == [0; 3], || {
             format!("{counts:?} unanswered, awaited, held")
         })?;
-        let first = self.first_due.ok_or("it has no subscription")?;
+        let first = self.first_expected.ok_or("it has no subscription")?;
         let mut due = ledger.stored_topic_messages(self.group, first);
         let missing = due.find(|number| !self.received.contains_key(number));
         ensure(missing.is_none(), || {
@@ -273,7 +292,7 @@ impl Application for MqttApplication {
     }
 }
 
-fn field(bytes: &[u8]) -> Vec<u8> {
+fn length_prefixed(bytes: &[u8]) -> Vec<u8> {
     let length = u16::try_from(bytes.len()).expect("a short field");
     [&length.to_be_bytes(), bytes].concat()
 }

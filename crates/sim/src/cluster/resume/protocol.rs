@@ -1,4 +1,7 @@
 //! What the simulation needs of a protocol: its client, and its session on the leader.
+//!
+//! A relay holds a client's socket and resumes its session on the next leader. A client that
+//! connects to the leader's own node gets a relay only when the leadership moves.
 
 use menzil_core::resume::{ClientId, Relay};
 use menzil_core::{Effect, Shard};
@@ -29,11 +32,12 @@ pub(super) trait Application {
     fn check_done(&self, ledger: &Ledger) -> CheckResult;
 }
 
-/// A connection's protocol session on its current leader. It also keeps the connection's ticket.
+/// A connection's protocol session on its current leader. It also keeps the result of the
+/// handshake, from which the session can be restored.
 pub(super) trait Session {
     fn new_relay(&self) -> Box<dyn Relay>;
-    /// Executes input as one batch. Returns the index of a new record of `client`, which is `None`
-    /// on the leader's own node.
+    /// Executes input as one batch. `client` is `None` if the connection has no relay. If the batch
+    /// registers the client for resumption, the log index of that registration is returned.
     fn execute(
         &mut self,
         driver: &mut Driver,
@@ -46,10 +50,11 @@ pub(super) trait Session {
     /// Returns the output that may be sent, and the credit of its deliveries.
     fn transmit(&mut self, committed: u64) -> (Vec<u8>, u64);
     fn can_suspend(&self) -> bool;
-    /// Notes what the relay of a client of the leader's own node will start from.
+    /// Saves the connection's state in `shard`, so that [`Self::suspend`] can create a relay from
+    /// it.
     fn describe(&mut self, shard: &Shard);
     fn suspend(&mut self, now_ms: u64) -> Option<Suspended>;
-    /// Becomes the session on the next leader.
+    /// Replaces this session with the one that the next leader restores from `origin`.
     fn restore(&mut self, connection: ConnectionId, origin: Origin<'_>);
     /// Creates the connection in the shard, if it was restored after a crash.
     fn rebuild(&mut self, driver: &mut Driver, now_ms: u64, client: ClientId) -> CheckResult;

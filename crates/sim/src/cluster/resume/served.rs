@@ -1,4 +1,5 @@
-//! A connection's task on its leader, with the bytes and progress on their way to and from it.
+//! The leader's end of a client connection, with the data in transit to and from the node that
+//! holds the socket. Progress reports tell that node how much input the leader has executed.
 
 use std::collections::VecDeque;
 
@@ -21,9 +22,10 @@ pub(super) struct Served {
     pub(super) input: Vec<u8>,
     pub(super) output: Vec<u8>,
     pub(super) progress: VecDeque<Progress>,
-    /// The index of the client's first record, for which all output waits.
+    /// The log index at which the client was registered for resumption. All output waits for its
+    /// commit.
     pub(super) record: Option<u64>,
-    /// After a crash: the leader has yet to create the connection in its shard.
+    /// Whether the new leader must still create the connection in its shard after a crash.
     pub(super) must_rebuild: bool,
 }
 
@@ -122,13 +124,14 @@ impl Served {
     }
 }
 
+/// Tells the shard that `bytes` of output were sent, so that it may deliver more.
 pub(super) fn give_credit(driver: &mut Driver, connection: ConnectionId, bytes: u64) {
     driver
         .queued
         .push(Input::Command(Command::Drained { connection, bytes }));
 }
 
-/// Removes and returns the start of a byte stream: often all of it.
+/// Removes and returns a random prefix of `stream`. Half of the calls take the whole stream.
 pub(super) fn take_some(stream: &mut Vec<u8>, prng: &mut Prng) -> Vec<u8> {
     if prng.one_in(2) {
         return std::mem::take(stream);

@@ -39,6 +39,7 @@ struct Slot {
     frames: VecDeque<Vec<u8>>,
 }
 
+/// The parts of a received message that the client uses.
 pub(super) struct Content {
     pub(super) number: MessageNumber,
     pub(super) reply_to: Option<Vec<u8>>,
@@ -69,7 +70,9 @@ impl AmqpApplication {
         }
         for (number, slot) in (1..).zip(&mut self.slots) {
             let reopens = |last: &Channel| last.has_sent_close && last.pipelines;
-            // A refusal would cross with the next opening, and a full disk refuses bindings.
+            // Open the channel, sometimes before its previous close is answered. That is avoided
+            // after a full disk, because the broker may then close the channel while the client
+            // reopens it.
             if slot.openings.is_empty()
                 || slot.openings.len() == 1
                     && reopens(&slot.openings[0])
@@ -110,6 +113,7 @@ impl AmqpApplication {
         self.has_sent_close = true;
     }
 
+    /// Reads one method, with its content if it has any, and advances `rest` past it.
     fn read_message(&mut self, rest: &mut &[u8], env: &mut Env) -> CheckResult {
         let frame = next_frame(rest, METHOD)?;
         let number = |at: usize| u16::from_be_bytes([frame.payload[at], frame.payload[at + 1]]);
@@ -152,7 +156,8 @@ impl AmqpApplication {
             }
             Method::ConnectionCloseOk(_) => {
                 self.is_closed = true;
-                // A full disk drops publishes without confirms, so the reply proves nothing.
+                // The close-ok proves that earlier publishes without confirms are stored, unless a
+                // full disk may have dropped them.
                 if env.ledger.has_had_full_disk {
                     return Ok(());
                 }
@@ -236,6 +241,8 @@ fn next_frame<'a>(rest: &mut &'a [u8], kind: u8) -> CheckResult<Frame<'a>> {
     }
 }
 
+/// Reads a content header and its body frames. The header has the body size at offset 4 and the
+/// properties from offset 12.
 fn read_content(rest: &mut &[u8]) -> CheckResult<Content> {
     let header = next_frame(rest, HEADER)?.payload;
     let length = u64::from_be_bytes(*header[4..].first_chunk().expect("a body size"));

@@ -1,4 +1,7 @@
-//! One opening of a client's channel. It checks that every request and publish gets one answer.
+//! A simulated client's AMQP channel, from `channel.open` to its close. It checks that every
+//! request and publish gets exactly one answer, even if the leader changes. The relay is the part
+//! of the broker that holds the connection meanwhile, and the ledger records what clients know
+//! about each message.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,18 +29,20 @@ pub(super) struct Channel {
     pub(super) is_final: bool,
     /// Frames that are not written yet.
     pub(super) frames: VecDeque<Vec<u8>>,
-    /// Requests that are not sent yet, and those that are not answered.
+    /// The requests that are planned but not sent yet.
     pub(super) script: VecDeque<Request>,
+    /// The requests that await a reply, oldest first.
     pub(super) unanswered: VecDeque<Request>,
     pub(super) sequence: u64,
     pub(super) unconfirmed: BTreeMap<u64, MessageNumber>,
-    /// Without confirms: the publishes, and the acknowledgements, since the last request or commit.
+    /// The messages published without confirms since the last request or commit.
     pub(super) published: Vec<MessageNumber>,
+    /// The messages acknowledged in the open transaction.
     pub(super) acknowledged: Vec<MessageNumber>,
     last_tag: u64,
     pub(super) prefetch: u16,
     /// Deliveries up to this tag do not count against the prefetch count.
-    uncounted_tag: u64,
+    last_uncounted_tag: u64,
     pub(super) unsettled: VecDeque<(u64, MessageNumber)>,
 
     /// Transient messages that must come back unless a leader crashes.
@@ -47,6 +52,7 @@ pub(super) struct Channel {
     crashes: u64,
     pub(super) has_sent_close: bool,
     is_closed_by_broker: bool,
+    /// Whether the closing handshake is complete.
     pub(super) is_over: bool,
 }
 
@@ -69,7 +75,7 @@ impl Channel {
             acknowledged: Vec::new(),
             last_tag: 0,
             prefetch: 0,
-            uncounted_tag: 0,
+            last_uncounted_tag: 0,
             unsettled: VecDeque::new(),
             awaited: BTreeSet::new(),
             reply_to: Vec::new(),
@@ -104,7 +110,7 @@ impl Channel {
     /// Records a leader's crash, once the client has read all the output that preceded it.
     pub(super) fn note_crash(&mut self) {
         self.crashes += 1;
-        self.uncounted_tag = self.last_tag;
+        self.last_uncounted_tag = self.last_tag;
         self.awaited.clear();
     }
 
@@ -184,10 +190,11 @@ impl Channel {
             {
                 return Err("a consumer is lost".into());
             }
-            Method::BasicCancelOk(_) => self.uncounted_tag = self.last_tag,
+            Method::BasicCancelOk(_) => self.last_uncounted_tag = self.last_tag,
             _ => {}
         }
-        // A full disk drops a publish without confirms.
+        // The reply proves that the preceding publishes are stored. After a full disk only a commit
+        // proves it, because other publishes may have been dropped.
         let is_certain = request.id == TxCommit::ID || !env.ledger.has_had_full_disk;
         for number in request.stores {
             if request.id == TxRollback::ID {
@@ -238,7 +245,7 @@ impl Channel {
         let counted = self
             .unsettled
             .iter()
-            .filter(|(tag, _)| *tag > self.uncounted_tag);
+            .filter(|(tag, _)| *tag > self.last_uncounted_tag);
         let is_within = self.style == Style::Polls || counted.count() <= self.prefetch.into();
         ensure(is_within, || {
             format!("the prefetch count of {} is exceeded", self.prefetch)
@@ -301,7 +308,8 @@ impl Channel {
         Ok(())
     }
 
-    /// Checks that the channel could not have been kept open.
+    /// Checks that `reason`, with which the broker closed the channel, is justified by what the
+    /// client was doing.
     fn check_reason(&self, reason: &str, env: &mut Env) -> CheckResult {
         let is_from_relay = reason.contains("the leader of the virtual host changed");
         let mut unanswered = self.unanswered.iter();

@@ -1,4 +1,6 @@
 //! The topology of the resuming clients, and the methods that they send.
+//!
+//! A resuming client keeps its connection when the leader changes.
 
 use menzil_amqp::PROTOCOL_HEADER;
 use menzil_amqp::frame::{FRAME_BYTES_MIN, METHOD, write_frame};
@@ -13,6 +15,7 @@ use menzil_model::table::TableBuilder;
 use crate::body::MessageNumber;
 use crate::cluster::resume::ledger::Queue;
 
+/// The queue that keeps a copy of each fanned-out message until the final check.
 pub(super) const ARCHIVE: &[u8] = b"archive";
 pub(super) const FAN_OUT: &[u8] = b"amq.fanout";
 pub(super) const DIRECT: &[u8] = b"amq.direct";
@@ -24,8 +27,9 @@ pub(super) struct Request {
     pub(super) has_reply: bool,
     /// Whether the request declares a queue from which the channel consumes.
     pub(super) needs_consumer: bool,
-    /// The messages that are then stored, and those that are then removed from their queue.
+    /// The messages that the reply proves to be stored.
     pub(super) stores: Vec<MessageNumber>,
+    /// The messages that the reply proves to be removed from their queue.
     pub(super) removes: Vec<MessageNumber>,
 }
 
@@ -56,12 +60,13 @@ pub(super) fn name_of(queue: Queue) -> &'static [u8] {
         Queue::FirstWork => b"first",
         Queue::SecondWork => b"second",
         Queue::Limited => b"limited",
-        // The queue that the channel has declared last.
+        // An empty name refers to the queue that the channel declared last.
         Queue::Own => b"",
     }
 }
 
-/// Declares and binds the durable queues.
+/// Returns the requests that declare and bind the durable queues. All but the last have the
+/// `nowait` flag, and the parameter decides it for the last.
 pub(super) fn topology(nowait: bool) -> Vec<Request> {
     let limit = TableBuilder::new()
         .field("x-max-length", Value::I64(4))

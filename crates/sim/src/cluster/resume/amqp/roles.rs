@@ -1,4 +1,8 @@
 //! What a client sends on each kind of channel.
+//!
+//! A role decides what a channel does, and a style varies how it does so. `env.is_recovering` marks
+//! the last phase of a simulation, in which faults have ended and clients only finish their work.
+//! The ledger records what clients know about each message.
 
 use menzil_amqp::frame::{BODY, HEADER, write_frame};
 use menzil_amqp::methods::{
@@ -56,7 +60,8 @@ pub(super) enum Style {
     AcknowledgesAll,
     /// Uses `basic.get`.
     Polls,
-    /// Had a transaction on the leader to which it was connected, so its relay came too late.
+    /// The transactional channel began on the leader's own node and was moved later. The broker may
+    /// therefore close it and roll back its transaction.
     OnOldLeader,
 }
 
@@ -80,6 +85,7 @@ impl Style {
 }
 
 impl Channel {
+    /// Queues the requests that open the channel and prepare it for its role.
     pub(super) fn plan_setup(&mut self, env: &mut Env) {
         let nowait = env.prng.one_in(2);
         let key = self.id.to_string();
@@ -127,6 +133,8 @@ impl Channel {
         self.script.extend(methods.iter().map(Request::new));
     }
 
+    /// Sends the queued requests, and then a random mix of acknowledgements, publishes and other
+    /// requests.
     pub(super) fn act(&mut self, env: &mut Env) -> CheckResult {
         while self.may_send_request()
             && let Some(request) = self.script.pop_front()
@@ -193,6 +201,8 @@ impl Channel {
         Ok(())
     }
 
+    /// Either cancels the consumer and starts it again, or checks with a passive declaration that
+    /// the queue still has a consumer.
     fn check_or_replace_consumer(&mut self, env: &mut Env) {
         let queue = name_of(self.role.queue());
         if self.style == Style::Usual && env.prng.one_in(2) {
@@ -230,6 +240,8 @@ impl Channel {
         Ok(())
     }
 
+    /// Publishes a message if the role does so. With `reply_address`, the message is a direct
+    /// reply.
     fn publish(&mut self, reply_address: Option<&[u8]>, env: &mut Env) -> CheckResult {
         let route = match self.role {
             Role::Confirms => env
@@ -283,6 +295,7 @@ impl Channel {
             self.awaited.insert(number);
         }
         match self.role {
+            // The message must not appear in a queue before its commit is sent.
             Role::Transactions => env.ledger.set_fate(number, Fate::Absent),
             _ => Ok(()),
         }
@@ -298,6 +311,7 @@ impl Channel {
         let number = self.number;
         let mut header = Vec::new();
         write_frame(&mut header, HEADER, number, |out| {
+            // The header begins with class 60 (`basic`) and a weight of 0.
             out.put(&[0, 60, 0, 0]);
             out.put_u64(body.len() as u64);
             properties.write(out);

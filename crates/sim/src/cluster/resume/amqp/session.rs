@@ -1,4 +1,7 @@
 //! The real AMQP 0-9-1 session on a leader, with a check of what each acknowledgement settles.
+//!
+//! The session's timers are not tested here, so it is always given the time 0. A relay holds the
+//! client's socket on another node and resumes the session on the next leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,8 +25,10 @@ pub(in crate::cluster::resume) struct LeaderSession {
     session: AmqpSession,
     /// The session's own output, which follows the effects of its batch.
     sends: Vec<Outgoing>,
+    /// The encoded result of the handshake, from which the session is restored after a crash.
     ticket: Vec<u8>,
-    /// What the shard has yet to rebuild, or what a late relay starts from.
+    /// The client's channels and consumers. After a crash, the new leader rebuilds them from this
+    /// state. In a planned move, it initializes the relay of a client that had none.
     state: Option<ClientState>,
     /// The messages that the leader has delivered and that are not settled, by channel and tag.
     unsettled: BTreeMap<(u16, u64), MessageNumber>,
@@ -62,6 +67,7 @@ impl LeaderSession {
             } else {
                 inbound.authenticated(0, Ok(Name::from("guest")), &mut actions);
             }
+            // Continue with the input that the session buffered while it waited for the answer.
             inbound.receive(0, &[], entropy, &mut actions);
         }
         inbound.check_invariants();
@@ -234,7 +240,8 @@ impl Session for LeaderSession {
     }
 }
 
-/// Executes a command as the server does. Returns the index of a new record of the client.
+/// Executes a command through the same fast paths as the server. If the command registers a
+/// resumable client, it returns the log index of that registration.
 fn execute(
     shard: &mut Shard,
     now: u64,

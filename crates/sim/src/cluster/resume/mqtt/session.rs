@@ -1,4 +1,8 @@
 //! The real MQTT session on a leader.
+//!
+//! The session's timers and generated client identifiers are not tested here, so its time and its
+//! random numbers are always 0. A relay holds the client's socket on another node and resumes the
+//! session on the next leader.
 
 use std::sync::Arc;
 
@@ -20,9 +24,12 @@ pub(in crate::cluster::resume) struct LeaderSession {
     config: Arc<MqttConfig>,
     inbound: Inbound,
     outbound: Outbound,
+    /// The encoded parameters of the CONNECT packet, from which the session is restored.
     ticket: Vec<u8>,
+    /// Whether the shard records this client's progress, so that the client can be resumed.
     has_record: bool,
-    /// What the shard has yet to rebuild, or what a late relay starts from.
+    /// The client's packets in flight. After a crash, the new leader rebuilds the session from
+    /// them. In a planned move, they initialize the relay of a client that had none.
     in_flight: Option<ClientInFlight>,
 }
 
@@ -63,6 +70,7 @@ impl LeaderSession {
                 data: None,
             };
             inbound.authenticated(0, admission, &mut actions);
+            // Continue with the input that the session buffered during authentication.
             inbound.receive(0, &[], &mut || 0, &mut actions);
         }
         inbound.check_invariants();
@@ -127,6 +135,8 @@ impl Session for LeaderSession {
                 }
             }
         });
+        // The acknowledgements wait for this index, so the log must reach it even if the publishes
+        // stored nothing.
         if let Some(index) = awaited {
             leadership.propose().reach(index);
         }
