@@ -33,7 +33,7 @@ struct State {
     user: Option<Arc<str>>,
     is_stopped: AtomicBool,
     held_bytes: AtomicU64,
-    /// The limit on [`HELD_BYTES`], if there is a user.
+    /// This query's view of the limit on [`HELD_BYTES`]. It applies only to the queries of users.
     shared_bytes_max: AtomicU64,
 }
 
@@ -69,8 +69,8 @@ impl Control {
         self.0.is_stopped.store(true, Relaxed);
     }
 
-    /// Reports the memory of the process. All queries together may hold half of the watermark, and
-    /// only what is still free below it.
+    /// Updates the memory limit from the process's current use and its high watermark. All queries
+    /// together may hold half of the watermark, but may not take the process above it.
     pub fn set_memory(&self, used_bytes: u64, watermark_bytes: u64) {
         let available = HELD_BYTES.load(Relaxed).saturating_add(watermark_bytes);
         let bytes_max = available
@@ -113,6 +113,8 @@ impl Memory {
         self.bytes
     }
 
+    /// Adds to the reservation, and fails if the limit is exceeded. The bytes stay reserved even
+    /// then, until the reservation is dropped.
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), Error> {
         let state = &self.control.0;
         let bytes = bytes as u64;

@@ -1,5 +1,5 @@
-//! Turns a message into a document. Invariant: every payload gives a document that both sinks
-//! accept and return unchanged.
+//! Turns a message into a JSON document. Invariant: every payload gives a document that both SQLite
+//! and PostgreSQL accept and return unchanged.
 
 #[doc(hidden)]
 pub mod description;
@@ -48,7 +48,7 @@ pub enum Source<'a> {
 /// One row of a collection's table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// `_id`. It is below 2^53, and ascends in arrival order.
+    /// The document's `_id`, which is below 2^53 and ascends in arrival order.
     pub id: u64,
     /// The topic name or routing key.
     pub topic: String,
@@ -114,8 +114,9 @@ fn parse(payload: &[u8]) -> Option<Json> {
     Json::parse(text.trim_end_matches(['\0', '\r', '\n']))
 }
 
-/// The document of a JSON payload, whose fields move to `_original` if the broker adds one of the
-/// same name. Like the functions below, it omits the closing brace.
+/// Starts the document of a JSON payload. Fields for which `is_added` is true would collide with
+/// the broker's fields, and move to `_original`. Like the functions below, this omits the closing
+/// brace, so that the broker's fields can be appended.
 fn from_json(json: Json, is_added: impl Fn(&str) -> bool) -> String {
     if !json.text.starts_with('{') {
         let mut doc = json.text;

@@ -185,6 +185,7 @@ impl Query {
             Documents::Generated(generate) => {
                 let mut pipeline = Pipeline::new(&self.stages, deadline, each);
                 let mut flow = Ok(ControlFlow::Continue(()));
+                // The generator cannot return an error, so `flow` keeps the first one.
                 generate(&mut |document| {
                     if flow == Ok(ControlFlow::Continue(())) {
                         flow = pipeline.push(Document::Text(document.to_string().into()));

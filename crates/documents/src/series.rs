@@ -3,6 +3,10 @@
 //! Documents are counted in the order of their ids. Invariant: the series have each reading of the
 //! documents up to [`State::counted_id`] exactly once, and a rollup takes a document only if its id
 //! is above all that it has. So counting a document again changes nothing.
+//!
+//! A reading is one number in a document, and a rollup summarizes the readings of a quarter hour,
+//! hour or day. Counting a document adds its readings to the series. A cluster member's series have
+//! a gap if documents were deleted before it could count them.
 
 mod fold;
 mod query;
@@ -58,9 +62,12 @@ impl<'a> Series<'a> {
         self.read(Instant::now() + READ_TIMEOUT, |tables| tables.state())
     }
 
-    /// Reads the state for the node that writes the series, and creates missing tables. That node
-    /// has every document that no copy has counted, so its series have no gap. This also works
-    /// while its file is being fetched.
+    /// Reads the state on the node that writes the series, and creates missing tables. Returns
+    /// `None` if the collection has never had series.
+    ///
+    /// The gap flag is cleared, because that node has every document that is still uncounted.
+    /// Unlike [`Series::state`], this also works while a lost file is being fetched from other
+    /// nodes.
     pub fn open(self) -> Result<Option<State>, Error> {
         self.free(|tables, _| {
             let Some(before) = tables.state()? else {
@@ -141,7 +148,8 @@ impl<'a> Series<'a> {
         })
     }
 
-    /// Counts a bounded number of the stored documents up to the id `until`.
+    /// Counts a bounded number of the stored documents up to the id `until`. Returns the new state,
+    /// and the readings that a limit excluded.
     pub fn fill(self, until: u64) -> Result<(State, Skipped), Error> {
         self.free(|tables, rows_max| {
             let before = tables.existing_state()?;
@@ -152,6 +160,7 @@ impl<'a> Series<'a> {
                 if fold.state.counted_id >= until || bytes >= FILL_BYTES_MAX {
                     break;
                 }
+                // `None` selects the documents of all topics.
                 let (rows, last) =
                     tables.documents(fold.state.counted_id, until, rows_max, None)?;
                 for row in &rows {

@@ -1,4 +1,8 @@
 //! Writes one collection: moves batches from its backlog to the sink, and enforces its retention.
+//!
+//! The backlog is the queue in which messages wait, and settling an entry removes it. The sink is
+//! the database, and its cursor names the last entry that it has stored. The collections of a
+//! virtual host share one thread, and a turn is one bounded period of work for one collection.
 
 use std::time::{Duration, Instant};
 use std::{panic, thread};
@@ -18,25 +22,26 @@ use crate::flaws::Flaws;
 use crate::rules::Rules;
 use crate::series::SeriesWriter;
 
-/// Batches per turn, after which the other collections have theirs.
+/// The most batches that one turn stores.
 const BATCHES_MAX: usize = 8;
 
 /// The time between two checks of the retention while nothing is written.
 const TRIM_EVERY: Duration = Duration::from_secs(1);
 
-/// Deletions per turn: enough to outrun a batch, and few enough not to stall the next.
+/// The most deletion statements in one trim. They remove more than a batch adds, without delaying
+/// the next batch for long.
 const TRIMS_MAX: usize = 16;
 
 /// A collection, with where its messages come from and go to.
 pub(crate) struct Target<'a> {
     pub(crate) ingest: &'a Ingest,
     pub(crate) shard: &'a ShardDriver,
-    /// `None` on a single node.
+    /// The replication state in a cluster, or `None` on a single node.
     pub(crate) leader: Option<&'a Leader>,
     pub(crate) sink: &'a dyn Sink,
     pub(crate) backlog: &'a BacklogView,
     pub(crate) rules: &'a Rules,
-    /// The flaws of all collections of the virtual host.
+    /// The counts of problems in payloads, for all collections of the virtual host.
     pub(crate) flaws: &'a Mutex<Map<QueueId, Flaws>>,
 }
 
@@ -48,7 +53,7 @@ pub(crate) struct Writer {
     sent: u64,
     /// The last sequence that is known to be settled.
     settled: u64,
-    /// `None` while documents may exceed the retention.
+    /// When retention was last applied completely, or `None` if more may have to be deleted.
     trimmed_at: Option<Instant>,
     series: SeriesWriter,
 }
@@ -72,12 +77,14 @@ impl Writer {
             self.trim(target)?;
         }
 
-        // Counting the stored documents must outrun the new ones.
+        // While the series are being filled from stored documents, store few new ones, so that the
+        // filling catches up.
         let batches = if self.series.is_filling(cursor) {
             1
         } else {
             BATCHES_MAX
         };
+        // Sequence 0 reads from the start of the backlog.
         let mut next = target.read(Sequence(0), cursor)?;
         let mut has_more = false;
         for number in 1..=batches {
@@ -115,8 +122,12 @@ impl Writer {
         self.cursor = None;
     }
 
+    /// Brings the collection up to date with other nodes and with the journal, and returns its
+    /// cursor.
     fn open(&mut self, target: &Target<'_>) -> Result<Cursor, Error> {
         let backlog = target.backlog;
+        // `recovered` is the last sequence from before this process or leader started. If no such
+        // entry remains, they have all been settled.
         if backlog.head.is_none_or(|head| head > backlog.recovered) {
             self.settled = self.settled.max(backlog.recovered.0);
         }
@@ -143,9 +154,10 @@ impl Writer {
         if stored.sequence <= sequence {
             return Ok(stored);
         }
-        // The cursor is also ahead if a later leader has moved it.
+        // The cursor is also ahead if a later leader has moved it, so confirm the leadership first.
         target.as_leader(Leader::sync)?;
-        // Later sequences of this journal name other messages than those that the sink has.
+        // The journal was restored and will reuse these sequences for new messages. Move the cursor
+        // back with an append of no rows, so that those messages are not skipped.
         let rewound = Cursor { sequence, ..stored };
         sink.append(&backlog.collection, &[], stored, rewound)?;
         target.warn("the collection is newer than the journal; its documents are kept");
@@ -219,7 +231,7 @@ impl Target<'_> {
         )
     }
 
-    /// Makes the other copies follow a change.
+    /// Starts replicating the collection's changes to the other members of a cluster.
     pub(crate) fn send(&self) {
         if let Some(leader) = self.leader {
             leader.send(&self.backlog.collection);

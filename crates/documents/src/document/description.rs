@@ -1,4 +1,6 @@
-//! Makes the documents of a message whose rule describes its readings.
+//! Builds the documents of a message according to its ingest rule. A rule can name the field with
+//! the device's time, turn topic levels into fields, keep headers, and split an array into one
+//! document for each element.
 
 use std::fmt::Write as _;
 
@@ -9,14 +11,14 @@ use super::json::{self, Json};
 use super::{RESERVED, Row, Source, from_json, from_other, leaves, name_text, parse};
 use crate::time;
 
-/// A longer array is stored as one document.
+/// The longest array that is split. A longer one is stored as one document.
 const ELEMENTS_MAX: usize = 10_000;
 
-/// An array is also stored as one document if its documents would repeat more bytes of the topic
-/// than this. If they would repeat more bytes of the headers, only the first gets the headers.
+/// The most bytes that the documents of a split array may repeat. If the copies of the topic exceed
+/// it, the array is not split. If those of the headers do, only the first document gets them.
 const REPEATED_BYTES_MAX: usize = 8 << 20;
 
-/// What a rule says about its messages. The default adds nothing to a document.
+/// The settings of an ingest rule that add fields to documents. The default adds none.
 #[derive(Clone, Debug, Default)]
 pub struct Description {
     /// The dotted path of the device's time, which becomes `_time`.
@@ -28,7 +30,7 @@ pub struct Description {
 /// A message for a collection.
 #[derive(Clone, Copy)]
 pub struct Arrival<'a> {
-    /// In milliseconds since 1970.
+    /// The arrival time, in milliseconds since 1970.
     pub received_at: u64,
     /// Where it was published.
     pub source: Source<'a>,
@@ -40,12 +42,12 @@ pub struct Arrival<'a> {
     pub splits: bool,
 }
 
-/// What was wrong with a message. It is stored all the same.
+/// A problem with a message that does not prevent storing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
     /// Its payload is text or binary.
     NotJson,
-    /// Its payload begins like a JSON object or array, but is none.
+    /// The payload begins like a JSON object or array, but is not valid JSON.
     BrokenJson,
     /// A document has no usable time.
     Time,
@@ -99,6 +101,7 @@ impl Description {
 
 /// The number of a document among those of its message, if an array was split.
 pub fn element(row: &Row) -> Option<u64> {
+    // The broker writes `_element` directly before `_id`, so the JSON need not be parsed.
     let (start, _) = row.doc.rsplit_once(r#","_id":"#)?;
     let (_, number) = start.rsplit_once(r#""_element":"#)?;
     number.parse().ok()
@@ -113,6 +116,8 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
+    /// Builds one row. `json` is `None` if the payload is not JSON, and `element` is the position
+    /// in a split array.
     fn row(&self, id: u64, json: Option<Json>, element: Option<u64>, flaws: &mut Vec<Flaw>) -> Row {
         let Arrival {
             received_at,
@@ -133,6 +138,7 @@ impl Builder<'_> {
             from_other(payload)
         };
 
+        // A document without fields is only an opening brace, and needs no comma.
         if doc.len() > 1 {
             doc.push(',');
         }

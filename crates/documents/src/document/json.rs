@@ -8,10 +8,11 @@ use std::fmt::Write;
 
 use super::DOCUMENT_BYTES_MAX;
 
-/// Nested arrays and objects. With the levels that wrap them, it is below `serde_json`'s 128.
+/// The deepest nesting of arrays and objects. It leaves room below `serde_json`'s limit of 128 for
+/// the objects that are later wrapped around a payload.
 const DEPTH_MAX: usize = 100;
 
-/// PostgreSQL needs several hundred bytes for each value while it parses a document.
+/// The most values in a document. PostgreSQL needs several hundred bytes for each while parsing.
 const VALUES_MAX: usize = 500_000;
 
 /// The longest number that keeps its digits.
@@ -23,7 +24,8 @@ const SPARE_BYTES: usize = 128;
 /// A JSON value in normal form.
 pub(super) struct Json {
     pub(super) text: String,
-    /// The members of the objects that are open, and at the end those of the outermost one.
+    /// During parsing, the members of all unfinished objects. Afterwards, only the members of the
+    /// outermost object remain.
     members: Vec<Member>,
 }
 
@@ -35,6 +37,8 @@ struct Member {
     end: usize,
 }
 
+/// A recursive-descent parser that appends the normal form to `json`. Its methods return `None` if
+/// the input is invalid or exceeds a limit.
 struct Parser<'a> {
     rest: &'a str,
     json: Json,
@@ -42,7 +46,7 @@ struct Parser<'a> {
 }
 
 impl Json {
-    /// `None` if the input is not JSON or exceeds a limit.
+    /// Parses and normalizes the input. Returns `None` if it is not JSON or exceeds a limit.
     pub(super) fn parse(input: &str) -> Option<Self> {
         let json = Self {
             text: String::with_capacity(input.len() + SPARE_BYTES),
@@ -72,6 +76,7 @@ impl Json {
         let start = members.first()?.start;
         // Among equal keys the last member sorts first, so `dedup_by_key` keeps it.
         members.sort_unstable_by(|a, b| key(a).cmp(&key(b)).then(b.start.cmp(&a.start)));
+        // If all neighbouring keys differ, there are no duplicates.
         if members.is_sorted_by(|a, b| key(a) != key(b)) {
             return Some(());
         }
@@ -79,6 +84,7 @@ impl Json {
         let mut kept = self.members.split_off(first);
         kept.dedup_by_key(|member| key(member));
         kept.sort_unstable_by_key(|member| member.start);
+        // Write the object again without the duplicates, and adjust the members' positions.
         let mut object = String::new();
         for member in kept {
             let moved = member.start - start - object.len();
@@ -317,6 +323,7 @@ fn push_number(json: &mut String, number: &str, mantissa: &str) -> Option<()> {
     } else {
         let double: f64 = number.parse().ok()?;
         if double == 0.0 || double.is_infinite() {
+            // The number is out of a float's range, so it is kept as a string.
             push_quoted(json, number);
         } else {
             let fraction = if double.fract() == 0.0 { ".0" } else { "" };

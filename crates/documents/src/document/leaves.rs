@@ -1,4 +1,5 @@
-//! Visits the numbers and strings of a JSON object that are not inside an array.
+//! Visits the leaves of a JSON object, which are its values other than nested objects, without
+//! building a tree. An array is one leaf, and its elements are not visited.
 
 use std::fmt;
 
@@ -15,7 +16,7 @@ pub(crate) enum Leaf<'a> {
 }
 
 impl Leaf<'_> {
-    /// The time that it stands for. A text without an offset is in UTC.
+    /// Reads the leaf as a time, in milliseconds since 1970. A text without an offset is in UTC.
     pub(crate) fn time(self) -> Option<i64> {
         match self {
             Self::Number(number) => time::from_epoch(number),

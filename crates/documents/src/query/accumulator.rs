@@ -7,7 +7,7 @@ use serde_json::Number;
 use super::sort::{self, Rank};
 use super::value::Value;
 
-/// The memory that a growing array or tree may have in reserve for each value.
+/// The unused capacity that a growing array or tree may have for each value.
 const SPARE_BYTES: usize = size_of::<Value>();
 
 /// The first node of a `BTreeSet` has room for this many values.
@@ -24,8 +24,9 @@ pub(super) enum Accumulator {
     Max(Option<Value>),
     First(Option<Value>),
     Last(Option<Value>),
-    /// The values and their size.
+    /// The values of `$push`, and the memory that they use.
     Push(Vec<Value>, usize),
+    /// The values of `$addToSet`, and the memory that they use.
     Set(BTreeSet<Value>, usize),
     Top(Option<Box<Ranked>>),
     Bottom(Option<Box<Ranked>>),
@@ -51,6 +52,7 @@ pub(super) struct Place {
 pub(super) struct Total {
     count: u64,
     integers: i128,
+    /// The sum of the floats, or `None` if all numbers were integers.
     floats: Option<f64>,
     compensation: f64,
 }
@@ -60,6 +62,7 @@ pub(super) struct Total {
 pub(super) struct Variance {
     count: f64,
     mean: f64,
+    /// The sum of the squared differences from the mean.
     squares: f64,
     is_sample: bool,
 }
@@ -89,6 +92,7 @@ impl Accumulator {
     pub(super) fn add(&mut self, value: Option<Value>, place: Place, ranks: Vec<Rank>) {
         let is_missing = value.is_none();
         let mut value = value.unwrap_or_default();
+        // An empty arm keeps the current value, because the new one does not qualify.
         match self {
             Self::Sum(total) | Self::Average(total) => total.add(&value),
             Self::Deviation(variance) => variance.add(&value),
@@ -106,6 +110,7 @@ impl Accumulator {
                 values.push(value);
             }
             Self::Set(values, bytes) => {
+                // Objects that differ only in the order of their fields are equal.
                 value.sort_fields();
                 let spare_values = if values.is_empty() { NODE_CAPACITY } else { 1 };
                 let size = value.bytes() + spare_values * SPARE_BYTES;

@@ -83,6 +83,7 @@ pub(super) fn subtract(call: Call<'_>) -> Outcome {
 
 pub(super) fn divide(call: Call<'_>) -> Outcome {
     check_divisor(call)?;
+    // Division has no integer form: its result is always a float.
     binary(call, |_, _| None, |a, b| a / b)
 }
 
@@ -106,12 +107,14 @@ pub(super) fn square_root(call: Call<'_>) -> Outcome {
     Ok(Some(Value::float(float.sqrt())))
 }
 
+/// Applies a function of one argument: `exact` to an integer, and `rounded` to a float.
 pub(super) fn map(call: Call<'_>, exact: fn(i128) -> i128, rounded: fn(f64) -> f64) -> Outcome {
     let number = Operand::of(call, 0)?;
     let result = Operand::new(number.integer.map(exact), rounded(number.float));
     Ok(Some(result.value()))
 }
 
+/// Combines all arguments, beginning with `start`. The result is null if an argument is null.
 fn fold(call: Call<'_>, start: i128, exact: Exact, rounded: fn(f64, f64) -> f64) -> Outcome {
     let mut result = Operand::new(Some(start), 0.0);
     for position in 0..call.count() {
@@ -167,6 +170,7 @@ impl Rounding {
         text.parse().unwrap_or(float)
     }
 
+    /// Rounds a number to a multiple of `unit`.
     fn to_multiple(self, number: Operand, unit: i128) -> Operand {
         let unit = Operand::new(Some(unit), 0.0);
         let remainder = number.remainder(unit);

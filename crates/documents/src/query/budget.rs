@@ -7,8 +7,9 @@ use super::syntax::invalid;
 use crate::Error;
 use crate::control::{Control, Memory};
 
+/// The most memory that a query's sorts and groups may hold.
 const HELD_MIB_MAX: u64 = 32;
-/// Enough for the parsed form of the largest document.
+/// The most memory that `$unwind` stages may hold. It fits the parsed form of the largest document.
 const UNWOUND_MIB_MAX: u64 = 64;
 
 /// The deadline is checked after this many steps. A step is at most one pass over a document.
@@ -27,6 +28,7 @@ pub(super) struct Clock {
     deadline: Option<Instant>,
     control: Control,
     steps: Cell<u32>,
+    /// The first error, kept for callers that can return only a `bool`.
     failure: OnceCell<Error>,
 }
 
@@ -71,7 +73,8 @@ impl Clock {
         Ok(())
     }
 
-    /// Counts one step within a document. Once it returns false, [`Clock::result`] says why.
+    /// Counts one step of work within a document, and returns whether the query may continue. If
+    /// not, [`Clock::result`] returns the error.
     pub(super) fn step(&self) -> bool {
         self.steps.set(self.steps.get().wrapping_add(1));
         if self.steps.get().is_multiple_of(STEPS_PER_CHECK) {

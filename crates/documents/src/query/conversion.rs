@@ -44,6 +44,7 @@ impl Function {
     pub(super) fn apply(&self, value: &Value) -> Result<Value, Error> {
         match self {
             Self::Bucket(buckets) => buckets.key(value),
+            // All other functions turn null into null.
             _ if matches!(value, Value::Null) => Ok(Value::Null),
             Self::Double => float(value).map(Value::float).ok_or_else(|| {
                 mismatch("$toDouble", "a number, or a string that holds one", value)
@@ -110,6 +111,7 @@ impl Buckets {
             .iter()
             .map(constant)
             .collect::<Result<Vec<_>, _>>()?;
+        // Values have the same rank if they have the same JSON type.
         let ascends = boundaries.is_sorted_by(|a, b| a.rank() == b.rank() && a < b);
         let (lowest, highest) = match boundaries.as_slice() {
             [lowest, .., highest] if ascends => (lowest, highest),

@@ -5,7 +5,8 @@ use crate::Error;
 use crate::sink::{Copies, CopyState};
 
 impl Copies {
-    /// Gives a copy exactly these indexes.
+    /// Creates and drops indexes so that a copy has exactly those of `paths`, and raises its index
+    /// version to at least `version`.
     pub fn set_indexes(
         &self,
         state: &CopyState,
@@ -20,6 +21,7 @@ impl Copies {
         for path in paths.iter().filter(|path| !state.indexes.contains(path)) {
             create_index(sink, name, path)?;
         }
+        // The version is not incremented, because this repeats a change that was made elsewhere.
         self.raise_index_version(name, 0, version)
     }
 }

@@ -1,7 +1,8 @@
 //! Dates, which are milliseconds since 1970 in UTC, and `$dateTrunc`.
 //!
-//! Bins are counted from the start of the year 2000 in their time zone. As in MongoDB, those of
-//! days and larger units follow the local calendar, and the others have a fixed length.
+//! `$dateTrunc` divides time into intervals, called bins, which are counted from the start of the
+//! year 2000 in their time zone. As in MongoDB, bins of days and larger units follow the local
+//! calendar, and smaller ones have a fixed length.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -73,17 +74,18 @@ impl Length {
             .map_or(Some(1), Value::as_i64)
             .filter(|size| (1..=BIN_SIZE_MAX).contains(size))
             .ok_or_else(|| needs("$dateTrunc", "a binSize that is a positive whole number"))?;
-        let fixed = |origin, unit: i64| Self::Fixed {
+        let fixed_length = |origin, unit: i64| Self::Fixed {
             origin,
             milliseconds: unit.saturating_mul(size),
         };
         let bins = match options.get("unit").and_then(Value::as_str) {
-            Some("millisecond") => fixed(midnight, 1),
-            Some("second") => fixed(midnight, 1000),
-            Some("minute") => fixed(midnight, 60_000),
-            Some("hour") => fixed(midnight, 3_600_000),
-            Some("day") => fixed(ORIGIN, DAY),
-            Some("week") => fixed(first_week(options.get("startOfWeek"))?, 7 * DAY),
+            Some("millisecond") => fixed_length(midnight, 1),
+            Some("second") => fixed_length(midnight, 1000),
+            Some("minute") => fixed_length(midnight, 60_000),
+            Some("hour") => fixed_length(midnight, 3_600_000),
+            // Days and weeks apply to dates that are already shifted to local time.
+            Some("day") => fixed_length(ORIGIN, DAY),
+            Some("week") => fixed_length(first_week(options.get("startOfWeek"))?, 7 * DAY),
             Some("month") => Self::Months(size),
             Some("quarter") => Self::Months(3 * size),
             Some("year") => Self::Months(12 * size),
@@ -184,6 +186,7 @@ pub(super) fn zone(operator: &str, options: &Value) -> Result<TimeZone, Error> {
 
 /// How many milliseconds a zone is ahead of UTC.
 fn offset(zone: &TimeZone, date: i64) -> i64 {
+    // A date outside the library's range uses the offset at the nearest end of that range.
     let nearest = if date < 0 {
         Timestamp::MIN
     } else {
@@ -193,7 +196,8 @@ fn offset(zone: &TimeZone, date: i64) -> i64 {
     i64::from(zone.to_offset(time).seconds()) * 1000
 }
 
-/// The first date at which a zone's clocks show `local`, or have skipped it.
+/// Converts a local time, in milliseconds since 1970 on the zone's clocks, to a date. A repeated
+/// local time gives its first occurrence, and a skipped one gives a date after the gap.
 fn from_local(zone: &TimeZone, local: i64) -> i64 {
     let time = Timestamp::from_millisecond(local)
         .and_then(|time| zone.to_timestamp(TimeZone::UTC.to_datetime(time)));

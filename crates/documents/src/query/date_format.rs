@@ -72,6 +72,7 @@ impl DateFormat {
     }
 }
 
+/// Appends the value of one of MongoDB's format specifiers. Returns `None` if it is unknown.
 fn push(text: &mut String, specifier: char, local: DateTime, offset_seconds: i32) -> Option<()> {
     let minutes = offset_seconds / 60;
     let written = match specifier {

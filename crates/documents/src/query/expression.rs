@@ -1,4 +1,4 @@
-//! Expressions and their syntax. `scope` evaluates them.
+//! Parses MongoDB's aggregation expressions. The module `scope` evaluates them.
 
 use super::conversion::Function;
 use super::date::{self, Bins};
@@ -16,11 +16,12 @@ const SPECIAL: &str = "$and, $or, $cond, $switch, $ifNull, $convert, $toDouble, 
 
 pub(super) enum Expression {
     Literal(Value),
-    /// `$$REMOVE`.
+    /// `$$REMOVE`, which evaluates to a missing field.
     Missing,
+    /// `$$ROOT`, the whole document.
     Root,
     Field(Path),
-    /// A top-level field with any name.
+    /// A top-level field from `$getField`, whose name may contain dots or start with `$`.
     Member(String),
     Object(Vec<(String, Self)>),
     Array(Vec<Self>),
@@ -78,6 +79,7 @@ impl Expression {
         arguments.iter().map(Self::parse).collect()
     }
 
+    /// Parses a string that starts with `$`, which is a field path or a variable.
     fn reference(text: &str) -> Result<Self, Error> {
         match text {
             "$$ROOT" => return Ok(Self::Root),
@@ -110,7 +112,7 @@ impl Expression {
                 arguments if arguments.len() >= 2 => Ok(Self::IfNull(arguments)),
                 _ => Err(needs(name, "an array of at least 2 arguments")),
             },
-            "$getField" => Self::member(operand),
+            "$getField" => Self::parse_get_field(operand),
             "$toDouble" => Self::cast(name, operand, Function::Double),
             "$toInt" => Self::cast(name, operand, Function::Int),
             "$toLong" => Self::cast(name, operand, Function::Long),
@@ -145,8 +147,10 @@ impl Expression {
         Ok(Self::Call(operator, arguments))
     }
 
-    /// If this is an ISO string and `other` is a time field, makes the string evaluate to its time
-    /// in the documents in which that field is a number.
+    /// Lets an ISO 8601 string be compared with `_time` or `_received_at`.
+    ///
+    /// If `self` is such a string and `other` is such a field, `self` becomes a conditional. It
+    /// yields milliseconds where the field is a number, and the original string elsewhere.
     fn read_as_time(&mut self, other: &Self) -> Result<(), Error> {
         if let (Self::Literal(text), Self::Field(path)) = (&*self, other)
             && date::is_time_field(path)
@@ -194,7 +198,7 @@ impl Expression {
         ))
     }
 
-    fn member(operand: &Value) -> Result<Self, Error> {
+    fn parse_get_field(operand: &Value) -> Result<Self, Error> {
         let name = "$getField";
         let (field, input) = if operand.as_object().is_none() || syntax::is_operator(operand) {
             (Self::parse(operand)?, Self::Root)
@@ -209,6 +213,7 @@ impl Expression {
         }
     }
 
+    /// Parses a cast such as `$toInt`. A cast of a constant is evaluated at once.
     fn cast(name: &str, operand: &Value, function: Function) -> Result<Self, Error> {
         let [input] = <[Self; 1]>::try_from(Self::arguments(operand)?)
             .map_err(|_| needs(name, "one argument"))?;
@@ -220,6 +225,7 @@ impl Expression {
         Ok(input.converted(function))
     }
 
+    /// Parses a conversion whose input is the option named `key`.
     fn convert(name: &str, options: &Value, key: &str, function: Function) -> Result<Self, Error> {
         Ok(Self::Convert(Box::new(Conversion {
             input: Self::required(name, options, key)?,
@@ -263,6 +269,7 @@ impl Expression {
         }
     }
 
+    /// Adds the top-level fields that the expression reads, so that others need not be parsed.
     pub(super) fn add_needed_fields(&self, needs: &mut NeededFields) {
         if let Self::Root = self {
             *needs = NeededFields::ALL;
@@ -276,7 +283,7 @@ impl Expression {
         }
     }
 
-    /// Whether a value in a document can make it fail, other than by its size.
+    /// Whether evaluation can fail for some document, apart from exceeding a size limit.
     pub(super) fn can_fail(&self) -> bool {
         matches!(self, Self::Call(..) | Self::Switch(..) | Self::Convert(_))
             || self.children().into_iter().any(Self::can_fail)

@@ -1,4 +1,5 @@
-//! Filters and their syntax.
+//! Parses MongoDB's query filters. The module `matching` evaluates them, and `translate` turns them
+//! into SQL.
 
 use std::cmp::Ordering;
 
@@ -23,6 +24,7 @@ pub(super) enum Logic<T> {
     All(Vec<Self>),
     Any(Vec<Self>),
     Not(Box<Self>),
+    /// A single condition.
     Is(T),
 }
 
@@ -39,6 +41,7 @@ pub(super) enum Test {
     In(Vec<Value>),
     Compare {
         operand: Value,
+        /// How a value must compare with the operand: `Greater` for `$gt`, and `Less` for `$lt`.
         side: Ordering,
         or_equal: bool,
     },
@@ -113,6 +116,7 @@ impl<T> Logic<T> {
 }
 
 impl Filter {
+    /// Parses a filter. `operator` names its place in the query, for error messages.
     pub(super) fn parse(operator: &str, filter: &Value) -> Result<Self, Error> {
         let parts = syntax::object(operator, filter)?
             .iter()
@@ -152,10 +156,11 @@ impl Filter {
             .collect()
     }
 
+    /// Parses the conditions on one field. Only `_time` and `_received_at` accept dates.
     fn field(path: &Path, operand: &Value) -> Result<Self, Error> {
         let is_time = date::is_time_field(path);
         let converted = if is_time {
-            Some(without_dates(operand)?)
+            Some(dates_to_numbers(operand)?)
         } else {
             None
         };
@@ -169,13 +174,14 @@ impl Filter {
             if let Test::Within(shape) = test {
                 Condition::Within(Some(path.clone()), shape)
             } else if is_time {
-                Condition::Field(path.clone(), test.with_times())
+                Condition::Field(path.clone(), test.with_numeric_times())
             } else {
                 Condition::Field(path.clone(), test)
             }
         }))
     }
 
+    /// Adds the top-level fields that the filter reads, so that others need not be parsed.
     pub(super) fn add_needed_fields(&self, needs: &mut NeededFields) {
         for condition in self.conditions() {
             match condition {
@@ -220,16 +226,16 @@ impl Filter {
 }
 
 /// Replaces each `{"$date": …}` by its number.
-fn without_dates(operand: &Value) -> Result<Value, Error> {
+fn dates_to_numbers(operand: &Value) -> Result<Value, Error> {
     if let Some(("$date", date)) = syntax::single(operand) {
         date::literal(date)
     } else if let Value::Array(items) = operand {
-        let items = items.iter().map(without_dates);
+        let items = items.iter().map(dates_to_numbers);
         items.collect::<Result<_, _>>().map(Value::Array)
     } else if let Value::Object(fields) = operand {
         let fields = fields
             .iter()
-            .map(|(name, value)| Ok((name.clone(), without_dates(value)?)));
+            .map(|(name, value)| Ok((name.clone(), dates_to_numbers(value)?)));
         fields.collect::<Result<_, _>>().map(Value::Object)
     } else {
         Ok(operand.clone())
@@ -239,7 +245,7 @@ fn without_dates(operand: &Value) -> Result<Value, Error> {
 impl Test {
     /// Extends the test to compare numbers with the times that its ISO strings stand for. The
     /// comparison with strings remains, because a payload's own `_time` can be a string.
-    fn with_times(mut self) -> Self {
+    fn with_numeric_times(mut self) -> Self {
         if let Self::In(values) = &mut self {
             let times: Vec<_> = values.iter().filter_map(date::of_text).collect();
             values.extend(times);
@@ -336,6 +342,7 @@ impl Test {
         Ok(Logic::Is(Self::In(values)))
     }
 
+    /// Parses `$elemMatch`, whose operand tests either an element itself or its fields.
     fn element(operand: &Value) -> Result<Self, Error> {
         let first = syntax::object("$elemMatch", operand)?.first();
         let logical = first.is_some_and(|(name, _)| matches!(&**name, "$and" | "$or" | "$nor"));

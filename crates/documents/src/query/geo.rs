@@ -46,13 +46,15 @@ pub(super) struct Ring {
     distance_max: f64,
 }
 
-/// The order of `$near`, on a field or on `lat` and `lon`.
+/// The sort by distance that `$near` implies.
 pub(super) struct Near {
+    /// The field with the position. Without it, the top-level fields `lat` and `lon` are used.
     pub(super) path: Option<Path>,
     pub(super) ring: Ring,
 }
 
 impl Point {
+    /// Reads a point from `[lon, lat]`, a GeoJSON point, or an object with `lon` and `lat`.
     fn of(value: &Value) -> Option<Self> {
         Self::of_pair(value)
             .or_else(|| Self::of_geojson(value))
@@ -139,6 +141,7 @@ impl Near {
         if let Some(path) = &self.path {
             path.any(document, &mut |found| {
                 if let Found::Field(value) | Found::Element(value) = found {
+                    // An array is either a list of points or one coordinate pair, so try both.
                     let items = value.as_array().unwrap_or_default().iter();
                     values.extend(items.chain([value]).map(Point::of));
                 }

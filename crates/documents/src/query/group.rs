@@ -27,6 +27,7 @@ pub(super) struct Group {
     /// The order of `$first` and `$last`, if it is not that of the input.
     pub(super) order: Option<Sort>,
     outputs: Vec<Output>,
+    /// The top-level fields that must be parsed from each document.
     needs: NeededFields,
 }
 
@@ -43,12 +44,14 @@ struct Output {
     argument: Expression,
     /// The `sortBy` of `$top` and `$bottom`.
     order: Option<Sort>,
+    /// The empty accumulator with which each group starts.
     initial: Accumulator,
 }
 
 /// A `$group` in progress.
 pub(super) struct Grouper<'a> {
     group: &'a Group,
+    /// The state of each group, by the group's key.
     held: BTreeMap<Value, State>,
     /// Whether `_id` orders documents with equal sort keys, instead of their arrival.
     pub(super) ties_by_id: bool,
@@ -59,7 +62,7 @@ pub(super) struct Grouper<'a> {
 struct State {
     accumulators: Box<[Accumulator]>,
     /// The sort keys of the first and the last document.
-    ends: Option<Box<[Vec<Rank>; 2]>>,
+    rank_bounds: Option<Box<[Vec<Rank>; 2]>>,
 }
 
 impl Group {
@@ -109,7 +112,8 @@ impl Group {
         })
     }
 
-    /// Takes over the sort before it, or returns it if an output needs all of its order.
+    /// Takes over the preceding `$sort` and returns `None`. If an output such as `$push` needs all
+    /// documents in order, the sort is returned instead, and must run as a separate stage.
     pub(super) fn absorb(&mut self, sort: Sort) -> Option<Sort> {
         let needs_full_order = |output: &Output| {
             output.order.is_some() || matches!(output.initial, Accumulator::Push(..))
@@ -125,6 +129,7 @@ impl Group {
     /// Returns the document of each group that determines the result, or `None` if all are needed.
     pub(super) fn deciding_document(&self) -> Option<DecidingDocument> {
         let outputs = &self.outputs;
+        // Skipping documents would hide the errors that they cause.
         if outputs.iter().any(|output| output.argument.can_fail()) {
             None
         } else if outputs
@@ -188,10 +193,11 @@ impl Output {
 }
 
 impl State {
-    /// Records the sort keys of a document. Of equal ones, the earlier document comes first.
+    /// Records a document's sort keys (its ranks), and returns whether it is now the group's first
+    /// or last document. With equal keys, the document that arrived earlier comes first.
     fn place(&mut self, ranks: Vec<Rank>) -> Place {
-        let Some([first, last]) = self.ends.as_deref_mut() else {
-            self.ends = Some(Box::new([ranks.clone(), ranks]));
+        let Some([first, last]) = self.rank_bounds.as_deref_mut() else {
+            self.rank_bounds = Some(Box::new([ranks.clone(), ranks]));
             return Place {
                 is_first: true,
                 is_last: true,
@@ -207,8 +213,8 @@ impl State {
         Place { is_first, is_last }
     }
 
-    fn ends_bytes(&self) -> usize {
-        self.ends
+    fn rank_bounds_bytes(&self) -> usize {
+        self.rank_bounds
             .as_deref()
             .into_iter()
             .flatten()
@@ -238,6 +244,7 @@ impl<'a> Grouper<'a> {
         let memory = &mut budget.held;
 
         let entry = self.held.entry(group.key_in(&mut scope)?);
+        // In input order, each new document is the last of its group so far.
         let mut place = Place {
             is_first: matches!(entry, Entry::Vacant(_)),
             is_last: true,
@@ -251,23 +258,25 @@ impl<'a> Grouper<'a> {
                 .iter()
                 .map(|output| output.initial.clone())
                 .collect(),
-            ends: None,
+            rank_bounds: None,
         });
 
         if !self.is_sorted
             && let Some(order) = &group.order
         {
-            memory.release(state.ends_bytes());
+            memory.release(state.rank_bounds_bytes());
             place = state.place(order.ranks(&fields, self.ties_by_id));
-            memory.hold(state.ends_bytes(), "$group", MEMORY_ADVICE)?;
+            memory.hold(state.rank_bounds_bytes(), "$group", MEMORY_ADVICE)?;
         }
 
         for (accumulator, output) in state.accumulators.iter_mut().zip(&group.outputs) {
             let value = scope.evaluate(&output.argument)?;
+            // `$top` and `$bottom` have their own sort keys, and do not break ties by `_id`.
             let ranks = output
                 .order
                 .as_ref()
                 .map(|order| order.ranks(&fields, false));
+            // Charge the accumulator's new size in place of its old one.
             memory.release(accumulator.bytes());
             accumulator.add(value, place, ranks.unwrap_or_default());
             memory.hold(accumulator.bytes(), "$group", MEMORY_ADVICE)?;
@@ -278,7 +287,7 @@ impl<'a> Grouper<'a> {
     /// Takes the next document of the result.
     pub(super) fn pop(&mut self, budget: &mut Allowance) -> Option<Document<'static>> {
         let (key, state) = self.held.pop_first()?;
-        budget.release(entry_bytes(&key, self.group) + state.ends_bytes());
+        budget.release(entry_bytes(&key, self.group) + state.rank_bounds_bytes());
         let mut fields = vec![("_id".to_owned(), key)];
         for (accumulator, output) in state.accumulators.into_iter().zip(&self.group.outputs) {
             budget.release(accumulator.bytes());

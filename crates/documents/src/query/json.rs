@@ -9,8 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::value::Value;
 use crate::Error;
 
-/// A stage that needs more fields reads all. A longer list would take more time to search than it
-/// saves.
+/// The longest list of needed fields. A stage that needs more parses all fields, because searching
+/// a longer list would take more time than it saves.
 const NEEDED_NAMES_MAX: usize = 32;
 
 /// A document on its way through a pipeline.
@@ -95,6 +95,7 @@ fn parse_stored(text: &str, needs: &NeededFields) -> Result<Value, Error> {
     let mut value = serde_json::Deserializer::from_str(text)
         .deserialize_any(Reader(needs))
         .map_err(|error| Error::Unavailable(format!("a stored document is unreadable: {error}")))?;
+    // SQLite and PostgreSQL return fields in different orders.
     value.sort_fields();
     Ok(value)
 }

@@ -42,7 +42,8 @@ impl Key {
         let bound = |text: String| sql(dialect, "CAST({} AS text)", [Expr::val(text)]);
         let tag = match (self, dialect) {
             (Self::Number(number), Dialect::Sqlite) => {
-                // SQLite reads the operand as it reads documents, so that both round alike.
+                // SQLite reads the operand as it reads documents, so that both round alike. The
+                // literal 9e999 overflows to infinity, and adding 0.0 makes the result a float.
                 let text = format!("{number:e}").replace("inf", "9e999");
                 return sql(dialect, "json_extract({}, '$') + 0.0", [bound(text)]);
             }
@@ -76,6 +77,7 @@ pub(super) fn of_path(dialect: Dialect, path: &Path) -> Expr {
     let parts = path.parts();
     let parents = (1..parts.len()).filter_map(|length| parts.get(..length));
     let mut key = of_value(dialect, parts);
+    // Wrap the key in a test for an array at each parent, with the outermost parent tested first.
     for parent in parents.rev() {
         let kind = type_at(dialect, parent);
         let array = Key::Array.to_sql(dialect);
@@ -119,6 +121,8 @@ fn of_value(dialect: Dialect, parts: &[String]) -> Expr {
         Dialect::Postgres => {
             let value = postgres_value(parts);
             let number = postgres_number(sql(dialect, "CAST({} AS numeric)", [value.clone()]));
+            // `#>>` with an empty path unquotes a JSON string. The space keeps `{ }` from being a
+            // placeholder.
             let text = text_key(dialect, sql(dialect, "{} #>> '{ }'", [value.clone()]));
             let template = format!(
                 "CASE {{}} WHEN 'number' THEN {{}} WHEN 'string' THEN {{}} \
@@ -141,8 +145,9 @@ fn text_key(dialect: Dialect, text: Expr) -> Expr {
     sql(dialect, &template, [text])
 }
 
-/// The bits of a float in hexadecimal, inverted if it is negative. The cast to a float fails on
-/// numbers that are too large or too small, so they never reach it.
+/// Encodes a number as text that sorts numerically: `n` and the float's bits in hexadecimal, or `m`
+/// and the inverted bits if it is negative. The number is clamped first, because PostgreSQL's cast
+/// fails outside a float's range.
 fn postgres_number(number: Expr) -> Expr {
     let bits = "encode(float8send(CAST(least(abs($1), 1.7976931348623157e308) AS float8)), 'hex')";
     let template = format!(

@@ -1,6 +1,11 @@
 //! The keys that a condition accepts.
 //!
 //! Invariant: a document that meets the condition has one of these keys, or the key `Array`.
+//!
+//! A key is the SQL value that stands for a document's field in an index (see the module `key`).
+//! Keys round numbers and shorten strings, so different values can share one. They sort as numbers,
+//! then strings, then `Missing` and the other types. A set of keys is exact if every document with
+//! one of them meets the condition.
 
 use std::cmp::Ordering;
 
@@ -13,6 +18,7 @@ const EXACT_NUMBER_MAX: f64 = 9_007_199_254_740_992.0;
 
 #[derive(Clone, Debug)]
 pub(super) enum Keys {
+    /// A list of individual keys.
     Points(Vec<Key>),
     Range(End, End),
 }
@@ -45,7 +51,8 @@ impl End {
 }
 
 impl Keys {
-    /// The keys of a test, and whether every document with one of them passes it.
+    /// Returns the keys that a test accepts, and whether they are exact. Returns `None` if the test
+    /// cannot be expressed as keys.
     pub(super) fn of(test: &Test) -> Option<(Self, bool)> {
         match test {
             Test::In(values) => Self::equal_to(values),
@@ -62,6 +69,7 @@ impl Keys {
                 Some(topic) => Self::equal_to(&[Value::Text(topic.to_owned())]),
                 None => Some(Self::starting_with(filter.prefix(), false)),
             },
+            // Only arrays pass these tests, and the key `Array` is always implied.
             Test::Size(_) | Test::Element(_) | Test::ElementFields(_) => {
                 Some((Self::Points(Vec::new()), true))
             }
@@ -110,6 +118,7 @@ impl Keys {
         for value in values {
             let (key, exact) = key_of(value)?;
             all_exact &= exact;
+            // A comparison with null also matches a missing field.
             if key == Key::Null {
                 keys.push(Key::Missing);
             }
@@ -130,6 +139,8 @@ impl Keys {
                 } else {
                     number_range()
                 };
+                // An inexact key is shared by values on both sides of the operand, so it is
+                // included.
                 let end = End::new(key, or_equal || !exact);
                 let (low, high) = if side.is_gt() {
                     (end, high)
@@ -143,6 +154,7 @@ impl Keys {
             Key::Missing | Key::Null => vec![Value::Null],
             Key::Bool(_) => vec![Value::Bool(false), Value::Bool(true)],
         };
+        // The remaining types have so few values that each can be tested.
         let passes = |value: &Value| value.cmp(operand) == side || (or_equal && value == operand);
         Self::equal_to(&all_of_type.into_iter().filter(passes).collect::<Vec<_>>())
     }
@@ -171,7 +183,8 @@ impl Keys {
         }
     }
 
-    /// Removes keys that another condition on the same path refuses.
+    /// Narrows the keys by another condition on the same path. The result includes their
+    /// intersection, but can be larger.
     pub(super) fn narrow(&mut self, other: Self) {
         match (&mut *self, other) {
             (Self::Range(low, high), Self::Range(other_low, other_high)) => {
@@ -188,8 +201,8 @@ impl Keys {
     }
 }
 
-/// The key of an operand, and whether all values with that key are equal. An array counts as
-/// exact, because a document with that key is never decided by it.
+/// Returns the key of an operand, and whether all values with that key are equal. An array counts
+/// as exact, because documents with arrays are always tested again outside the database.
 pub(super) fn key_of(value: &Value) -> Option<(Key, bool)> {
     Some(match value {
         Value::Null => (Key::Null, true),

@@ -1,4 +1,8 @@
-//! Decides whether a document matches a filter. SQL only approximates this.
+//! Decides whether a document matches a filter. The filter's SQL translation only preselects
+//! documents.
+//!
+//! The `Clock` enforces the query's time limit. Once its `step` returns false, tests return false
+//! at once, and `Filter::matches` reports the clock's error.
 
 use super::budget::Clock;
 use super::filter::{Condition, Filter, Test};
@@ -39,6 +43,8 @@ fn exists(path: &Path, document: &Value) -> bool {
 }
 
 impl Test {
+    /// Tests what a path leads to. As in MongoDB, a missing field counts as null, and most tests
+    /// accept an array if they accept one of its elements.
     fn accepts_found(&self, found: Found<'_>, clock: &Clock) -> bool {
         let tests_whole_array = matches!(
             self,
@@ -66,6 +72,7 @@ impl Test {
                 or_equal,
             } => {
                 let order = value.sorted().as_ref().cmp(operand);
+                // Only values of the same type (rank) are comparable.
                 value.rank() == operand.rank() && (order == *side || (*or_equal && order.is_eq()))
             }
             Self::Time(numbers, texts) => {

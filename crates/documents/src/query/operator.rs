@@ -15,7 +15,7 @@ pub(super) struct Operator {
     name: &'static str,
     arity: Arity,
     /// Whether the result is null if an argument is null or missing.
-    passes_null: bool,
+    propagates_null: bool,
     function: fn(Call<'_>) -> Outcome,
 }
 
@@ -38,24 +38,24 @@ enum Arity {
 static OPERATORS: &[Operator] = &[
     Operator::new("$add", Arity::Any, arithmetic::add),
     Operator::new("$multiply", Arity::Any, arithmetic::multiply),
-    Operator::passing_null("$subtract", Arity::Two, arithmetic::subtract),
-    Operator::passing_null("$divide", Arity::Two, arithmetic::divide),
-    Operator::passing_null("$mod", Arity::Two, arithmetic::remainder),
-    Operator::passing_null("$pow", Arity::Two, arithmetic::power),
-    Operator::passing_null("$sqrt", Arity::One, arithmetic::square_root),
-    Operator::passing_null("$abs", Arity::One, |call| {
+    Operator::propagating_null("$subtract", Arity::Two, arithmetic::subtract),
+    Operator::propagating_null("$divide", Arity::Two, arithmetic::divide),
+    Operator::propagating_null("$mod", Arity::Two, arithmetic::remainder),
+    Operator::propagating_null("$pow", Arity::Two, arithmetic::power),
+    Operator::propagating_null("$sqrt", Arity::One, arithmetic::square_root),
+    Operator::propagating_null("$abs", Arity::One, |call| {
         arithmetic::map(call, i128::abs, f64::abs)
     }),
-    Operator::passing_null("$floor", Arity::One, |call| {
+    Operator::propagating_null("$floor", Arity::One, |call| {
         arithmetic::map(call, |n| n, f64::floor)
     }),
-    Operator::passing_null("$ceil", Arity::One, |call| {
+    Operator::propagating_null("$ceil", Arity::One, |call| {
         arithmetic::map(call, |n| n, f64::ceil)
     }),
-    Operator::passing_null("$round", Arity::OneOrTwo, |call| {
+    Operator::propagating_null("$round", Arity::OneOrTwo, |call| {
         Rounding::HalfToEven.apply(call)
     }),
-    Operator::passing_null("$trunc", Arity::OneOrTwo, |call| {
+    Operator::propagating_null("$trunc", Arity::OneOrTwo, |call| {
         Rounding::TowardZero.apply(call)
     }),
     Operator::new("$eq", Arity::Two, |call| {
@@ -89,16 +89,16 @@ static OPERATORS: &[Operator] = &[
     Operator::new("$size", Arity::One, |call| {
         Ok(Some(Value::Number(call.array(0)?.len().into())))
     }),
-    Operator::passing_null("$arrayElemAt", Arity::Two, element),
-    Operator::passing_null("$first", Arity::One, |call| {
+    Operator::propagating_null("$arrayElemAt", Arity::Two, element),
+    Operator::propagating_null("$first", Arity::One, |call| {
         Ok(call.array(0)?.first().cloned())
     }),
-    Operator::passing_null("$last", Arity::One, |call| {
+    Operator::propagating_null("$last", Arity::One, |call| {
         Ok(call.array(0)?.last().cloned())
     }),
-    Operator::passing_null("$split", Arity::Two, split),
+    Operator::propagating_null("$split", Arity::Two, split),
     Operator::new("$concat", Arity::Any, concatenate),
-    Operator::new("$getField", Arity::Two, member),
+    Operator::new("$getField", Arity::Two, get_field),
 ];
 
 impl Operator {
@@ -106,18 +106,19 @@ impl Operator {
         Self {
             name,
             arity,
-            passes_null: false,
+            propagates_null: false,
             function,
         }
     }
 
-    const fn passing_null(
+    /// Creates an operator whose result is null if any argument is null or missing.
+    const fn propagating_null(
         name: &'static str,
         arity: Arity,
         function: fn(Call<'_>) -> Outcome,
     ) -> Self {
         Self {
-            passes_null: true,
+            propagates_null: true,
             ..Self::new(name, arity, function)
         }
     }
@@ -145,7 +146,7 @@ impl Operator {
 
     pub(super) fn apply(&self, arguments: &[Option<Value>]) -> Outcome {
         let is_null = |argument: &Option<Value>| matches!(argument, None | Some(Value::Null));
-        if self.passes_null && arguments.iter().any(is_null) {
+        if self.propagates_null && arguments.iter().any(is_null) {
             return Ok(Some(Value::Null));
         }
         (self.function)(Call {
@@ -170,6 +171,7 @@ impl<'a> Call<'a> {
         mismatch(self.name, form, self.get(position))
     }
 
+    /// Returns an argument, or `None` if it is a missing field.
     fn present(self, position: usize) -> Option<&'a Value> {
         self.arguments.get(position)?.as_ref()
     }
@@ -211,6 +213,7 @@ fn contains(call: Call<'_>) -> Outcome {
     Ok(Some(Value::Bool(found)))
 }
 
+/// Implements `$arrayElemAt`. A negative position counts from the end.
 fn element(call: Call<'_>) -> Outcome {
     let items = call.array(0)?;
     let position = call
@@ -252,7 +255,7 @@ fn concatenate(call: Call<'_>) -> Outcome {
     Ok(Some(Value::Text(text)))
 }
 
-fn member(call: Call<'_>) -> Outcome {
+fn get_field(call: Call<'_>) -> Outcome {
     let name = call.text(0)?;
     Ok(match call.present(1) {
         Some(Value::Null) => Some(Value::Null),

@@ -11,7 +11,7 @@ const BYTES_MAX: usize = 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Path(Vec<String>);
 
-/// A place where a path ends.
+/// A value that a path leads to. A path through an array can lead to several.
 #[derive(Clone, Copy)]
 pub(super) enum Found<'a> {
     Missing,
@@ -96,6 +96,7 @@ pub(super) fn position(part: &str) -> Option<usize> {
     part.parse().ok()
 }
 
+/// Follows `parts` from `value`, and returns whether `test` accepts any value that they lead to.
 fn any(value: Option<&Value>, parts: &[String], test: &mut dyn FnMut(Found<'_>) -> bool) -> bool {
     let Some(value) = value else {
         return test(Found::Missing);

@@ -15,12 +15,13 @@ const STATE_BYTES: usize = 32;
 const STATES_MIN: usize = 32;
 const STATES_MAX: usize = 8192;
 
-/// A search visits each state at most once for each byte of the text.
+/// The most work in one search, in visits to states. A search visits each state at most once for
+/// each byte of the text.
 const VISITS_MAX: usize = 1 << 29;
-/// A search that may take longer than this checks the clock first.
+/// A search that may need more visits than this first checks the query's time limit.
 const UNCHECKED_VISITS_MAX: usize = 1 << 16;
 
-/// A search keeps 32 bytes for each capture group in each state.
+/// The limit on capture groups times states. A search keeps 32 bytes for each such pair.
 const GROUP_STATES_MAX: usize = 1 << 16;
 
 pub(super) struct Pattern {
@@ -63,7 +64,8 @@ impl Pattern {
             ))
         };
 
-        // The library reports a pattern's size only by refusing it.
+        // The library does not report a pattern's compiled size, so double the size limit until the
+        // pattern fits.
         let mut states = STATES_MIN;
         let regex = loop {
             match builder.size_limit(states * STATE_BYTES).build() {
@@ -140,6 +142,7 @@ fn prefix(pattern: &str) -> Option<Prefix> {
                     is_sufficient: true,
                 });
             }
+            // Escaped punctuation is literal, except for the word boundaries `\<` and `\>`.
             Some('\\') => characters.next().filter(|character| {
                 character.is_ascii_punctuation() && !matches!(character, '<' | '>')
             }),

@@ -24,6 +24,7 @@ pub(super) struct Pipeline<'a, 'b> {
     output: Output<'a, 'b>,
 }
 
+/// The state that all steps share: the query's limits, and the receiver of its results.
 struct Output<'a, 'b> {
     budget: Budget,
     each: &'a mut EachDocument<'b>,
@@ -105,6 +106,7 @@ impl<'a, 'b> Pipeline<'a, 'b> {
     }
 }
 
+/// Gives a document to the first of `steps`, or to the receiver if no step is left.
 fn push(steps: &mut [Step<'_>], document: Document<'_>, output: &mut Output<'_, '_>) -> Flow {
     let Some((step, later)) = steps.split_first_mut() else {
         return Ok((output.each)(&document.text()));
@@ -160,6 +162,7 @@ impl<'a> Step<'a> {
         }
     }
 
+    /// Takes the next document that the step has held back until the end of its input.
     fn pop(&mut self, budget: &mut Allowance) -> Option<Document<'static>> {
         match self {
             Self::Sort(sorter) => sorter.pop(budget),

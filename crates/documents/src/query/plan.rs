@@ -22,12 +22,14 @@ pub(super) struct Order {
     pub(super) id_descending: bool,
 }
 
-/// The keys that every match has in an index.
+/// A search in the index of one path. Every matching document has one of these index keys, or an
+/// array on the path.
 #[derive(Clone)]
 pub(super) struct Lookup {
     pub(super) path: Path,
     pub(super) keys: Keys,
-    /// Whether a match can also have any string, if `keys` is a range.
+    /// Whether all strings must be read as well as the range in `keys`. This is needed for a time
+    /// field, which can hold a number or a string.
     pub(super) includes_texts: bool,
 }
 
@@ -111,6 +113,7 @@ impl Order {
     }
 }
 
+/// Returns one lookup for each indexed path that the filter restricts, most selective first.
 fn lookups(filter: &Filter, indexes: &[String]) -> Vec<Lookup> {
     let indexed = |path: &Path| {
         translate::column(path).is_some() || indexes.contains(&path.parts().join("."))
@@ -143,7 +146,8 @@ impl Lookup {
         }
     }
 
-    /// The documents with an array on a path.
+    /// Returns a lookup of only the documents with an array on the path. It needs no keys, because
+    /// every lookup includes those documents.
     pub(super) fn arrays(path: &Path) -> Self {
         Self::new(path.clone(), Keys::Points(Vec::new()))
     }

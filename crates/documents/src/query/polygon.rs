@@ -71,12 +71,15 @@ impl Polygon {
         })
     }
 
+    /// Parses the rings of one GeoJSON polygon and projects them. Returns `None` if they are
+    /// invalid or do not fit in one hemisphere.
     fn spherical(rings: &Value) -> Option<Self> {
         let rings: Vec<_> = rings
             .as_array()?
             .iter()
             .map(parse_closed_ring)
             .collect::<Option<_>>()?;
+        // Skip the first corner, which the last one repeats.
         let centre = centre(rings.first()?.get(1..)?);
         let distances = rings
             .iter()

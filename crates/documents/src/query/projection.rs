@@ -13,6 +13,7 @@ const PATHS_MAX: usize = 1000;
 
 pub(super) struct Projection {
     change: Change,
+    /// The top-level fields that must be parsed from each document.
     needs: NeededFields,
 }
 
@@ -32,6 +33,7 @@ struct Tree {
 }
 
 enum Node {
+    /// A field that is named with a flag such as 1 or 0, to include or exclude it.
     Listed,
     Computed(Expression),
     Nested(Tree),
@@ -72,6 +74,7 @@ impl Projection {
             .find(|leaf| !leaf.is_id_flag())
             .or_else(|| leaves.first())
             .is_some_and(Leaf::is_included);
+        // `_id` is included unless the projection mentions it.
         if inclusive && !leaves.iter().any(|leaf| leaf.path.first() == "_id") {
             leaves.insert(
                 0,
@@ -106,6 +109,7 @@ impl Projection {
         Ok(Self { change, needs })
     }
 
+    /// Parses `$addFields` or `$set`.
     pub(super) fn adding(operator: &str, operand: &Value) -> Result<Self, Error> {
         let mut leaves = Vec::new();
         let mut tree = Tree::default();
@@ -119,6 +123,7 @@ impl Projection {
         })
     }
 
+    /// Creates the projection of `$replaceRoot` or `$replaceWith`.
     pub(super) fn replacing(root: Expression) -> Self {
         let mut needs = NeededFields::default();
         root.add_needed_fields(&mut needs);
@@ -237,7 +242,8 @@ impl Tree {
     /// Returns the listed fields of an object or an array, and `None` for any other value.
     fn include(&self, value: &Value) -> Option<Value> {
         if let Value::Array(items) = value {
-            // `compute` turns an element without fields into an object.
+            // If fields are computed, keep a null in place of a scalar element. `compute` later
+            // replaces it by an object.
             let placeholder = || self.computes.then_some(Value::Null);
             let items = items
                 .iter()

@@ -1,6 +1,10 @@
 //! Reads the documents that may match, one page per statement.
 //!
 //! Invariant: no statement is running while a document is passed on, and memory holds one page.
+//!
+//! A lookup is a search in one index, which is read in one of two ways. Probing fetches all its
+//! ids, up to a limit, and sorts them in memory. Merging has the database combine the ordered ids
+//! of a few keys, one batch at a time. If neither applies, the table is scanned.
 
 use std::borrow::Cow;
 use std::ops::ControlFlow::{Break, Continue};
@@ -30,7 +34,7 @@ const MERGED_KEYS_MAX: usize = 8;
 /// If such an equality has at most this many ids, they are sorted in memory instead, because
 /// PostgreSQL takes 2 ms to plan the ordered read.
 const UNMERGED_IDS_MAX: u64 = 32;
-/// Other lookups sort their ids in memory. With more ids, they scan the table.
+/// The most ids that a probe fetches for a lookup that cannot be merged.
 const PROBED_IDS_MAX: u64 = 250_000;
 
 type Each<'a> = dyn FnMut(Document<'_>) -> Flow + 'a;
@@ -45,6 +49,7 @@ pub(super) struct Scan<'a> {
     times: Span,
     /// In a scan by time, the last document that was read.
     position: Option<Position>,
+    /// The row limit of the next statement, which adapts to the size of the documents.
     page_rows: u64,
 }
 
@@ -73,12 +78,13 @@ impl<'a> Scan<'a> {
         }
     }
 
+    /// Passes the documents to `each` in order, using the first lookup that is selective enough.
     pub(super) fn run(mut self, lookups: &[Lookup], each: &mut Each<'_>) -> Flow {
         if self.order.time_descending.is_some() {
             return self.read_by_time(lookups, each);
         }
         for lookup in lookups {
-            let merged = if let Keys::Points(keys) = &lookup.keys
+            let mergeable_keys = if let Keys::Points(keys) = &lookup.keys
                 && keys.len() <= MERGED_KEYS_MAX
                 && translate::column(&lookup.path).is_none()
             {
@@ -86,7 +92,7 @@ impl<'a> Scan<'a> {
             } else {
                 None
             };
-            let ids_max = if merged.is_some() {
+            let ids_max = if mergeable_keys.is_some() {
                 UNMERGED_IDS_MAX
             } else {
                 PROBED_IDS_MAX
@@ -98,14 +104,15 @@ impl<'a> Scan<'a> {
                 }
                 return self.read_ids(&ids, each);
             }
-            if let Some(keys) = merged {
+            if let Some(keys) = mergeable_keys {
                 return self.read_merged(&lookup.path, keys, each);
             }
         }
         self.read_pages(None, each)
     }
 
-    /// Sorts a few documents from another index, or follows the index of `received_at`.
+    /// Reads in the order of `received_at`. If a lookup finds few ids, the database sorts only
+    /// those documents. Otherwise it follows the index of `received_at`.
     fn read_by_time(&mut self, lookups: &[Lookup], each: &mut Each<'_>) -> Flow {
         for lookup in lookups {
             if lookup.path.is("_received_at") {
@@ -147,6 +154,7 @@ impl<'a> Scan<'a> {
         Ok(Continue(()))
     }
 
+    /// Reads all remaining pages. `id_filter`, if given, restricts them to a list of ids.
     fn read_pages(&mut self, id_filter: Option<&Expr>, each: &mut Each<'_>) -> Flow {
         loop {
             let (page, has_more) = self.page(id_filter)?;
@@ -214,6 +222,8 @@ impl<'a> Scan<'a> {
         }
     }
 
+    /// Builds the statement for the next page. The flags passed to `id_within` and `column` say
+    /// whether the database may use that column's index.
     fn statement(&self, id_filter: Option<&Expr>) -> SelectStatement {
         let by_id = id_filter.is_none() && self.order.time_descending.is_none();
         let mut query = self.table.statement();
@@ -233,6 +243,7 @@ impl<'a> Scan<'a> {
 
     /// Excludes the documents of the position's millisecond that have already been read.
     fn after(&self, position: Position) -> Expr {
+        // Disable the index of `id`, so that the database keeps following `received_at`.
         let column = column("id", false);
         let beyond = if self.order.id_descending {
             column.lt(position.id)

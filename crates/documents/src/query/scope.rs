@@ -7,7 +7,8 @@ use super::syntax::{invalid, needs};
 use super::value::Value;
 use crate::Error;
 
-/// Expressions can copy a document many times, and each stage can multiply that.
+/// The most memory that expressions may copy for one document. Without a limit, each stage could
+/// multiply the document's size.
 const COPIED_MIB_MAX: usize = 16;
 const COPIED_DEPTH_MAX: usize = 150;
 
@@ -29,6 +30,7 @@ impl<'a> Scope<'a> {
 
     /// The value of an expression, or `None` for a missing field.
     pub(super) fn evaluate(&mut self, expression: &Expression) -> Result<Option<Value>, Error> {
+        // `step` returns false once the query has timed out or been stopped.
         if !self.clock.step() {
             self.clock.result()?;
         }
@@ -44,6 +46,7 @@ impl<'a> Scope<'a> {
             }
             Expression::And(expressions) => Some(Value::Bool(!self.any_is(false, expressions)?)),
             Expression::Or(expressions) => Some(Value::Bool(self.any_is(true, expressions)?)),
+            // The remaining cases count their own memory, so they bypass `charge_copy`.
             Expression::Object(fields) => return self.object(fields).map(Some),
             Expression::Array(items) => return self.array(items).map(Some),
             Expression::Switch(branches, default) => {
@@ -127,6 +130,7 @@ impl<'a> Scope<'a> {
         }
     }
 
+    /// Counts a new value towards the limits on depth and size, and returns it.
     fn charge_copy(&mut self, value: Value) -> Result<Value, Error> {
         if value.depth() > COPIED_DEPTH_MAX {
             return Err(invalid(format!(

@@ -18,7 +18,9 @@ const ENTRY_BYTES: usize = 160;
 pub(super) struct Sort {
     /// The keys, which are empty in a sort by distance.
     pub(super) keys: Vec<SortKey>,
+    /// The origin of a sort by distance, from `$near`.
     near: Option<Near>,
+    /// The top-level fields that must be parsed from each document.
     needs: NeededFields,
 }
 
@@ -37,7 +39,8 @@ pub(super) enum Rank {
 /// A sort in progress, which keeps only the first documents of its result.
 pub(super) struct Sorter<'a> {
     sort: &'a Sort,
-    keep: u64,
+    /// The most documents that later stages can use.
+    documents_max: u64,
     arrivals: u64,
     /// Whether `_id` orders documents with equal keys, instead of their arrival.
     pub(super) ties_by_id: bool,
@@ -80,6 +83,7 @@ impl Sort {
     }
 
     pub(super) fn add_needed_fields(&self, needs: &mut NeededFields) {
+        // `_id` may be needed to break ties.
         needs.add("_id");
         for key in &self.keys {
             needs.add(key.path.first());
@@ -130,6 +134,7 @@ fn collect<'a>(value: &'a Value, parts: &[String], found: &mut Vec<Option<&'a Va
         (Some([]), Some(_)) => found.push(Some(NULL)),
         (Some(items), None) => found.extend(items.iter().map(Some)),
         (Some(items), Some((part, rest))) => {
+            // The part is either a position in the array, or a field of each element.
             match path::position(part).and_then(|index| items.get(index)) {
                 Some(item @ Value::Array(nested)) if rest.is_empty() && !nested.is_empty() => {
                     found.push(Some(item));
@@ -157,10 +162,10 @@ pub(super) fn bytes(ranks: &[Rank]) -> usize {
 }
 
 impl<'a> Sorter<'a> {
-    pub(super) fn new(sort: &'a Sort, keep: u64) -> Self {
+    pub(super) fn new(sort: &'a Sort, documents_max: u64) -> Self {
         Self {
             sort,
-            keep,
+            documents_max,
             arrivals: 0,
             ties_by_id: false,
             held: BTreeMap::new(),
@@ -174,7 +179,7 @@ impl<'a> Sorter<'a> {
     ) -> Result<(), Error> {
         let fields = document.read(&self.sort.needs)?;
         let ranks = self.sort.ranks(&fields, self.ties_by_id);
-        if self.held.len() as u64 >= self.keep {
+        if self.held.len() as u64 >= self.documents_max {
             // The document replaces the last one, if it sorts before it.
             let Some(last) = self.held.last_entry() else {
                 return Ok(());

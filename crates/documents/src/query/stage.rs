@@ -83,8 +83,8 @@ impl Stage {
     }
 }
 
-/// Joins filters and moves them before sorts, so that the database gets all that come first. A
-/// group takes over the sort before it if it can.
+/// Merges adjacent filters and moves them before sorts, so that the database can apply all leading
+/// filters. Also merges a `$sort` into the `$group` after it, where that is possible.
 pub(super) fn simplify(stages: Vec<Stage>) -> Vec<Stage> {
     let mut simplified = Vec::new();
     let mut conditions = Vec::new();

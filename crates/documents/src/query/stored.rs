@@ -1,4 +1,8 @@
 //! Runs a pipeline on a stored collection.
+//!
+//! The filter is translated to SQL (a `Verdict`), which discards documents that cannot match. The
+//! others are tested again here. A `Walk` reads only the start of an index for a limited sort or a
+//! group, and a `Scan` serves all other queries.
 
 use std::ops::ControlFlow::Continue;
 
@@ -28,6 +32,7 @@ pub(super) fn run(
     if plan.filter.is_none() && starts_with_count(&plan) {
         pipeline.add_count(collection.count);
     } else if let Some(last_id) = table.last_id()? {
+        // Ignore documents that arrive during the query, so that it ends.
         let ids = Span {
             first: plan.ids.first,
             last: plan.ids.last.min(last_id),
@@ -81,6 +86,7 @@ fn feed(
     let clock = Clock::new(table.deadline);
     let matches = |document: &Document<'_>| match plan.filter {
         Some(filter) if !filter.matches(&*document.read(&needs)?, &clock)? => {
+            // A rejected document never reaches the pipeline, so check the time limit here.
             clock.check().map(|()| false)
         }
         _ => Ok(true),

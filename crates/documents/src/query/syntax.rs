@@ -27,6 +27,7 @@ pub(super) fn body(text: &str, keys: &[&str]) -> Result<Value, Error> {
     }
     check_duplicates(&body)?;
     options("the query", &body, keys)?;
+    // A top-level null is the same as a missing key.
     if let Value::Object(fields) = &mut body {
         fields.retain(|(_, value)| *value != Value::Null);
     }
@@ -58,7 +59,7 @@ pub(super) fn invalid(text: impl Into<String>) -> Error {
     Error::Invalid(text.into())
 }
 
-/// The error for an operand of the wrong form.
+/// Returns the error for a malformed operand. `form` describes what the operator expects.
 pub(super) fn needs(operator: &str, form: &str) -> Error {
     invalid(format!("{operator} needs {form}"))
 }

@@ -1,4 +1,8 @@
 //! The statements that read a collection's table.
+//!
+//! A key is the SQL value that stands for a document's field in an index (see the module `key`),
+//! and a lookup is a search for some keys. Every statement returns one integer and one text column,
+//! as the sink (the database) requires.
 
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
@@ -29,6 +33,7 @@ pub(super) struct Table<'a> {
 /// Documents that SQL has counted.
 pub(super) struct Tally {
     pub(super) matching: u64,
+    /// Documents for which SQL cannot evaluate the filter, and which must be read and tested.
     pub(super) undecided: u64,
 }
 
@@ -80,7 +85,7 @@ impl Table<'_> {
         Ok(ids.first().copied())
     }
 
-    /// The ids that an index has for a lookup, in any order, unless there are more than `max`.
+    /// Returns the ids that a lookup finds, in any order, or `None` if there are more than `max`.
     pub(super) fn probe(
         self,
         lookup: &Lookup,
@@ -89,6 +94,7 @@ impl Table<'_> {
     ) -> Result<Option<Vec<i64>>, Error> {
         let mut query = self.statement();
         query.and_where(translate::lookup(self.dialect(), lookup));
+        // Disable the index of `id`, so that the database uses the lookup's index.
         query.and_where(id_within(ids, false)).limit(max + 1);
         let found = self.ids(&mut query)?;
         Ok((found.len() as u64 <= max).then_some(found))
@@ -124,7 +130,9 @@ impl Table<'_> {
             .map(|document| path.value(&document).clone()))
     }
 
-    /// The first ids with one of `keys` or an array. An index has the ids of each key in order.
+    /// Returns the first `limit` ids of the documents that have one of `keys` or an array at a
+    /// path. An index has the ids of each key in order, so one subquery reads each key and a union
+    /// merges them.
     pub(super) fn merge(
         self,
         path: &Path,
@@ -141,8 +149,8 @@ impl Table<'_> {
             let key = key.to_sql(dialect);
             match dialect {
                 Dialect::Sqlite => query.and_where(indexed.clone().eq(key)),
-                // With an equality, the planner would drop the key from the order, and then
-                // consider the primary key.
+                // Use BETWEEN instead of an equality. With an equality, the planner would drop the
+                // key from ORDER BY and might scan the primary key.
                 Dialect::Postgres => query
                     .and_where(indexed.clone().between(key.clone(), key))
                     .order_by_expr(indexed.clone(), order.clone()),
@@ -166,6 +174,8 @@ impl Table<'_> {
         )
     }
 
+    /// Counts documents in the database. `verdict` is the filter in SQL, which is NULL where it
+    /// cannot decide, so `count(verdict)` omits those documents.
     pub(super) fn count(
         self,
         verdict: &Verdict,

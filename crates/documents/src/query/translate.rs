@@ -2,6 +2,9 @@
 //!
 //! Invariant: the translation is TRUE only for a document that matches, and FALSE only for one that
 //! does not. It is NULL where SQL cannot decide, which SQL's AND, OR and NOT handle correctly.
+//!
+//! Conditions compare keys, which are the SQL values that stand for a document's fields (see the
+//! module `key`). Different values can share a key, and all arrays have the key `Array`.
 
 use sea_query::{Expr, ExprTrait};
 
@@ -13,7 +16,8 @@ use super::path::Path;
 use super::plan::Lookup;
 use crate::sink::Dialect;
 
-/// These keep a statement within the databases' limits. The rest of a filter stays undecided.
+/// The limits that keep a statement acceptable to the databases. The part of a filter that exceeds
+/// them translates to NULL.
 const TERMS_MAX: usize = 200;
 const PATH_PARTS_MAX: usize = 128;
 const VALUES_MAX: usize = 2000;
@@ -25,6 +29,7 @@ pub(super) struct Verdict {
     pub(super) exact: bool,
 }
 
+/// A translation in progress, with counts of what it has used of the limits.
 struct Translator {
     dialect: Dialect,
     exact: bool,
@@ -68,6 +73,7 @@ impl Translator {
         }
     }
 
+    /// Combines the parts with a binary SQL template. `empty` is the result if there are no parts.
     fn join(&mut self, parts: &[Filter], template: &str, empty: &'static str) -> Expr {
         let mut terms = Vec::new();
         for part in parts {
@@ -93,6 +99,7 @@ impl Translator {
             let either = [self.test(path, numbers), self.test(path, texts)];
             return sql(self.dialect, "{} OR {}", either);
         }
+        // The flag says whether having one of the keys is sufficient for a match.
         match Keys::of(test) {
             Some((keys, true)) => self.has_key(path, &keys),
             Some((keys, false)) => {
@@ -103,6 +110,8 @@ impl Translator {
         }
     }
 
+    /// Translates a geographic condition. SQL only rules out documents by their field `lat`, and
+    /// only if they have no position at `path`.
     fn within(&mut self, path: Option<&Path>, shape: &Shape) -> Expr {
         let Latitudes { south, north } = shape.latitudes();
         let mut necessary = self.has_key(&Path::field("lat"), &Keys::numbers(south, north));
@@ -145,7 +154,7 @@ impl Translator {
     }
 }
 
-/// The column that repeats a field.
+/// Returns the table column that holds a copy of the field at `path`, if there is one.
 pub(super) fn column(path: &Path) -> Option<&'static str> {
     if path.is("_id") {
         Some("id")
@@ -214,7 +223,8 @@ fn column_in(dialect: Dialect, column: &'static str, keys: &Keys) -> Expr {
 
 fn key_in(dialect: Dialect, key: Expr, keys: &Keys) -> Expr {
     match keys {
-        // Unlike an empty list, this keeps the NULL of an array.
+        // `has_key` turns the key of an array into NULL. This comparison stays NULL then, whereas
+        // an empty IN list would be FALSE.
         Keys::Points(keys) if keys.is_empty() => {
             sql(dialect, "{} = {}", [key, Key::Array.to_sql(dialect)])
         }
@@ -223,11 +233,11 @@ fn key_in(dialect: Dialect, key: Expr, keys: &Keys) -> Expr {
             sql(dialect, "{} IN {}", [key, list])
         }
         Keys::Range(low, high) => {
-            let above = if low.included { ">=" } else { ">" };
-            let below = if high.included { "<=" } else { "<" };
+            let low_operator = if low.included { ">=" } else { ">" };
+            let high_operator = if high.included { "<=" } else { "<" };
             let low = low.key.to_sql(dialect);
             let high = high.key.to_sql(dialect);
-            let template = format!("{{}} {above} {{}} AND {{}} {below} {{}}");
+            let template = format!("{{}} {low_operator} {{}} AND {{}} {high_operator} {{}}");
             sql(dialect, &template, [key.clone(), low, key, high])
         }
     }

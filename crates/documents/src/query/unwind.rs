@@ -70,9 +70,11 @@ impl Unwind {
         let items = match find(&mut document, parts) {
             Some(Value::Array(items)) => std::mem::take(items),
             None | Some(Value::Null) if !self.preserve => return Ok(ControlFlow::Continue(())),
+            // Any other value passes through unchanged, with null as its position.
             _ => return emit(document, Value::Null),
         };
         if items.is_empty() && self.preserve {
+            // As in MongoDB, a preserved document loses its empty array.
             set(&mut document, parts, None);
             return emit(document, Value::Null);
         }

@@ -33,7 +33,7 @@ impl Value {
         Number::from_f64(number).map_or(Self::Null, Self::Number)
     }
 
-    /// The position of its type in the sort order.
+    /// Returns the position of the value's type in MongoDB's sort order.
     pub(super) fn rank(&self) -> u8 {
         match self {
             Self::Null => 0,
@@ -155,13 +155,14 @@ pub(super) fn set_field(fields: &mut Fields, name: &str, value: Option<Value>) {
     }
 }
 
-/// The whole part of a number, or the nearest integer that exists.
+/// Returns the whole part of a float, saturating at the limits of `i128`.
 #[expect(clippy::cast_possible_truncation, reason = "that is its purpose")]
 pub(super) fn truncate(float: f64) -> i128 {
     float as i128
 }
 
-/// Compares integers and floats exactly. Rounding keeps their order, so only a tie is in doubt.
+/// Compares integers and floats exactly. They are first compared as floats. Different large
+/// integers can round to the same float, so a tie is broken by comparing them as integers.
 fn compare_numbers(a: &Number, b: &Number) -> Ordering {
     let whole = |number: &Number| number.as_i128().or_else(|| number.as_f64().map(truncate));
     let rounded = a.as_f64().partial_cmp(&b.as_f64());
@@ -172,6 +173,7 @@ fn compare_numbers(a: &Number, b: &Number) -> Ordering {
 
 impl Ord for Value {
     fn cmp(&self, other: &Self) -> Ordering {
+        /// MongoDB compares the fields of objects by type, then by name, then by value.
         fn by_type((name, value): &(String, Value)) -> (u8, &String, &Value) {
             (value.rank(), name, value)
         }

@@ -5,6 +5,9 @@
 //! documents with arrays are read first, then *bands* of keys of growing size, and the pipeline
 //! still sorts them. Invariant: each document of a band sorts before those of all later bands, and
 //! no document is read twice.
+//!
+//! A key is the SQL value that stands for a field in an index, and a band is a range of consecutive
+//! keys. A lookup is a search for some keys in one index.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow::{Break, Continue};
@@ -31,7 +34,7 @@ use crate::sink::CollectionInfo;
 const BAND_GROWTH_FACTOR: u64 = 8;
 /// The size of the largest band. Beyond it, all remaining documents are read.
 const BAND_DOCUMENTS_MAX: u64 = 200_000;
-/// A probe for this many ids costs little.
+/// The number of ids that can be fetched from an index at little cost.
 const FEW_IDS: u64 = 1000;
 /// Finding one group in its index costs about as much as reading this many documents.
 const DOCUMENTS_PER_GROUP_MIN: u64 = 100;
@@ -96,6 +99,8 @@ impl<'a> Walk<'a> {
         }
     }
 
+    /// Plans a walk for a `$group` that needs only the first or the last document of each group.
+    /// The group's key must be one field or a constant.
     fn of_group(source: Source<'a>, group: &'a Group) -> Result<Option<Self>, Error> {
         let (Some(sort), Some(deciding)) = (&group.order, group.deciding_document()) else {
             return Ok(None);
@@ -140,6 +145,7 @@ impl<'a> Walk<'a> {
         }))
     }
 
+    /// Offers documents to the pipeline, band by band, until the goal is met or none are left.
     pub(super) fn run(mut self, offer: &mut Offer<'_>) -> Result<(), Error> {
         if translate::column(self.path).is_none() {
             let arrays = Lookup::arrays(self.path);
@@ -152,8 +158,9 @@ impl<'a> Walk<'a> {
 
         let mut remaining = self.types();
         let mut size = self.goal.size();
-        // Other lookups are tried once for each band size. For groups the first size is skipped:
-        // until some groups are found, their lookup has all documents.
+        // Each time the band grows, check whether another index can supply all remaining documents
+        // more cheaply. For groups, skip the first check: until some groups are found, the lookup
+        // of the missing groups covers all documents.
         let mut tried_size = if matches!(self.goal, Goal::Groups(..)) {
             size
         } else {
@@ -173,8 +180,9 @@ impl<'a> Walk<'a> {
                     }
                 }
                 Some(Keys::Points(keys)) => {
-                    let is_tie = !keys.contains(&Key::Object);
-                    self.read_band(Keys::Points(keys), is_tie, offer)?;
+                    // All objects share one key, although their values differ.
+                    let has_equal_values = !keys.contains(&Key::Object);
+                    self.read_band(Keys::Points(keys), has_equal_values, offer)?;
                 }
                 None => {}
             }
@@ -234,13 +242,15 @@ impl<'a> Walk<'a> {
             return Ok(None);
         };
 
+        // Split the range at the boundary key, which forms a band of its own. Only that band can be
+        // known to have equal values.
         let end = End::new(key.clone(), false);
-        let below = Keys::Range(low, end.clone());
-        let above = Keys::Range(end, high);
+        let lower_range = Keys::Range(low, end.clone());
+        let upper_range = Keys::Range(end, high);
         let (near, far) = if self.descending {
-            (above, below)
+            (upper_range, lower_range)
         } else {
-            (below, above)
+            (lower_range, upper_range)
         };
         self.read_band(near, false, offer)?;
         self.read_band(Keys::Points(vec![key]), is_exact, offer)?;
@@ -281,20 +291,21 @@ impl<'a> Walk<'a> {
         lookups
     }
 
-    /// Reads the documents of one band. `is_tie` says that they all have equal values.
-    fn read_band(&mut self, keys: Keys, is_tie: bool, offer: &mut Offer<'_>) -> Result<(), Error> {
+    /// Reads the documents of one band. `has_equal_values` says that they all have equal values.
+    fn read_band(&mut self, keys: Keys, has_equal_values: bool, offer: &mut Offer<'_>) -> Result<(), Error> {
         if self.goal.size() == 0 {
             return Ok(());
         }
         let band_lookup = Lookup::new(self.path.clone(), keys.clone());
         let mut lookups = self.other_lookups();
-        // One key may have most of the collection.
+        // A single key may cover most of the collection. Only then are the other lookups tried
+        // first.
         let is_points = matches!(keys, Keys::Points(_));
         if !is_points || lookups.is_empty() || self.source.has_at_most(&band_lookup, FEW_IDS)? {
             lookups.clear();
         }
         lookups.push(band_lookup);
-        let order = if is_tie { self.ties } else { None };
+        let order = if has_equal_values { self.ties } else { None };
         self.read(&[keys], &lookups, order, offer)
     }
 
@@ -391,7 +402,8 @@ impl<'a> Source<'a> {
             }
         }
 
-        // Skip through the index from each value to the next.
+        // Find the distinct values by repeatedly reading the first value, in ascending order, after
+        // the previous one. Give up at a key that several values can share.
         let mut values = BTreeSet::new();
         for _ in 0..=groups_max {
             let rest = Keys::Range(low, high.clone());
@@ -416,6 +428,7 @@ impl Goal<'_> {
         }
     }
 
+    /// Offers a document to the pipeline, and reduces the goal if the document matches.
     fn count(&mut self, document: Document<'_>, offer: &mut Offer<'_>) -> Result<(), Error> {
         match self {
             Self::Documents(count) => {
