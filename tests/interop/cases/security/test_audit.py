@@ -232,3 +232,18 @@ def test_every_node_has_the_same_trail_with_the_address_of_a_forwarded_client(un
         cluster.leader(), cluster.leader(None)
         until(lambda: trail(other.api(), "address", action="queue.deleted") == expected, "the records")
         assert entry.api().get("audit") == other.api().get("audit")
+
+
+def test_the_record_of_a_deleted_queue_counts_unacknowledged_messages_and_delayed_retries(node):
+    server = node()
+    with server.amqp() as conn:
+        channel = conn.channel()
+        retries = {"x-queue-type": "quorum", "x-delayed-retry-type": "all", "x-delayed-retry-min": 3_600_000}
+        declare(conn, channel, "q", arguments=retries)
+        put(conn, "q", b"delayed", b"unacknowledged", b"ready")
+        for _ in range(2):
+            conn.send(channel, "basic.get", queue="q")
+            conn.expect(channel, "basic.get-ok")
+        conn.send(channel, "basic.reject", delivery_tag=1, requeue=True)
+        conn.call(channel, "queue.delete", queue="q")
+    assert trail(server.api(), "details") == [("queue.deleted", "q", {"messages": 3})]

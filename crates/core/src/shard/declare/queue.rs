@@ -208,7 +208,7 @@ impl Shard {
                     return Err(Refusal::InUse(Object::Queue(name)));
                 }
                 let ready = queue.message_count();
-                self.audit_queue(cx, key.connection, "queue.deleted", id);
+                self.audit_queue_deletion(cx, key.connection, id);
                 (saturating_u32(ready), self.remove_queue(cx, id))
             }
             Err(Refusal::NotFound(_)) => (0, Vec::new()),
@@ -287,7 +287,7 @@ impl Shard {
         let ranges = queue.index.ready_sequence_ranges();
         let message_count = queue.index.ready_count();
         let durable = queue.definition.durable;
-        self.audit_queue(cx, key.connection, "queue.purged", id);
+        self.audit_queue(cx, key.connection, "queue.purged", id, message_count);
         let mut after = self.topology_index;
         if message_count > 0 {
             let fact = Fact::Settled {

@@ -97,6 +97,19 @@ impl Shard {
         self.apply(index, fact);
     }
 
+    /// Records that a connection is about to delete a queue, and counts its messages in all states.
+    pub(crate) fn audit_queue_deletion(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        id: QueueId,
+    ) {
+        if let Some(queue) = self.view_queue_by_id(id) {
+            let messages = queue.ready + queue.unsettled;
+            self.audit_queue(cx, connection, "queue.deleted", id, messages);
+        }
+    }
+
     /// Records that a connection is about to delete or purge a queue, unless it is exclusive.
     pub(crate) fn audit_queue(
         &mut self,
@@ -104,14 +117,14 @@ impl Shard {
         connection: ConnectionId,
         action: &'static str,
         id: QueueId,
+        messages: u64,
     ) {
         let queue = self.queues.by_id.get(&id);
         if let Some(queue) = queue.filter(|queue| queue.owner.is_none()) {
             let name = &queue.definition.name;
-            let messages = Some(queue.message_count());
             let record =
                 cx.effects
-                    .audit_record(connection, action, name.as_bytes(), messages, &[]);
+                    .audit_record(connection, action, name.as_bytes(), Some(messages), &[]);
             self.add_or_defer_audit_record(cx, record);
         }
     }

@@ -122,7 +122,7 @@ impl Shard {
         connection: ConnectionId,
         id: QueueId,
     ) {
-        self.audit_queue(cx, connection, "queue.deleted", id);
+        self.audit_queue_deletion(cx, connection, id);
         self.delete_queue(cx, id);
     }
 
