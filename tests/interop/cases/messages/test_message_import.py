@@ -250,3 +250,10 @@ def test_a_repeated_request_stores_nothing_twice_on_the_next_leader(until):
         url = f"amqp://guest:guest@{target.host}:{target.port}"
         subprocess.run([binary(), *PUBLISH, "q", "--url", url], input=lines[5], check=True, timeout=120)
         assert Site(follower).bodies("q") == numbers(6)
+
+
+def test_an_import_accepts_byte_order_marks(site, tmp_path):
+    site.queue("q")
+    (tmp_path / "file").write_bytes(b"".join(b"\xef\xbb\xbf" + one + b"\r\n" for one in (line("a"), b"", line("b"))))
+    site.menzil("messages", "import", "q", tmp_path / "file")
+    assert site.bodies("q") == ["a", "b"]

@@ -18,6 +18,7 @@ use crate::importer::{ImportBatch, Importer};
 use crate::output::{escaped, line, warning};
 
 const LINE_BYTES_MAX: u64 = 1 << 30;
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -187,6 +188,10 @@ fn read_line(
     }
     if bytes as u64 == LINE_BYTES_MAX {
         return Err(io::Error::other("a line must be shorter than 1 GiB"));
+    }
+    // Concatenated files can have a mark at the start of any line.
+    if text.starts_with(BYTE_ORDER_MARK) {
+        text.drain(..BYTE_ORDER_MARK.len());
     }
     Ok(bytes)
 }
