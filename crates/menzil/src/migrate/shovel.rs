@@ -112,7 +112,7 @@ impl Moving<'_> {
             .unwrap_or_else(|error| json!({"reason": error.to_string()}));
         self.progress.count(&status, bar).or_else(|| {
             self.progress
-                .check_wait(&status, self.vhost, self.queue, bar)
+                .check_wait(&status, self.vhost, self.queue, target, bar)
         })
     }
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
+use menzil_ctl::Client;
 use serde_json::Value;
 
 use super::{Outcome, STALL_TIMEOUT, StallCause};
@@ -94,13 +95,16 @@ impl Progress {
         status: &Value,
         vhost: &str,
         queue: &str,
+        target: &Client,
         bar: &ProgressBar,
     ) -> Option<Outcome> {
         let reason = ["blocked", "reason"]
             .into_iter()
             .find_map(|key| status.get(key).and_then(Value::as_str));
         let cause = reason.map_or(StallCause::Other, StallCause::of_reason);
-        if cause == StallCause::MissingDestination {
+        // The reason is that of the last attempt, and the queue may have been imported since.
+        if cause == StallCause::MissingDestination && target.get(&["queues", vhost, queue]).is_err()
+        {
             return Some(Outcome::NotImported);
         }
 
