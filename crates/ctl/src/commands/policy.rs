@@ -17,6 +17,9 @@ pub enum Action {
     ///
     /// When the command exits, the policy is on disk and applied to every exchange
     /// and queue that it matches.
+    ///
+    /// New limits can discard messages at once. So can the loss of the settings of a
+    /// policy that this one replaces or displaces.
     #[command(verbatim_doc_comment, mut_arg("definition", |definition| {
         definition.value_parser(|text: &str| parse_json(text).map(|_| text.to_owned()))
     }))]
@@ -27,6 +30,11 @@ pub enum Action {
         scope: Scope,
     },
     /// Delete a policy
+    ///
+    /// The next matching policy applies at once, and its limits can discard messages.
+    /// An exchange that loses its retention or federation loses its retained messages
+    /// or its upstream queue.
+    #[command(verbatim_doc_comment)]
     Clear {
         /// Policy name
         name: String,

@@ -67,7 +67,8 @@ impl Selection {
             (_, 0) => {
                 return Err(Exit::Usage.because(format!(
                     "nothing was changed; with --yes, {chosen} queues and {messages} messages \
-                     would be {done}"
+                     would be {done}; that run selects and counts them again{}",
+                    change.further_loss()
                 )));
             }
             _ => {
@@ -96,6 +97,17 @@ impl Change {
         match self {
             Self::Purge => "purged",
             Self::Delete { .. } => "deleted",
+        }
+    }
+
+    /// The end of the preview, which names what its table cannot show.
+    fn further_loss(self) -> &'static str {
+        match self {
+            Self::Purge => "",
+            Self::Delete { .. } => {
+                "; an auto-delete exchange that loses its last binding is deleted too, with its \
+                 delayed and retained messages"
+            }
         }
     }
 

@@ -26,6 +26,11 @@ pub(crate) enum Verb {
         name: String,
     },
     /// Change some keys of a shovel or upstream
+    ///
+    /// An auto-delete source queue that loses its last consumer can be deleted with
+    /// its messages. Removing a member of an upstream set deletes its upstream queues
+    /// with their messages.
+    #[command(verbatim_doc_comment)]
     EditLink {
         /// Its name or id
         name: String,
@@ -36,12 +41,26 @@ pub(crate) enum Verb {
     /// Show the state of shovels
     ShovelStatus,
     /// Pause a shovel until it is resumed
+    ///
+    /// An auto-delete source queue that is transient or on RabbitMQ is deleted with
+    /// its messages if it has no other consumer.
+    #[command(verbatim_doc_comment)]
     PauseShovel { name: String },
     /// Resume a paused shovel
     ResumeShovel { name: String },
     /// Make a shovel reconnect now
+    ///
+    /// An auto-delete source queue that is transient or on RabbitMQ is deleted with
+    /// its messages if it has no other consumer.
+    #[command(verbatim_doc_comment)]
     RestartShovel { name: String },
     /// Delete a dynamic shovel
+    ///
+    /// The queue of a shovel with src-exchange is deleted with its messages. An
+    /// auto-delete source queue that loses its last consumer can be deleted with its
+    /// messages. An auto-delete exchange that loses its last binding is deleted too,
+    /// with its delayed and retained messages.
+    #[command(verbatim_doc_comment)]
     DeleteShovel {
         name: String,
         /// Also delete a shovel that the key `internal` protects

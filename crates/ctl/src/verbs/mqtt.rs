@@ -19,8 +19,15 @@ pub(crate) enum Verb {
     /// List the subscriptions of an MQTT session
     ListMqttSubscriptions { client_id: String },
     /// Delete an MQTT session and its messages
+    ///
+    /// The messages of a shared subscription are deleted with its last member.
+    #[command(verbatim_doc_comment)]
     DeleteMqttSession { client_id: String },
     /// Delete the MQTT sessions of offline clients
+    ///
+    /// Their messages are deleted too. The messages of a shared subscription are
+    /// deleted with its last member.
+    #[command(verbatim_doc_comment)]
     DeleteMqttSessions {
         /// Only those offline for at least N seconds
         #[arg(long = "away-seconds", value_name = "N")]

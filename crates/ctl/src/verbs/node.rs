@@ -49,8 +49,20 @@ pub(crate) enum Verb {
     /// Exits when no client is left, and other cluster nodes have taken over.
     ///
     /// Lasts until `revive` or a restart.
+    ///
+    /// Exclusive queues, non-persistent MQTT sessions, and transient auto-delete
+    /// queues that lose their last consumer are deleted with their messages. An
+    /// auto-delete exchange that loses its last binding is deleted too, with its
+    /// delayed and retained messages.
+    #[command(verbatim_doc_comment)]
     Drain(Drain),
     /// Drain the server, and permit a reset
+    ///
+    /// Exclusive queues, non-persistent MQTT sessions, and transient auto-delete
+    /// queues that lose their last consumer are deleted with their messages. An
+    /// auto-delete exchange that loses its last binding is deleted too, with its
+    /// delayed and retained messages.
+    #[command(verbatim_doc_comment)]
     StopApp(Drain),
     /// Delete all data of a single node, after `stop_app`
     ///

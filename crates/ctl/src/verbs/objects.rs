@@ -23,10 +23,17 @@ pub(crate) enum Verb {
     /// Delete the ready messages of a queue
     PurgeQueue { queue: String },
     /// Delete a queue
+    ///
+    /// Unacknowledged messages and delayed retries are deleted with their queue. An
+    /// auto-delete exchange that loses its last binding is deleted too, with its
+    /// delayed and retained messages.
+    #[command(verbatim_doc_comment)]
     DeleteQueue {
         queue: String,
-        /// Delete it only if it has no messages
-        #[arg(long = "if-empty", short = 'e')]
+        /// Refuse if messages wait for delivery.
+        /// Unacknowledged messages are deleted; to keep
+        /// them, use `delete_queues --if-empty`
+        #[arg(long = "if-empty", short = 'e', verbatim_doc_comment)]
         if_empty: bool,
         /// Delete it only if it has no consumers
         #[arg(long = "if-unused")]
@@ -38,10 +45,15 @@ pub(crate) enum Verb {
     /// Purge the queues that match a pattern
     PurgeQueues(Selection),
     /// Delete the queues that match a pattern
+    ///
+    /// Unacknowledged messages and delayed retries are deleted with their queue. An
+    /// auto-delete exchange that loses its last binding is deleted too, with its
+    /// delayed and retained messages.
+    #[command(verbatim_doc_comment)]
     DeleteQueues {
         #[command(flatten)]
         selection: Selection,
-        /// Skip queues that have messages
+        /// Skip queues with messages, even unacknowledged
         #[arg(long = "if-empty")]
         if_empty: bool,
         /// Skip queues that have consumers
@@ -75,6 +87,12 @@ pub(crate) enum Verb {
         allow_discard: bool,
     },
     /// Close a connection
+    ///
+    /// Exclusive queues, non-persistent MQTT sessions, and transient auto-delete
+    /// queues that lose their last consumer are deleted with their messages. An
+    /// auto-delete exchange that loses its last binding is deleted too, with its
+    /// delayed and retained messages.
+    #[command(verbatim_doc_comment)]
     CloseConnection {
         /// Connection name, as shown by `list_connections name`
         name: String,
@@ -82,6 +100,12 @@ pub(crate) enum Verb {
         reason: String,
     },
     /// Close the connections of a virtual host
+    ///
+    /// Exclusive queues, non-persistent MQTT sessions, and transient auto-delete
+    /// queues that lose their last consumer are deleted with their messages. An
+    /// auto-delete exchange that loses its last binding is deleted too, with its
+    /// delayed and retained messages.
+    #[command(verbatim_doc_comment)]
     CloseAllConnections {
         /// Reason sent to the clients
         reason: String,
@@ -96,6 +120,12 @@ pub(crate) enum Verb {
         delay_ms: u64,
     },
     /// Close the connections of a user
+    ///
+    /// Exclusive queues, non-persistent MQTT sessions, and transient auto-delete
+    /// queues that lose their last consumer are deleted with their messages. An
+    /// auto-delete exchange that loses its last binding is deleted too, with its
+    /// delayed and retained messages.
+    #[command(verbatim_doc_comment)]
     CloseAllUserConnections {
         user: String,
         /// Reason sent to the clients
@@ -107,6 +137,10 @@ pub(crate) enum Verb {
         file: PathBuf,
     },
     /// Import definitions; on an error, import nothing
+    ///
+    /// Imported policies, permissions, links and ingest rules apply at once, and can
+    /// discard messages and documents.
+    #[command(verbatim_doc_comment)]
     ImportDefinitions {
         /// Input file; - for standard input
         #[arg(default_value = "-")]

@@ -16,6 +16,11 @@ pub(crate) enum Verb {
     /// Change the metadata of a virtual host
     UpdateVhostMetadata(Metadata),
     /// Delete a virtual host and everything in it
+    ///
+    /// The queues that its links own on other brokers can be deleted too, with their
+    /// messages. An auto-delete source queue that loses its last consumer can be
+    /// deleted with its messages.
+    #[command(verbatim_doc_comment)]
     DeleteVhost { name: String },
     /// Replace the tags of a virtual host
     SetVhostTags { name: String, tags: Vec<String> },
@@ -33,12 +38,30 @@ pub(crate) enum Verb {
     /// Stop copying messages to amq.rabbitmq.trace
     TraceOff,
     /// Create or replace a policy
+    ///
+    /// New limits can discard messages at once. So can the loss of the settings of a
+    /// policy that this one replaces or displaces.
+    #[command(verbatim_doc_comment)]
     SetPolicy(Policy),
     /// Delete a policy
+    ///
+    /// The next matching policy applies at once, and its limits can discard messages.
+    /// An exchange that loses its retention or federation loses its retained messages
+    /// or its upstream queue.
+    #[command(verbatim_doc_comment)]
     ClearPolicy { name: String },
     /// Create or replace an operator policy
+    ///
+    /// New limits can discard messages at once. So can the loss of the settings of a
+    /// policy that this one replaces or displaces.
+    #[command(verbatim_doc_comment)]
     SetOperatorPolicy(Policy),
     /// Delete an operator policy
+    ///
+    /// The next matching policy applies at once, and its limits can discard messages.
+    /// An exchange that loses its retention or federation loses its retained messages
+    /// or its upstream queue.
+    #[command(verbatim_doc_comment)]
     ClearOperatorPolicy { name: String },
     /// Replace the limits of a virtual host
     SetVhostLimits {
@@ -71,6 +94,12 @@ pub(crate) enum Verb {
         value: Value,
     },
     /// Clear a parameter of a virtual host
+    ///
+    /// The queues that a shovel or federation upstream owns at its source are deleted
+    /// with their messages. An auto-delete source queue that loses its last consumer
+    /// can be deleted with its messages. An auto-delete exchange that loses its last
+    /// binding is deleted too, with its delayed and retained messages.
+    #[command(verbatim_doc_comment)]
     ClearParameter {
         /// Component, such as shovel or federation-upstream
         component: String,

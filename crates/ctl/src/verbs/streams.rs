@@ -73,6 +73,10 @@ pub(crate) enum Verb {
     /// Create a super stream
     AddSuperStream(SuperStream),
     /// Delete a super stream and its partitions
+    ///
+    /// Every stream that is bound to its exchange counts as a partition, and is
+    /// deleted with its messages and stored offsets.
+    #[command(verbatim_doc_comment)]
     DeleteSuperStream { name: String },
 }
 

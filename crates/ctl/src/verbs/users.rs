@@ -21,6 +21,12 @@ pub(crate) enum Verb {
         is_hashed: bool,
     },
     /// Delete a user and close its connections
+    ///
+    /// Its MQTT sessions, including those of offline clients, are deleted with their
+    /// messages. So are its exclusive queues, and transient auto-delete queues that
+    /// lose their last consumer. An auto-delete exchange that loses its last binding
+    /// is deleted too, with its delayed and retained messages.
+    #[command(verbatim_doc_comment)]
     DeleteUser { user: String },
     /// Change a user's password
     ChangePassword(Login),
@@ -35,12 +41,33 @@ pub(crate) enum Verb {
         tags: Vec<String>,
     },
     /// Set a user's permissions in a virtual host
+    ///
+    /// A connected MQTT client can lose the queued messages of topics that become
+    /// forbidden. A transient auto-delete queue that loses its last consumer is
+    /// deleted with its messages.
+    #[command(verbatim_doc_comment)]
     SetPermissions(Permissions),
     /// Set a user's permissions in all virtual hosts
+    ///
+    /// A connected MQTT client can lose the queued messages of topics that become
+    /// forbidden. A transient auto-delete queue that loses its last consumer is
+    /// deleted with its messages.
+    #[command(verbatim_doc_comment)]
     SetPermissionsGlobally(Permissions),
     /// Revoke a user's access to a virtual host
+    ///
+    /// This also applies to the user's open connections. Exclusive queues,
+    /// non-persistent MQTT sessions, and transient auto-delete queues that lose their
+    /// last consumer are deleted with their messages. An auto-delete exchange that
+    /// loses its last binding is deleted too, with its delayed and retained messages.
+    #[command(verbatim_doc_comment)]
     ClearPermissions { user: String },
     /// Restrict the routing keys a user may use
+    ///
+    /// A connected MQTT client can lose the queued messages of topics that become
+    /// forbidden. A transient auto-delete queue that loses its last consumer is
+    /// deleted with its messages.
+    #[command(verbatim_doc_comment)]
     SetTopicPermissions {
         user: String,
         /// Topic exchange
