@@ -256,7 +256,7 @@ def test_a_restart_after_a_killed_run_is_reported_for_a_queue_that_is_not_durabl
     source.api.delete("queues/%2F/q")
     source.queue("q", is_durable=is_durable_now)
     if is_durable_now:
-        assert "delete_queue --if-empty" in migrate(*words, "--messages", code=1).stderr
+        assert "delete_queues --vhost='/' '^q$' --if-empty" in migrate(*words, "--messages", code=1).stderr
     target.queue("q", is_durable=is_durable_now)
     result = migrate(*words, "--messages", code=1)
     assert "not durable" in result.stderr

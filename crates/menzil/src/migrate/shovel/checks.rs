@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::{Outcome, SourceQueue, TRANSIENT_KEY};
 use crate::migrate::address::{Address, UrlParts, split};
 use crate::migrate::limits::{DeliveryLimit, room_of};
-use crate::migrate::source::{flag, number, text};
+use crate::migrate::source::{flag, key, number, text};
 
 /// Refuses to take over a shovel that may be connected to another broker.
 pub(super) fn check_address(stored: &Value, address: &Address) -> Result<(), Outcome> {
@@ -66,22 +66,22 @@ pub(super) fn check_quorum_queue(
 /// Whether a shovel may fill, or may have filled, a queue that is not durable. The `stored`
 /// definition of an earlier run counts, because its queues may have been declared again since.
 pub(super) fn allows_transient(
-    source: &Value,
+    source: SourceQueue<'_>,
     target: &Value,
     stored: Option<&Value>,
 ) -> Result<bool, Outcome> {
-    let is_source_durable = flag(source, "durable");
+    let is_source_durable = flag(source.definition, "durable");
     let is_target_durable = flag(target, "durable");
     match stored {
         Some(stored) if flag(stored, TRANSIENT_KEY) => {
             if is_source_durable && !is_target_durable {
-                return Err(Outcome::Failed(
+                return Err(Outcome::Failed(format!(
                     "it is durable by now, but the shovel of an earlier run can move its \
                      messages to a queue that is not; consume that queue on the target until \
-                     `menzil ctl delete_queue --if-empty` succeeds, import the definitions with \
-                     --apply, and check for missing messages"
-                        .to_owned(),
-                ));
+                     `{}` no longer skips it, import the definitions with --apply, and check for \
+                     missing messages",
+                    command_to_delete_if_empty(source)
+                )));
             }
             Ok(true)
         }
@@ -89,4 +89,12 @@ pub(super) fn allows_transient(
         Some(stored) if !flag(stored, "dest-import") => Ok(!is_source_durable),
         Some(_) | None => Ok(!is_source_durable && !is_target_durable),
     }
+}
+
+/// The command uses a pattern, because `delete_queue --if-empty` ignores unacknowledged messages.
+fn command_to_delete_if_empty(source: SourceQueue<'_>) -> String {
+    let (vhost, queue) = key(source.listed);
+    let vhost = vhost.replace('\'', r"'\''");
+    let pattern = regex_lite::escape(queue).replace('\'', r"\x27");
+    format!("menzil ctl delete_queues --vhost='{vhost}' '^{pattern}$' --if-empty --yes")
 }

@@ -65,7 +65,7 @@ impl<'a> Moving<'a> {
             Some(_) | None => is_enforced,
         };
         let had_limit = was_enforced || is_enforced;
-        let is_transient = allows_transient(source.definition, &imported, stored.as_ref())?;
+        let is_transient = allows_transient(source, &imported, stored.as_ref())?;
 
         // Another count would restart the shovel, and reset its count of disconnects.
         let prefetch = match &stored {
