@@ -1,10 +1,12 @@
 //! Changes to a shard's MQTT state. Those that cover many sessions or retained messages release the
 //! shard between steps. They block, so async tasks must not call them.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use crate::storage::commit_log::NotLeader;
 use bytes::Bytes;
+use menzil_base::log;
 use menzil_core::mqtt_import::{Refusal, Step};
 use menzil_core::{
     Discard, DiscardReason, DiscardSource, Glob, Permitted, ResumedSessionClient, SessionClient,
@@ -23,10 +25,19 @@ const SESSIONS_PER_BATCH: usize = 16;
 impl ShardDriver {
     /// Ends the sessions whose encoded owner `is_selected`. False if there are none.
     pub(crate) fn revoke_sessions(&self, node: &Node, is_selected: impl Fn(&Name) -> bool) -> bool {
-        self.change_sessions(node, is_selected, |client, batch, touched| {
+        let ended = Cell::new(0_u64);
+        let has_any = self.change_sessions(node, is_selected, |client, batch, touched| {
             let (shard, mut effects, log) = batch.parts(touched);
             shard.revoke_session(effects.now_ms, client.session, log, &mut effects);
-        })
+            ended.set(ended.get() + 1);
+        });
+        if has_any {
+            log::info(
+                "the MQTT sessions of a deleted user were deleted with their messages",
+                &[("virtual_host", &self.name), ("sessions", &ended.get())],
+            );
+        }
+        has_any
     }
 
     /// See [`menzil_core::Shard::set_users_deleted_through`].
