@@ -306,3 +306,22 @@ def test_the_unfinished_shovel_of_a_quorum_queue_stays_even_without_a_delivery_l
     target.api.delete("policies/%2F/limit")
     migrate(*words, "--messages")
     assert (target.bodies("q"), target.api.get("parameters/shovel")) == (["long"], [])
+
+
+def test_a_queue_that_was_just_imported_again_is_not_reported_as_missing(brokers, until):
+    source, target, words = brokers
+    source.queue("q", *numbers(5))
+    migrate(*words, "--apply")
+    limit(target, {"max-length": 1})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(lambda: target.bodies("q"))
+        command.kill()
+    target.api.delete("queues/%2F/q")
+    target.api.delete("policies/%2F/limit")
+    target.node.stop()
+    target.node.start()
+    until(lambda: "404 NOT_FOUND" in str(target.api.get("shovels")))
+    target.queue("q")
+    result = subprocess.run([binary(), "migrate", *words, "--messages"], check=False, **PIPES)
+    assert "does not have it" not in result.stderr
+    assert target.bodies("q")[-4:] == numbers(5)[1:]
