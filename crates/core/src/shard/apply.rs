@@ -1,6 +1,10 @@
 //! Applies journal facts to the shard's state. This code makes no decisions and allocates no ids or
 //! sequences: each fact carries them. The same code runs when a fact is created and during
 //! recovery.
+//!
+//! A *fact* is the content of a journal record, and an *entry* is a message's place in one queue. A
+//! *store* is an exchange's internal queue of delayed or retained messages. A *backlog* is an
+//! internal queue of messages that wait to be written to a database.
 
 use std::sync::Arc;
 
@@ -50,6 +54,8 @@ impl Shard {
         self.queues.is_replicated = is_replicated;
     }
 
+    /// Applies a single fact, which must not be a group. `origin` identifies the fact by the index
+    /// of its record and its position in that record.
     pub(crate) fn apply_state_change(&mut self, origin: Origin, fact: Fact) {
         match fact {
             Fact::VirtualHostCreated { ref name } => {
@@ -89,6 +95,8 @@ impl Shard {
                 self.policies.remove(&name, is_operator);
                 self.policy_refresh.start();
             }
+            // A chunk is a part of a large body. It changes no state, because a later fact enqueues
+            // the message.
             Fact::Chunk(_) => {}
             Fact::Catalogued {
                 section,
@@ -137,6 +145,7 @@ impl Shard {
                     }
                 }
             }
+            // These entries wait to be dead-lettered.
             Fact::Dying { queue, why, ranges } => {
                 self.queues.apply_pending_dead_letters(queue, why, &ranges);
             }
@@ -174,6 +183,8 @@ impl Shard {
                 );
                 if let Some(queue) = self.queues.by_id.get_mut(&queue) {
                     queue.next_sequence = next.0;
+                    // This fact comes from a checkpoint, so there is no commit to wait for (index
+                    // 0).
                     queue.watermarks.set_journaled_watermark(below, 0);
                 }
             }
@@ -214,6 +225,8 @@ impl Shard {
         }
     }
 
+    /// Creates the declared queue, unless it exists. Only an ordinary queue gets a name in the
+    /// topology; a backlog and the queue of an MQTT shared subscription do not.
     fn apply_queue_declared(&mut self, mut definition: QueueDefinition) {
         let id = definition.id;
         if self.queues.by_id.contains_key(&id) {
@@ -303,6 +316,8 @@ impl Shard {
 }
 
 impl Queues {
+    /// Restores a queue's deduplication keys. They are marked as durable and get the journal index
+    /// 0, so that the confirm of a duplicate waits for no commit.
     fn apply_deduplication_keys(&mut self, queue: QueueId, keys: &[SeenKey]) {
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
@@ -368,6 +383,8 @@ impl Queues {
         queue.watermarks.set_journaled_watermark(below, index);
     }
 
+    /// Loads a block of encoded entries into a queue. `index` is the journal index of the fact that
+    /// holds them.
     fn restore_index_page(&mut self, index: u64, queue: QueueId, entries: Packed) {
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
@@ -435,7 +452,9 @@ impl Queues {
                     && !is_stored
                     && matches!(queue.role, QueueRole::Classic | QueueRole::Session(_))
                 {
-                    // The compact encoding of new entries has no room for the flag.
+                    // The client is resending after a change of leader, so the message may be a
+                    // duplicate. The entry stays unpacked because the compact encoding of new
+                    // entries cannot hold the redelivered flag.
                     item.redelivered = true;
                     item.stays_unpacked = true;
                 }
@@ -532,6 +551,8 @@ impl Queues {
         // not lost, and those written to an external database, which are not delivered.
         let mut is_excluded_from_totals = queue.role.is_delay_or_retention_queue()
             || (queue.role.is_database_ingest_queue() && why == Why::Acknowledged);
+        // One entry of a stream can hold a batch of messages, so the removed messages are counted
+        // by offset.
         if let Some(stream) = queue.role.stream_mut()
             && let [range] = ranges
             && range.first == Sequence(0)

@@ -3,6 +3,10 @@
 //! A snapshot is taken under the shard's lock, by sharing large structures and copying the small
 //! ones that change often. It is written after the lock is released. With many queues, most are
 //! copied beforehand in batches ([`Draft`]); queues that change afterwards are copied again.
+//!
+//! A *fact* is the content of a journal record, and an *entry* is a message's place in a queue. A
+//! queue keeps its entries in blocks called *index pages*, which are *packed* (compactly encoded)
+//! where possible.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,9 +56,13 @@ pub struct Frozen {
     name: Name,
     next_exchange: u64,
     next_queue: u64,
+    /// The number of the last user deletion that the shard has processed.
     users_deleted_through: u64,
     audit: super::operator::audit::AuditOutbox,
+    /// The durable auto-delete exchanges that have had a transient binding.
     transiently_bound: Vec<ExchangeId>,
+    /// The facts that record which queues are on hold, that is, protected from expiry and
+    /// auto-deletion.
     on_hold: Vec<Fact>,
     queue_users: super::clients::lockout::users::QueueUsers,
     interrupted_sessions: BTreeSet<QueueId>,
@@ -65,6 +73,7 @@ pub struct Frozen {
     retained: Vec<SortedTopicBlock>,
     forwarded: ForwardedIdsSnapshot,
     resume: resume::TableSnapshot,
+    /// The maximum number of entries in an index page.
     page_entries: usize,
 }
 
@@ -76,15 +85,19 @@ pub struct Draft {
     batches: usize,
 }
 
+/// A copy of the durable state of one queue.
 #[derive(Debug)]
 struct QueueSnapshot {
     definition: QueueDefinition,
+    /// The sequence that the queue's next entry will get.
     next: Sequence,
     /// For each class of entries, such as a priority, the sequence below which entries may have
     /// been delivered.
     watermarks: Vec<Sequence>,
     pages: Vec<IndexPageContent>,
+    /// The entries that are outside the index pages and are not packed.
     decoded: Vec<QueueItem>,
+    /// The newest entries, which are packed but do not form a page yet.
     packed_tail: Packing,
     arrivals: Arrivals,
     requeued: Vec<Returned>,
@@ -292,6 +305,8 @@ fn write_delivery_counts(
     }
 }
 
+/// Encodes the entries of an index page that survive a restart. Returns `None` if the page has
+/// none.
 fn encode_durable_entries(page: &IndexPageContent) -> Option<Packed> {
     match page {
         IndexPageContent::Packed(page) => {

@@ -41,10 +41,13 @@ pub(crate) struct Clients {
     /// The deadlines of consumers that have an acknowledgement timeout.
     pub(crate) consumer_timers: BTreeSet<(u64, ConsumerId)>,
     /// The acknowledgement deadlines of channels, for messages fetched with `basic.get`.
+    ///
+    /// Both sets of deadlines are ordered by time, so the first element is the next one due.
     pub(crate) channel_timers: BTreeSet<(u64, ChannelKey)>,
     /// Consumers whose acknowledgement timer starts at the end of the current call into the shard.
     pub(crate) pending_ack_timers: Vec<ConsumerId>,
-    /// Tracks the progress of resumable clients. It is `None` until the shard is made resumable.
+    /// Tracks how much input has been executed for the clients that can continue on the next leader
+    /// of a cluster. It is `None` until that feature is enabled.
     pub(crate) tracker: Option<Box<Tracker>>,
 }
 
@@ -84,6 +87,8 @@ impl Clients {
         }
     }
 
+    /// Looks up the slot of a channel and caches it. The progress tracker is told that the channel
+    /// is in use, because the commands that follow may change it.
     #[inline(never)]
     fn switch_channel(&mut self, key: ChannelKey) -> Option<SlotIndex> {
         let slot = self.channels.slot_of(&key)?;
@@ -108,6 +113,7 @@ impl Clients {
             ChannelMode::Confirm { .. } => {}
             ChannelMode::Plain => channel.mode = ChannelMode::Confirm { last: 0 },
         }
+        // The reply depends on no journal record, so it waits for index 0.
         cx.send_reply(key, nowait, 0, Reply::ConfirmSelectOk);
         Ok(())
     }
@@ -119,6 +125,7 @@ pub(crate) struct Connection {
     pub(crate) user: Name,
     /// Whether the `user_id` property of the connection's publishes may name any user.
     pub(crate) is_impersonator: bool,
+    /// Whether the client accepts a `basic.cancel` from the broker.
     pub(crate) cancel_notify: bool,
     /// Whether the broker, not the client, is closing the connection; see `Shard::interrupt`.
     pub(crate) is_interrupted: bool,
@@ -127,7 +134,8 @@ pub(crate) struct Connection {
     /// Bytes that deliveries may still add to the connection's send buffer; they stop at zero or
     /// below.
     pub(crate) credit: i64,
-    /// See `Shard::pause_deliveries`.
+    /// Whether deliveries to the connection are paused, regardless of its credit.
+    /// `Shard::pause_deliveries` sets this.
     pub(crate) is_paused: bool,
     /// Advances each time one of the connection's consumers is served; used for fairness.
     pub(crate) dispatch_count: u64,

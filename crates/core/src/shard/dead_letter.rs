@@ -5,6 +5,9 @@
 //! consumer, until their message is in memory. Both the number of waiting entries and the moves per
 //! call are limited. If a move pushes another queue over its limit, a later move handles that, so
 //! there is no recursion.
+//!
+//! An *entry* is a message's place in a queue. *Admission* is the check of which target queues
+//! accept a message, and a *viewer* is a subscription of the HTTP API that gets copies of messages.
 
 mod pending;
 mod state;
@@ -50,6 +53,7 @@ enum DeadLetterRoute {
 
 /// The result of moving a dead letter.
 enum DeadLetterResult {
+    /// The entry has left its queue: its message was either enqueued in the targets or dropped.
     Done,
     /// The entry waits for room in these queues or, if the list is empty, for a route or disk
     /// space.
@@ -73,6 +77,7 @@ impl Shard {
             let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
                 return false;
             };
+            // Free the list of pending dead letters once it is empty.
             queue
                 .pending_dead_letters
                 .take_if(|pending_letters| pending_letters.len() == 0);
@@ -184,6 +189,8 @@ impl Shard {
             return DeadLetterResult::Done;
         };
 
+        // To preserve order, a dead letter waits behind earlier ones that the same targets have
+        // refused.
         if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot)
             && waits_for_room
         {
@@ -212,6 +219,8 @@ impl Shard {
             self.monitoring
                 .record_discard(&self.queues, id, DiscardReason::DeadLetterRefused, 1);
         }
+        // A target that refused the message may dead-letter it in turn. No publisher's nack waits
+        // for that, hence `None`.
         self.dead_letter_state.schedule_refused_republish(
             &mut self.queues,
             &mut self.monitoring,
@@ -227,6 +236,7 @@ impl Shard {
         DeadLetterResult::Done
     }
 
+    /// Counts a dead letter that has no target queue as discarded, and sends a copy to its viewers.
     fn drop_dead_letter(&mut self, now: u64, source: QueueId, route: &DeadLetterRoute) {
         self.queues
             .drop_dead_letter(&mut self.monitoring, source, route);
@@ -264,7 +274,8 @@ impl Shard {
         }
     }
 
-    /// Dead-letters one refused publish. Returns false if there is none or the work limit is hit.
+    /// Dead-letters one publish that a full queue has refused. Returns false if no such publish
+    /// waits, or if this call into the shard has reached its work limit.
     pub(crate) fn dead_letter_refused_publish(&mut self, cx: &mut Context<'_>) -> bool {
         if !self.dead_letter_state.has_work_budget() {
             return false;
@@ -339,7 +350,8 @@ impl Shard {
         index
     }
 
-    /// Enqueues a dead letter in the queues that accepted it.
+    /// Enqueues a dead letter in the queues that accepted it, atomically with `source_changes`.
+    /// Returns the journal index to wait for.
     fn enqueue_dead_letter(
         &mut self,
         cx: &mut Context<'_>,
@@ -431,6 +443,7 @@ impl Router<'_> {
             return DeadLetterRoute::Unroutable { viewed };
         }
 
+        // A cycle is allowed if a consumer's rejection is part of it, as in RabbitMQ.
         if reason != DeadLetterReason::Rejected {
             // A message that has lost its dead-letter history could cycle forever.
             if DeadLetterMetadata::from_message(message).is_x_death_omitted() {
@@ -443,6 +456,7 @@ impl Router<'_> {
                     .by_id
                     .get(id)
                     .map(|queue| &queue.definition.name);
+                // Internal queues are exempt from the cycle check.
                 id.is_store()
                     || id.is_backlog()
                     || name.is_some_and(|name| !is_dead_letter_cycle(&properties, notes, name))

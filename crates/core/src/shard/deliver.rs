@@ -3,6 +3,11 @@
 //! This module chooses a consumer and sends it the head of a queue; `run`, `message_groups` and
 //! `fairness` refine that. `consume` and `get` handle the requests for messages. `settle`,
 //! `requeue` and `ack_timeout` handle what follows a delivery.
+//!
+//! An *entry* is a message's place in a queue. A connection's *credit* is the number of bytes that
+//! deliveries may still add to its send buffer. A queue's *delivery watermark* is a sequence in the
+//! journal below which entries may have been delivered, and are therefore flagged as redelivered
+//! after a crash.
 
 pub(crate) mod ack_timeout;
 pub(crate) mod consume;
@@ -89,7 +94,7 @@ enum DispatchStopReason {
     /// The head entry has expired.
     Expired,
     /// The journal must first record that entries up to this sequence may have been delivered.
-    AdvanceMark(Sequence),
+    AdvanceWatermark(Sequence),
     /// Messages must be read from disk. `waits` is true if the next one to deliver is among them.
     Fetch { waits: bool },
 }
@@ -116,7 +121,7 @@ impl Queue {
                         .next_watermark_to_journal(head.sequence)
                         .is_some()
                 {
-                    Some(DispatchStopReason::AdvanceMark(head.sequence))
+                    Some(DispatchStopReason::AdvanceWatermark(head.sequence))
                 } else {
                     None
                 }
@@ -200,6 +205,7 @@ impl<'a> DeliveryTarget<'a> {
         content: Option<Arc<Message>>,
     ) {
         queue.count_delivery(&item, shard.counters);
+        // `after` is the journal index that must be committed before the delivery is sent.
         let mut after = queue.record_delivery(&item);
         let tag = self.channel.next_delivery_tag();
         if let Some(message) = content
@@ -229,6 +235,9 @@ impl<'a> DeliveryTarget<'a> {
                     if item.is_journaled() {
                         after = after.max(item.origin.index);
                     }
+                    // Once in every `SYNC_PERIOD` deliveries, also wait until earlier
+                    // acknowledgements are committed. This limits how many messages a crash can
+                    // repeat.
                     if tag.0 % SYNC_PERIOD == 1 {
                         after = after.max(shard.settled.settle_batch.written);
                     }
@@ -251,6 +260,8 @@ impl<'a> DeliveryTarget<'a> {
             self.channel.delivery_counters.redelivered += 1;
         }
 
+        // A message over an AMQP 1.0 link's size limit ends the link, which must get no further
+        // deliveries.
         if self.channel.has_size_limit() {
             self.channel
                 .stop_ended_link(self.consumer.channel, cx.effects);
@@ -312,7 +323,7 @@ impl Shard {
                         return;
                     }
                 }
-                DispatchStopReason::AdvanceMark(sequence) => {
+                DispatchStopReason::AdvanceWatermark(sequence) => {
                     self.advance_delivery_watermark(cx, id, sequence);
                 }
                 DispatchStopReason::Fetch { waits } => {
@@ -327,8 +338,8 @@ impl Shard {
         }
     }
 
-    /// Takes `group_entry`, or else the head, from the queue, after recording in the journal that
-    /// it may have been delivered.
+    /// Takes an entry from the queue, after recording in the journal that it may have been
+    /// delivered. `group_entry` selects an entry of a message group; without it, the head is taken.
     fn take_for_delivery(
         &mut self,
         cx: &mut Context<'_>,
@@ -433,6 +444,8 @@ impl Dispatcher<'_> {
         }
 
         while !queue.consumers.eligible_consumers().is_empty() {
+            // An empty queue or an expired head is reported at once. A disk read or a journal write
+            // is only worth starting if a consumer has capacity.
             let stop_reason = queue.dispatch_stop_reason(cx.now);
             if let Some(reason @ (DispatchStopReason::End | DispatchStopReason::Expired)) =
                 stop_reason
@@ -481,6 +494,7 @@ impl Dispatcher<'_> {
                 },
             };
             loop {
+                // Try the fast path first, which delivers several consecutive entries at once.
                 let has_sent_run =
                     is_only_consumer && target.deliver_run(cx, queue, slot, &mut shard);
                 if !has_sent_run {
@@ -497,7 +511,8 @@ impl Dispatcher<'_> {
         DispatchStopReason::End
     }
 
-    /// Delivers an in-memory entry of a message group to a consumer. Returns false on failure.
+    /// Delivers an in-memory entry of a message group to a consumer. Returns false if the consumer,
+    /// the queue or the entry no longer exists.
     pub(crate) fn deliver_message_of_group(
         &mut self,
         cx: &mut Context<'_>,

@@ -2,6 +2,10 @@
 //! publishes.
 //!
 //! Invariant: a link whose queue is deleted is closed with an error in the same call.
+//!
+//! The shard represents each link as a channel with at most one consumer. A link's credit is stored
+//! as `tag_max`, the highest delivery tag that the channel may use. Each output carries the journal
+//! index that must be committed before it is sent, or 0 if it waits for nothing.
 
 use std::collections::BTreeSet;
 
@@ -78,6 +82,8 @@ impl Shard {
         }
     }
 
+    /// Executes a request of the link on channel `key`, and sends the response if the request has
+    /// one.
     pub(crate) fn handle_link_request(
         &mut self,
         cx: &mut Context<'_>,
@@ -118,6 +124,8 @@ impl Shard {
                 delivery_tag,
                 headers,
             } => return self.annotate_delivery(cx, key, delivery_tag, &headers),
+            // This request only asks for a permission check, which is made before the request is
+            // executed.
             LinkRequest::CheckTarget(_) => return Ok(()),
             LinkRequest::Release => {
                 if let Some(link) = self.clients.link_mut(key) {
@@ -187,6 +195,8 @@ impl Shard {
         self.create_queue(cx, key, &declare).map(drop)
     }
 
+    /// Attaches a link to its source or target. If `is_temporary` is true, the queue is created for
+    /// this link and is deleted when the link closes.
     fn attach_link(
         &mut self,
         cx: &mut Context<'_>,
@@ -214,6 +224,8 @@ impl Shard {
                 is_stream = self
                     .attach_to_queue(cx, key, &name, is_temporary)?
                     .is_some_and(|queue| queue.role.is_stream());
+                // The link publishes through the default exchange, so the queue must be one that
+                // this exchange routes to. That excludes the queues of MQTT shared subscriptions.
                 if self.topology.queue(name.as_bytes()).is_none() {
                     return Err(Refusal::NotFound(Object::Queue(name)));
                 }
@@ -264,6 +276,8 @@ impl Shard {
         Ok(self.queues.by_id.get(&id))
     }
 
+    /// Starts the consumer of a receiving link. If it reads a stream, `selector` filters the
+    /// messages.
     fn attach_consumer(
         &mut self,
         cx: &mut Context<'_>,
@@ -285,6 +299,9 @@ impl Shard {
         Ok(())
     }
 
+    /// Applies a `flow` frame, which allows `credit` further deliveries. `drains` and `echoes` are
+    /// the frame's `drain` and `echo` flags. If the link has a queue, the answer is sent after that
+    /// queue has delivered what it can.
     fn set_link_credit(
         &mut self,
         cx: &mut Context<'_>,
@@ -460,6 +477,8 @@ impl Clients {
         link.drains || messages.is_active.is_some()
     }
 
+    /// Returns what the queue has available for the link's consumer, or `None` if the link has no
+    /// consumer.
     fn messages_available_to_link(
         &self,
         queues: &Queues,

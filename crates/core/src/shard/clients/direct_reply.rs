@@ -31,8 +31,8 @@ pub(crate) fn reply_address(consume: &Consume) -> Name {
 }
 
 impl Dispatcher<'_> {
-    /// Sends a borrowed publish to the direct reply-to consumers in its route. Returns false if
-    /// none received it.
+    /// Sends a publish to the direct reply-to consumers in its route. A contiguous body is sent
+    /// without building a `Message`. Returns false if no consumer received the reply.
     pub(crate) fn send_direct_replies_on_route(
         &mut self,
         cx: &mut Context<'_>,
@@ -74,7 +74,8 @@ impl Dispatcher<'_> {
         is_sent
     }
 
-    /// Sends a message to one reply consumer. Returns false if the consumer is gone or has no room.
+    /// Sends a message to one reply consumer. Returns false if the consumer is gone, has too many
+    /// unread bytes, or is an AMQP 1.0 link without credit.
     fn send_direct_reply(
         &mut self,
         cx: &mut Context<'_>,
@@ -88,7 +89,8 @@ impl Dispatcher<'_> {
             return false;
         };
 
-        // Replies have no flow control, so the bytes of unread replies must be limited.
+        // Replies do not wait for flow control, so they can make the connection's credit negative.
+        // That deficit is limited, to bound the memory of unread replies.
         let reply_bytes_max = i64::try_from(self.settings.reply_bytes_max).unwrap_or(i64::MAX);
         let has_no_credit = self
             .clients
@@ -109,6 +111,8 @@ impl Dispatcher<'_> {
         let Some(replies) = channel.replies.as_deref() else {
             return false;
         };
+        // A reply is not stored, so it waits for no journal commit (`after` is 0). It is flagged as
+        // redelivered if its publisher is resending it after a change of leader.
         let delivering = Delivering {
             to,
             after: 0,
@@ -121,6 +125,7 @@ impl Dispatcher<'_> {
         connection.spend_flow_credit(delivering.credit_bytes());
         cx.effects.deliver(&delivering);
         channel.delivery_counters.no_ack += 1;
+        // `manners` counts deliveries by their kind. A reply is always acknowledged automatically.
         self.queues.counters.manners.no_ack += 1;
         self.queues.counters.delivered += 1;
         self.queues.counters.acknowledged += 1;

@@ -1,4 +1,9 @@
 //! Opening and closing connections and channels, and releasing their resources.
+//!
+//! A channel is *blocked* while one of its requests waits, for example for a disk read. Its later
+//! requests are queued meanwhile. A queue that is *on hold* is neither expired nor auto-deleted. A
+//! channel's `link` is its AMQP 1.0 state, whereas its `link_source` is the queue that a shovel or
+//! federation link reads through it.
 
 use std::collections::BTreeSet;
 
@@ -9,6 +14,7 @@ use crate::api::{ChannelKey, ConnectionOutput, Context, Log, Reply, Request};
 use crate::delivery::{Channel, ChannelMode, Settlement};
 use crate::shard::{Clients, Connection, Shard, ShardSettings};
 
+/// The consumer argument which asks that closing the channel not count as a failed delivery.
 pub(crate) const NACK_ON_CLOSE: &str = "x-menzil-nack-on-close";
 
 impl Shard {
@@ -39,6 +45,8 @@ impl Shard {
     pub fn record_undelivered(&mut self, log: &mut dyn Log) {
         self.hold_link_sources(log);
         for queue in self.queues.durable_queues() {
+            // Skipping the record on a full disk is safe: more messages are then flagged as
+            // redelivered.
             if log.has_room(0) {
                 self.journal_delivery_watermarks(queue, log);
             }
@@ -76,7 +84,9 @@ impl Shard {
         self.clients.blocked_channels.retain(|other| *other != key);
         self.replays.detach_closed_channel(&blocked);
 
-        // Dropped requests count too, so that the counts stay positions in the channel's input.
+        // A client resumes on another leader from the number of requests that were executed. The
+        // dropped requests, starting with the one that blocked the channel, must therefore be
+        // counted too.
         self.count_request(cx.log, key, NO_METHOD);
         for request in blocked.queued {
             if matches!(request, Request::Get { .. }) {
@@ -114,6 +124,7 @@ impl Shard {
         }
     }
 
+    /// Opens a channel and replies at once. An existing channel with the same key is closed first.
     pub(crate) fn open_channel(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
         self.close_channel(cx, key);
         let Some(connection) = self.clients.connections.get_mut(&key.connection) else {
@@ -121,6 +132,7 @@ impl Shard {
         };
         connection.channels.insert(key.channel);
         self.queues.counters.channels_opened += 1;
+        // The cached slot may belong to an earlier channel with the same key.
         self.clients.last_channel = None;
         self.clients.channels.insert(key, Channel::default());
         self.clients.count_channel_opening(key);
@@ -135,6 +147,7 @@ impl Shard {
             return;
         };
         let consumers: Vec<_> = channel.consumers.values().copied().collect();
+        // The hold must exist before the consumers are removed, which could auto-delete the queue.
         self.hold_link_source(key, cx.log);
         let nacks_on_close = self.clients.nacks_on_close(key);
         for consumer in consumers {
@@ -151,6 +164,9 @@ impl Shard {
             return;
         };
         self.unregister_channel(key, &channel);
+        // Unacknowledged deliveries return to their queues in any case. They count as failed
+        // attempts unless the broker caused the close, the client opted out, or the consumer is a
+        // shovel or federation link.
         let is_excused = self.lockout.excused_channels.remove(&key);
         let is_plain_requeue = is_excused
             || nacks_on_close

@@ -1,8 +1,12 @@
-//! Keeps the queues and MQTT sessions of clients that the broker has locked out (ADR 0043).
+//! Keeps the queues and MQTT sessions of clients that the broker refuses to serve (ADR 0043).
 //!
-//! A stop, a drain or a move locks out all clients. A lost permission locks out one, and puts its
-//! durable queues *on hold* until they have a consumer again. Invariant: nothing expires during a
-//! lockout, and a queue on hold or the source of a link is neither expired nor auto-deleted.
+//! A *lockout* is a period in which the node refuses all clients, because it is stopping, is being
+//! drained or is moving the virtual host to another node. When a single user loses a permission,
+//! that user's durable queues are put *on hold* instead, until they have a consumer again. A *link*
+//! is a shovel or a federation link, and its *source* is the queue that it reads.
+//!
+//! Invariant: nothing expires during a lockout, and a queue on hold or the source of a link is
+//! neither expired nor auto-deleted.
 
 mod link_holds;
 mod logins;
@@ -19,6 +23,7 @@ use crate::queue::Queue;
 use crate::shard::Shard;
 use crate::shard::timers::EXPIRED_PER_CALL;
 
+/// The section of the metadata records (`Fact::Catalogued`) that store holds.
 const SECTION: &str = "queue-on-hold";
 
 /// The extra delay before a queue that cannot expire is checked again. It keeps a very short
@@ -42,12 +47,12 @@ pub(crate) struct Lockout {
     /// time is not stored, so the next start or leader begins their timers again, as after a crash.
     pub(crate) interrupted_sessions: BTreeSet<QueueId>,
     pub(crate) users: users::QueueUsers,
-    /// See [`Shard::set_link_sources`].
+    /// The names of the queues that the defined links read.
     link_sources: Arc<BTreeSet<Name>>,
     link_holds: link_holds::LinkHolds,
     /// The connections that logged in with a password that is now cleared.
     pub(crate) outdated_logins: BTreeSet<ConnectionId>,
-    /// See [`Shard::set_link_creators`].
+    /// The user who created a link, by the name of the link's source queue.
     link_creators: Arc<BTreeMap<Name, Name>>,
     /// The auto-delete queues that outlive their last consumer only because of a link.
     pub(crate) kept_sources: BTreeSet<QueueId>,
@@ -66,6 +71,7 @@ impl Shard {
     #[inline]
     pub fn set_locked_out(&mut self, now: u64, is_active: bool, is_redirecting: bool) {
         self.lockout.is_redirecting = is_redirecting;
+        // The time advances with every call during a lockout, including the call that ends it.
         if self.lockout.is_active {
             self.lockout.ended_at = now;
         }
@@ -75,7 +81,8 @@ impl Shard {
         }
     }
 
-    /// Whether a node of the cluster may run a release from before feature level 3.
+    /// Whether a node of the cluster may run a release from before feature level 3. That level
+    /// enables the journaling of holds, so `journals_holds` shows whether it has been reached.
     pub(crate) fn is_below_feature_level_3(&self) -> bool {
         self.queues.is_replicated && !self.lockout.journals_holds
     }
@@ -96,6 +103,7 @@ impl Shard {
         self.lockout.journals_holds = true;
         let holds: Vec<_> = self.lockout.holds.keys().copied().collect();
         let facts = holds.into_iter().map(|id| hold_fact(id, true));
+        // `facts(false)` returns the holds of links that are not in the journal yet.
         for fact in facts.chain(self.lockout.link_holds.facts(false)) {
             if log.may_grow(0) {
                 self.journal_without_fsync(log, fact, true);
@@ -144,6 +152,7 @@ impl Shard {
         }
         self.warn_of_hold(id);
         if !self.journal_hold(hold_fact(id, true), log) {
+            // Keep the hold in memory, marked as not journaled.
             self.lockout.holds.insert(id, false);
         }
     }
@@ -181,7 +190,8 @@ impl Shard {
         }
     }
 
-    /// The queues and sessions that are on hold, or that links or refusals keep.
+    /// Returns the queues and sessions that are protected from deletion: those on hold, the sources
+    /// of links, and those whose expiry was postponed because their readers were refused.
     #[doc(hidden)]
     pub fn holds(&self) -> Vec<QueueId> {
         let names = self.lockout.link_sources.iter();
@@ -239,6 +249,8 @@ impl Shard {
                 return;
             }
             Some(since) => {
+                // Clients were refused after the queue's last use, so the expiry period restarts
+                // from that time.
                 queue.unused_since = since;
                 self.lockout.users.note_renewal(id, since);
             }
@@ -341,6 +353,7 @@ impl Lockout {
     }
 }
 
+/// Builds the journal fact that starts a queue's hold or, if `is_on_hold` is false, ends it.
 fn hold_fact(id: QueueId, is_on_hold: bool) -> Fact {
     Fact::Catalogued {
         section: Name::from(SECTION),

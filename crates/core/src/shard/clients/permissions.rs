@@ -1,9 +1,12 @@
 //! The permissions that each request needs, in the order in which RabbitMQ checks them.
 //!
-//! The driver checks before it executes a request, and skips the check for a user with all
-//! permissions. A request that would fail before RabbitMQ's check needs no permission. A request
-//! queued behind a waiting request on its channel may run against a different topology, so it needs
-//! every permission that it could need.
+//! The caller of the shard checks each request before it executes it, unless the user has all
+//! permissions. A request that RabbitMQ would reject before its permission check needs no
+//! permission here, so that the client gets the same error.
+//!
+//! A channel is *blocked* while one of its requests waits, for example for a disk read. The
+//! topology may change before the requests queued behind it run, so they are checked for every
+//! permission that they could need.
 
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{ConnectionId, Name, Properties, Table, Value};
@@ -54,7 +57,8 @@ impl Shard {
         .check_publish(publish)
     }
 
-    /// Refuses a request that is not permitted and closes its channel. `None` stands for a publish.
+    /// Refuses a request that is not permitted and closes its channel. `request` is `None` if the
+    /// request was a publish.
     pub fn deny(
         &mut self,
         now: u64,
@@ -64,6 +68,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
+        // The user's queues must not expire only because the broker refuses access to them.
         self.note_refusal(now, key.connection);
         if let Refusal::Access {
             object: Object::Queue(queue),
@@ -110,7 +115,8 @@ impl Shard {
             self.recheck_channel_permissions(&mut cx, key, cancel_notify, is_permitted);
         }
 
-        // A refusal ends all links of an AMQP 1.0 session.
+        // Refusing one link ends all links of its AMQP 1.0 session, so a second pass stops
+        // deliveries to those.
         for key in keys {
             if let Some(channel) = self.clients.channel_mut(key) {
                 channel.stop_ended_link(key, cx.effects);
@@ -154,6 +160,8 @@ impl Shard {
                 continue;
             };
 
+            // The client did not cause this cancellation, so the queue is protected from deletion
+            // and the deliveries do not count as failed.
             self.hold_queue(queue.definition.id, cx.log);
             self.excuse_deliveries(key);
             if !cancel_notify {
@@ -180,12 +188,15 @@ impl PermissionChecker<'_> {
             Request::Publish(publish) => self.check_publish(&publish.borrowed()),
             Request::ExchangeDeclare(declare) => self.check_exchange_declare(declare),
             Request::ExchangeDelete { exchange, .. } => match exchange.as_bytes() {
+                // These exchanges cannot be deleted, which is reported when the request runs.
                 name if name.is_empty() || name.starts_with(b"amq.") => Ok(()),
                 name => self.check_exchange_permission(name, Configure),
             },
             Request::ExchangeBind(bind) | Request::ExchangeUnbind(bind) => {
                 let destination = bind.destination.as_bytes();
                 self.check_exchange_permission(destination, Write)?;
+                // An exchange that belongs to a shovel or federation link needs the configure
+                // permission too.
                 if is_forwarding_object_name(destination) {
                     self.check_exchange_permission(destination, Configure)?;
                 }
@@ -278,6 +289,7 @@ impl PermissionChecker<'_> {
                 return self.check_exchange_permission(name.as_bytes(), Write);
             }
             Terminus::Queue(queue) => {
+                // Messages reach the queue through the default exchange, whose name is empty.
                 self.check_exchange_permission(b"", Write)?;
                 queue
             }
@@ -311,6 +323,8 @@ impl PermissionChecker<'_> {
             .try_for_each(|key| self.check_topic_permission(publish.exchange, key, Write))
     }
 
+    /// Checks the import of a message. The user must be allowed to write to the default exchange,
+    /// and to every exchange and routing key that the message claims to have been published with.
     fn check_import(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
         self.check_exchange_permission(b"", Write)?;
         for (exchange, key) in self.shard.claims_of_import(publish)? {
@@ -402,6 +416,9 @@ impl PermissionChecker<'_> {
     }
 
     /// Resolves a queue name as it will be resolved when the request runs.
+    ///
+    /// An empty name means the last queue declared on the channel. On a blocked channel, that
+    /// declaration may still be queued.
     fn resolve_queue_name(&self, name: &Name) -> Result<Name, Refusal> {
         if name.is_empty()
             && let Some(channel) = self.shard.clients.channels.get(&self.key)

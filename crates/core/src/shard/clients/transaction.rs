@@ -1,6 +1,10 @@
 //! AMQP transactions: publishes and acknowledgements that take effect together. Unlike RabbitMQ's,
 //! a transaction is atomic: it is one journal record, and if any queue refuses a message, none of
 //! it takes effect.
+//!
+//! A commit first checks that every target queue accepts its messages (*admission*), and only then
+//! changes state. A *settlement* is an acknowledgement, rejection or requeue of a delivery. A
+//! *viewer* is a subscription of the HTTP API that gets copies of messages.
 
 use std::sync::Arc;
 
@@ -41,6 +45,7 @@ fn max_transaction_record_bytes(
 }
 
 impl Shard {
+    /// Handles `tx.commit`. The reply is sent when the transaction's journal record is committed.
     pub(crate) fn commit_transaction(
         &mut self,
         cx: &mut Context<'_>,
@@ -59,6 +64,8 @@ impl Shard {
             self.record_transaction_commit(key, &transaction, &admissions);
         }
 
+        // A commit that is resent after a change of leader may repeat messages, which are then
+        // flagged as redelivered.
         self.queues.is_resending = self.clients.take_resent_commit(key);
         let index = self.journal_transaction(cx, &transaction, admissions, &pending);
         self.send_transaction_output(cx, key, &transaction);
@@ -140,11 +147,15 @@ impl Shard {
     ) -> Option<Vec<AdmissionResult>> {
         let mut admissions = Vec::new();
         for publish in &transaction.publishes {
+            // Atomic routing is not requested, because any refusal fails the whole transaction
+            // anyway.
             let admission = self
                 .admission_checker()
                 .check_admission(cx, publish, false, pending);
             if admission.is_refused() {
                 if admission.is_disk_full {
+                    // The refusal closes the channel through no fault of the client, so its queues
+                    // must not be auto-deleted.
                     self.hold_queues_of_channel(key, cx.log);
                 }
                 return None;
@@ -171,6 +182,7 @@ impl Shard {
     ) -> u64 {
         let mut durable = Vec::new();
         let mut transient = Vec::new();
+        // The highest journal index of the earlier messages that this transaction duplicates.
         let mut after = 0;
         for (publish, admission) in transaction.publishes.iter().zip(admissions) {
             if admission.reaches_a_queue() {
@@ -365,6 +377,9 @@ impl Clients {
     }
 
     /// Buffers a routed publish until the commit.
+    ///
+    /// The publish is refused if the transaction would exceed its limit in bytes or in messages. It
+    /// then does not count as executed input of the channel.
     pub(crate) fn buffer_publish_until_commit(
         &mut self,
         settings: &ShardSettings,

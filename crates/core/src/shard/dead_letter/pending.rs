@@ -1,4 +1,8 @@
 //! Queue entries that wait to be dead-lettered: marking, journaling, postponing and dropping them.
+//!
+//! An *entry* is a message's place in a queue. A marked entry counts as unacknowledged, so no
+//! consumer gets it. The mark is normally only in memory. It is journaled if the move has to wait
+//! or the broker stops, so that the entry is not delivered again after a restart.
 
 use menzil_model::fact::{Range, Why};
 use menzil_model::{QueueId, Sequence};
@@ -35,6 +39,7 @@ impl Queues {
             .pending_dead_letters
             .get_or_insert_default()
             .push(sequence, reason);
+        // The entry no longer blocks the later messages of its message group.
         queue.settle_in_message_group(sequence);
         self.schedule_queue_at_slot(queue_ref.id, queue_ref.slot);
     }
@@ -119,8 +124,10 @@ impl Queues {
         let Some(queue) = self.by_id.get_by_slot(slot, id) else {
             return false;
         };
-        let room = queue.remaining_dead_letter_slots();
-        if room == 0
+        let free_slots = queue.remaining_dead_letter_slots();
+        // With no added messages or bytes, the last condition asks whether the queue is over its
+        // limit now.
+        if free_slots == 0
             || !queue.has_dead_letter_exchange()
             || !queue.drops_head_on_overflow()
             || !queue.would_exceed_length_limit(0, 0)
@@ -131,7 +138,7 @@ impl Queues {
         let mut count = queue.index.ready_count();
         let mut bytes = queue.ready_size_for_limit();
         let mut excess = Vec::new();
-        for item in queue.index.ready_items().take(room) {
+        for item in queue.index.ready_items().take(free_slots) {
             if !queue.settings.exceeds_length_limit(count, bytes) {
                 break;
             }
@@ -191,6 +198,8 @@ impl Queues {
             );
         }
 
+        // The messages of postponed entries are evicted from memory, and are read again for the
+        // retry.
         for sequence in
             pending_letters.postpone_attempt(attempt, full_targets, cx.now + RETRY_DELAY_MS)
         {

@@ -1,4 +1,9 @@
 //! The dead-lettering work of a shard: its budget, blocked source queues and refused publishes.
+//!
+//! A dead letter moves from a *source* queue to *target* queues, and the source is *blocked* while
+//! a full target refuses it. A *refused publish* is a message that a full queue did not accept and
+//! must dead-letter. Each call into the shard does a limited amount of this work, so that it does
+//! not hold the shard's lock for long.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -35,11 +40,13 @@ pub(crate) struct DeadLetterState {
     bytes_left: u64,
     /// Queues with dead-lettering work left over for the next call into the shard.
     unfinished: Vec<QueueId>,
+    /// The refused publishes that wait to be dead-lettered, oldest first.
     pub(super) refused: VecDeque<RefusedPublish>,
     pub(super) refused_bytes: u64,
     /// Publisher nacks that are held until the dead-letter copies are written.
     held_nacks: BTreeMap<u64, DeferredPublisherNack>,
     next_nack_id: u64,
+    /// The source queues that wait for room in a target queue.
     waiting: Vec<BlockedSourceQueue>,
 }
 
@@ -61,6 +68,7 @@ pub(crate) struct RefusedPublish {
     pub(crate) message: Arc<Message>,
     /// Whether the message was stored on disk before it was refused.
     pub(crate) was_durable: bool,
+    /// The key in `held_nacks` of the nack that waits for this dead letter, if any.
     pub(super) nack_id: Option<u64>,
 }
 
@@ -166,6 +174,7 @@ impl DeadLetterState {
             if let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() {
                 pending_letters.retry_target_queue_now(id);
             }
+            // Delayed messages that are due may wait for the same target.
             if let Some(overdue) = queue.wait_lists.as_deref_mut() {
                 overdue.retry_target_queue_now(id);
             }
@@ -178,7 +187,8 @@ impl DeadLetterState {
         !self.waiting.is_empty()
     }
 
-    /// Counts a dead letter of a refused publish as done, and sends the nack after the last one.
+    /// Counts one dead-letter copy of a refused publish as written, and sends the nack after the
+    /// last copy. `index` is the copy's journal index, or 0 if it has no record.
     pub(super) fn complete_dead_letter_copy(
         &mut self,
         cx: &mut Context<'_>,
@@ -362,6 +372,7 @@ impl Shard {
             nack_id = Some(id);
         }
 
+        // The message comes straight from its publisher, so `was_durable` is false.
         state.schedule_dead_letter_copies(
             &mut self.queues,
             &mut self.monitoring,

@@ -10,6 +10,7 @@ use crate::api::Context;
 use crate::shard::Shard;
 use crate::topology::Topology;
 
+/// The section of the metadata records (`Fact::Catalogued`) that store the markers.
 const SECTION: &str = "exchange-once-bound";
 
 impl Shard {
@@ -27,6 +28,7 @@ impl Shard {
     /// After recovery, deletes the auto-delete exchanges that had only transient bindings.
     pub(crate) fn delete_unbound_exchanges(&mut self, cx: &mut Context<'_>) {
         for id in self.transiently_bound.clone() {
+            // An earlier iteration may already have deleted this exchange as part of a cascade.
             if self.transiently_bound.contains(&id) && !self.topology.has_bindings_from(id) {
                 let deleted =
                     cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));

@@ -110,6 +110,7 @@ fn check_replay_arguments(
     }
     let policy_values = policies.effective_values(ObjectKind::Exchange, source.name.as_bytes());
     let retains_messages = Retention::with_policies(source, &policy_values).is_some();
+    // Only validity matters here, so the current time is given as 0 and the result is dropped.
     ReplayStart::from_arguments(arguments, source, retains_messages, 0).map(drop)
 }
 
@@ -121,12 +122,15 @@ impl Shard {
         &self,
         definitions: &Definitions,
     ) -> Result<(), Box<(usize, Refusal)>> {
+        // `planned` collects the objects that the file would create, so that its bindings can refer
+        // to them.
         let mut planned = Topology::default();
         let mut policies = self.policies.clone();
         for policy in &definitions.policies {
             policies.set(policy.clone());
         }
         let mut planned_queues: Map<&Name, &QueueDeclare> = Map::default();
+        // Regular policies (`false`) and operator policies (`true`) are limited separately.
         let mut policy_count = self.policies.count(false);
         let mut operator_policy_count = self.policies.count(true);
         for (number, definition) in definitions.iter().enumerate() {
@@ -287,11 +291,14 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> Result<bool, Refusal> {
         if let Definition::Policy(policy) = definition {
+            // An unchanged policy writes no record, so the journal index stays the same.
             let before = self.topology_index;
             let index = self.set_policy(now, policy.clone(), log, effects)?;
             return Ok(index != before);
         }
         let mut cx = Context { now, log, effects };
+        // A binding is new if this count grows. The count includes bindings that are still
+        // replaying retained messages.
         let bindings_before = self.replays.binding_count(&self.topology);
         let is_new = match definition {
             Definition::Policy(_) => false,
@@ -343,6 +350,8 @@ impl Shard {
     }
 }
 
+/// Validates an exchange and, if it is new, adds it to `planned`. Its position in the file,
+/// `number`, serves as a temporary ID.
 fn check_imported_exchange(
     topology: &Topology,
     planned: &mut Topology,

@@ -68,7 +68,7 @@ impl SettingValue {
 }
 
 impl Setting {
-    fn of_policy(policy: EffectiveValue<'_>) -> Self {
+    fn from_policy(policy: EffectiveValue<'_>) -> Self {
         let name = policy.set_by.name.clone();
         Self {
             key: Name::from(policy.key.name),
@@ -81,7 +81,7 @@ impl Setting {
         }
     }
 
-    fn of_argument(key: &[u8], value: Value<'_>) -> Self {
+    fn from_argument(key: &[u8], value: Value<'_>) -> Self {
         Self {
             key: Name::cut(key),
             value: SettingValue::new(value),
@@ -107,6 +107,8 @@ impl Shard {
     }
 }
 
+/// Merges a queue's `x-` arguments with the policies that match it. Each key appears once, with the
+/// value that takes precedence.
 fn effective_settings_of_queue(
     policies: &Policies,
     name: &Name,
@@ -129,13 +131,15 @@ fn effective_settings_of_queue(
             .iter()
             .any(|policy| policy.key.name.as_bytes() == key);
         if !is_overridden {
-            settings.push(Setting::of_argument(key, value));
+            settings.push(Setting::from_argument(key, value));
         }
     }
-    settings.extend(policy_values.into_iter().map(Setting::of_policy));
+    settings.extend(policy_values.into_iter().map(Setting::from_policy));
     settings
 }
 
+/// Merges an exchange's arguments with the policies that match it. Returns `None` if the exchange
+/// does not exist.
 fn effective_settings_of_exchange(
     policies: &Policies,
     topology: &Topology,
@@ -167,10 +171,10 @@ fn effective_settings_of_exchange(
             .any(|overridden| overridden.as_bytes() == argument);
         if !is_overridden {
             let key = argument.strip_prefix(b"x-").unwrap_or(argument);
-            settings.push(Setting::of_argument(key, value));
+            settings.push(Setting::from_argument(key, value));
         }
     }
-    settings.extend(policy_values.into_iter().map(Setting::of_policy));
+    settings.extend(policy_values.into_iter().map(Setting::from_policy));
     Some(settings)
 }
 

@@ -1,4 +1,8 @@
 //! Declaring, deleting and binding exchanges.
+//!
+//! Replies wait for the commit of `topology_index`, the journal index of the latest change to the
+//! topology. An exchange can retain messages, and a new binding can ask for a *replay* of them to
+//! its destination.
 
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Set, Table, Value};
@@ -44,7 +48,8 @@ impl Shard {
                 .rules
                 .check_exchange(&name, declare.kind.as_bytes())?;
 
-            // An invalid declaration is reported before the limit.
+            // `create_exchange` validates too, but an invalid declaration must be reported before
+            // the limit on exchanges.
             check_new_exchange(declare)?;
             self.check_room_for_exchange(&name)?;
             self.create_exchange(cx, declare)?;
@@ -129,6 +134,7 @@ impl Shard {
     ) -> Result<(), Refusal> {
         match source_and_destination(&self.topology, bind) {
             Err(refusal @ Refusal::DefaultExchange) => return Err(refusal),
+            // Unbinding succeeds if either exchange does not exist.
             Err(_) => {}
             Ok([source, destination]) => {
                 let ResolvedBinding { binding, durable } =
@@ -164,6 +170,7 @@ impl Shard {
             ensure_disk_space(cx, durable, &binding.arguments)?;
             self.monitoring.count_routing_addition();
             if let Some(replay_start) = replay_start {
+                // The replay adds the binding and sends the reply when it has finished.
                 self.start_replay(cx, binding, durable, replay_start, requester);
                 return Ok(());
             }
@@ -343,8 +350,8 @@ fn check_arguments(arguments: &Table, object: &Object) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Arguments that take part in redeclare equivalence. In RabbitMQ only the first does; the others
-/// are this broker's own.
+/// The arguments that must be equal when an exchange is redeclared. RabbitMQ compares fewer
+/// arguments; see [`check_equivalent_exchange`].
 const EQUIVALENCE_ARGUMENTS: [&str; 8] = [
     "x-delayed-type",
     "x-delayed",
@@ -384,6 +391,7 @@ pub(crate) fn check_equivalent_exchange(
         )?;
     }
 
+    // Unlike the arguments above, this one has a default: omitting it is the same as passing false.
     let default = Some(Value::Bool(false));
     compare_argument(
         redeclared,
@@ -394,6 +402,8 @@ pub(crate) fn check_equivalent_exchange(
     )
 }
 
+/// Looks up the source and the destination exchange of a binding, in that order. Neither may be the
+/// default exchange.
 pub(crate) fn source_and_destination<'a>(
     topology: &'a Topology,
     bind: &ExchangeBind,
@@ -419,6 +429,7 @@ pub(crate) fn cascade_deleted_exchanges(
     let mut lost_bindings: Map<ExchangeId, usize> = Map::default();
     // The deleted queues and exchanges whose incoming bindings have yet to be examined.
     let mut unvisited: Vec<Destination> = Vec::new();
+    // The exchanges that have just lost bindings and must be checked for auto-deletion.
     let mut sources = Vec::new();
     match first {
         DeletedObject::Binding(source) => {

@@ -8,16 +8,17 @@ use crate::shard::checkpoint::binding_sort_key;
 use crate::shard::{QUEUES_PER_SCAN, Shard};
 use crate::topology::{BindingsSnapshot, ExchangesSnapshot};
 
-/// Exchanges, queues and bindings as they were declared.
+/// A copy of a virtual host's exchanges, queues and bindings as they were declared.
 #[derive(Debug)]
 pub struct Outline {
     /// All exchanges, including the predeclared ones.
     pub exchanges: Vec<ExchangeDefinition>,
     /// The queues, except exclusive queues, those named `amq.…` and those of MQTT sessions.
     pub queues: Vec<QueueDefinition>,
-    /// The exchanges, until they are copied to `exchanges`.
+    /// The snapshot of the exchanges, until [`Outline::copy_exchanges`] copies it to `exchanges`.
     uncopied: Option<ExchangesSnapshot>,
     bindings: BindingsSnapshot,
+    /// The slot of the shard's queue table at which the next batch starts.
     next_slot: usize,
 }
 
@@ -49,6 +50,8 @@ impl Outline {
         let names: Map<_, _> = exchanges.chain(queues).collect();
 
         let mut bindings = Vec::new();
+        // Every destination is accepted here, because the lookup in `names` omits those that are
+        // not exported. `rank` preserves the order of creation where it affects routing.
         for (rank, binding) in self.bindings.bindings_between_objects(&sources, |_| true) {
             if let Some(source) = sources.get(&binding.source)
                 && let Some(&destination) = names.get(&binding.destination)
@@ -95,6 +98,7 @@ impl Shard {
             return false;
         };
 
+        // Internal queues, such as those of MQTT sessions, cannot be found by name in the topology.
         let exported = queues.map(|queue| &queue.definition).filter(|queue| {
             let name = queue.name.as_bytes();
             !queue.exclusive

@@ -41,6 +41,8 @@ pub(crate) struct PolicyRefresh {
 }
 
 impl PolicyRefresh {
+    /// Whether the list of objects to refresh is empty. Unlike [`Self::is_up_to_date`], this
+    /// ignores a policy change for which the list has not been built yet.
     pub(crate) fn is_done(&self) -> bool {
         self.remaining.is_empty()
     }
@@ -55,6 +57,8 @@ impl PolicyRefresh {
         self.remaining.is_empty() && !self.is_due
     }
 
+    /// Rebuilds the list of objects to refresh from all exchanges and all queues that clients can
+    /// see.
     pub(crate) fn list_objects_to_refresh(&mut self, topology: &Topology, queues: &Queues) {
         let exchanges = topology
             .exchanges()
@@ -157,6 +161,7 @@ impl Shard {
         let queue = self.queues.by_id.get(&id)?;
         let settings = effective_queue_settings(&queue.definition, &policies.0);
         let old = &queue.settings;
+        // A limit also counts as lower if the queue did not drop messages on overflow before.
         let is_lower = |new: Option<u64>, current: Option<u64>| {
             new.is_some_and(|new| {
                 old.overflow != Overflow::DropHead || current.is_none_or(|current| new < current)
@@ -200,9 +205,13 @@ impl Shard {
                         cx.now,
                         id,
                     );
+                    // The policy may have given the queue an expiry. Its users must then be stored,
+                    // and it must be protected if one of its readers can no longer log in.
                     self.journal_users(id, cx.log);
                     self.hold_for_outdated_logins(id, cx.log);
                     self.drop_overflow(cx, id, DROPPED_PER_CALL);
+                    // Looking for one entry is enough to learn whether the queue is still over its
+                    // limit.
                     let excess = self.queues.find_overflow_entries(
                         &self.clients,
                         id,
@@ -270,6 +279,7 @@ impl PolicyApplier<'_> {
         let Some(exchange) = self.topology.exchange_by_id(id) else {
             return;
         };
+        // Policies do not apply to the default exchange.
         if exchange.name.is_empty() {
             return;
         }

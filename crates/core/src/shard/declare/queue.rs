@@ -1,4 +1,7 @@
 //! Declaring, deleting, purging and binding queues.
+//!
+//! Replies wait for the commit of `topology_index`, the journal index of the latest change to the
+//! topology, so that a client never sees a durable change that a crash could undo.
 
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefinition, Why};
 use menzil_model::{Fact, Name, QueueId, Table, Value};
@@ -33,7 +36,8 @@ struct QueueCounts {
 }
 
 impl Shard {
-    /// Looks up a queue and checks that it is not exclusive to another connection.
+    /// Looks up a queue and checks that it is not exclusive to another connection. An empty name
+    /// means the last queue declared on the channel. Returns the queue's ID and its actual name.
     pub(crate) fn find_accessible_queue(
         &self,
         key: ChannelKey,
@@ -88,7 +92,9 @@ impl Shard {
             self.declare_queue_non_passive(cx, key, declare)?
         };
         self.queues.counters.queues_declared += 1;
+        // Remember that this user has declared the queue, without counting the user as a reader.
         self.note_user(key, id, false, cx.log);
+        // A shovel that reads a stream is told how many messages it has yet to read.
         let backlog = self
             .streams
             .shovel_stream_backlog(&self.queues, &self.clients, key, id);
@@ -108,6 +114,8 @@ impl Shard {
         Ok(())
     }
 
+    /// Creates the queue, or checks that the existing queue is equivalent. Returns its ID and its
+    /// name, which may be generated.
     fn declare_queue_non_passive(
         &mut self,
         cx: &mut Context<'_>,
@@ -145,7 +153,8 @@ impl Shard {
         key: ChannelKey,
         declare: &QueueDeclare,
     ) -> Result<QueueId, Refusal> {
-        // An invalid declaration is reported before the queue limit.
+        // `new_queue` validates too, but an invalid declaration must be reported before the queue
+        // limit.
         check_new_queue(declare)?;
         self.settings.rules.check_queue(declare)?;
         self.check_room_for_queue(0, &declare.queue)?;
@@ -211,6 +220,7 @@ impl Shard {
                 self.audit_queue_deletion(cx, key.connection, id);
                 (saturating_u32(ready), self.remove_queue(cx, id))
             }
+            // As in RabbitMQ, deleting a queue that does not exist succeeds.
             Err(Refusal::NotFound(_)) => (0, Vec::new()),
             Err(refusal) => return Err(refusal),
         };
@@ -275,6 +285,7 @@ impl Shard {
             return Ok(());
         }
         let (id, name) = self.find_accessible_queue(key, name)?;
+        // Complete any postponed requeues first, so that the purge includes those messages.
         self.queues
             .finish_deferred_requeues(&mut self.monitoring, id);
         let Some(queue) = self.queues.by_id.get(&id) else {
@@ -366,6 +377,7 @@ impl Shard {
                     .build_queue_binding(&self.topology, bind, id, name.clone())
             && self.topology.has_binding(&binding)
         {
+            // This lookup serves only to check the owner.
             self.find_queue_by_exact_name(key, name)?;
             self.remove_binding(cx, key, binding, durable);
         }
@@ -578,6 +590,7 @@ pub(crate) fn build_queue_definition(id: QueueId, declare: &QueueDeclare) -> Que
 
 /// Validates the declaration of a new queue.
 pub(crate) fn check_new_queue(declare: &QueueDeclare) -> Result<(), Refusal> {
+    // This prefix is reserved for the queues of MQTT shared subscriptions.
     if declare.queue.as_bytes().starts_with(GROUP_PREFIX) {
         return Err(Refusal::ReservedPrefix(Object::Queue(
             declare.queue.clone(),

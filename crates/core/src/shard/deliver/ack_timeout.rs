@@ -1,5 +1,9 @@
 //! Acknowledgement timeouts. A consumer that times out is cancelled and its deliveries are
 //! requeued. A channel that times out on a `basic.get` is closed.
+//!
+//! A timed-out delivery leaves a *placeholder* on its channel, so that a late acknowledgement of
+//! its tag is ignored instead of being an error. Timers are not updated on each acknowledgement;
+//! the actual deadline is checked when a timer fires.
 
 use menzil_model::{DeliveryTag, QueueId};
 
@@ -42,6 +46,7 @@ impl Shard {
                 self.clients.start_ack_timer(id);
             }
         }
+        // Sorting groups the consumers by channel, and allows a binary search within each group.
         timed_out.sort_unstable();
         for consumers in
             timed_out.chunk_by(|(channel, _), (next_channel, _)| channel == next_channel)
@@ -95,6 +100,7 @@ impl Shard {
         }
 
         let mut to_requeue = channel.deliveries.take_leaving_placeholders(has_timed_out);
+        // A delivery that was settled in an uncommitted transaction still times out.
         if let ChannelMode::Transaction(transaction) = &mut channel.mode {
             for uncommitted in &mut transaction.settles {
                 if has_timed_out(&uncommitted.delivery) {
@@ -116,6 +122,7 @@ impl Shard {
             self.delivery_settler()
                 .apply_settlement(cx, &delivery, Settlement::Requeue);
         }
+        // The requeues have freed prefetch, so the channel's other consumers may get deliveries.
         self.clients.schedule_channel_queues(&mut self.queues, key);
     }
 
@@ -137,6 +144,7 @@ impl Shard {
                 continue;
             };
             gets.timer = None;
+            // Deliveries from deleted queues do not time out.
             gets.retain_queues(|queue| self.queues.by_id.contains_key(queue));
             match gets.deadline() {
                 None => {}

@@ -4,6 +4,9 @@
 //! key := queue link     of a `Catalogued` fact in the section "link-hold", in decimal
 //! ```
 //! A link is identified by a hash of the name that its consumer sends.
+//!
+//! A *hold* keeps the queue that a link reads from expiring or being auto-deleted while the link is
+//! disconnected.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +19,7 @@ const SECTION: &str = "link-hold";
 /// The maximum number of links that have their own hold on one queue.
 const LINKS_MAX: usize = 1024;
 /// The identifier of the hold that all links beyond [`LINKS_MAX`] share. Deleting a link does not
-/// end this hold.
+/// end this hold, because other links may depend on it.
 pub(super) const FURTHER_LINKS: u64 = 0;
 
 /// The holds that links have on their source queues.
@@ -50,7 +53,8 @@ impl LinkHolds {
         self.by_queue.get(&id)?.get(&link).copied()
     }
 
-    /// The identifier under which the link's hold is recorded.
+    /// Returns the identifier under which a link's hold is recorded. This is the link's own
+    /// identifier, or [`FURTHER_LINKS`] if the queue already has too many holds.
     pub(super) fn holder(&self, id: QueueId, link: u64) -> u64 {
         match self.by_queue.get(&id) {
             Some(links) if links.len() >= LINKS_MAX && !links.contains_key(&link) => FURTHER_LINKS,
@@ -102,6 +106,8 @@ impl LinkHolds {
     }
 }
 
+/// Builds the journal fact that starts a link's hold on a queue or, if `is_on_hold` is false, ends
+/// it.
 pub(super) fn link_hold_fact(id: QueueId, link: u64, is_on_hold: bool) -> Fact {
     let mut key = key_of_queue(id);
     key.push(Name::cut(link.to_string().as_bytes()));

@@ -2,6 +2,9 @@
 //!
 //! Invariant: such a connection never ends the hold on a queue, because its client could not log in
 //! again.
+//!
+//! A queue that is *on hold* is neither expired nor auto-deleted. Its *readers* are the users who
+//! have consumed from it or sent `basic.get`.
 
 use menzil_model::{ConnectionId, Name, QueueId};
 
@@ -41,6 +44,7 @@ impl Shard {
             return;
         };
 
+        // A reader does not count if a later user has replaced it as the queue's consumer.
         let has_outdated_reader = self
             .lockout
             .outdated_logins

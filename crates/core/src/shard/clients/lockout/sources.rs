@@ -1,8 +1,11 @@
 //! Keeps the durable queues that shovels and federation links read.
 //!
-//! The node names the sources that it knows from definitions. Any other source is put on hold when
-//! a link consumes from it. Invariant: the end of a link's consumer deletes no durable source,
-//! unless every link that holds it has said that it will not return.
+//! Both are called *links* here, and the queue that a link reads is its *source*. The node passes
+//! the shard the names of the sources that it knows from link definitions. On any other source, the
+//! link takes a *hold* when it consumes, which prevents expiry and auto-deletion.
+//!
+//! Invariant: the end of a link's consumer deletes no durable source, unless every link that holds
+//! it has released it by reporting that the link was deleted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +27,7 @@ impl Shard {
         self.lockout.link_sources = names;
     }
 
-    /// Deletes the auto-delete queues that were kept for links that are no longer defined. One
+    /// Deletes the auto-delete queues that were kept for links that are no longer defined. A queue
     /// that still has messages is put on hold instead.
     #[doc(hidden)]
     pub fn release_kept_sources(&mut self, now: u64, log: &mut dyn Log, effects: &mut dyn Effects) {
@@ -36,6 +39,7 @@ impl Shard {
         self.finish(cx.log);
     }
 
+    /// Deletes an unused auto-delete source, unless it is still protected or has messages.
     fn release_kept_source(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
@@ -67,6 +71,8 @@ impl Shard {
             && !self.lockout.outdated_logins.contains(&key.connection)
         {
             let mut connected = self.connected_links(id);
+            // Links beyond the limit per queue share one hold, which any connected link may depend
+            // on.
             if !connected.is_empty() {
                 connected.insert(FURTHER_LINKS);
             }
@@ -101,6 +107,7 @@ impl Shard {
             return;
         }
         if !self.journal_hold(link_hold_fact(id, link, true), log) {
+            // Keep the hold in memory, marked as not journaled.
             self.lockout.link_holds.insert(id, link, false);
         }
     }
@@ -124,6 +131,7 @@ impl Shard {
             .collect()
     }
 
+    /// Returns the source that a link reads on this channel, unless the link has released it.
     fn link_source(&self, key: ChannelKey) -> Option<LinkSource> {
         let channel = self.clients.channels.get(&key)?;
         channel.link_source.filter(|source| !source.is_released)
@@ -137,6 +145,7 @@ impl Shard {
         // A queue that the link declared itself is meant to be deleted by the upstream's `expires`.
         let belongs_to_link =
             is_forwarding_object_name(name.as_bytes()) && !queue.definition.auto_delete;
+        // A link that runs in this process is already protected by its definition.
         let is_defined = key.connection.is_in_process() && self.lockout.link_sources.contains(name);
         queue.is_durable() && !queue.role.is_stream() && !belongs_to_link && !is_defined
     }

@@ -4,6 +4,9 @@
 //! key := queue user...     of a `Catalogued` fact in the section "queue-users"
 //! value := byte...         for each user, the flags `READER` and `CONFIGURED`
 //! ```
+//!
+//! A queue that is *on hold* is neither expired nor auto-deleted. A *link* is a shovel or a
+//! federation link, and a login is *outdated* if the user's password was cleared after it.
 
 mod refusals;
 
@@ -52,6 +55,7 @@ impl QueueUser {
 /// The users of each durable queue, earliest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QueueUsers {
+    /// The lists of users as the journal records them.
     journaled: BTreeMap<QueueId, Arc<[QueueUser]>>,
     /// The lists that have changed since they were journaled. They take precedence over
     /// `journaled`.
@@ -59,6 +63,7 @@ pub(crate) struct QueueUsers {
     /// The list that was created last. Consecutive queues with the same users share it.
     latest: Arc<[QueueUser]>,
     refusals: refusals::Refusals,
+    /// The names of the users that the server's settings define.
     configured: Arc<BTreeSet<Name>>,
 }
 
@@ -75,7 +80,10 @@ impl Shard {
 
         let expires = queue.settings.expires.is_some();
         if let Some(connection) = self.clients.connections.get(&key.connection) {
+            // The queue is in use again, so its expiry no longer depends on refused requests.
             self.lockout.users.refusals.forget_queue(id);
+            // The user has moved on to this queue, so the queues that only this user's refused
+            // requests kept alive may now expire.
             if is_reader && expires {
                 self.lockout
                     .users
@@ -108,6 +116,7 @@ impl Shard {
         }
     }
 
+    /// Records the creator of a link from this queue, if there is one, as a reader of the queue.
     pub(super) fn note_link_creator(&mut self, id: QueueId, log: &mut dyn Log) {
         if let Some(queue) = self.queues.by_id.get(&id)
             && let Some(creator) = self.lockout.link_creators.get(&queue.definition.name)
@@ -136,7 +145,8 @@ impl Shard {
         }
     }
 
-    /// The selected users of all durable queues, each with the queue's name.
+    /// Returns the users of all durable queues for whom `is_selected` is true, each paired with the
+    /// queue's name.
     #[doc(hidden)]
     pub fn queue_users(&self, is_selected: impl Fn(&Name) -> bool) -> Vec<(Name, QueueUser)> {
         let mut found = Vec::new();
@@ -220,6 +230,8 @@ impl QueueUsers {
             .chain(&self.unjournaled)
     }
 
+    /// Adds a user to the end of a queue's list. A known user keeps the flags that are already set,
+    /// and moves to the end only if a flag is added.
     fn add(&mut self, id: QueueId, name: &Name, is_reader: bool) {
         let known = self.of_queue(id);
         let previous = known.iter().find(|user| user.name == *name);

@@ -15,15 +15,18 @@ use menzil_model::{ConnectionId, Name, QueueId};
 use super::QueueUsers;
 use crate::shard::Shard;
 
-/// After this many new users, those who have read no queue are forgotten.
+/// The number of newly refused users that triggers a cleanup. The cleanup forgets the users who
+/// have read no queue.
 const NEW_USERS_MAX: usize = 4096;
 
+/// The times at which users were refused, and the queues whose expiry this has postponed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Refusals {
     /// When each user was last refused.
     times: BTreeMap<Name, u64>,
     /// How many users the last cleanup kept.
     users_after_cleanup: usize,
+    /// The queues that would have expired without renewals.
     overdue: BTreeSet<QueueId>,
     /// The queues that are no longer renewed, each with the time of its last renewal.
     replaced: BTreeMap<QueueId, u64>,
@@ -70,6 +73,7 @@ impl QueueUsers {
         }
 
         for id in self.refusals.overdue.clone() {
+            // A queue that another reader has renewed more recently is left alone.
             if self.has_reader(id, user) && self.refused_at(id) == at {
                 self.refusals.overdue.remove(&id);
                 self.refusals.replaced.insert(id, at);
@@ -97,9 +101,12 @@ impl Shard {
             .map(|queue| queue.definition.id)
     }
 
-    /// Restarts the expiry of the queues that this authenticated user has read.
+    /// Records that an authenticated user was refused at `now`, which restarts the expiry period of
+    /// the queues that the user has read.
     #[doc(hidden)]
     pub fn renew_queues_of(&mut self, now: u64, user: Name) {
+        // The refusals are taken out so that they can be changed while the lists of users are
+        // borrowed.
         let mut refusals = std::mem::take(&mut self.lockout.users.refusals);
         refusals.times.insert(user, now);
         if refusals.times.len() > refusals.users_after_cleanup + NEW_USERS_MAX {
