@@ -18,8 +18,8 @@ pub struct Glob {
     advances: Box<[u128; 256]>,
     /// A bit mask of the states at a `*`, which stay active on any byte.
     loops: u128,
-    /// The accepting state.
-    last: u128,
+    /// The bit of the accepting state, which is reached when every element has matched.
+    accepting_state: u128,
 }
 
 impl Glob {
@@ -35,14 +35,14 @@ impl Glob {
             prefix: Vec::new(),
             advances: Box::new([0; 256]),
             loops: 0,
-            last: 1,
+            accepting_state: 1,
         };
         let mut rest = text;
         loop {
             rest = match rest {
                 [] => break,
                 [b'*', tail @ ..] => {
-                    glob.loops |= glob.last;
+                    glob.loops |= glob.accepting_state;
                     tail
                 }
                 [b'?', tail @ ..] => {
@@ -81,7 +81,7 @@ impl Glob {
 
     /// Whether the pattern contains `*`, `?` or a set.
     pub fn has_wildcard(&self) -> bool {
-        self.last > 1 || self.loops != 0
+        self.accepting_state > 1 || self.loops != 0
     }
 
     /// Whether the pattern matches the channel. As with the MQTT filter `#`, a wildcard in the
@@ -93,13 +93,17 @@ impl Glob {
         let Some(rest) = channel.strip_prefix(self.prefix()) else {
             return false;
         };
+        // Only state 0 is active at first. Each byte moves the states that accept it forward by
+        // one, and the states at a `*` also stay active.
         let states = rest.iter().fold(1, |states: u128, byte| {
             let advances = self.advances.get(usize::from(*byte)).unwrap_or(&0);
             ((states & advances) << 1) | (states & self.loops)
         });
-        states & self.last != 0
+        states & self.accepting_state != 0
     }
 
+    /// Builds the topic filter of the pattern. If the pattern has a wildcard, the filter consists
+    /// of the complete levels of the literal prefix, followed by `#`.
     fn covering_topic_filter(&self) -> Vec<u8> {
         if !self.has_wildcard() {
             return topic_of_channel(&self.prefix).into_owned();
@@ -109,14 +113,15 @@ impl Glob {
         [&*levels.map(topic_of_channel).unwrap_or_default(), b"#"].concat()
     }
 
-    /// Extends the glob's automaton with a state that matches one byte.
+    /// Extends the glob's automaton with a state that matches one byte. Returns `None` if the
+    /// automaton has no bit left for another state.
     fn push_byte_matcher(&mut self, accepts: impl Fn(u8) -> bool) -> Option<()> {
         for (byte, states) in (0..=u8::MAX).zip(self.advances.iter_mut()) {
             if accepts(byte) {
-                *states |= self.last;
+                *states |= self.accepting_state;
             }
         }
-        self.last = self.last.checked_mul(2)?;
+        self.accepting_state = self.accepting_state.checked_mul(2)?;
         Some(())
     }
 

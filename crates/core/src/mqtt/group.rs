@@ -1,12 +1,13 @@
 //! Groups of sessions that share a subscription (MQTT 5.0 §4.8.2).
 //!
-//! A group's messages wait in its own queue, which can be consumed like any other. From there an
-//! entry is assigned to a member's session. It is then in both queues, unacknowledged in the
-//! group's, until it is removed from both or returned. So an unassigned message is available to all
-//! members, and an assigned one keeps its packet identifier.
+//! A group's messages wait in the group's own queue, which can be consumed like any other queue.
+//! From there, each entry is assigned to the session of one member. The entry is then in both
+//! queues, and counts as unacknowledged in the group's queue, until it is removed from both or
+//! returned to the group. A session is identified by the id of its queue.
 //!
-//! Invariants: the rotation holds only connected members that are not suspended; an assigned entry
-//! is unacknowledged in the group's queue.
+//! The *rotation* is the round-robin order of the members. A member is *suspended* while it lacks
+//! the read permission. Invariant: the rotation holds only connected members that are not
+//! suspended.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -42,6 +43,7 @@ pub(crate) struct SharedMessageAssignment {
 /// A session that shares the subscription.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GroupMember {
+    /// The position of the session's queue in the shard's queue table.
     pub(crate) slot: SlotIndex,
     pub(crate) options: Options,
     pub(crate) durable: bool,
@@ -56,7 +58,9 @@ pub(crate) struct SharedSubscriptionGroup {
     members: BTreeMap<QueueId, GroupMember>,
     /// The connected members, in round-robin order.
     rotation: VecDeque<QueueId>,
+    /// The number of members whose sessions survive a restart.
     durable: usize,
+    /// The number of suspended members.
     suspended: usize,
     /// The number of members that subscribed with QoS 1 or 2.
     acknowledging: usize,
@@ -104,6 +108,8 @@ impl SharedSubscriptionGroup {
         let keeps = |member: &GroupMember| match qos.min(member.options.qos()) {
             0 => false,
             1 => true,
+            // With QoS 2, only the member's session holds the message, so that session must be
+            // durable.
             _ => member.durable,
         };
         self.is_durable()
@@ -318,6 +324,8 @@ pub(crate) fn shared_queue_name(filter: &[u8]) -> Name {
 /// the result is wider than the subscription: `#` follows its complete levels.
 pub fn shared_filter_of_name(queue: &[u8]) -> Option<Vec<u8>> {
     let rest = queue.strip_prefix(GROUP_PREFIX)?;
+    // Truncation stops at a character boundary, so a truncated name can be a few bytes shorter than
+    // the maximum.
     let is_truncated = queue.len() + char::MAX.len_utf8() > Name::BYTES_MAX
         && queue.iter().nth_back(HASH_BYTES - 1) == Some(&b'~');
     if !is_truncated {

@@ -1,12 +1,14 @@
 //! A session's unacknowledged deliveries and their packet identifiers.
 //!
-//! An identifier is computed from the entry's sequence, so it is the same after a restart
-//! (MQTT-4.4.0-1) and needs no journal record. If the next identifier is still in use
-//! (MQTT-2.2.1-4), an offset (a shift) is added to it and all later ones. That takes one record per
-//! 65,535 messages for each message that the client leaves unacknowledged that long.
+//! A packet identifier is computed from the entry's sequence, which is its position in the
+//! session's queue. The identifier is therefore the same after a restart (MQTT-4.4.0-1) and needs
+//! no journal record. Identifiers wrap around after 65,535 messages. If the next one is still in
+//! use (MQTT-2.2.1-4), an offset is added to it and to all later ones. A [`Shift`] stores that
+//! offset with the first sequence to which it applies, and is written to the journal.
 //!
 //! After a crash of the leader, a connected client may hold the identifier of a message that was
-//! lost. An entry without a message then reserves it. Its sequence is above all others.
+//! lost. A *reservation*, which is an entry without a message, then keeps the identifier from being
+//! reused. Reservations have higher sequences than all other entries.
 //!
 //! Invariant: entries are sorted by sequence, and their identifiers are unique.
 
@@ -25,6 +27,7 @@ pub(crate) struct InFlightWindow {
     unacked: VecDeque<InFlightMessage>,
     /// The total size of the in-flight messages.
     bytes: u64,
+    /// The offsets that are added to packet identifiers, in order of sequence.
     shifts: Vec<Shift>,
     /// The journal index of the record that stores the offsets added to packet identifiers.
     shifts_index: u64,
@@ -46,6 +49,7 @@ impl InFlightMessage {
         self.sequence >= FIRST_RESERVATION
     }
 
+    /// Describes the delivery as the client knows it.
     pub(crate) fn as_held(&self) -> HeldDelivery {
         HeldDelivery {
             packet_id: self.packet_id,
@@ -105,7 +109,8 @@ impl InFlightWindow {
         });
     }
 
-    /// Adds the entry again if its sequence is that of a reservation, and returns its identifier.
+    /// Restores the reservation that `sequence` encodes, and returns its packet identifier. Returns
+    /// `None` if the sequence does not belong to a reservation.
     pub(crate) fn restore_reservation(
         &mut self,
         sequence: Sequence,
@@ -135,12 +140,14 @@ impl InFlightWindow {
         self.unacked.insert(at, message);
     }
 
-    /// Whether a later message is in flight, as when a shared subscription's was sent out of order.
-    /// The offset added to packet identifiers must not change before that message.
+    /// Whether a message with a higher sequence is in flight, not counting reservations. This
+    /// happens when a message of a shared subscription was sent out of order. The offset must then
+    /// stay as it is, because a new offset would change that message's identifier.
     pub(crate) fn has_message_after(&self, sequence: Sequence) -> bool {
         self.has_entry_in_range(&(Sequence(sequence.0 + 1)..FIRST_RESERVATION))
     }
 
+    /// Whether a message or a reservation with a higher sequence is in the window.
     #[inline]
     pub(crate) fn has_entry_after(&self, sequence: Sequence) -> bool {
         self.unacked
@@ -199,11 +206,13 @@ impl InFlightWindow {
         let Some(first) = self.unacked.front().map(|first| first.sequence) else {
             return false;
         };
-        let is_one_round = sequence_without_flags(sequence).abs_diff(sequence_without_flags(first))
-            < PACKET_IDS
-            && self.shifts.last().is_none_or(|last| last.from <= first)
-            && !self.has_entry_after(sequence);
-        if is_one_round {
+        // The search can be skipped if all entries precede this one, use the same offset, and are
+        // so close that the identifiers have not wrapped around.
+        let cannot_collide =
+            sequence_without_flags(sequence).abs_diff(sequence_without_flags(first)) < PACKET_IDS
+                && self.shifts.last().is_none_or(|last| last.from <= first)
+                && !self.has_entry_after(sequence);
+        if cannot_collide {
             return false;
         }
         let packet_id = self.packet_id_of(sequence);
@@ -224,6 +233,8 @@ impl InFlightWindow {
         let by = (current..u16::MAX)
             .chain(0..current)
             .find(|by| !busy.contains(&packet_id_for_sequence(from, *by)));
+        // An offset applies until the next one begins. Only the offsets that still apply to an
+        // entry in flight are kept.
         let ends = self.shifts.iter().skip(1).map(|next| next.from);
         self.shifts
             .iter()

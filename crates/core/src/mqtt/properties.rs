@@ -63,6 +63,8 @@ impl<'a> MqttProperties<'a> {
         parsed
     }
 
+    /// Reads one property into `self`. Returns `None` at the end of the input, or if the property
+    /// is truncated or unknown.
     fn read_property(&mut self, reader: &mut Reader<'a>) -> Option<()> {
         match reader.u8().ok()? {
             PAYLOAD_FORMAT => {
@@ -116,7 +118,8 @@ impl PublisherIdentity<'_> {
     }
 }
 
-/// Converts stored MQTT properties to encoded AMQP properties, without those of the publisher.
+/// Converts stored MQTT properties to encoded AMQP properties. The message is treated as having QoS
+/// 0 and no expiry interval, and gets no headers that identify the publisher.
 pub fn mqtt_properties_as_amqp(properties: &[u8]) -> Vec<u8> {
     to_amqp(0, None, properties, Translation::Reversible, None)
 }
@@ -138,21 +141,21 @@ pub(crate) fn to_amqp(
 
     let mut headers = Vec::new();
     let user = forwarded.user.get(..HEADERS_MAX).unwrap_or(&forwarded.user);
-    let mut is_whole = user.len() == forwarded.user.len();
+    let mut has_all_headers = user.len() == forwarded.user.len();
     // The publisher's headers come first, so that user properties cannot displace them.
     if let Some(sender) = sender {
-        is_whole &= put_if_it_fits(&mut headers, |out| sender.put_headers(qos, out));
+        has_all_headers &= put_if_it_fits(&mut headers, |out| sender.put_headers(qos, out));
     }
-    is_whole &= put_if_it_fits(&mut headers, |out| put_user_properties(user, out));
+    has_all_headers &= put_if_it_fits(&mut headers, |out| put_user_properties(user, out));
     if correlation_id.is_none()
         && let Some(data) = correlation
     {
         let data = Value::LongString(data);
-        is_whole &= put_if_it_fits(&mut headers, |out| {
+        has_all_headers &= put_if_it_fits(&mut headers, |out| {
             put_header(CORRELATION_HEADER, data, out);
         });
     }
-    if !is_whole {
+    if !has_all_headers {
         put_header(b"x-mqtt-headers-cut", Value::Bool(true), &mut headers);
     }
     if let Some(topic) = forwarded.response_topic
@@ -175,6 +178,8 @@ pub(crate) fn to_amqp(
     out
 }
 
+/// Appends the headers that `put` writes. If the table then exceeds its size limit, removes them
+/// again and returns false.
 fn put_if_it_fits(headers: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>)) -> bool {
     let before = headers.len();
     put(headers);
@@ -214,6 +219,7 @@ fn put_user_properties(user: &[(&[u8], &[u8])], out: &mut Vec<u8>) {
             write_value(&mut items, Value::LongString(value));
         }
         out.put_short_string(name);
+        // `A` is the type tag of an array in an AMQP field table.
         out.put_u8(b'A');
         out.put_long_string(&items);
     }
@@ -227,6 +233,7 @@ pub(crate) fn from_amqp(
     exchange: &[u8],
 ) -> Vec<u8> {
     let mut out = Vec::new();
+    // A body that consists of encoded AMQP 1.0 sections is announced by a special content type.
     let encoded = (properties.kind == Some(ENCODED_BODY_TYPE)).then_some(ENCODED_CONTENT_TYPE);
     if let Some(content_type) =
         encoded.or_else(|| properties.content_type.and_then(as_valid_mqtt_string))
@@ -325,6 +332,7 @@ fn value_to_text(value: &Value<'_>) -> Option<String> {
 #[inline]
 pub fn is_plain_character(character: char) -> bool {
     let code = u32::from(character);
+    // The non-characters are the last two code points of each plane, and U+FDD0 to U+FDEF.
     !(character.is_control() || code & 0xFFFE == 0xFFFE || (0xFDD0..=0xFDEF).contains(&code))
 }
 

@@ -9,7 +9,7 @@ use crate::api::resume::{put_list, put_numbers, read_list, read_numbers};
 pub struct ClientInFlight {
     /// The client's Receive Maximum.
     pub receive_max: u16,
-    /// As in [`crate::SessionOpen::repeats_refused`].
+    /// Whether the client sends a refused publish again, as clients before MQTT 5.0 do.
     pub repeats_refused: bool,
     /// The deliveries that the client has not completed, oldest first.
     pub deliveries: Vec<HeldDelivery>,
@@ -24,7 +24,8 @@ pub struct ClientInFlight {
     pub resent_publishes: u64,
     /// The number of SUBSCRIBE and UNSUBSCRIBE packets that were answered.
     pub requests: u64,
-    /// How many of the next such packets were executed, but not answered.
+    /// How many of the next SUBSCRIBE and UNSUBSCRIBE packets an earlier leader has executed, but
+    /// not answered.
     pub repeated_requests: u64,
 }
 
@@ -33,19 +34,20 @@ pub struct ClientInFlight {
 pub struct HeldDelivery {
     /// The packet identifier.
     pub packet_id: u16,
-    /// 1 or 2.
+    /// The QoS of the delivery, which is 1 or 2.
     pub qos: u8,
     /// Whether the client has received PUBREL.
     pub is_released: bool,
 }
 
 impl ClientInFlight {
-    /// Appends the encoding.
+    /// Appends the binary encoding of this state to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u16(self.receive_max);
         out.put_u8(u8::from(self.repeats_refused) | u8::from(self.has_earlier_releases) << 1);
         let put = |delivery: &HeldDelivery, out: &mut Vec<u8>| {
             out.put_u16(delivery.packet_id);
+            // Bits 0 and 1 hold the QoS, and bit 2 is set after PUBREL.
             out.put_u8(delivery.qos | u8::from(delivery.is_released) << 2);
         };
         put_list(&self.deliveries, put, out);

@@ -1,4 +1,5 @@
-//! The topics that have a retained message.
+//! The index of the topics that have a retained message. Each topic maps to a [`Kept`], which holds
+//! the message's location in the journal, its size, its QoS and its expiry time.
 //!
 //! Topics are sorted level by level: `/` is stored as U+0000, which no topic contains. A filter is
 //! matched by seeking: to the name for a literal level, from one name to the next for `+`, and
@@ -29,6 +30,7 @@ pub(crate) struct RetainedTopics {
     /// The blocks of sorted topics, keyed by their first topic; none is empty.
     blocks: BTreeMap<TopicSortKey, SortedTopicBlock>,
     count: usize,
+    /// The total length of the topic names.
     bytes: u64,
 }
 
@@ -89,6 +91,7 @@ impl RetainedTopics {
     /// Sets a topic's retained message. Returns the previous one.
     pub(crate) fn set(&mut self, topic: &[u8], kept: Kept) -> Option<Kept> {
         let key = topic_to_sort_key(topic);
+        // A topic that sorts before all others goes into the first block.
         let first = self
             .block_containing(&key)
             .or_else(|| self.blocks.first_key_value());
@@ -97,6 +100,8 @@ impl RetainedTopics {
             self.blocks.insert(key.clone(), Arc::new(vec![(key, kept)]));
             return None;
         };
+        // The block is removed and inserted again, because its first topic, which is its key in the
+        // map, may change.
         let mut block = self.blocks.remove(&first)?;
         let topics = Arc::make_mut(&mut block);
         let before = match topics.binary_search_by(|(other, _)| other.cmp(&key)) {
@@ -164,6 +169,8 @@ impl RetainedTopics {
             match next_search_step(&levels, key) {
                 TopicSearchStep::Match => {
                     let fits = budget.topics > 0 && kept.extent.total_bytes <= budget.bytes;
+                    // The first match is returned even if it exceeds the budget, so that the search
+                    // always advances.
                     if !fits && let Some((last, _)) = found.last() {
                         break Some(last.clone());
                     }
@@ -276,6 +283,8 @@ fn next_search_step(filter: &[&[u8]], key: &[u8]) -> TopicSearchStep {
         if *wanted == b"+" || wanted == level {
             continue;
         }
+        // This level differs from the filter. If the wanted name sorts later, seek to it. The byte
+        // 0 separates the levels of a key.
         let mut to = path(number);
         if number > 0 {
             to.push(0);
@@ -289,7 +298,8 @@ fn next_search_step(filter: &[&[u8]], key: &[u8]) -> TopicSearchStep {
     if levels.len() == filter.len() {
         return TopicSearchStep::Match;
     }
-    // The topic has too many levels, as do all others below the matched prefix.
+    // The topic has too many levels, as do all others below the matched prefix. Appending the byte
+    // 1 to that prefix gives a key that sorts after all of them.
     let mut to = path(filter.len());
     to.push(1);
     TopicSearchStep::Seek(to)

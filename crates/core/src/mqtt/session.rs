@@ -1,4 +1,8 @@
 //! The state of a session, apart from its queue.
+//!
+//! A session's messages are *entries* of its queue, and an entry's *sequence* is its position
+//! there. An idle session can become *dormant*, which means that it is stored in a compact form
+//! until it is needed again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -89,7 +93,8 @@ pub(crate) struct Session {
     /// Entries before this sequence may have been queued for a subscription whose permission has
     /// since been revoked.
     pub(crate) revoked_below: Sequence,
-    /// See `Shard::defer_discards`.
+    /// Whether delivery stops at a message whose permission was revoked, instead of discarding that
+    /// message. `Shard::defer_discards` sets this flag.
     pub(crate) defers_discards: bool,
     pub(crate) state: SessionState,
     /// Whether a will was ever written to the journal. If so, the session's end is written too,
@@ -108,7 +113,8 @@ pub(crate) struct Session {
     pub(crate) retained_ids: Vec<(std::ops::Range<Sequence>, u32)>,
     /// The unacknowledged deliveries, in order.
     pub(crate) in_flight: InFlightWindow,
-    /// The entries that were in flight when the client was left out of a move, until it is attached.
+    /// The entries that were in flight during a planned change of leader that did not carry over
+    /// the client's connection. The list is cleared when the client connects.
     pub(crate) left_in_flight: Vec<Sequence>,
     /// Packet identifiers of incoming QoS 2 messages that await PUBREL, each with the journal index
     /// that its PUBREC waits for.
@@ -160,6 +166,7 @@ impl Session {
     /// Whether no exchange of packets is in progress, so that the session may become dormant once
     /// its queue is empty.
     pub(crate) fn is_idle(&self) -> bool {
+        // Every field is listed, so that a new field cannot be overlooked here.
         let Self {
             patterns,
             assigned,
@@ -195,7 +202,8 @@ impl Session {
             && released.is_empty()
     }
 
-    /// Passes each number and flag that a dormant session keeps to `visit`.
+    /// Passes each number and flag that a dormant session keeps to `visit`. The visitor may read or
+    /// overwrite the value, so the same function serves to save and to restore a session.
     pub(crate) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
         let mut expiry = self.state.expiry.into();
         let mut had_will = self.had_will.into();
@@ -241,6 +249,7 @@ impl Session {
     pub(crate) fn subscription_ids_for(&self, sequence: Sequence, topic: &[u8]) -> SubscriptionIds {
         let mut retained = self.retained_ids.iter();
         match retained.find(|(sequences, _)| sequences.contains(&sequence)) {
+            // The value 0 means that the subscription has no identifier.
             Some((_, 0)) => SubscriptionIds::new(),
             Some((_, id)) => SubscriptionIds::from_slice(&[*id]),
             None => self.subscriptions.ids_matching_topic(topic),
@@ -256,6 +265,7 @@ impl Session {
         head: Sequence,
     ) {
         let in_flight = &self.in_flight;
+        // Forget the ranges whose messages are neither waiting nor in flight.
         self.retained_ids.retain(|(sequences, _)| {
             sequences.end > head || in_flight.has_entry_in_range(sequences)
         });

@@ -17,8 +17,11 @@ pub(crate) struct SessionSnapshot {
     durable: bool,
     state: SessionState,
     subscriptions: Vec<Subscription>,
+    /// The packet identifiers of incoming QoS 2 messages that await PUBREL.
     received: Vec<u16>,
+    /// The outgoing QoS 2 entries for which the client has sent PUBREC.
     released: Vec<Sequence>,
+    /// The offsets that are added to the packet identifiers of deliveries.
     shifts: Vec<Shift>,
     retained_cursors: Vec<(Bytes, RetainedDeliveryCursor)>,
     /// The entries that shared subscriptions assigned to the session, by the shared subscription's
@@ -44,6 +47,8 @@ impl SessionSnapshot {
         for (sequence, assignment) in &session.assigned {
             if assignment.durable {
                 let entries = snapshot.assigned.entry(assignment.group).or_default();
+                // `here` is the entry's position in the session's queue, and `there` is its
+                // position in the shared subscription's queue.
                 entries.push(Lent {
                     here: *sequence,
                     there: assignment.group_sequence,
@@ -87,6 +92,7 @@ impl SessionSnapshot {
         self.state.left_at = None;
     }
 
+    /// Passes the facts that recreate the session to `sink`.
     pub(crate) fn write_to_checkpoint(self, session: QueueId, sink: &mut dyn FnMut(&Fact)) {
         let mut put = |change| sink(&Fact::Session { session, change });
         put(SessionChange::Opened {
@@ -110,6 +116,8 @@ impl SessionSnapshot {
             });
         }
         for (filter, cursor) in self.retained_cursors {
+            // This fact records the topic after which the subscription has yet to receive its
+            // retained messages.
             put(SessionChange::RetainedBehind {
                 filter,
                 options: cursor.options.0,
@@ -131,7 +139,8 @@ impl SessionSnapshot {
     }
 }
 
-/// Estimates the size of a session in a checkpoint.
+/// Estimates the size of a session in a checkpoint. The constants approximate the encoding overhead
+/// of each item, in bytes.
 pub(crate) fn session_checkpoint_bytes(session: &Session) -> u64 {
     let entries = session.received.len()
         + session.released.len()

@@ -32,7 +32,8 @@ impl Subscriptions {
         self.by_filter.len() - self.ended_count()
     }
 
-    /// See [`Options::is_ended`].
+    /// Returns the number of subscriptions that are still in the list, but are marked as ended (see
+    /// [`Options::is_ended`]) and receive no messages.
     pub(crate) fn ended_count(&self) -> usize {
         self.ended_count as usize
     }
@@ -69,6 +70,7 @@ impl Subscriptions {
     pub(crate) fn insert(&mut self, filter: Bytes, settings: SubscriptionSettings) {
         self.remove(&filter);
         if self.by_filter.is_empty() {
+            // Most sessions have one subscription, and a `Vec` would allocate space for four.
             self.by_filter.reserve_exact(1);
         }
         let (Ok(at) | Err(at)) = self.position_of_filter(&filter);
@@ -140,6 +142,8 @@ impl Subscriptions {
     /// list is narrowed level by level, so filters that do not match cost almost nothing.
     pub(crate) fn ids_matching_topic(&self, topic: &[u8]) -> SubscriptionIds {
         let mut ids = SubscriptionIds::new();
+        // All candidates share their first `length` bytes, so a filter of exactly that length sorts
+        // first.
         let mut add_exact_match = |candidates: &[(Bytes, SubscriptionSettings)], length: usize| {
             if let Some((filter, settings)) = candidates.first()
                 && filter.len() == length
@@ -150,9 +154,11 @@ impl Subscriptions {
                 ids.push(settings.id);
             }
         };
-        // Each item: candidate filters, their matched prefix length, and the rest of the topic.
+        // Each item of this stack holds the candidate filters, the length of their matched prefix,
+        // and the rest of the topic, which is `None` after the last level.
         let mut pending: SmallVec<[_; 4]> = smallvec![(self.by_filter.as_slice(), 0, Some(topic))];
         while let Some((candidates, at, rest)) = pending.pop() {
+            // A wildcard in the first level does not match a topic that begins with `$`.
             let takes_wildcards = at > 0 || !topic.starts_with(b"$");
             if takes_wildcards {
                 add_exact_match(narrow_filters_by_prefix(candidates, at, b"#"), at + 1);

@@ -29,7 +29,9 @@ pub(crate) struct TopicRoute {
     /// The encoded MQTT metadata of the route's messages, which ends with the topic and properties.
     pub(crate) notes: Vec<u8>,
     qos: u8,
+    /// The position in `notes` at which the topic begins.
     topic_at: usize,
+    /// The position in `notes` at which the properties begin.
     properties_at: usize,
     /// The receiving sessions, sorted by id, without duplicates.
     pub(crate) sessions: Vec<SessionTarget>,
@@ -99,6 +101,7 @@ impl TopicRoute {
 
     /// Merges the matching subscriptions of each session into one target.
     pub(crate) fn merge_duplicate_sessions(&mut self) {
+        // A strictly ascending list has no duplicates.
         if self.sessions.is_sorted_by(|a, b| a.session < b.session) {
             return;
         }
@@ -120,4 +123,5 @@ impl TopicRoute {
     }
 }
 
+/// The largest encoded metadata with which a route is still cached.
 const CACHED_NOTES_BYTES_MAX: usize = 4096;

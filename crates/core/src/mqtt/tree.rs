@@ -13,7 +13,9 @@ use crate::topology::{TopicSyntax, Trie, TrieScratch};
 /// A session's subscription, as stored under its filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subscriber {
+    /// The id of the session's queue, which also identifies the session.
     pub(crate) session: QueueId,
+    /// The position of that queue in the shard's queue table.
     pub(crate) slot: SlotIndex,
     pub(crate) options: Options,
 }
@@ -44,6 +46,7 @@ pub(crate) struct SubscriptionTree {
     count: usize,
 }
 
+/// The level separator and the wildcards of MQTT topic filters.
 pub(super) const MQTT: TopicSyntax = TopicSyntax {
     separator: b'/',
     one: b"+",

@@ -1,4 +1,5 @@
-//! The viewers of a shard: their topic filters, and the copies that they have yet to take.
+//! The viewers of a shard. A *viewer* is a client of the HTTP API that watches topics. It gets
+//! copies of the matching messages, which wait in a buffer until it fetches them.
 //!
 //! Invariant: a viewer has no session, queue or subscription, so nothing can count it as a
 //! recipient. Its buffer drops the oldest copy when it is full, so no publisher waits for it.
@@ -87,7 +88,8 @@ impl Viewers {
         })
     }
 
-    /// Whether any filter matches. Topic rules are ignored, because routes cache the result.
+    /// Whether the filter of any viewer matches the topic. The viewers' permissions are ignored,
+    /// because they can change while a route caches the result.
     pub(crate) fn has_filter_for(&self, topic: &[u8]) -> bool {
         let mut is_matched = false;
         for_each_match(&self.by_filter, topic, &mut TrieScratch::default(), |_| {
@@ -117,8 +119,9 @@ impl Viewers {
         ids
     }
 
-    /// Gives a message to viewers that are ordered as by [`Self::of_topic`]. `copy` gets the number
-    /// of payload bytes to keep.
+    /// Adds a message to the buffers of the viewers in `ids`, which must be in the order that
+    /// [`Self::of_topic`] returns. `copy` builds the message, and its argument is the number of
+    /// payload bytes to keep.
     pub(crate) fn show(&mut self, ids: &[ViewerId], copy: impl FnOnce(usize) -> ViewedMessage) {
         let Some(first) = ids.first().and_then(|id| self.options(*id)) else {
             return;
@@ -156,6 +159,7 @@ struct Viewer {
     options: ViewerOptions,
     messages: VecDeque<ViewedMessage>,
     bytes: usize,
+    /// The total number of messages that the viewer has missed.
     dropped: u64,
 }
 

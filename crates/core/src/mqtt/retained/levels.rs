@@ -9,7 +9,8 @@ use super::{RetainedTopics, topic_to_sort_key};
 const COUNTED_BLOCKS_MAX: usize = 2048;
 
 impl RetainedTopics {
-    /// The name of the first level after `after` in the topics that begin with `prefix`.
+    /// Returns the name of the level that follows `prefix` in the first topic with that prefix. If
+    /// `after` is set, only level names that sort after it are considered.
     pub(crate) fn next_level(&self, prefix: &[u8], after: Option<&[u8]>) -> Option<&[u8]> {
         let start = topic_to_sort_key(prefix);
         // A name followed by 1 sorts after all its subtopics and not after its next sibling.
@@ -33,6 +34,7 @@ impl RetainedTopics {
         let mut blocks = self.blocks.range::<[u8], _>(range).map(|(_, block)| block);
         let mut count = 0;
         for block in blocks.by_ref().take(COUNTED_BLOCKS_MAX) {
+            // This closure counts the topics of the block that sort before `end`.
             let before = |end: &[u8]| match block.last() {
                 Some((last, _)) if **last < *end => block.len(),
                 Some(_) | None => block.partition_point(|(key, _)| **key < *end),

@@ -1,4 +1,8 @@
 //! Applies journal facts to MQTT sessions and retained messages.
+//!
+//! A *fact* is the content of a journal record. The same code applies it during normal operation
+//! and during recovery, so nothing here makes a decision. A session is identified by the id of its
+//! queue.
 
 use std::sync::Arc;
 
@@ -17,6 +21,7 @@ use crate::shard::queues::{QueueRef, Queues};
 use crate::topology::Topology;
 
 impl Shard {
+    /// Applies one change to the session `id`. `origin` is the journal location of the fact.
     pub(crate) fn apply_session_change(
         &mut self,
         origin: Origin,
@@ -86,6 +91,7 @@ impl Shard {
                 }
             }
             SessionChange::DeliveryReceived { sequence } => {
+                // The client has answered a QoS 2 delivery with PUBREC.
                 if let Some(session) = self.queues.session_by_id(id) {
                     session.released.insert(sequence);
                 }
@@ -102,6 +108,7 @@ impl Shard {
                 options,
                 topic,
             } => {
+                // The subscription has yet to receive the retained messages that follow `topic`.
                 if let Some(session) = self.queues.session_by_id(id) {
                     let cursor = RetainedDeliveryCursor {
                         options: Options(options),
@@ -118,6 +125,7 @@ impl Shard {
                 }
             }
             SessionChange::RetainedCame { filter } => {
+                // All retained messages for the subscription have been queued.
                 if let Some(session) = self.queues.session_by_id(id) {
                     session.stop_sending_retained(&filter);
                 }
@@ -253,6 +261,8 @@ impl Sessions {
             return;
         };
 
+        // The next sequence, taken without flags, time or pending entries, is above every entry
+        // that is in the queue now.
         let end = queue.sequence_for_new_message(0, 0, 0);
         let Some(session) = queue.role.session_mut() else {
             return;
@@ -263,6 +273,7 @@ impl Sessions {
         } else if subscribed.options.is_suspended() {
             session.stop_sending_retained(filter);
             if subscribed.options.is_forbidden() {
+                // The entries that are already queued must be checked before they are delivered.
                 session.revoked_below = end;
             }
             self.tree.unsubscribe(filter, id);

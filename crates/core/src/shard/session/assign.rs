@@ -1,7 +1,9 @@
 //! Assigns the messages of a shared subscription (a group) to its members.
 //!
 //! A member is assigned what its client can accept now, plus a few entries whose messages are being
-//! read. A slow member therefore holds back nothing that others could receive.
+//! read. A slow member therefore holds back nothing that others could receive. An entry's
+//! *sequence* is its position in a queue, and the *head* is the first entry that is ready for
+//! delivery.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -100,6 +102,7 @@ impl Shard {
                 break;
             };
             if head.has_expired(cx.now) {
+                // Try the new head, unless expiry has to continue in a later call.
                 if self.expire_due_entries(cx, id) {
                     continue;
                 }
@@ -159,6 +162,7 @@ impl Shard {
             sent: assignments.is_none(),
             shared: true,
         };
+        // Assignments that are not applied yet will take the member's next sequences.
         let pending = assignments
             .as_ref()
             .and_then(|assignments| assignments.get(&session))
@@ -210,12 +214,15 @@ impl Shard {
     ) {
         let group_sequence = assignment.group_sequence;
         let queue = self.queues.by_id.get(&group);
+        // The watermark is the sequence below which entries count as delivered after a crash.
         let watermark =
             queue.and_then(|queue| queue.watermarks.next_watermark_to_journal(group_sequence));
         // Only QoS 1 can be redelivered: with QoS 0 or 2, the entry leaves the shared
         // subscription's queue before it is sent.
         let may_be_redelivered =
             is_durable && DeliveryFlags::from_sequence(assignment.entry.sequence).qos == 1;
+        // The delivery must wait for the commit of the next two journal indexes. An index of 0
+        // means that there is nothing to wait for.
         let source_index = match queue {
             Some(queue) if self.queues.is_replicated => {
                 queue.commit_wait.commit_index_for_transient()
@@ -261,6 +268,7 @@ impl Shard {
         queue.record_arrival(self.queues.arrival_second);
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += 1;
+        // `u64::MAX` lifts the memory limit, so a message that is loaded stays in memory.
         queue.index.insert(item, assignment.content, u64::MAX);
         let source = SharedMessageAssignment {
             group,
@@ -292,6 +300,8 @@ impl Shard {
                 continue;
             };
             facts.push(Fact::Copied { queue, entries });
+            // `here` is the sequence in the member's queue, and `there` is the sequence in the
+            // group's queue.
             let entries = batch
                 .iter()
                 .map(|assignment| Lent {
@@ -446,10 +456,11 @@ impl Queues {
         let in_flight = session.in_flight.len() as u64;
 
         // QoS 0 does not count against Receive Maximum, but waits behind messages that do.
-        let is_exempt = DeliveryFlags::from_sequence(head.sequence).qos == 0 && waiting == 0;
+        let bypasses_receive_max =
+            DeliveryFlags::from_sequence(head.sequence).qos == 0 && waiting == 0;
         connection.is_some_and(|connection| connection.delivery_credit() > pending_credit)
             && waiting < ASSIGNED_READY_MAX
-            && (is_exempt || fits && in_flight + waiting < u64::from(client.receive_max))
+            && (bypasses_receive_max || fits && in_flight + waiting < u64::from(client.receive_max))
     }
 
     /// Returns the journal fact that marks a shared subscription's only assigned message as
@@ -476,7 +487,8 @@ impl Queues {
 
 impl AdmissionChecker<'_> {
     /// Decides whether a shared subscription's queue accepts a message. Returns `None` if the queue
-    /// is full, or for QoS 0 if no consumer is connected and `queue_qos0` is off.
+    /// is full, or for QoS 0 if no consumer is connected and `queue_qos0` is off. `is_stored` says
+    /// whether the message is written to the journal.
     pub(super) fn admit_to_shared_subscription(
         &mut self,
         now: u64,

@@ -45,6 +45,7 @@ pub(crate) struct Subscribers {
     /// The message's MQTT metadata, as encoded `TopicNotes`; empty if its routing key is not a
     /// valid topic or has no recipient.
     pub(crate) notes: Vec<u8>,
+    /// Whether the message becomes the retained message of its topic.
     pub(crate) retains: bool,
     /// The CPU time spent on matching Redis clients' glob patterns, in steps of [`crate::budget`].
     pattern_steps: u64,
@@ -85,12 +86,14 @@ impl Shard {
         let properties = Properties::of_stored(&encoded);
         let mut targets = std::mem::take(&mut self.sessions.bridge.targets);
         let keys = RoutingKeys::one(&key);
+        // Only the queues that routing adds to `targets` are needed here.
         let _routed = self.measure_routing(exchange, &mut targets, |router, targets| {
             let session = router.queues.by_id.get(&publisher);
             let client = session.and_then(|queue| queue.role.session()?.connection);
             let from = client.map(|client| client.connection);
             router.route_for_publisher(from, exchange, &keys, &properties, false, targets)
         });
+        // The stores are the internal queues in which exchanges keep delayed or retained messages.
         let queues = targets
             .queues()
             .iter()
@@ -148,18 +151,18 @@ impl Router<'_> {
             return recipients;
         }
 
-        let has_passed = |name: &[u8]| {
+        let passed_through = |name: &[u8]| {
             let exchange = self.topology.exchange(name);
             exchange
                 .is_some_and(|exchange| targets.passed_through_exchange(self.topology, exchange.id))
         };
         let settings = &self.settings.sessions;
         let other_exchanges = &settings.other_exchanges;
-        let has_passed_default = has_passed(settings.exchange.as_bytes());
+        let has_passed_default = passed_through(settings.exchange.as_bytes());
         let is_bridged = has_passed_default
             || other_exchanges
                 .iter()
-                .any(|other| has_passed(other.as_bytes()));
+                .any(|other| passed_through(other.as_bytes()));
         if !is_bridged {
             recipients.retains = false;
             return recipients;
@@ -191,21 +194,21 @@ impl Router<'_> {
             if !other_exchanges.is_empty() {
                 // A session receives only the messages that passed through its own exchange.
                 let is_reached =
-                    |session| has_passed(settings.exchange_name_for(self.queues, session));
+                    |session| passed_through(settings.exchange_name_for(self.queues, session));
                 route.sessions.retain(|target| is_reached(target.session));
                 recipients.groups.retain(|(queue, _)| {
                     self.sessions
                         .any_group_member_matches(self.queues, *queue, is_reached)
                 });
             }
-            let is_stored = has_passed_default
+            let has_ingest_queue = has_passed_default
                 && self.ingest.find_ingest_queues_by_topic(
                     &topic,
                     scratch,
                     &mut recipients.backlogs,
                 );
             let has_new_recipient =
-                is_stored || route.sessions.len() + recipients.groups.len() > count_before;
+                has_ingest_queue || route.sessions.len() + recipients.groups.len() > count_before;
             if message_topic.is_none() && (has_new_recipient || recipients.retains) {
                 message_topic = Some(topic);
             }

@@ -11,6 +11,7 @@ use crate::api::Context;
 use crate::shard::Shard;
 use crate::{Effects, Log};
 
+/// The name under which the number of the last deletion is stored in the log.
 const SECTION: &str = "users-deleted-through";
 
 impl Shard {

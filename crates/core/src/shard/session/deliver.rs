@@ -1,4 +1,9 @@
 //! Delivery from a session's queue to its client.
+//!
+//! A message in the queue is an *entry*, and its *sequence* is its position, whose low bits hold
+//! the QoS and the delivery flags. A connection's *credit* is the number of bytes that may still be
+//! added to its send buffer. Each output names a journal index, `after`, and is held until that
+//! index is committed. The index 0 means that the output does not wait.
 
 use std::sync::Arc;
 
@@ -27,7 +32,7 @@ pub(super) enum SessionStopReason {
     /// The first entry was queued for a subscription that the client may no longer read.
     Revoked,
     /// The journal must first record that entries below this sequence are being delivered.
-    Mark(Sequence),
+    RecordDelivering(Sequence),
     /// The first entry, which has this sequence, would get a packet identifier that is still in
     /// use. That identifier must be skipped.
     Renumber(Sequence),
@@ -60,6 +65,7 @@ impl Shard {
             return;
         };
 
+        // Shared subscriptions are served first, so that they do not wait behind a long backlog.
         self.serve_next_shared_subscription(cx, &client, session_ref);
         loop {
             match self
@@ -89,7 +95,7 @@ impl Shard {
                         session_ref,
                     );
                 }
-                Some(SessionStopReason::Mark(below)) => {
+                Some(SessionStopReason::RecordDelivering(below)) => {
                     self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, true);
                 }
                 Some(SessionStopReason::Renumber(head)) => {
@@ -170,6 +176,7 @@ impl Shard {
         queue.count_delivery(&item, &mut self.queues.counters);
         let flags = DeliveryFlags::from_sequence(item.sequence);
         if flags.qos == 0 {
+            // QoS 0 counts as a delivery that needs no acknowledgement.
             self.queues.counters.manners.no_ack += 1;
         }
 
@@ -198,6 +205,7 @@ impl Shard {
         }
 
         if is_released {
+            // The client has already sent PUBREC for this entry, so only the PUBREL is repeated.
             let output = SessionOutput::Release {
                 packet_id,
                 is_known: true,
@@ -262,7 +270,7 @@ impl Queues {
         let flags = DeliveryFlags::from_sequence(head.sequence);
         if flags.qos > 0 && !session.can_send_entry(client, head.sequence) {
             // A message that the client may have seen on an earlier connection keeps its packet
-            // identifier.
+            // identifier. Such a message is recognized by being exempt from expiry.
             let waits = session.is_in_flight_limit_reached(client)
                 || queue.is_durable() && queue.index.is_exempt_from_expiry(head)
                 || session.in_flight.has_message_after(head.sequence);
@@ -314,7 +322,7 @@ impl Queues {
                     return None;
                 }
                 let end = end_of_deliverable_sequences(queue, client, credit, self.is_replicated);
-                Some(SessionStopReason::Mark(end))
+                Some(SessionStopReason::RecordDelivering(end))
             }
             MessageLoadState::OnDisk => Some(SessionStopReason::Fetch { waits: true }),
             MessageLoadState::Loading => Some(SessionStopReason::End),
@@ -444,7 +452,7 @@ fn end_of_deliverable_sequences(
 ) -> Sequence {
     let session = queue.role.session();
     let in_flight_count = session.map_or(0, |session| session.in_flight.len());
-    let mut room = usize::from(client.receive_max).saturating_sub(in_flight_count);
+    let mut free_in_flight = usize::from(client.receive_max).saturating_sub(in_flight_count);
     let mut in_flight_bytes = session.map_or(0, |session| session.in_flight.total_bytes());
     let mut last = queue.index.head().map(|head| head.sequence);
     for item in queue
@@ -452,15 +460,15 @@ fn end_of_deliverable_sequences(
         .next_items_in_memory()
         .take(DELIVERING_ENTRIES_MAX)
     {
-        let needs_room = DeliveryFlags::from_sequence(item.sequence).qos > 0;
-        let is_full = room == 0 || in_flight_bytes >= u64::from(client.bytes_max);
+        let needs_acknowledgement = DeliveryFlags::from_sequence(item.sequence).qos > 0;
+        let is_full = free_in_flight == 0 || in_flight_bytes >= u64::from(client.bytes_max);
         let is_id_in_use =
             || session.is_some_and(|session| session.in_flight.is_packet_id_in_use(item.sequence));
-        if credit <= 0 || needs_room && (is_full || is_replicated && is_id_in_use()) {
+        if credit <= 0 || needs_acknowledgement && (is_full || is_replicated && is_id_in_use()) {
             break;
         }
-        if needs_room {
-            room -= 1;
+        if needs_acknowledgement {
+            free_in_flight -= 1;
             in_flight_bytes += item.extent.total_bytes;
         }
         let bytes = item.extent.total_bytes + DELIVERY_OVERHEAD_BYTES;

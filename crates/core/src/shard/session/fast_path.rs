@@ -4,6 +4,9 @@
 //! can accept it now. It is copied only if a session must keep it. The result is the same as
 //! enqueuing and then delivering it, except that QoS 0 does not wait for the acknowledgements of
 //! other messages.
+//!
+//! Each output waits until a journal index is committed, and the index 0 means that it does not
+//! wait. A connection's *credit* is the number of bytes that may still be added to its send buffer.
 
 use std::sync::Arc;
 
@@ -44,6 +47,7 @@ impl FastPathAction {
 
 /// A PUBLISH on the fast path.
 struct FastPathPublish<'a> {
+    /// The encoded MQTT metadata of the message, including its topic and properties.
     notes: &'a [u8],
     body: &'a [u8],
     /// The message's journal location; the index is 0 if the message is not written to the journal.
@@ -83,6 +87,8 @@ impl Shard {
         };
 
         let reaches_only_sessions = route.queues.is_empty() && route.groups.is_empty();
+        // A retained message, and the packet identifier of a stored QoS 2 message, need journal
+        // facts that only the general path writes.
         let needs_other_facts = publish.retain || publish.qos == 2 && route.has_durable;
         if !reaches_only_sessions || needs_other_facts {
             return false;
@@ -128,6 +134,7 @@ impl Shard {
         for (target, action) in route.sessions.iter().zip(&actions) {
             match action {
                 FastPathAction::Deliver(client) => {
+                    // A QoS 0 delivery has no packet identifier, so 0 is passed.
                     queues.deliver_publish_directly(clients, cx, &direct, target, client, 0);
                 }
                 FastPathAction::DeliverUnacked(client, entry) => {
@@ -185,6 +192,8 @@ impl Sessions {
             session.record_enqueued_message(item.sequence);
         }
 
+        // An entry behind a backlog cannot be delivered yet, so the queue needs to be scheduled
+        // only if its expiry timer must change.
         if has_backlog
             && item
                 .expires_at
@@ -235,6 +244,8 @@ impl Queues {
             queue,
             queue.sequence_for_new_message(flags.to_bits(), now, 0),
         );
+        // `sent` says whether the entry is delivered on arrival. The sequence is computed with 0
+        // pending entries, because the fast path adds only this one.
         let entry = |sent| Entry {
             queue: target.session,
             sequence: queue.sequence_for_new_message(
@@ -283,6 +294,7 @@ impl Queues {
             return true;
         }
 
+        // The message reaches no AMQP queue, so its AMQP fields stay empty.
         let published = PublishedRef {
             exchange: &[],
             routing_key: &[],
@@ -296,6 +308,7 @@ impl Queues {
             return false;
         }
 
+        // Pending settlements are written first, to keep the journal in the order of events.
         rules::write_settles(&mut self.settle_batch, cx.log, true);
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         incoming.origin.index = cx.log.append_published(&published, references);

@@ -1,4 +1,7 @@
 //! MQTT sessions and shared subscriptions in a planned change of leader.
+//!
+//! The old leader sends the state that is not in the journal to its successor, as one
+//! [`MovedSession`] for each session. This module builds that state and restores it.
 
 use std::sync::Arc;
 
@@ -14,6 +17,7 @@ use crate::shard::queues::QueueRef;
 use crate::shard::replication::handoff::{MovedSession, MovedSessionClient};
 
 impl MovedSession {
+    /// Copies the state of a session that the next leader cannot read from the journal.
     pub(crate) fn of(session: &Session) -> Self {
         let Session {
             rights,
@@ -74,6 +78,8 @@ impl MovedSession {
     /// Returns the entries in flight, without those that only reserve a packet identifier. `None`
     /// if two have the same identifier.
     pub(crate) fn sent_entries(&self) -> Option<Vec<Sequence>> {
+        // A temporary window computes the identifiers. Its journal index and release flags do not
+        // affect them.
         let mut window = InFlightWindow::default();
         let mut used = Set::default();
         window.set_packet_id_offsets(self.shifts.clone(), 0);
@@ -105,8 +111,10 @@ impl Sessions {
 }
 
 impl Shard {
-    /// Restores a session whose entries, and those of its shared subscriptions, are imported.
-    /// Without an `owner` the session is offline, and the entries that were in flight are ready.
+    /// Restores a session. The entries of its queue and of its shared subscriptions must already be
+    /// imported. `owner` is the client's connection. Without one, the session is offline and the
+    /// entries that were in flight are ready again. Returns `Some` only if a connection was
+    /// attached.
     pub(crate) fn import_session(
         &mut self,
         cx: &mut Context<'_>,
@@ -142,6 +150,8 @@ impl Shard {
                     .in_flight
                     .record_sent(sequence, item.extent.total_bytes, is_released);
             } else if owner.is_some() {
+                // An entry without a message only reserves a packet identifier that the client
+                // still holds.
                 session.in_flight.restore_reservation(sequence, is_released);
             } else if index.find_ready_entry(sequence).is_some() {
                 session.left_in_flight.push(sequence);

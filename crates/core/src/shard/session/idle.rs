@@ -22,8 +22,9 @@ impl Shard {
         self.queues.by_id.dormant_in_slots(0, usize::MAX).count()
     }
 
-    /// Notes that a client has connected, subscribed or left, and compacts the session that did so
-    /// before. When many clients connect at once, each then reuses the memory of the last.
+    /// Records `current` as the session whose client last connected, subscribed or disconnected,
+    /// and compacts the session that was recorded before. When many clients connect at once, each
+    /// new session then reuses the memory that the previous one has freed.
     pub(super) fn compact_previous_session(&mut self, current: SlotIndex) {
         let previous = self.sessions.last_changed.replace(current);
         if let Some(previous) = previous.filter(|previous| *previous != current) {

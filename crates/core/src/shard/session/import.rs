@@ -1,8 +1,10 @@
 //! Imports sessions and retained messages from another broker. An import writes the same facts as
 //! a client's requests would.
 //!
-//! Invariant: an import never changes a complete session or a retained message. A session belongs
-//! to no user until its last record, so one that a crash interrupted is recognised and replaced.
+//! A session is imported in steps, and is *incomplete* from [`Step::Begin`] until [`Step::Finish`].
+//! An incomplete session has a placeholder as its owner, so an import that a crash interrupted is
+//! recognized and replaced. Invariant: an import never changes a complete session or an existing
+//! retained message.
 
 use std::sync::Arc;
 
@@ -30,6 +32,7 @@ const INCOMPLETE_EXPIRY: u32 = 86_400;
 /// get other identifiers.
 const SHIFTS_MAX: usize = 1000;
 
+/// The number of valid packet identifiers.
 const PACKET_IDS: u64 = 65_535;
 
 impl Shard {
@@ -67,7 +70,7 @@ impl Shard {
             return Err(Refusal::Exists);
         }
         let bytes = publish.total_bytes();
-        check_room(cx.log.has_room(bytes))?;
+        require_disk_space(cx.log.has_room(bytes))?;
         let mut outgoing = self.imported_publish(publish, Vec::new());
         outgoing.retain = true;
         let mut admission = AdmissionResult::default();
@@ -96,13 +99,14 @@ impl Shard {
 
     fn begin_import(&mut self, cx: &mut Context<'_>, client_id: Bytes) -> Result<QueueId, Refusal> {
         if let Some(id) = self.session_id(&client_id) {
+            // Only an incomplete session may be replaced. It is ended without publishing a will.
             self.incomplete_session(id).map_err(|_| Refusal::Exists)?;
             self.end_session(cx, id, false);
         }
         if self.settings.sessions.expiry_max == 0 {
             return Err(Refusal::Limit);
         }
-        check_room(cx.log.may_grow(client_id.len() as u64))?;
+        require_disk_space(cx.log.may_grow(client_id.len() as u64))?;
         let id = QueueId(self.next_queue);
         let state = SessionState {
             expiry: INCOMPLETE_EXPIRY,
@@ -127,6 +131,7 @@ impl Shard {
         stage: Stage,
     ) -> Result<(), Refusal> {
         let slot = self.incomplete_session(id)?.slot;
+        // An imported session has no connected client, so the rule for offline clients applies.
         if rules::drops_offline(publish.qos, false, self.settings.sessions.queue_qos0) {
             return Err(Refusal::Qos0);
         }
@@ -147,7 +152,7 @@ impl Shard {
         let mut admission = AdmissionResult::default();
         self.admission_checker()
             .admit_to_sessions(cx, &outgoing, &pending, &mut admission);
-        check_room(!admission.is_disk_full)?;
+        require_disk_space(!admission.is_disk_full)?;
         let sequence = admission.entries.first().ok_or(Refusal::Limit)?.sequence;
         self.enqueue_message(
             cx,
@@ -166,8 +171,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Leaves the entry as recovery leaves one that was in flight: it is sent again as a duplicate,
-    /// with the same packet identifier (MQTT-4.4.0-1).
+    /// Marks an imported entry as already sent, as recovery does for an entry that was in flight.
+    /// The entry is then sent again as a duplicate, with the same packet identifier (MQTT-4.4.0-1).
     fn mark_as_sent(
         &mut self,
         cx: &mut Context<'_>,
@@ -213,7 +218,7 @@ impl Shard {
         if session.is_some_and(|session| session.subscriptions.len() >= subscriptions_max) {
             return Err(Refusal::Limit);
         }
-        check_room(cx.log.may_grow(subscription.filter.len() as u64))?;
+        require_disk_space(cx.log.may_grow(subscription.filter.len() as u64))?;
         subscription.options = Options(subscription.options).without_reserved_bits().0;
         self.record_changes(cx, id, [SessionChange::Subscribed(subscription)]);
         Ok(())
@@ -231,8 +236,9 @@ impl Shard {
             .ok_or(Refusal::Replaced)?
             .client_id
             .clone();
-        check_room(cx.log.has_room(client_id.len() as u64))?;
+        require_disk_space(cx.log.has_room(client_id.len() as u64))?;
         let expiry = completion.expiry.min(self.settings.sessions.expiry_max);
+        // The disconnect time is set back, so that the session keeps only its remaining lifetime.
         let elapsed_ms = match completion.remaining_ms {
             Some(remaining_ms) if expiry != NEVER_EXPIRES => {
                 (u64::from(expiry) * 1000).saturating_sub(remaining_ms)
@@ -297,7 +303,7 @@ fn placeholder_owner() -> Name {
     SessionOwner::Certificate(Name::empty()).encode()
 }
 
-fn check_room(has_room: bool) -> Result<(), Refusal> {
+fn require_disk_space(has_room: bool) -> Result<(), Refusal> {
     if has_room {
         Ok(())
     } else {

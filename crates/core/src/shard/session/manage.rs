@@ -99,10 +99,12 @@ impl Shard {
         self.sessions.clients.len() as u64
     }
 
-    /// Returns one page of sessions, like [`Shard::view_queues`].
+    /// Returns one page of sessions, starting at the slot `from` of the queue table. Returns `None`
+    /// after the last page.
     pub fn view_sessions(&self, from: usize) -> Option<Vec<SessionSummary>> {
         let table = &self.queues.by_id;
         let resident = table.values_in_slots(from, VIEW_PAGE_SLOTS)?;
+        // Dormant sessions are idle and stored in a compact form, so each is expanded temporarily.
         let dormant = table
             .dormant_in_slots(from, VIEW_PAGE_SLOTS)
             .filter_map(|session| summary_of(&table.rebuild(session)));
@@ -158,6 +160,8 @@ impl Shard {
         {
             let output = SessionOutput::Ended(EndReason::Administrative);
             cx.send_to_mqtt_client(client.connection, 0, output);
+            // The will is published, and an expiry interval of 0 ends the session with its
+            // connection.
             self.disconnect_session(&mut cx, client.connection, true, Some(0));
         } else {
             self.end_session(&mut cx, id, true);

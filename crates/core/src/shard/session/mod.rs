@@ -118,7 +118,8 @@ impl Default for SessionSettings {
 pub(crate) struct Sessions {
     /// Sessions by client identifier.
     clients: Map<Bytes, QueueId>,
-    /// At most one entry for each session, and none for a client without limits.
+    /// The packet size limit and topic prefix of each session's client. Clients that have neither
+    /// are not listed.
     receive_limits: BTreeMap<QueueId, ReceiveLimits>,
     /// The queue settings that all sessions share; created with the first session.
     queue_settings: Option<std::sync::Arc<crate::queue::Settings>>,
@@ -127,6 +128,7 @@ pub(crate) struct Sessions {
     /// A buffer for the fast path's action for each session, reused between publishes.
     fast_path_actions: Vec<fast_path::FastPathAction>,
     retained: RetainedTopics,
+    /// Limits the work that is spent on finding retained messages for new subscriptions.
     searches: retain::RetainedSearchLimiter,
     /// The total size of the retained messages.
     pub(crate) retained_bytes: u64,
@@ -149,7 +151,8 @@ pub(crate) struct Sessions {
     pub(crate) qos0: qos0::Qos0Backlogs,
     /// The slot of the session whose client last connected, subscribed or left.
     last_changed: Option<SlotIndex>,
-    /// The resumed connections whose entry nodes have yet to send some input again.
+    /// For each connection that continued after a change of leader, the number of packets that the
+    /// node with the client's socket has yet to send again.
     resent: Map<ConnectionId, progress::ResentInput>,
 }
 
@@ -171,11 +174,14 @@ impl Shard {
         };
 
         match request {
+            // This request was handled above.
             SessionRequest::Open(_) => {}
             SessionRequest::Restrict(rights) => {
                 self.set_session_topic_rules(cx, session_ref, Some(rights), false);
             }
             SessionRequest::Leave { with_will, expiry } => {
+                // Compacting the previously changed session limits the memory in use when many
+                // clients arrive or leave at once.
                 self.compact_previous_session(session_ref.slot);
                 self.disconnect_session(cx, connection, with_will, expiry);
             }
@@ -295,6 +301,8 @@ impl Sessions {
                 let attached = connection.and_then(|connection| connection.session);
                 assert_eq!(attached.map(|attached| attached.id), Some(*id));
                 if let Some(session_ref) = attached {
+                    // Delivery must have stopped for a reason. The time 0 keeps expiry from being
+                    // that reason.
                     let stop = queues.session_stop_reason(clients, 0, &client, session_ref);
                     assert!(stop.is_some(), "a session has an entry and a client");
                 }

@@ -1,4 +1,10 @@
 //! Session lifecycle: connect, disconnect, takeover, expiry and recovery.
+//!
+//! The timers of an offline session, for its expiry and its delayed will, run from the disconnect
+//! time `left_at`. To *renew* a session is to restart its expiry interval. A *lockout* is a period
+//! in which the broker refuses clients, and sessions must not expire because of it. A session is
+//! *interrupted* if the broker closed its connection. A *pending* client was connected to the
+//! previous leader and may still resume its connection here.
 
 use menzil_model::fact::{SessionChange, SessionState};
 use menzil_model::{ConnectionId, Fact, QueueId};
@@ -127,8 +133,8 @@ impl Shard {
         self.queues.reset_queue_timer(id);
     }
 
-    /// Closes the session's connection in favour of a new one. With `ends`, also ends the session.
-    fn take_over_session(&mut self, cx: &mut Context<'_>, id: QueueId, ends: bool) {
+    /// Closes the session's connection in favour of a new one. With `ends_session`, also ends the session.
+    fn take_over_session(&mut self, cx: &mut Context<'_>, id: QueueId, ends_session: bool) {
         if let Some(client) = self.resumption.pending_owner_of(id) {
             self.abandon_pending_client(cx, client);
         }
@@ -139,7 +145,7 @@ impl Shard {
             cx.send_to_mqtt_client(client.connection, 0, output);
             self.disconnect_session(cx, client.connection, true, None);
         }
-        if ends && self.queues.by_id.contains_key(&id) {
+        if ends_session && self.queues.by_id.contains_key(&id) {
             self.end_session(cx, id, true);
         }
     }
@@ -215,7 +221,8 @@ impl Shard {
         index
     }
 
-    /// Handles the end of a client's connection. Without `with_will`, the will is discarded.
+    /// Handles the end of a client's connection. Without `with_will`, the will is discarded. If
+    /// `expiry` is set, it replaces the session's expiry interval, unless that interval is 0.
     pub(super) fn disconnect_session(
         &mut self,
         cx: &mut Context<'_>,
@@ -274,6 +281,7 @@ impl Shard {
         }
 
         if ends_session {
+            // The will was handled above, so it is not published again.
             self.end_session(cx, session_ref.id, false);
         } else {
             if is_interrupted && with_will && self.lockout.pauses_sessions() {
@@ -335,6 +343,8 @@ impl Shard {
             && due_at <= cx.now
         {
             if state.expiry > 0 && self.lockout.prevents_expiry(id, due_at) {
+                // The client could not have reconnected in time, so the session is kept and its
+                // timers are stopped.
                 if self.lockout.pauses_sessions() {
                     self.lockout.sessions.insert(id);
                 } else if let Some(will) = state.will.take() {
@@ -344,6 +354,7 @@ impl Shard {
                 return self.set_disconnect_time(cx, id, state, None);
             }
             self.queues.counters.sessions_expired += 1;
+            // The loss is reported only if the broker's maximum determined the expiry interval.
             if state.expiry >= self.settings.sessions.expiry_max {
                 self.monitoring.record_backlog_discard(
                     &self.queues,
@@ -402,8 +413,8 @@ impl Shard {
         self.queues.reset_queue_timer(id);
     }
 
-    /// In a move, renews the sessions that would expire before a client that has waited for the
-    /// new leader can log in.
+    /// During a planned change of leader, renews the sessions that would otherwise expire before
+    /// their clients can log in to the new leader.
     #[doc(hidden)]
     pub fn renew_due_sessions(&mut self, now: u64, log: &mut dyn Log) {
         const LOGIN_MS: u64 = 1000;
@@ -499,6 +510,8 @@ impl Queues {
         let Some(queue) = self.by_id.get_by_ref_mut(session_ref) else {
             return;
         };
+        // The next sequence, taken without flags, time or pending entries, is above every entry
+        // that is in the queue now.
         let end = queue.sequence_for_new_message(0, 0, 0);
         if let Some(session) = queue.role.session_mut()
             && session.subscriptions.has_suspended_subscription()

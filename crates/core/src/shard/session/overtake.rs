@@ -2,10 +2,11 @@
 //! queue.
 //!
 //! An entry that a group assigns goes to the end of the member's queue, where it would wait for the
-//! whole backlog. So on a group's turn its messages are sent at once, out of order. The journal
-//! keeps them in the group's queue only, and they return there when the connection ends, which MQTT
-//! 5.0 §4.8.2 allows for QoS 1. QoS 2 must be resumed with the same client and in order, so it is
-//! never sent ahead.
+//! whole backlog. To avoid that, the session serves its groups and its own queue in round-robin
+//! order, and sends a group's messages *early*, ahead of the backlog. The journal keeps those
+//! messages in the group's queue only, and they return there when the connection ends, which MQTT
+//! 5.0 §4.8.2 allows for QoS 1. A QoS 2 delivery must be resumed with the same client and in order,
+//! so it is never sent early.
 
 use bytes::Bytes;
 use menzil_model::QueueId;
@@ -51,7 +52,8 @@ impl Shard {
         }
 
         // In a cluster, redeliveries go first: a new leader must be able to tell from a packet
-        // identifier which message a connected client holds.
+        // identifier which message a connected client holds. An entry that may have been delivered
+        // before is recognized by being exempt from expiry.
         if self.queues.is_replicated
             && let Some(head) = queue.index.head()
             && queue.index.is_exempt_from_expiry(head)
@@ -110,6 +112,7 @@ impl Shard {
             return false;
         }
 
+        // The read from disk is started even if the client cannot accept the message yet.
         let is_loaded = self
             .queues
             .ensure_next_message_loaded(cx, group.id, group.slot);
@@ -117,6 +120,7 @@ impl Shard {
             return false;
         }
 
+        // `None` keeps the assignment out of the journal, and requires sending the entry at once.
         let Some(sequence) = self.assign_next_message_to_member(cx, group, id, member, None) else {
             return false;
         };
@@ -141,6 +145,7 @@ impl Sessions {
         session: QueueId,
     ) -> Option<(QueueRef, GroupMember)> {
         let group = self.groups.get(filter)?;
+        // With the sticky strategy, only the first connected member receives messages.
         let is_sticky = settings.shared_strategy == SharedStrategy::Sticky;
         let mut rotation = group
             .connected_members()

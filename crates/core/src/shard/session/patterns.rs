@@ -90,6 +90,7 @@ impl Queues {
 
         if costly_steps > budget.remaining_steps() {
             let share = (budget.remaining_steps() / costly_sessions).max(GUARANTEED_STEPS);
+            // The result depends on the remaining budget, so the route must not be cached.
             route.is_single_use = true;
             route.sessions.retain(|target| {
                 let fits = steps_of(target) <= share;

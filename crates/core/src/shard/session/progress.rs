@@ -1,11 +1,15 @@
-//! Executes the input of a resumable client, and counts it for the client's record (ADR 0037).
+//! Executes and counts the packets of a *resumable* MQTT client, whose connection can continue on
+//! another leader (ADR 0037). The publishes of other clients do not pass through this module.
 //!
-//! Only such a client's publishes come here, so the others pay nothing for it.
+//! The replicated log has a *record* of each resumable client. The record includes the client's
+//! *progress*, which is the number of its packets that were executed. The *entry node* is the node
+//! that has the client's socket.
 //!
-//! After a crash the entry node sends again what the progress does not cover. Deliveries of a
-//! stored message wait for its commit, and so for the progress. Other messages keep their QoS as
-//! follows: with QoS 2 the deliveries wait too, with QoS 1 the new leader marks them as duplicates,
-//! and with QoS 0 it drops the message.
+//! After a leader crashes, the entry node resends the packets that the progress does not include. A
+//! stored message is not delivered twice, because its deliveries wait for the commit that also
+//! holds the progress. For a message that is not stored, the QoS decides. QoS 2 deliveries wait for
+//! that commit too, resent QoS 1 messages are marked as duplicates, and resent QoS 0 messages are
+//! dropped.
 
 use bytes::Bytes;
 use menzil_model::ConnectionId;
@@ -19,16 +23,16 @@ use crate::shard::queues::{QueueRef, Queues};
 /// The input that a resumed client's entry node sends again, and that has not arrived yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ResentInput {
-    /// As in [`crate::ClientInFlight::resent_publishes`].
+    /// The number of publishes that an earlier leader received without durable effect.
     pub(super) publishes: u64,
-    /// As in [`crate::ClientInFlight::repeated_requests`].
+    /// The number of SUBSCRIBE and UNSUBSCRIBE packets that were executed, but not answered.
     pub(super) requests: u64,
 }
 
 impl Shard {
-    /// As [`Shard::publish_topic`], for a client that has a record. The commit of the journal index
-    /// `after` must imply that of this batch. It is used for QoS 2, and for QoS 0 with the retain
-    /// flag.
+    /// Handles a PUBLISH of a resumable client like [`Shard::publish_topic`], and counts it.
+    /// Deliveries with QoS 2, or with QoS 0 and the retain flag, wait for the journal index
+    /// `after`. That index must not be committed before the current batch of commands.
     #[doc(hidden)]
     pub fn publish_topic_with_progress(
         &mut self,
@@ -47,6 +51,8 @@ impl Shard {
             .take_resent(connection, |remaining| &mut remaining.publishes);
         if publish.qos == 0 && !publish.retain {
             self.queues.has_transient_messages = true;
+            // A resent message may already have been delivered, unless it is stored, in which case
+            // its deliveries waited for a commit that did not happen.
             if !is_resent || self.with_route(session_ref, publish, Queues::stores_every_message) {
                 self.publish_topic(now, connection, publish, log, effects);
             }
@@ -74,8 +80,8 @@ impl Shard {
         self.clients.count_session_publish(connection, true, code);
     }
 
-    /// Counts a PUBLISH of a client with a record that its protocol session has discarded with
-    /// that reason code. Its answer, if it gets one, must wait for the commit of this batch.
+    /// Counts a PUBLISH of a resumable client that the protocol layer has discarded with the reason
+    /// code `code`. Any answer to the packet must wait for the commit of this batch.
     #[doc(hidden)]
     pub fn count_discarded_publish(&mut self, connection: ConnectionId, code: u8) {
         self.sessions
@@ -188,8 +194,8 @@ impl Queues {
     }
 }
 
-/// Makes the MQTT deliveries of one publish wait, including those that bypass the sessions' queues,
-/// and notes its result.
+/// A wrapper for the output of one publish. It makes every MQTT delivery wait for the commit of the
+/// journal index `after`, and records the result that is sent to the publisher.
 pub(super) struct HeldEffects<'a> {
     effects: &'a mut dyn Effects,
     after: u64,

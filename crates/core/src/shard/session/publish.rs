@@ -1,4 +1,10 @@
-//! The general path of a PUBLISH: one journal record for all sessions and queues that it reaches.
+//! The general (slow) path of a PUBLISH, which writes one journal record for all sessions and
+//! queues that the message reaches.
+//!
+//! A publish is routed, admitted by each recipient according to its limits, and then enqueued. Each
+//! output waits for the commit of a journal index, called `after`, where 0 means no wait. A *story*
+//! is the list of steps that is recorded for a traced message, and a *viewer* is a client of the
+//! HTTP API that gets copies of messages.
 
 use std::sync::Arc;
 
@@ -94,6 +100,7 @@ impl Shard {
             slot: Some(session_ref.slot),
             force_persistent: false,
         };
+        // The fast path records no steps for a trace. It sends the acknowledgement itself.
         let took_fast_path =
             !is_traced && self.try_publish_on_mqtt_fast_path(cx, connection, publish, &route);
         let (verdict, after) = if took_fast_path {
@@ -171,8 +178,8 @@ impl Shard {
             force_persistent,
         };
 
-        // Until the removal of the client's record is committed, the next leader could resume the
-        // client or publish its will again.
+        // In a cluster, deliveries of the will wait until the end of the connection is committed.
+        // Before that, the next leader could resume the connection or publish the will again.
         let after = self.resumption.closed_index();
         if after > 0 {
             self.queues
@@ -294,6 +301,8 @@ impl Shard {
                 .client_session()
                 .and_then(|session_ref| self.queues.session(session_ref)?.connection)
                 .is_some_and(|client| client.repeats_refused);
+        // A queue may still refuse an atomic publish, so no session gets such a message ahead of
+        // admission.
         let (immediate, sessions) = if is_atomic && !route.queues.is_empty() {
             (Vec::new(), route.sessions.clone())
         } else {
@@ -316,6 +325,8 @@ impl Shard {
             return (Verdict::Full, 0);
         }
         if is_refused && publish.qos > 0 && !is_will {
+            // The publisher may send the refused message again, which would store it twice in the
+            // database.
             admission.remove_ingest_queue_entries();
         }
 
@@ -397,7 +408,9 @@ impl Shard {
         }
     }
 
-    /// As [`build_stored_message`], with the server's stamps if the message reaches a queue.
+    /// Builds the message like [`build_stored_message`]. If it reaches an AMQP queue, adds the
+    /// *stamps*, which are the properties that the server is configured to set on incoming
+    /// messages.
     #[inline]
     fn stamped_message(
         &self,

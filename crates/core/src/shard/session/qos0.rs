@@ -1,8 +1,10 @@
 //! Memory limits for clients that read slowly or not at all.
 //!
-//! The QoS 0 messages queued in all sessions and shared subscriptions have one limit. When they
-//! exceed it, the longest backlogs lose their oldest QoS 0 messages, and stalled ones lose before
-//! those that are being delivered. Only messages that have to wait are accounted for.
+//! The QoS 0 messages that wait in one session or shared subscription are its *backlog*, and all
+//! backlogs share one memory limit. When they exceed it, the longest backlogs lose their oldest
+//! messages. A *stalled* backlog, from which nothing is being delivered, loses messages before a
+//! *moving* one. A small, new backlog is *spared* and loses none. Time is measured in *batches*,
+//! each of which is the commands executed under one hold of the shard's lock.
 
 use std::collections::BTreeMap;
 
@@ -46,6 +48,7 @@ pub(crate) struct Qos0Backlogs {
     /// The number of batches of commands that queued a QoS 0 message; the clock for detecting
     /// stalls.
     batch: u64,
+    /// Whether the current batch has queued a QoS 0 message.
     has_batch_added: bool,
     /// Bytes of QoS 0 messages in small, new backlogs, which were not dropped when the memory limit
     /// was last enforced. They do not count against it until another QoS 0 message is queued.
@@ -86,6 +89,8 @@ impl Qos0Backlog {
 impl Qos0Backlogs {
     /// Adds a queued QoS 0 message of `total_bytes` to its queue's backlog size.
     pub(super) fn add(&mut self, queue: &Queue, sequence: Sequence, total_bytes: u64) {
+        // The low bits of a sequence hold delivery flags. `after` is just below this entry,
+        // whatever its flags are.
         let first = sequence_range_ignoring_flags(sequence).first;
         let after = Sequence(first.0.saturating_sub(1));
         let empty = Qos0Backlog {
@@ -233,33 +238,34 @@ impl Shard {
 
         // Aim below the limit, so that the next message does not trigger dropping again.
         let target_bytes = bytes_max - (bytes_max / 16).min(TRIM_BYTES_MAX);
-        let room = target_bytes.max(bytes.saturating_sub(dropped_max));
+        let allowed_bytes = target_bytes.max(bytes.saturating_sub(dropped_max));
         // Reserve up to a quarter of the QoS 0 memory for stalled clients, so that a client that
         // only pauses does not lose everything to one that reads slowly.
-        let reserved = stalled_bytes.min(room / 4);
-        let unused = self.trim_backlogs_to_fair_share(log, moving, room - reserved);
+        let reserved = stalled_bytes.min(allowed_bytes / 4);
+        let unused = self.trim_backlogs_to_fair_share(log, moving, allowed_bytes - reserved);
         self.trim_backlogs_to_fair_share(log, stalled, reserved + unused);
     }
 
-    /// Shortens QoS 0 backlogs to fit in `room` bytes. From the shortest backlog up, each keeps at
-    /// most an equal share of the remaining room. Returns the bytes left unused.
+    /// Shortens QoS 0 backlogs to fit in `allowed_bytes`. `sizes` has the size and queue of each.
+    /// From the shortest backlog up, each keeps at most an equal share of what remains. Returns the
+    /// bytes left unused.
     fn trim_backlogs_to_fair_share(
         &mut self,
         log: &mut dyn Log,
         mut sizes: Vec<(u64, QueueId)>,
-        mut room: u64,
+        mut allowed_bytes: u64,
     ) -> u64 {
         sizes.sort_unstable();
         let mut remaining = sizes.len() as u64;
         for (bytes, id) in sizes {
-            let kept = bytes.min(room / remaining);
-            room -= kept;
+            let kept = bytes.min(allowed_bytes / remaining);
+            allowed_bytes -= kept;
             remaining -= 1;
             if kept < bytes {
                 self.drop_oldest_qos0(log, id, bytes - kept);
             }
         }
-        room
+        allowed_bytes
     }
 
     fn drop_oldest_qos0(&mut self, log: &mut dyn Log, id: QueueId, wanted_bytes: u64) {
@@ -318,6 +324,7 @@ impl Shard {
         self.journal_without_fsync(log, fact, durable);
         self.sessions.qos0.is_dropping = false;
         if self.queues.can_deliver_head(&self.clients, id) {
+            // The queue may have a new first entry, so another attempt to deliver is scheduled.
             self.dead_letter_state.defer_queue_work(id);
         }
     }

@@ -1,4 +1,6 @@
-//! Decides whether MQTT sessions and shared subscriptions would keep a replayed message.
+//! Decides whether MQTT sessions and shared subscriptions would keep a replayed message. A replay
+//! is an operator's request to publish a stored message again, and it must not lose that message
+//! unnoticed.
 //!
 //! Invariant: each rule by which admission or delivery drops a message has a check here.
 
@@ -45,14 +47,18 @@ impl Shard {
         }
     }
 
-    /// Decides whether a session or shared subscription would keep the message. `room` is the
+    /// Decides whether a session or shared subscription would keep the message. `limit_check` is the
     /// result of checking its limits.
+    ///
+    /// [`Verdict::Keeps`] means that the message is safe there. [`Verdict::Takes`] means that it is
+    /// accepted without the required guarantees, and [`Verdict::MayDrop`] that it may be discarded.
+    /// The last two carry the reason.
     pub(crate) fn subscriber_verdict(
         &self,
         queue: &Queue,
         qos_max: u8,
         publish: &RoutedPublish,
-        room: Result<(), TransferError>,
+        limit_check: Result<(), TransferError>,
         requirements: Requirements,
     ) -> Result<Verdict, TransferError> {
         let notes = TopicNotes::read(publish.message.notes()).unwrap_or_default();
@@ -66,7 +72,7 @@ impl Shard {
             return Ok(Verdict::MayDrop(TransferError::WouldExpire));
         }
 
-        room?;
+        limit_check?;
         if expires_at_once(queue, publish.ttl) {
             return Ok(Verdict::MayDrop(TransferError::WouldExpire));
         }
@@ -124,6 +130,7 @@ impl Shard {
         let bytes_max = limits
             .map_or(u32::MAX, |limits| limits.packet_bytes_max)
             .min(PACKET_BYTES_MAX);
+        // A topic outside the mount point becomes empty, and is refused below.
         let topic = notes.topic.strip_prefix(mount_point).unwrap_or_default();
         let ids = session.subscriptions.ids_matching_topic(notes.topic).len();
         let header_bytes = PUBLISH_OVERHEAD_BYTES_MAX
