@@ -111,7 +111,7 @@ test('a user is edited and deleted', async ({ page, broker, open }) => {
   const connection = await connect(broker, 'ada:new');
   const closed = new Promise((resolve) => connection.on('close', resolve));
   await button(page, 'Delete').click();
-  await expect(page.getByRole('dialog')).toContainText('closes 1 connection, whose exclusive');
+  await expect(page.getByRole('dialog')).toContainText('closes 1 connection. All its MQTT sessions');
   await submit(page, 'Delete user');
   await closed;
   expect((await broker.request('GET', 'users/ada')).status).toBe(404);

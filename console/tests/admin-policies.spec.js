@@ -178,3 +178,35 @@ test('policies are listed winner first, an unused one is marked, and the preview
   const { effective_policy_definition } = await broker.api('GET', 'queues/%2F/jobs');
   expect(effective_policy_definition).toEqual({ 'max-length': 9, 'message-ttl': 9 });
 });
+
+test('narrowing a policy warns of the limits that take its place', async ({ page, broker, open }) => {
+  await declare(broker, 'jobs');
+  await broker.api('PUT', 'policies/%2F/all', { pattern: '.', definition: { 'max-length': 1 } });
+  await broker.api('PUT', 'policies/%2F/long', { pattern: 'jobs', priority: 1, definition: { 'max-length': 9 } });
+  await open('#/policies');
+  await button(page, 'Edit long').click();
+  await expect(page.getByText('Applies to 1 queue.')).toBeVisible();
+  await expect(button(page, 'Save policy')).toBeVisible();
+  await page.getByRole('dialog').getByLabel('Pattern').fill('other');
+  await expect(page.getByText('the next matching policy takes its place')).toBeVisible();
+  await expect(button(page, 'Save and allow discarding')).toBeVisible();
+});
+
+for (const [change, name, pattern, key, warning] of [
+  ['narrowed', 'keep', 'other', 'Retain messages', 'Without retention'],
+  ['removed', 'keep', 'topic', 'Max weight', 'Without retention'],
+  ['displaced', 'first', 'topic', 'Max weight', 'Without retention'],
+  ['lowered', 'keep', 'topic', 'Retain messages', 'exceed the new limits'],
+]) {
+  test(`the form warns when retention is ${change}`, async ({ page, broker, open }) => {
+    await broker.api('PUT', 'policies/%2F/keep', { pattern: 'topic', definition: { 'retain-messages': 9 } });
+    await open('#/policies');
+    await button(page, 'Add a policy').click();
+    const dialog = page.getByRole('dialog');
+    await dialog.getByLabel('Name', { exact: true }).fill(name);
+    await button(dialog, `+ ${key}`).click();
+    await page.keyboard.type('1');
+    await dialog.getByLabel('Pattern').fill(pattern);
+    await expect(dialog.getByRole('alert')).toContainText(warning);
+  });
+}

@@ -25,6 +25,7 @@ test('links: a policymaker adds, pauses, resumes, restarts and deletes a shovel'
   await link(page, 'move').click();
   await expect(table(page, 'history')).toContainText(/running.*paused.*running.*starting/s);
   await button(page, 'Delete').click();
+  await expect(page.getByRole('dialog')).toContainText('An auto-delete source queue');
   await button(page, 'Delete shovel').click();
   await expect(page.getByText('There are no links.')).toBeVisible();
 });
@@ -138,4 +139,18 @@ test('links: Explain, the map and Find lead to a failed shovel, and an edit repa
   await expect(figure(page, 'Last error')).toContainText('typo');
   await expectAccessible(page);
   expect((await broker.api('GET', 'parameters/shovel/%2F/order-feed')).value).toEqual({ ...value, 'dest-uri': uri });
+});
+
+test('the question for a shovel with its own queue covers later messages', async ({ page, broker, open }) => {
+  const value = {
+    'src-uri': 'amqp://',
+    'src-exchange': 'amq.fanout',
+    'src-exchange-key': 'k',
+    'dest-uri': 'amqp://',
+    'dest-queue': 'new',
+  };
+  await broker.api('PUT', 'parameters/shovel/%2F/move', { value });
+  await open('#/links/%2F/shovel%3Amove');
+  await button(page, 'Delete').click();
+  await expect(page.getByRole('dialog')).toContainText('all messages that it holds by then');
 });

@@ -116,6 +116,7 @@ test('an exchange with a hostile name is added, bound, unbound and deleted', asy
   await button(page, 'Bind').click();
   await expect(outgoing).toContainText('x-match: all');
   await outgoing.getByRole('button', { name: 'Unbind target' }).click();
+  await expect(page.getByRole('dialog')).toContainText('An auto-delete exchange');
   await button(page.getByRole('dialog'), 'Unbind').click();
   await expect(outgoing).toContainText('has no bindings');
   await button(page, 'Delete').click();
@@ -178,4 +179,18 @@ test('a user without permissions sees keys, but no samples or actions', async ({
   await page.getByRole('link', { name: 'Open exchange' }).click();
   await expect(table(page, 'bindings')).toContainText('regional');
   await expect(page.getByRole('button', { name: /bind|Delete|Publish/i })).toHaveCount(0);
+});
+
+test('the replay of a capture names the target that dropped messages', async ({ broker, page, open }) => {
+  const channel = await broker.channel();
+  await channel.assertExchange('orders', 'topic');
+  await broker.api('PUT', 'exchanges/%2F/orders/capture', {});
+  channel.publish('orders', 'key', Buffer.from('1'));
+  await channel.waitForConfirms();
+  await channel.assertQueue('kept');
+  await channel.assertQueue('expiring', { messageTtl: 0 });
+  for (const queue of ['kept', 'expiring']) await channel.bindQueue(queue, 'orders', 'key');
+  await open('#/unroutable/%2F/orders');
+  await button(page, 'Replay').click();
+  await expect(page.getByText(/Replayed 1 message.*may have missed a target.*expiring/)).toBeVisible();
 });

@@ -53,7 +53,7 @@ export async function carryOut(asked: Confirmation): Promise<Confirmation | unde
 function unboundedQuestion({ title, run }: Confirmation, reason: string, contents: string): Confirmation {
   return {
     title,
-    text: `${reason} If you continue, this destroys ${contents} and any that arrive before you confirm. It cannot be undone.`,
+    text: `${reason} If you continue, this destroys ${contents} and any that arrive before you confirm, and all else that the first question named. It cannot be undone.`,
     action: 'Delete all',
     mustType: 'delete',
     run,

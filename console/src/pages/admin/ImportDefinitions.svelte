@@ -76,7 +76,8 @@
     {#if preview}
       <p role="status">
         <b>This import creates {plural(total('created'), 'definition')} and changes {count(total('changed'))}.</b>
-        It deletes none. Changed passwords, permissions and policies take effect at once.
+        It deletes none. Passwords, permissions, policies, links and ingest rules take effect at once, which can discard messages
+        and documents.
       </p>
       <Table
         label="Differences"

@@ -80,6 +80,12 @@
     {:else}
       <PatternFields {vhost} bind:patterns />
     {/if}
+    {#if isTopic || !isNew || replaces.data}
+      <p class="muted">
+        Narrower patterns apply at once. A connected MQTT client can lose the queued messages of forbidden topics, and
+        exclusive and transient auto-delete queues are deleted with their messages if they lose their clients.
+      </p>
+    {/if}
     {#if replaces.data}<p class="notice warn" role="status">This replaces the user's existing {kind}.</p>{/if}
   </Form>
 </Dialog>

@@ -6,6 +6,7 @@
   import type { Column } from '../../components/column';
   import List from '../../components/List.svelte';
   import { confirm, toast } from '../../lib/feedback.svelte';
+  import { DISCONNECT_LOSS } from '../../lib/losses';
   import { to } from '../../lib/route.svelte';
   import PermissionForm from './PermissionForm.svelte';
   import RowActions from './RowActions.svelte';
@@ -34,7 +35,7 @@
       title: `Clear the ${kind} of ${user} in ${vhost}?`,
       text:
         exchange === undefined
-          ? 'The user loses access to this virtual host. This also applies to its open connections. An MQTT client that then connects loses the messages that wait in its session.'
+          ? `The user loses access to this virtual host. This also applies to its open connections, links, ingest rules and captures. Its persistent MQTT sessions keep their messages, but collect no new ones. ${DISCONNECT_LOSS}`
           : `The user may then use every routing key on ${exchange}, as far as its permissions allow.`,
       action: `Clear ${kind}`,
       run: async () => {

@@ -43,7 +43,7 @@
     confirm({
       title: `Delete ${kind} ${name}?`,
       text: users
-        ? `It applies to ${users}. The next matching ${kind}, if there is one, takes its place at once, with its own limits. ${lossesWithout(definition).join(' ')}`
+        ? `It applies to ${users}. The next matching ${kind}, if there is one, takes its place at once, and its limits can discard messages. ${lossesWithout(definition).join(' ')}`
         : `No queue or exchange has it as its ${kind}.`,
       action: `Delete ${kind}`,
       run: () => api.delete(path, { vhost, name }).then(() => toast(`Deleted ${name}.`)),

@@ -10,9 +10,20 @@
   import VhostField from '../../components/VhostField.svelte';
   import { toast } from '../../lib/feedback.svelte';
   import { duration, plural, visible } from '../../lib/format';
-  import { APPLY_TO, KEYS, losses, objects, pathOf, priorityToWin, targetOf } from './policy';
+  import {
+    APPLY_TO,
+    hasSameScope,
+    KEYS,
+    losses,
+    lossesByReplacing,
+    objects,
+    pathOf,
+    policiesOf,
+    priorityToWin,
+    targetOf,
+  } from './policy';
   import PolicyPreview from './PolicyPreview.svelte';
-  import { exists, requested } from './request.svelte';
+  import { requested } from './request.svelte';
 
   interface Props {
     vhost: string;
@@ -49,19 +60,21 @@
   async function examine({ vhost, name, policy }: ReturnType<typeof draftOf>) {
     // The server needs a name and a key, which the form may not have yet.
     const body = { ...policy, name: name || 'new', operator, definition: { layered: false, ...policy.definition } };
-    const [preview, replaces] = await Promise.all([
+    const [preview, policies] = await Promise.all([
       api.post('/api/previews/policy/{vhost}', { vhost }, body),
-      !before && name !== '' && exists(api.get(pathOf(operator), { vhost, name })),
+      policiesOf(vhost, operator, true),
     ]);
-    const isSameScope = (['pattern', 'apply-to', 'priority'] as const).every((key) => policy[key] === before?.[key]);
+    const stored = name === '' ? undefined : policies.find((one) => one.name === name);
+    const replaces = !before && stored !== undefined;
+    const isSameScope = hasSameScope(policy, stored);
     const added = Object.entries(policy.definition).filter(
-      ([key, value]) => !isSameScope || value !== before?.definition[key],
+      ([key, value]) => !isSameScope || value !== stored?.definition[key],
     );
     // Another overflow behaviour can make an unchanged limit discard messages.
     const changed =
-      policy.definition.overflow === before?.definition.overflow ? Object.fromEntries(added) : policy.definition;
+      policy.definition.overflow === stored?.definition.overflow ? Object.fromEntries(added) : policy.definition;
     const winningPriority = await priorityToWin(vhost, operator, name, preview);
-    const warnings = losses(changed, preview.messages);
+    const warnings = [...losses(changed, preview), ...lossesByReplacing({ name, ...policy }, policies, preview)];
     return { preview, replaces, winningPriority, ttl: changed['message-ttl'], warnings };
   }
 
@@ -79,7 +92,15 @@
     const shown = isOutOfView ? undefined : effect.data;
     // If only the preview fails, for example by its time limit, the policy can still be set.
     const now = await examine(draft).catch(() => undefined);
-    if (now && (now.warnings.length > (shown?.warnings.length ?? 0) || (now.replaces && !shown?.replaces))) {
+    // Counts change while clients work, which does not make a warning new.
+    const kindOf = (warning: string): string => warning.replace(/\d.*/, '');
+    const isNew = (warning: string): boolean => !shown?.warnings.map(kindOf).includes(kindOf(warning));
+    if (
+      now &&
+      (now.warnings.length > (shown?.warnings.length ?? 0) ||
+        now.warnings.some(isNew) ||
+        (now.replaces && !shown?.replaces))
+    ) {
       effect.data = now;
       throw new Error('Nothing was changed yet. Read the warning above, then submit again.');
     }
@@ -140,6 +161,7 @@
           {/if}
         {:else if effect.error}
           <p class="notice warn" role="status">No preview: {visible(effect.error)}</p>
+          <p class="muted">Without a preview, this form cannot tell whether the change discards messages.</p>
         {:else}
           <p class="muted">Enter a pattern to see the queues and exchanges that it matches.</p>
         {/if}

@@ -9,6 +9,7 @@
   import { attempt, confirm, nameToType, toast } from '../../lib/feedback.svelte';
   import { count, plural, rateOf } from '../../lib/format';
   import { samples } from '../../lib/history';
+  import { LINK_SOURCE_LOSS } from '../../lib/losses';
   import { href, route } from '../../lib/route.svelte';
   import LimitsCard from './LimitsCard.svelte';
   import Permissions from './Permissions.svelte';
@@ -24,7 +25,7 @@
     const { object_totals: objects, queue_totals: totals } = await overview();
     confirm({
       title: `Delete virtual host ${name}?`,
-      text: `This destroys ${plural(objects.queues, 'queue')} with ${plural(totals.messages, 'message')}, and all of its exchanges, collections of documents, policies, permissions, MQTT sessions, and retained and delayed messages, including any that arrive during the deletion. It closes ${plural(objects.connections, 'connection')}. It cannot be undone.`,
+      text: `This destroys ${plural(objects.queues, 'queue')} with ${plural(totals.messages, 'message')}, and all of its exchanges, collections of documents, policies, permissions, MQTT sessions, and retained and delayed messages, including any that arrive during the deletion. Its links are deleted, which can delete their queues on other brokers. ${LINK_SOURCE_LOSS} It closes ${plural(objects.connections, 'connection')}. It cannot be undone.`,
       action: 'Delete virtual host',
       mustType: nameToType(name, Infinity),
       counted: {

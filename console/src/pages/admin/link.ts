@@ -1,19 +1,23 @@
 // How the parameters that define links are shown.
 
 import type { Schema } from '../../api';
+import { AUTO_DELETE_EXCHANGE_LOSS, LINK_SOURCE_LOSS } from '../../lib/losses';
 
-export const MIGRATION_LOSS =
+const MIGRATION_LOSS =
   'The delivery limit of its source can discard the messages in transit. Let menzil migrate delete it instead.';
-export const UPSTREAM_LOSS =
+const UPSTREAM_LOSS =
   'Its links stop. The queues that its exchange links have on the upstream are deleted with their messages, unless resource-cleanup-mode is never.';
 
-/** What is lost with a parameter that defines links. */
-export function lossOf({ component, value }: Schema['Parameter']): string {
-  if (component.startsWith('federation-upstream')) return UPSTREAM_LOSS;
-  if (component === 'shovel' && (value as Record<string, unknown> | null)?.['src-disconnects-max'])
-    return MIGRATION_LOSS;
-  const ownsQueue = component === 'shovel' && 'src-exchange' in Object(value);
-  return ownsQueue ? 'Its queue at the source is deleted too, with its messages.' : '';
+/** What is lost with a parameter that defines links. It has no counts, because the source keeps receiving messages. */
+export function lossOf({ component, value }: Pick<Schema['Parameter'], 'component' | 'value'>): string {
+  const sourceLoss = `${LINK_SOURCE_LOSS} ${AUTO_DELETE_EXCHANGE_LOSS}`;
+  if (component.startsWith('federation-upstream')) return `${UPSTREAM_LOSS} ${sourceLoss}`;
+  if (component !== 'shovel') return '';
+  const definition = value as Record<string, unknown> | null | undefined;
+  if (definition?.['src-disconnects-max']) return MIGRATION_LOSS;
+  if (typeof definition?.['src-exchange'] === 'string')
+    return `Its queue at the source is deleted too, with all messages that it holds by then. ${AUTO_DELETE_EXCHANGE_LOSS}`;
+  return `${sourceLoss} Otherwise, the messages that it has not moved stay at the source.`;
 }
 
 /** Masks a URI's password, even if the scheme is missing. The login ends at the last `@`, as for the server. */

@@ -7,6 +7,7 @@
   import Name from '../../components/Name.svelte';
   import { toast } from '../../lib/feedback.svelte';
   import { count, plural } from '../../lib/format';
+  import { DISCONNECT_LOSS } from '../../lib/losses';
   import { href, route } from '../../lib/route.svelte';
   import { peerOf } from './clients';
 
@@ -48,18 +49,12 @@
   <Form action="Close {plural(closesAll ? total : 1, 'connection')}" danger onsubmit={close} oncancel={onclose}>
     <p>
       {#if closesAll}
-        Their unacknowledged messages are requeued. Their exclusive queues and non-persistent MQTT sessions are deleted
-        with their messages.
+        Their unacknowledged messages are requeued.
       {:else if /AMQP|STOMP/.test(connection.protocol)}
         This closes {plural(connection.channels, 'channel')} and requeues
-        {unacked === undefined ? 'their unacknowledged messages' : plural(unacked, 'unacknowledged message')}. The
-        connection's exclusive queues are deleted with their messages.
-      {:else}
-        The client's session is deleted with its messages, unless it is persistent.
+        {unacked === undefined ? 'their unacknowledged messages' : plural(unacked, 'unacknowledged message')}.
       {/if}
-      {#if closesAll || /AMQP|STOMP/.test(connection.protocol)}
-        So is an auto-delete queue that loses its last consumer. A requeue counts towards a queue's delivery limit.
-      {/if}
+      {DISCONNECT_LOSS}
       Most clients reconnect automatically.
     </p>
     <Field label="Reason" hint="Optional. AMQP and STOMP clients receive it.">

@@ -7,6 +7,7 @@
   import Form from '../../components/Form.svelte';
   import { toast } from '../../lib/feedback.svelte';
   import { visible } from '../../lib/format';
+  import { DISCONNECT_LOSS } from '../../lib/losses';
   import { effectOfMove, repeat } from './operations';
 
   interface Props {
@@ -41,7 +42,7 @@
 
 <Dialog title="Move the leader of {vhost}?" {onclose}>
   <Form action="Move leader" danger disabled={!node} onsubmit={move} oncancel={onclose}>
-    <p>All its queues move away from {visible(leader)}. {effectOfMove(cluster)}</p>
+    <p>All its queues move away from {visible(leader)}. {effectOfMove(cluster)} {DISCONNECT_LOSS}</p>
     {#if candidates.length}
       <Field label="New leader">
         <select bind:value={node}>

@@ -3,6 +3,7 @@
 import { api, ApiError, type Schema } from '../../api';
 import { attempt, confirm, feedback, toast } from '../../lib/feedback.svelte';
 import { plural } from '../../lib/format';
+import { DISCONNECT_LOSS } from '../../lib/losses';
 
 const STEP_MS = 500;
 
@@ -28,7 +29,7 @@ export async function drain(node: string): Promise<void> {
     : plural(connections, 'client connection');
   confirm({
     title: `Drain ${node}?`,
-    text: `This closes ${clients} and refuses new ones until the node is revived or restarted. Their unacknowledged messages are requeued, and their exclusive queues and non-persistent MQTT sessions are deleted with their messages.${moves} This console keeps working.`,
+    text: `This closes ${clients} and refuses new ones until the node is revived or restarted. Their unacknowledged messages are requeued. ${DISCONNECT_LOSS}${moves} This console keeps working.`,
     action: 'Drain node',
     run: () => api.put('/api/nodes/{node}/maintenance', { node }, {}),
   });
@@ -67,7 +68,7 @@ export function rebalance(cluster: Schema['ClusterStatus']): void {
   const copies = (cluster.nodes?.length ?? 0) > 3 ? ' Replicas move first, which copies their messages.' : '';
   confirm({
     title: 'Rebalance the cluster?',
-    text: `This spreads the leaders over the running nodes that are not drained and have no alarm.${copies} ${effectOfMove(cluster)} It continues while this dialog is open.`,
+    text: `This spreads the leaders over the running nodes that are not drained and have no alarm.${copies} ${effectOfMove(cluster)} ${DISCONNECT_LOSS} It continues while this dialog is open.`,
     action: 'Rebalance',
     run,
   });

@@ -41,7 +41,7 @@
     const contents = total === undefined ? 'all its documents' : `${plural(total, 'document')} (${bytes(now?.bytes)})`;
     confirm({
       title: `Delete ${name}?`,
-      text: `This destroys the collection, its indexes and ${contents}. It cannot be undone.`,
+      text: `This destroys the collection, its indexes, its series and ${contents}. In PostgreSQL, the views that depend on it are dropped. It cannot be undone.`,
       action: 'Delete collection',
       mustType: nameToType(name, total ?? Infinity),
       counted: {

@@ -4,6 +4,7 @@
   import List from '../../components/List.svelte';
   import { confirm, toast } from '../../lib/feedback.svelte';
   import { exchangeName, value, visible } from '../../lib/format';
+  import { AUTO_DELETE_EXCHANGE_LOSS } from '../../lib/losses';
   import { to } from '../../lib/route.svelte';
   import AddBinding from './AddBinding.svelte';
 
@@ -40,7 +41,7 @@
     const ends = { vhost, source, kind: destination_type.charAt(0), destination, properties_key };
     confirm({
       title: 'Remove this binding?',
-      text: `This removes 1 binding: exchange "${source}" will stop routing "${routing_key}" to ${destination_type} "${destination}". Messages that match no other binding become unroutable, and are dropped unless the exchange has an alternate exchange.`,
+      text: `This removes 1 binding: exchange "${source}" will stop routing "${routing_key}" to ${destination_type} "${destination}". Messages that match no other binding become unroutable, and are dropped unless the exchange has an alternate exchange. ${AUTO_DELETE_EXCHANGE_LOSS}`,
       action: 'Unbind',
       run: async () => {
         await api.delete('/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}', ends);

@@ -8,6 +8,7 @@
   import { attempt, confirm, toast } from '../../lib/feedback.svelte';
   import { count, exchangeName, plural, rateOf } from '../../lib/format';
   import { samples } from '../../lib/history';
+  import { AUTO_DELETE_EXCHANGE_LOSS } from '../../lib/losses';
   import { href, route, to } from '../../lib/route.svelte';
   import PublishForm from '../messages/PublishForm.svelte';
   import TraceButton from '../traces/TraceButton.svelte';
@@ -33,7 +34,7 @@
     ])) as [Listed<unknown>, Listed<unknown>];
     confirm({
       title: `Delete ${name}?`,
-      text: `This destroys the exchange, its ${plural(from.total_count + into.total_count, 'binding')} and all delayed and retained messages in it. Queues keep their messages, but dead letters and unroutable messages that are sent to it from then on are dropped. A client that publishes to it will have its channel closed. It cannot be undone.`,
+      text: `This destroys the exchange, its ${plural(from.total_count + into.total_count, 'binding')} and all delayed and retained messages in it. ${AUTO_DELETE_EXCHANGE_LOSS} If it is federated, its upstream queues are deleted with their messages. Other queues keep their messages, but dead letters and unroutable messages that are sent to it from then on are dropped. A client that publishes to it will have its channel closed. It cannot be undone.`,
       action: 'Delete exchange',
       run: async () => {
         await api.delete('/api/exchanges/{vhost}/{name}', { vhost, name });

@@ -11,7 +11,8 @@
   import { count, rate, time, visible } from '../../lib/format';
   import { range } from '../../lib/history';
   import { href, route, to } from '../../lib/route.svelte';
-  import { KINDS, lossOf, mayChange, parameterOf, titleOf, type Link } from './link';
+  import { lossOf } from '../admin/link';
+  import { KINDS, mayChange, parameterOf, titleOf, type Link } from './link';
   import LinkActions from './LinkActions.svelte';
   import LinkCharts from './LinkCharts.svelte';
   import LinkEnd from './LinkEnd.svelte';
@@ -35,7 +36,7 @@
     if (!parameter) return;
     confirm({
       title: `Delete ${KINDS[link.kind]} ${link.name}?`,
-      text: lossOf(link),
+      text: lossOf({ component: parameter.component, value: link.definition }),
       action: `Delete ${KINDS[link.kind]}`,
       run: async () => {
         await api.delete('/api/parameters/{component}/{vhost}/{name}', parameter);

@@ -3,6 +3,7 @@
   import { api } from '../../api';
   import { attempt } from '../../lib/feedback.svelte';
   import { visible } from '../../lib/format';
+  import { LINK_SOURCE_LOSS } from '../../lib/losses';
   import { parameterOf, titleOf, type Link } from './link';
 
   let { link }: { link: Link } = $props();
@@ -19,10 +20,17 @@
 </script>
 
 {#if !link.paused && (link.kind === 'shovel' || link.kind === 'federation')}
-  <button aria-label="Restart {visible(title)}" onclick={() => attempt(restart, `Restarted ${title}.`)}>Restart</button>
+  <button
+    title={LINK_SOURCE_LOSS}
+    aria-label="Restart {visible(title)}"
+    onclick={() => attempt(restart, `Restarted ${title}.`)}
+  >
+    Restart
+  </button>
 {/if}
 {#if parameter}
   <button
+    title={link.paused || link.kind === 'bridge' ? undefined : LINK_SOURCE_LOSS}
     aria-label="{verb} {visible(title)}"
     onclick={() =>
       attempt(

@@ -7,6 +7,7 @@
   import Form from '../../components/Form.svelte';
   import VhostField from '../../components/VhostField.svelte';
   import { toast } from '../../lib/feedback.svelte';
+  import { LINK_SOURCE_LOSS } from '../../lib/losses';
   import { exists } from '../admin/request.svelte';
   import { changes, FIELDS, joined, split, type Definition } from './definition';
   import { KINDS } from './link';
@@ -104,6 +105,8 @@
         The shovel starts at once, and also takes every later message until you delete it. To move only what a queue
         holds now, use its page.
       {:else}To use the upstream, add a policy with the key <code>federation-upstream</code>.{/if}
+      {#if edited}{LINK_SOURCE_LOSS}{/if}
+      {#if kind === 'upstream_set'}The upstream queues of a removed member are deleted with their messages.{/if}
     </p>
   </Form>
 </Dialog>

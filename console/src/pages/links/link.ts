@@ -1,8 +1,7 @@
 // How links are named and shown, and who may change them.
 
 import { session, type Schema } from '../../api';
-import { exchangeName, plural } from '../../lib/format';
-import { MIGRATION_LOSS, UPSTREAM_LOSS } from '../admin/link';
+import { exchangeName } from '../../lib/format';
 
 export type Link = Schema['LinkRow'];
 export type Summary = Schema['LinkSummary'];
@@ -50,14 +49,6 @@ export function parameterOf({ kind, vhost, name }: Summary) {
     upstream_set: 'federation-upstream-set',
   };
   return kind === 'federation' ? undefined : { component: components[kind], vhost, name };
-}
-
-/** What is lost when it is deleted. */
-export function lossOf({ kind, source, lag, definition }: Schema['LinkDetails']): string {
-  if (kind !== 'shovel') return UPSTREAM_LOSS;
-  if (definition?.['src-disconnects-max']) return MIGRATION_LOSS;
-  if (typeof source.exchange !== 'string') return 'Messages that it has not moved stay at the source.';
-  return `Its queue at the source is deleted too, with ${typeof lag === 'number' ? plural(lag, 'message') : 'its messages'}.`;
 }
 
 /** A monitoring user also sees virtual hosts in which it has no permissions, so `isKnownToHaveAccess` decides. */

@@ -11,7 +11,8 @@
 
   let { vhost, name, onclose }: { vhost: string; name: string; onclose: () => void } = $props();
 
-  const REQUEUED = 'The messages return to the queue, marked as redelivered.';
+  const REQUEUED =
+    'The messages return to the queue, marked as redelivered. Those that exceed a TTL, a length limit or a delivery limit can be dropped or dead-lettered instead.';
   const MODES: Record<Schema['AckMode'], { title: string; effect: string; verb?: string }> = {
     ack_requeue_true: { title: 'Nack message requeue true', effect: REQUEUED },
     ack_requeue_false: {

@@ -10,6 +10,7 @@
   import Table from '../../components/Table.svelte';
   import { nameToType, toast } from '../../lib/feedback.svelte';
   import { bytes, count, plural } from '../../lib/format';
+  import { AUTO_DELETE_EXCHANGE_LOSS } from '../../lib/losses';
   import { showsVhosts } from '../../lib/vhosts.svelte';
   import { apply, examine, forEach, type Change, type Target } from './bulk';
 
@@ -92,7 +93,7 @@
             : `This destroys ${queues} with their bindings and ${plural(messages, 'message')} (${size}), and cancels ${plural(
                 sum(({ consumers }) => consumers),
                 'consumer',
-              )}.`}
+              )}. Streams lose their stored offsets. ${AUTO_DELETE_EXCHANGE_LOSS}`}
           It cannot be undone.
           {#if skipped}<b>{plural(skipped, 'queue is', 'queues are')} skipped.</b>{/if}
         {/if}

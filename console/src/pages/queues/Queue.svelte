@@ -10,6 +10,7 @@
   import { attempt, confirm, nameToType, toast } from '../../lib/feedback.svelte';
   import { bytes, count, duration, growth, plural, rateOf, visibleName } from '../../lib/format';
   import { samples } from '../../lib/history';
+  import { AUTO_DELETE_EXCHANGE_LOSS } from '../../lib/losses';
   import { href, route } from '../../lib/route.svelte';
   import QueueConsumers from '../clients/QueueConsumers.svelte';
   import QueueBindings from '../exchanges/QueueBindings.svelte';
@@ -65,7 +66,7 @@
     const { messages, message_bytes, consumers } = await current();
     confirm({
       title: `Delete ${visibleName(name)}?`,
-      text: `This destroys the queue, its bindings and ${plural(messages, 'message')} (${bytes(message_bytes)}), and cancels ${plural(consumers, 'consumer')}. It cannot be undone.`,
+      text: `This destroys the queue, its bindings and ${plural(messages, 'message')} (${bytes(message_bytes)}), and cancels ${plural(consumers, 'consumer')}.${isStream ? ' Its stored offsets are deleted.' : ''} ${AUTO_DELETE_EXCHANGE_LOSS} It cannot be undone.`,
       action: 'Delete queue',
       mustType: nameToType(name, messages),
       counted: { noun: 'message', shown: messages, current: async () => (await current()).messages },

@@ -38,10 +38,15 @@
       const done = await api.post('/api/queues/{vhost}/{name}/replay', { vhost, name: capture.queue }, {});
       const reasons = [
         done.unroutable && `Still unroutable: ${plural(done.unroutable, 'message')}; add a binding for their keys.`,
-        done.refused && `Refused by a full queue or disk: ${plural(done.refused, 'message')}.`,
+        done.refused &&
+          `Refused, because a target or the disk would not keep them: ${plural(done.refused, 'message')}.`,
         done.missing && `No longer ready: ${plural(done.missing, 'message')}.`,
         done.denied &&
           `Not permitted: ${plural(done.denied, 'message')}. A replay needs write permission on the exchange, and another user's user_id needs the impersonator tag.`,
+        done.incomplete && `${plural(done.incomplete, 'message')} may have missed a target, or made it discard others.`,
+        ...(done.left_out ?? []).map(
+          ({ target, missed }) => `This affects ${target}: up to ${plural(missed, 'message')}.`,
+        ),
       ].filter(Boolean);
       toast([`Replayed ${plural(done.replayed, 'message')}.`, ...reasons].join(' '), reasons.length ? 'error' : 'ok');
     });

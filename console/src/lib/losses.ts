@@ -1,0 +1,12 @@
+// The indirect losses that several confirmations name.
+
+/** It follows every removal of a binding, and so every deletion of a queue or an exchange. */
+export const AUTO_DELETE_EXCHANGE_LOSS =
+  'An auto-delete exchange that loses its last binding is deleted too, with its delayed and retained messages.';
+
+/** It follows when the broker closes connections. */
+export const DISCONNECT_LOSS = `A disconnected client's exclusive queues and non-persistent MQTT session are deleted with their messages. So is a transient auto-delete queue or a shared subscription that has no other client. ${AUTO_DELETE_EXCHANGE_LOSS}`;
+
+/** It follows when a link stops consuming from a queue. */
+export const LINK_SOURCE_LOSS =
+  'An auto-delete source queue without other consumers can be deleted with all its messages, and a delivery limit can discard the messages in transit.';
