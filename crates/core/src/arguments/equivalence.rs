@@ -146,6 +146,7 @@ fn format_value(value: &Value<'_>) -> String {
         Value::Table(_) => "[table]".to_owned(),
         Value::Array(_) => "[array]".to_owned(),
         Value::Void => "undefined".to_owned(),
+        // Numbers and timestamps were formatted above, so this arm is never reached.
         Value::F32(_)
         | Value::F64(_)
         | Value::Timestamp(_)

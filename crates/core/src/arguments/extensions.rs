@@ -1,4 +1,4 @@
-//! Validation of the arguments that Menzil adds to RabbitMQ's.
+//! Validation of the arguments that Menzil adds to RabbitMQ's, which are called extensions.
 //!
 //! Like RabbitMQ, Menzil ignores unknown arguments, unless they share a prefix with one of its
 //! extensions: a typo must not disable a feature silently. The exact name of an argument of another
@@ -27,6 +27,8 @@ struct ArgumentPrefixGroup {
     accepted_text: &'static str,
 }
 
+/// The extensions, in families that share a prefix. An argument that has one of these prefixes but
+/// is not listed is refused as a misspelling.
 const FAMILIES: [ArgumentPrefixGroup; 8] = [
     ArgumentPrefixGroup {
         prefix: b"x-deduplication",

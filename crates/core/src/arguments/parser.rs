@@ -1,4 +1,8 @@
 //! Reads typed values from an argument table, with RabbitMQ's errors for invalid ones.
+//!
+//! Those errors are Erlang terms, such as `{value_negative,-1}`. An *extension* is an argument that
+//! RabbitMQ does not have or does not validate, so its errors are in plain English. For an absent
+//! argument, the `read_` methods return `None`, or false if the argument is a flag.
 
 use menzil_model::{Name, Table, Value};
 
@@ -64,6 +68,7 @@ impl<'a> ArgumentParser<'a> {
         Err(self.invalid_argument_error(argument, format!("{{{term},{number}}}")))
     }
 
+    /// Reads an integer from `min` to `max`. `term` is RabbitMQ's error tag for a larger value.
     pub(crate) fn read_bounded_unsigned(
         &self,
         argument: &'static str,
@@ -188,7 +193,8 @@ impl<'a> ArgumentParser<'a> {
         }
     }
 
-    /// Reads a string that must be one of a known set.
+    /// Reads a string that must be one of a known set. `known` parses the string, and `term` is the
+    /// error text for a string that it does not recognize.
     pub(crate) fn read_one_of<T>(
         &self,
         argument: &'static str,

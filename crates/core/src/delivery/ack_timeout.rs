@@ -12,7 +12,7 @@ use menzil_model::DeliveryTag;
 #[derive(Clone, Debug)]
 pub(crate) struct AckTimeout {
     /// The timeout in milliseconds.
-    limit: u64,
+    timeout_ms: u64,
     buckets: VecDeque<DeliveryTimeBucket>,
     /// The timeout is registered in the shard's timers, or is about to be.
     pub(crate) is_armed: bool,
@@ -23,60 +23,70 @@ pub(crate) struct AckTimeout {
 /// Deliveries that were sent at about the same time.
 #[derive(Clone, Copy, Debug)]
 struct DeliveryTimeBucket {
+    /// The tag of the first delivery in the bucket.
     first: DeliveryTag,
-    since: u64,
-    until: u64,
+    first_sent_at: u64,
+    last_sent_at: u64,
     unacked: u64,
 }
 
 impl AckTimeout {
-    pub(crate) fn new(limit: u64) -> Self {
+    pub(crate) fn new(timeout_ms: u64) -> Self {
         Self {
-            limit,
+            timeout_ms,
             buckets: VecDeque::new(),
             is_armed: false,
             timer: None,
         }
     }
 
-    /// The inverse of [`AckTimeout::buckets`]. The timeout is not armed.
-    pub(crate) fn with_buckets(limit: u64, buckets: Vec<[u64; 4]>) -> Self {
-        let bucket = |[first, since, until, unacked]: [u64; 4]| DeliveryTimeBucket {
+    /// Restores a timeout from the result of [`AckTimeout::buckets`]. The caller must register it
+    /// in the shard's timers.
+    pub(crate) fn with_buckets(timeout_ms: u64, buckets: Vec<[u64; 4]>) -> Self {
+        let bucket = |[first, first_sent_at, last_sent_at, unacked]: [u64; 4]| DeliveryTimeBucket {
             first: DeliveryTag(first),
-            since,
-            until,
+            first_sent_at,
+            last_sent_at,
             unacked,
         };
         Self {
             buckets: buckets.into_iter().map(bucket).collect(),
-            ..Self::new(limit)
+            ..Self::new(timeout_ms)
         }
     }
 
-    /// Returns the time buckets as numbers, for the next leader.
+    /// Returns the fields of each bucket as numbers, so that the next leader of the virtual host
+    /// can restore the timeout.
     pub(crate) fn buckets(&self) -> Vec<[u64; 4]> {
         self.buckets
             .iter()
-            .map(|bucket| [bucket.first.0, bucket.since, bucket.until, bucket.unacked])
+            .map(|bucket| {
+                [
+                    bucket.first.0,
+                    bucket.first_sent_at,
+                    bucket.last_sent_at,
+                    bucket.unacked,
+                ]
+            })
             .collect()
     }
 
     pub(crate) fn timeout_ms(&self) -> u64 {
-        self.limit
+        self.timeout_ms
     }
 
     /// Records `count` deliveries from the tag `first` on. Tags must ascend.
     #[inline]
     pub(crate) fn record_deliveries(&mut self, first: DeliveryTag, count: u64, now: u64) {
         match self.buckets.back_mut() {
-            Some(last) if now.saturating_sub(last.since) <= self.limit / BUCKETS => {
-                last.until = now;
+            Some(last) if now.saturating_sub(last.first_sent_at) <= self.timeout_ms / BUCKETS => {
+                last.last_sent_at = now;
                 last.unacked += count;
             }
             _ => self.buckets.push_back(DeliveryTimeBucket {
                 first,
-                since: now,
-                until: now,
+                first_sent_at: now,
+                last_sent_at: now,
                 unacked: count,
             }),
         }
@@ -102,6 +112,8 @@ impl AckTimeout {
         let (Some((last, others)), Some(first)) = (tags.split_last(), tags.first()) else {
             return;
         };
+        // If all tags are in the oldest bucket, they need no search. The last tag is settled
+        // separately in either case, because that also removes the empty buckets.
         if self
             .buckets
             .get(1)
@@ -123,7 +135,7 @@ impl AckTimeout {
     /// Returns when the timeout expires if nothing is settled before then.
     pub(crate) fn deadline(&self) -> Option<u64> {
         let oldest = self.buckets.front()?;
-        Some(oldest.until.saturating_add(self.limit))
+        Some(oldest.last_sent_at.saturating_add(self.timeout_ms))
     }
 }
 
@@ -139,16 +151,16 @@ mod tests {
     proptest! {
         #[test]
         fn deadline_is_approximate_but_never_early(
-            limit in 1..500_u64,
+            timeout_ms in 1..500_u64,
             steps in prop::collection::vec((any::<bool>(), 0..20_u64, 0..9_usize), 0..300)
         ) {
-            let mut timeout = AckTimeout::new(limit);
+            let mut timeout = AckTimeout::new(timeout_ms);
             let mut unacked = BTreeMap::new();
             let (mut now, mut tag) = (0, 0);
             for (is_delivery, wait, at) in steps {
                 now += wait;
                 // Remove the deliveries that have timed out.
-                while let Some(oldest) = unacked.first_entry().filter(|first| now - first.get() >= limit) {
+                while let Some(oldest) = unacked.first_entry().filter(|first| now - first.get() >= timeout_ms) {
                     timeout.record_settlement(DeliveryTag(*oldest.key()));
                     oldest.remove();
                 }
@@ -162,10 +174,10 @@ mod tests {
                     timeout.record_settlements(&settled);
                     unacked.retain(|tag, _| !settled.contains(&DeliveryTag(*tag)));
                 }
-                let exact = unacked.values().min().map(|oldest| oldest + limit);
+                let exact = unacked.values().min().map(|oldest| oldest + timeout_ms);
                 prop_assert_eq!(timeout.deadline().is_some(), exact.is_some());
                 let late = timeout.deadline().unwrap_or(0) - exact.unwrap_or(0);
-                prop_assert!(late <= limit / BUCKETS, "late by {late}");
+                prop_assert!(late <= timeout_ms / BUCKETS, "late by {late}");
                 prop_assert!(timeout.buckets.len() as u64 <= BUCKETS + 2);
             }
         }

@@ -1,4 +1,8 @@
 //! The state of an open channel in a shard.
+//!
+//! An AMQP 1.0 link is represented as a channel too; it is unrelated to the links of shovels and
+//! federation. A *viewer* observes copies of published messages without being one of their
+//! recipients.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,7 +26,8 @@ pub(crate) struct Channel {
     pub(crate) deliveries: UnackedDeliveries,
     /// The last delivery tag assigned.
     pub(crate) last_tag: u64,
-    /// The last delivery tag that an earlier leader assigned.
+    /// The last delivery tag that an earlier leader assigned, if the channel continued on this node
+    /// after a change of leader. The channel's statistics exclude those deliveries.
     pub(crate) earlier_tags: u64,
     /// The prefetch count for new consumers, and the minimum for existing ones; 0 means unlimited.
     pub(crate) prefetch_next: u64,
@@ -36,10 +41,11 @@ pub(crate) struct Channel {
     pub(crate) mode: ChannelMode,
     /// `Some` if the channel is an AMQP 1.0 link.
     pub(crate) link: Option<Box<Amqp1LinkState>>,
-    /// `Some` once the client has sent [`Request::Identify`].
+    /// The message identifiers for the next publishes, by which duplicates are detected. A shovel
+    /// or federation link announces them with [`Request::Identify`].
     pub(crate) publish_ids: Option<Box<AnnouncedMessageIds>>,
-    /// The queue that a shovel or federation link has last consumed from. The close of such a
-    /// channel fails no delivery.
+    /// The queue that a shovel or federation link has last consumed from. When such a channel
+    /// closes, its unacknowledged messages do not count as failed deliveries.
     pub(crate) link_source: Option<LinkSource>,
     /// The channel has had a stream consumer.
     pub(crate) reads_streams: bool,
@@ -74,8 +80,9 @@ pub(crate) struct Amqp1LinkState {
     /// The client is detaching the link, so its unsettled messages do not count as failed
     /// deliveries.
     pub(crate) releases: bool,
-    /// Whether the client's unanswered `flow` frame set `drain`; the next field is for `echo`.
+    /// Whether the client's unanswered `flow` frame set `drain`.
     pub(crate) drains: bool,
+    /// Whether the client's unanswered `flow` frame set `echo`.
     pub(crate) echoes: bool,
     /// Whether the link was last reported as the single active consumer.
     pub(crate) is_active: Option<bool>,
@@ -112,7 +119,7 @@ pub(crate) struct Transaction {
     pub(crate) weight: u64,
     /// The messages that viewers see at the commit.
     pub(crate) viewed: Vec<Arc<Message>>,
-    /// The size of those that have no recipient, and so are not in `publishes`.
+    /// The size of the messages in `viewed` that have no recipient, and so are not in `publishes`.
     pub(crate) viewed_bytes: u64,
 }
 
@@ -205,7 +212,7 @@ pub(crate) struct LinkSource {
     pub(crate) queue: QueueId,
     /// A hash of the link's name, which is the same on each of its connections.
     pub(crate) link: u64,
-    /// The link is deleted, so it will not return.
+    /// Whether the shovel or federation link has been deleted, so that it will not reconnect.
     pub(crate) is_released: bool,
 }
 
@@ -236,7 +243,7 @@ impl Channel {
         DeliveryTag(self.last_tag)
     }
 
-    /// Whether this is an AMQP 1.0 link that a large message would end.
+    /// Whether this is an AMQP 1.0 link with a `max-message-size`. A larger message ends the link.
     #[inline]
     pub(crate) fn has_size_limit(&self) -> bool {
         self.link

@@ -2,6 +2,9 @@
 //!
 //! Tags ascend, so the list is sorted. A delivery settled out of order leaves a gap, and gaps are
 //! removed when they outnumber the deliveries. Invariant: the first slot, if any, is occupied.
+//!
+//! A *run* is a series of deliveries from one queue to one consumer whose sequences (positions in
+//! the queue) are consecutive.
 
 use std::collections::VecDeque;
 
@@ -49,8 +52,9 @@ impl Delivery {
 /// A channel's unacknowledged deliveries, sorted by tag.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UnackedDeliveries {
+    /// The deliveries in tag order. `None` is a gap, which keeps its tag for binary searches.
     slots: VecDeque<(DeliveryTag, Option<Delivery>)>,
-    live: usize,
+    unacked_count: usize,
 }
 
 /// The queue ID of placeholder deliveries, which only keep a delivery tag valid. No real queue has
@@ -66,13 +70,13 @@ const CAPACITY_KEPT: usize = 1 << 16;
 
 impl UnackedDeliveries {
     pub(crate) fn len(&self) -> usize {
-        self.live
+        self.unacked_count
     }
 
     /// Adds a delivery. New tags ascend; a delivery restored by a rollback is inserted in order.
     #[inline]
     pub(crate) fn insert(&mut self, delivery: Delivery) {
-        self.live += 1;
+        self.unacked_count += 1;
         match self.slots.back() {
             Some((last, _)) if *last >= delivery.tag => self.insert_out_of_order(delivery),
             _ => self.slots.push_back((delivery.tag, Some(delivery))),
@@ -81,7 +85,7 @@ impl UnackedDeliveries {
 
     /// Adds `count` new deliveries whose tags and sequences count up from those of `first`.
     pub(crate) fn insert_run(&mut self, first: Delivery, count: usize) {
-        self.live += count;
+        self.unacked_count += count;
         self.slots.extend((0..count).map(|at| {
             let tag = DeliveryTag(first.tag.0 + at as u64);
             let sequence = Sequence(first.sequence.0 + at as u64);
@@ -98,6 +102,7 @@ impl UnackedDeliveries {
     /// `previous`, and the sequences that follow its sequence. Returns their number.
     #[inline]
     pub(crate) fn take_run_after(&mut self, previous: &Delivery, tags: &[DeliveryTag]) -> usize {
+        // Only the first contiguous part of the ring buffer is examined, so the run may end early.
         let (front, _) = self.slots.as_slices();
         let mut sequence = previous.sequence.0;
         let mut count = 0;
@@ -115,7 +120,7 @@ impl UnackedDeliveries {
 
         if count > 0 {
             self.slots.drain(..count);
-            self.live -= count;
+            self.unacked_count -= count;
             self.remove_settled_deliveries();
         }
         count
@@ -134,9 +139,9 @@ impl UnackedDeliveries {
     pub(crate) fn take(&mut self, tag: DeliveryTag) -> Option<Delivery> {
         if self.slots.front().is_some_and(|(first, _)| *first == tag) {
             let (_, delivery) = self.slots.pop_front()?;
-            self.live -= 1;
-            let is_live = matches!(self.slots.front(), Some((_, Some(_))));
-            if !is_live || self.slots.len() > 2 * self.live + GAPS_MAX {
+            self.unacked_count -= 1;
+            let is_front_occupied = matches!(self.slots.front(), Some((_, Some(_))));
+            if !is_front_occupied || self.slots.len() > 2 * self.unacked_count + GAPS_MAX {
                 self.remove_settled_deliveries();
             }
             return delivery;
@@ -148,7 +153,7 @@ impl UnackedDeliveries {
         let at = self.slots.partition_point(|(other, _)| *other < tag);
         let (_, slot) = self.slots.get_mut(at).filter(|(other, _)| *other == tag)?;
         let delivery = slot.take()?;
-        self.live -= 1;
+        self.unacked_count -= 1;
         self.remove_settled_deliveries();
         Some(delivery)
     }
@@ -161,7 +166,7 @@ impl UnackedDeliveries {
             .drain(..end)
             .filter_map(|(_, delivery)| delivery)
             .collect();
-        self.live -= taken.len();
+        self.unacked_count -= taken.len();
         self.remove_settled_deliveries();
         if self.slots.capacity() > CAPACITY_KEPT.max(16 * self.slots.len()) {
             self.slots.shrink_to(2 * self.slots.len());
@@ -183,7 +188,7 @@ impl UnackedDeliveries {
     }
 
     pub(crate) fn take_all(&mut self) -> Vec<Delivery> {
-        self.live = 0;
+        self.unacked_count = 0;
         std::mem::take(&mut self.slots)
             .into_iter()
             .filter_map(|(_, delivery)| delivery)
@@ -210,11 +215,12 @@ impl UnackedDeliveries {
             .filter_map(|(_, delivery)| delivery.as_ref())
     }
 
+    /// Removes the gaps at the front of the list, and all gaps if there are too many.
     fn remove_settled_deliveries(&mut self) {
         while matches!(self.slots.front(), Some((_, None))) {
             self.slots.pop_front();
         }
-        if self.slots.len() > 2 * self.live + GAPS_MAX {
+        if self.slots.len() > 2 * self.unacked_count + GAPS_MAX {
             self.slots.retain(|(_, delivery)| delivery.is_some());
         }
     }

@@ -68,6 +68,9 @@ impl MessageIdGenerator {
         epoch.map_or(0, |epoch| epoch.seed)
     }
 
+    /// Hashes a message's position and the start of its body into an identifier. `stored`
+    /// distinguishes messages with the same sequence: it is the journal index, the transient seed,
+    /// or 0 for a stream. The bit `RESENT` stays clear, because it marks a repeated publish.
     fn compute_message_id(
         &self,
         sequence: u64,

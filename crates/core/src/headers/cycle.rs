@@ -23,7 +23,8 @@ pub(crate) fn is_dead_letter_cycle(
         .any(|entry| find_string_field(entry, b"queue") == Some(target.as_bytes()))
 }
 
-/// Returns the message with notes that exclude its present `x-death` entries from any cycle.
+/// Marks a message that an operator moves, so that cycle detection ignores its present `x-death`
+/// entries. The mark is in the message's notes, which are its internal metadata.
 pub(crate) fn restart_cycle_detection(message: Arc<Message>) -> Arc<Message> {
     let metadata = DeadLetterMetadata::from_message(&message);
     let properties = Properties::of_stored(message.properties());
@@ -31,6 +32,7 @@ pub(crate) fn restart_cycle_detection(message: Arc<Message>) -> Arc<Message> {
         return message;
     }
     let mut notes = metadata.encode_for_transfer();
+    // MQTT metadata encloses the other notes, so it must be written around the new ones.
     if let Some(mqtt_notes) = TopicNotes::read(message.notes()) {
         let others = &std::mem::take(&mut notes);
         TopicNotes {

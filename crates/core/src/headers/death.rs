@@ -63,6 +63,8 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
         }
     }
 
+    // If the result has `x-death` entries that the broker did not write, a replay must not trust
+    // the exchanges that they name.
     let keeps_client_history = !notes.has_broker_history
         && (trusts_history || flags & HISTORY_OMITTED != 0)
         && x_death_entries(&properties).next().is_some();
@@ -74,11 +76,14 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
         written = with_last_death(written, death.queue.as_bytes(), reason, death.now);
     }
 
+    // A dead-letter routing key replaces both the routing key and the `BCC` keys.
     let (key, keys) = match death.routing_key {
         Some(key) => (key.as_bytes(), &[][..]),
         None => (message.routing_key(), notes.keys),
     };
-    // The entry of this death is now the first, so the newer entries stay in front.
+    // Update the number of `x-death` entries that are newer than the last move by an operator. This
+    // death's entry moves to the front, so the number grows unless the entry was already among
+    // them.
     let deaths_since_transfer = notes.deaths_since_transfer.map(|count| {
         let mut newer = x_death_entries(&properties).take(count.into());
         let is_repeated = newer.any(|entry| is_entry_of(death, entry));

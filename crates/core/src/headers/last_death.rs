@@ -46,7 +46,8 @@ impl<'a> LastDeath<'a> {
         })
     }
 
-    /// Reads every entry, because a later death can make any of them the newest. `replays` is 0.
+    /// Reads every `x-death` entry, because a later dead-lettering can make any of them the newest.
+    /// The field `replays` of each result is 0.
     #[doc(hidden)]
     pub fn candidates(message: &'a Message) -> impl Iterator<Item = Self> {
         death::x_death_entries(&Properties::of_stored(message.properties()))
@@ -69,6 +70,7 @@ impl<'a> LastDeath<'a> {
                 _ => {}
             }
         }
+        // The first key is the routing key, and the others come from the `CC` header.
         let (routing_key, copies) = keys.split_first()?;
         Some(Self {
             queue: name(b"queue")?,

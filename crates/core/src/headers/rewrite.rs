@@ -14,6 +14,7 @@ pub(crate) fn rewrite_headers(
     let start = headers_table_offset(properties)?;
     let mut out = Vec::with_capacity(properties.len());
     out.put(properties.get(..start)?);
+    // Reserve the table's length field, which is filled in below.
     out.put_u32(0);
     let mut fields = Fields::of(headers);
     let mut rest = headers;

@@ -8,8 +8,8 @@ use menzil_model::Message;
 
 use crate::api::{Body, PublishRef};
 
-/// The most pooled messages that fit in one allocation: enough for unacknowledged deliveries and a
-/// fluctuating backlog. They take 2 MiB.
+/// The maximum pool size for short messages, which fit in one allocation. This covers the
+/// unacknowledged deliveries and a fluctuating backlog, and takes 2 MiB.
 const SHORT_MESSAGES_MAX: usize = 10_000;
 
 /// Messages that need more than one allocation are pooled only while the pool holds fewer messages

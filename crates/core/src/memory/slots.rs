@@ -2,6 +2,9 @@
 //!
 //! A caller that remembers the slot index finds the item again without hashing. Slots are reused
 //! after a removal, so each lookup also compares the key: a stale index finds nothing.
+//!
+//! The map can be copied incrementally while it changes. The copy visits every slot once, and then
+//! revisits the slots that changed after they were copied.
 
 use std::hash::Hash;
 
@@ -81,6 +84,7 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     /// Like [`SlotMap::get_by_slot`], but returns a mutable reference.
     #[inline]
     pub(crate) fn get_by_slot_mut(&mut self, index: SlotIndex, key: K) -> Option<&mut V> {
+        // The caller may modify the item, so every mutable access counts as a change.
         self.record_change(index);
         match self.items.get_mut(index.position()) {
             Some(Some((found, item))) if *found == key => Some(item),
@@ -140,8 +144,8 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
         Some(*item)
     }
 
-    /// Takes the item out of a slot, which stays reserved for its key. This does not count as a
-    /// change. [`SlotMap::restore_item`] must be called before the key is removed.
+    /// Takes the item out of a slot, which stays reserved for its key. An incremental copy does not
+    /// see this as a change. [`SlotMap::restore_item`] must be called before the key is removed.
     pub(crate) fn take_item(&mut self, index: SlotIndex) -> Option<Box<V>> {
         let (_, item) = self.items.get_mut(index.position())?.take()?;
         Some(item)

@@ -1,4 +1,6 @@
 //! Validation of policy requests, with RabbitMQ's error messages.
+//!
+//! Each error has two texts: the first is RabbitMQ's wording, and the second is plain English.
 
 use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::{Escaped, Name, Table, TableBuilder, Value};
@@ -142,6 +144,7 @@ impl PolicyRequest<'_> {
         ))
     }
 
+    /// Validates the policy's keys and values, and returns them as a table that is sorted by key.
     fn check_definition(&self) -> Result<Table, PolicyError> {
         let value = self.definition.unwrap_or(Value::Void);
         let Value::Table(fields) = value else {
@@ -173,6 +176,7 @@ impl PolicyRequest<'_> {
         let table = fields
             .iter()
             .fold(TableBuilder::new(), |table, (name, value)| {
+                // Unknown keys were refused above, so this lookup always finds the key's name.
                 let known = PolicyKey::find_by_name(name).map_or("", |key| key.name);
                 table.field(known, *value)
             });
@@ -186,6 +190,8 @@ impl PolicyRequest<'_> {
         Ok(table)
     }
 
+    /// Returns the first error in a definition. Invalid values are reported first, then conflicts
+    /// between keys, and then unknown keys.
     fn check_definition_keys(&self, fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyError> {
         let find = |name: &[u8]| {
             PolicyKey::find_by_name(name).filter(|key| !self.is_operator || key.operator.is_some())
@@ -194,7 +200,8 @@ impl PolicyRequest<'_> {
             .iter()
             .filter_map(|(name, value)| Some((find(name)?, *value)))
             .collect();
-        // The sort is stable, so it only moves these keys to the end.
+        // RabbitMQ validates the keys in `CHECKED_LAST` after all others. The sort is stable, so it
+        // only moves those keys to the end.
         known.sort_by_key(|(key, _)| CHECKED_LAST.contains(&key.name));
         for &(key, value) in &known {
             if !(key.accepts)(value) {

@@ -102,6 +102,7 @@ fn is_typo_of(key: &[u8], name: &[u8]) -> bool {
     };
     let key: Vec<u8> = key.to_vec();
     let name: Vec<u8> = name.iter().take(NAME_MAX).map(plain).collect();
+    // Remove the common prefix and the common suffix, which leaves the parts that differ.
     let front = key.iter().zip(&name).take_while(|(a, b)| a == b).count();
     let key = key.get(front..).unwrap_or_default();
     let name = name.get(front..).unwrap_or_default();

@@ -14,6 +14,7 @@ use crate::queue::{Overflow, RequestedSettings, RetryKind};
 pub(crate) struct PolicyKey {
     /// The name in a policy. The corresponding queue argument has an `x-` prefix.
     pub(crate) name: &'static str,
+    /// Returns whether a value is valid for this key.
     pub(super) accepts: fn(Value<'_>) -> bool,
     /// RabbitMQ's error message for an invalid value.
     pub(super) rabbitmq_error: &'static str,
@@ -26,9 +27,11 @@ pub(crate) struct PolicyKey {
     argument: MergeRule,
 }
 
-/// Decides which value wins when two sources set a key. The "own" value is a queue argument and the
-/// "imposed" one a policy's, or the own value is a policy's and the imposed one an operator
-/// policy's.
+/// Decides which value wins when two sources set the same key.
+///
+/// The rules call the two values "own" and "imposed". Between a queue argument and a policy, the
+/// argument is the own value. Between a policy and an operator policy, the policy has the own
+/// value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MergeRule {
     /// The lower value wins.
@@ -70,7 +73,8 @@ impl PolicyKey {
         KEYS.iter().find(|key| key.name.as_bytes() == name)
     }
 
-    /// Whether a queue's argument takes precedence over a policy. Never true for a stream.
+    /// Whether a queue's argument takes precedence over a policy's value for this key. For a
+    /// stream, the policy always wins.
     pub(crate) fn argument_wins_over_policy(
         &self,
         argument: Value<'_>,

@@ -58,6 +58,7 @@ pub(crate) struct Policies {
 struct Policy {
     definition: PolicyDefinition,
     pattern: Pattern,
+    /// Whether the policy inherits the keys that it does not set from the next matching policy.
     is_layered: bool,
     /// Whether all of the policy's keys are supported by exchanges, classic queues, quorum queues
     /// and streams, in that order.
@@ -106,6 +107,8 @@ impl Policy {
 
     /// Whether the policy can apply to this kind of object.
     fn applies_to_kind(&self, kind: ObjectKind) -> bool {
+        // `position` is the index into `supported_kinds`, and `wanted` lists the `apply-to` values
+        // that cover this kind. `Exchanges` is repeated only to give the arrays one length.
         let (position, wanted) = match kind {
             ObjectKind::Exchange => (0, [ApplyTo::All, ApplyTo::Exchanges, ApplyTo::Exchanges]),
             ObjectKind::ClassicQueue => {
@@ -207,6 +210,7 @@ impl Policies {
     ) -> Vec<EffectiveValue<'_>> {
         let mut values = values_with_inheritance(&self.ordinary, kind, name, warnings);
         for imposed in values_with_inheritance(&self.operators, kind, name, warnings) {
+            // All keys are in one static table, so equal keys have the same address.
             let ordinary = values
                 .iter_mut()
                 .find(|ordinary| std::ptr::eq(ordinary.key, imposed.key));

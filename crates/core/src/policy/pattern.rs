@@ -65,6 +65,7 @@ impl Pattern {
     /// Compiles a stored pattern that this or an earlier version has accepted. If it does not
     /// compile, it matches no name.
     pub fn stored(pattern: &[u8]) -> Self {
+        // Compilation with the syntax of Menzil 0.1.0, matching case, is the fallback.
         let compiled = Self::new(pattern)
             .ok()
             .or_else(|| legacy::compile_legacy_pattern(pattern, false));
@@ -84,12 +85,12 @@ impl Pattern {
         }
     }
 
-    /// Whether a name matches. False if the backtracking limit is exceeded.
+    /// Whether a name matches. A name that exceeds the backtracking limit counts as not matching.
     pub fn is_match(&self, name: &[u8]) -> bool {
         self.try_match(name) == Some(true)
     }
 
-    /// Whether a name matches. `None` if the backtracking limit is exceeded.
+    /// Returns whether a name matches, or `None` if the backtracking limit is exceeded.
     pub fn try_match(&self, name: &[u8]) -> Option<bool> {
         Some(match self {
             Self::Always => true,

@@ -23,6 +23,7 @@ impl Reach {
             let fields = definition.definition.fields();
             fields.filter_map(|(name, value)| Some((PolicyKey::find_by_name(name)?, value)))
         };
+        // A key affects queues if applying it changes the default settings.
         let has_queue_key = fields().any(|(key, value)| {
             let mut requested = RequestedSettings::default();
             key.apply_to_settings(value, &mut requested);

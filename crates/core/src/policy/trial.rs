@@ -62,6 +62,7 @@ impl PolicyTrial {
         }
         let mut matching = self.existing.iter().filter(applies);
         let before = matching.next();
+        // The candidate competes with the best matching policy that it does not replace.
         let other = before
             .into_iter()
             .chain(matching)

@@ -35,7 +35,7 @@ impl PoliciesView {
         self.applied_policies(ObjectKind::of_queue(queue), queue.name.as_bytes())
     }
 
-    /// Returns the policies that apply to an exchange. None applies to the default exchange.
+    /// Returns the policies that apply to an exchange. No policy applies to the default exchange.
     pub fn of_exchange(&self, name: &Name) -> Applied {
         if name.is_empty() {
             return Applied::default();
@@ -43,7 +43,8 @@ impl PoliciesView {
         self.applied_policies(ObjectKind::Exchange, name.as_bytes())
     }
 
-    /// Returns the first matching policy of one kind, and those that it inherits from.
+    /// Returns the names of the first policy that matches a queue and of the policies that it
+    /// inherits from. `is_operator` selects operator policies or ordinary ones.
     #[doc(hidden)]
     pub fn used_by_queue(&self, queue: &QueueDefinition, is_operator: bool) -> Vec<&Name> {
         self.used_by(

@@ -1,4 +1,8 @@
 //! Keeps a queue's arrival times, and finds those of its oldest entries.
+//!
+//! Entries are numbered in arrival order by their *arrival counter*. Instead of a time for each
+//! entry, the queue stores a *mark* for each second in which entries arrive, with the counter of
+//! the first of them. Second 0 means that the time is unknown.
 
 use std::panic::{RefUnwindSafe, UnwindSafe};
 
@@ -6,8 +10,9 @@ use super::arrivals::{Arrival, Arrivals};
 use super::index::OldestReady;
 use super::{Queue, QueueRole};
 
-/// A queue with at most this many entries also drops the marks between them, if the marks take
-/// more than `SPARSE_BYTES_MIN` and `SPARSE_BYTES_PER_ENTRY` for each.
+/// The maximum length of a queue that is scanned for unused marks between its entries. The scan
+/// runs only if the marks take more than `SPARSE_BYTES_MIN` plus `SPARSE_BYTES_PER_ENTRY` for each
+/// entry.
 const SPARSE_ENTRIES_MAX: u64 = 4096;
 const SPARSE_BYTES_MIN: u64 = 4096;
 const SPARSE_BYTES_PER_ENTRY: u64 = 32;
@@ -27,6 +32,7 @@ pub struct Oldest {
 pub(crate) struct OldestEntries {
     arrivals: Arrivals,
     ready: OldestReady,
+    /// The arrival counter of the oldest unsettled entry.
     unsettled: Option<u64>,
 }
 
@@ -59,9 +65,11 @@ impl Queue {
     #[inline(never)]
     fn add_arrival_mark(&mut self, second: u32) {
         self.arrival_second = second;
-        if !self.has_ages() {
+        if !self.records_arrivals() {
             return;
         }
+        // An empty queue needs no earlier marks. Otherwise, `push` returns true when it is time to
+        // drop the unused ones.
         if self.index.len() == 0 {
             self.arrivals = Arrivals::starting_at(self.next_sequence, second);
         } else if self.arrivals.push(self.next_sequence, second) {
@@ -71,7 +79,7 @@ impl Queue {
 
     /// Whether the queue records arrival marks. The other kinds of queue keep times in their
     /// entries.
-    fn has_ages(&self) -> bool {
+    fn records_arrivals(&self) -> bool {
         matches!(
             self.role,
             QueueRole::Classic | QueueRole::Session(_) | QueueRole::SharedSubscription(_)
@@ -109,7 +117,8 @@ impl Queue {
         }
     }
 
-    /// Gives recovered entries of unknown age a lower bound.
+    /// Adds a mark after recovered entries whose arrival time is unknown. They arrived before that
+    /// mark, which gives a lower bound for their age.
     pub(crate) fn bound_unknown_arrivals(&mut self, second: u32) {
         if self.arrival_second == 0 && self.index.len() > 0 {
             self.record_arrival(second);
@@ -124,7 +133,7 @@ impl Queue {
         self.arrivals.clone()
     }
 
-    /// Adds a block of [`Arrivals::encode`].
+    /// Restores the arrival marks in one of the blocks that [`Arrivals::encode`] returned.
     pub(crate) fn restore_arrivals(&mut self, block: &[u8]) {
         self.arrivals.extend(block);
         self.arrival_second = self.arrivals.last_second();
@@ -142,7 +151,7 @@ impl Queue {
     /// Takes a snapshot for finding the oldest entries. Returns `None` if the queue is empty or
     /// records no arrival marks.
     pub(crate) fn oldest_entries(&self) -> Option<Box<OldestEntries>> {
-        if !self.has_ages() || self.index.len() == 0 {
+        if !self.records_arrivals() || self.index.len() == 0 {
             return None;
         }
         Some(Box::new(OldestEntries {

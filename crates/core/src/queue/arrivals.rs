@@ -1,7 +1,9 @@
 //! When the entries of a queue arrived, to the second (ADR 0038).
 //!
-//! A mark says that the entries from its arrival counter up to that of the next mark arrived in its
-//! second. Second 0 means that the time is unknown, as it is for entries before the first mark.
+//! Entries are numbered in arrival order by their *arrival counter*. A *mark* is a counter and a
+//! second: the entries from that counter up to the next mark arrived in that second. Second 0 means
+//! that the time is unknown, as it is for entries before the first mark. Marks are stored in
+//! *blocks*, each mark as a *delta* from the one before it.
 //!
 //! ```text
 //! block := counter second delta*                       all numbers are varints
@@ -99,6 +101,8 @@ impl Arrivals {
         let previous = self.last;
         let counter = counter.max(previous.counter);
         self.last = Mark { counter, second };
+        // Entries before the first mark have an unknown time anyway, so a single mark without a
+        // time can be replaced.
         if self.history.is_none() && previous.second == 0 {
             return false;
         }
@@ -160,8 +164,9 @@ impl Arrivals {
         }
     }
 
-    /// Drops the marks that only entries before the counter `oldest` had. If the rest is too much
-    /// for this number of entries, the oldest of them lose their exact times.
+    /// Drops the marks that cover only entries before the counter `oldest`. If more blocks remain
+    /// than a queue of `entries` entries may have, the oldest blocks are dropped too, and their
+    /// entries lose their exact times.
     pub(super) fn trim(&mut self, oldest: u64, entries: u64) {
         if oldest >= self.last.counter {
             self.history = None;
@@ -284,6 +289,7 @@ impl Block {
         }
     }
 
+    /// Appends a mark that is `seconds` later, and `count` entries further, than the last one.
     fn push(&mut self, seconds: u32, count: u64) {
         let needed = self.deltas.len() + DELTA_BYTES_MAX;
         // A power of two, so that the capacity never exceeds the size of a block.
@@ -303,6 +309,7 @@ impl Block {
         std::iter::successors(Some(self.first), move |mark| mark.read_next(&mut deltas))
     }
 
+    /// Drops the marks before the one that covers the counter `oldest`.
     fn trim(&mut self, oldest: u64) {
         let mut deltas = Reader::new(&self.deltas);
         let mut dropped = 0;

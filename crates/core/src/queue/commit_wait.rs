@@ -25,7 +25,8 @@ pub(crate) struct DeliveryCommitWait {
 }
 
 impl DeliveryCommitWait {
-    /// Passes each index to `visit`; see [`super::DormantSession`].
+    /// Passes each journal index to `visit`, so that [`super::DormantSession`] can save or restore
+    /// it.
     pub(super) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
         let Self { durable, transient } = self;
         visit(durable);
@@ -40,6 +41,8 @@ impl DeliveryCommitWait {
     /// Makes deliveries wait for the journal record at `index`, with which a replicated shard added
     /// entries that refer to already stored messages.
     pub(crate) fn wait_for_enqueue_commit(&mut self, index: u64) {
+        // The index is stored as for a transient entry, because every delivery of a replicated
+        // shard waits for that field.
         self.wait_for_queue_move_commit(false, index);
     }
 
@@ -59,7 +62,8 @@ impl DeliveryCommitWait {
         self.transient
     }
 
-    /// Returns the journal index that must be committed before this entry is delivered.
+    /// Returns the journal index that must be committed before this entry is delivered. The result
+    /// is 0 if the delivery need not wait.
     #[inline]
     pub(crate) fn commit_index_for_delivery(&self, item: &QueueItem) -> u64 {
         if self.durable == ALL_RECORDS && item.is_journaled() {

@@ -74,6 +74,7 @@ impl ReplayRequester {
             channel: None,
             nowait: true,
             reply: Reply::QueueBindOk,
+            // No reply is sent without a channel, so the reply and the method are placeholders.
             method: (0, 0),
         }
     }

@@ -3,6 +3,10 @@
 //! Invariant: it is valid while the topology's generation is unchanged, for publishes whose
 //! exchange, routing key and property list are identical byte for byte. If its targets depend only
 //! on the exchange and the routing key, they are also valid for other plain messages.
+//!
+//! The *generation* is the version number of the topology. A *plain* message has no header that
+//! affects routing, such as `CC`. The *fast path* is a shorter publishing procedure for routes that
+//! need no special handling.
 
 use menzil_model::wire::is_same;
 use menzil_model::{Name, QueueId};
@@ -40,7 +44,8 @@ pub(crate) struct Route {
     pub(crate) notes: Vec<u8>,
     /// The message becomes the retained message of its topic.
     pub(crate) retains: bool,
-    /// A viewer gets a copy, which only the general path makes. Viewers are not recipients.
+    /// Whether a viewer, which observes messages without being a recipient, gets a copy. The fast
+    /// path makes no such copies.
     pub(crate) is_viewed: bool,
     /// How many of `targets` are internal queues in which exchanges retain messages for replay.
     pub(crate) stores: usize,
@@ -62,8 +67,8 @@ pub(crate) struct Route {
     pub(crate) summary: TargetSummary,
     /// At least one target writes the message to the journal.
     pub(crate) is_durable: bool,
-    /// The message or a target queue has a TTL, or the message may not get a target queue's default
-    /// sequence.
+    /// Whether the message or a target queue has a TTL, or the message's place in a queue may
+    /// differ from arrival order, as with priorities.
     pub(crate) has_ttl_or_order: bool,
     /// The message has no routing header; see [`super::is_routing_header`].
     pub(crate) is_plain: bool,
@@ -133,8 +138,11 @@ impl Route {
         self.update_fast_path_eligibility();
     }
 
-    /// Replaces the properties with those of a plain message, and keeps the targets. Properties
-    /// that differ from the last will probably differ from the next, so they are seldom copied.
+    /// Replaces the properties with those of a plain message, and keeps the targets.
+    ///
+    /// Properties that have just changed will probably change again, so copying them for the next
+    /// comparison is usually wasted. They are copied only once in [`CHANGES_PER_COPY`] changes, and
+    /// are otherwise recorded as [`UNKNOWN_PROPERTIES`].
     #[inline]
     pub(crate) fn change_properties(&mut self, values: EntryProperties, publish: &PublishRef<'_>) {
         self.set_entry_properties(values);
@@ -268,8 +276,8 @@ impl Route {
 /// A version number that the topology never reaches, so a route with it is never valid.
 const INVALID_GENERATION: u64 = u64::MAX;
 
-/// Stands for properties that were not copied. It equals no property list, which has two bytes of
-/// flags.
+/// A placeholder for properties that were not copied. It never equals a real property list, because
+/// every list starts with two bytes of flags.
 const UNKNOWN_PROPERTIES: &[u8] = &[0xff];
 
 /// Properties that keep changing are copied once in this many publishes, to notice when they start

@@ -8,6 +8,9 @@
 //!
 //! Invariant: a hit was stored for the same exchange and key, byte for byte, in the same
 //! generation of the topology.
+//!
+//! The *generation* is the version number of the topology. The cache applies only to *plain*
+//! messages, which have no header that affects routing, such as `CC`.
 
 use std::hash::{BuildHasher, Hasher as _};
 
@@ -75,7 +78,7 @@ struct RouteCacheSlot {
     cached: Option<CachedRoute>,
     exchange_bytes: u8,
     routing_key_bytes: u8,
-    /// Exchange and routing key.
+    /// The exchange name followed by the routing key. The two fields above are their lengths.
     text: [u8; TEXT_BYTES_MAX],
 }
 
@@ -88,6 +91,7 @@ impl RouteCacheSlot {
         text: [0; TEXT_BYTES_MAX],
     };
 
+    /// Creates an occupied slot. Returns `None` if the exchange name and routing key do not fit.
     fn new(
         generation: u64,
         (exchange, routing_key): RouteCacheKey<'_>,
@@ -125,7 +129,7 @@ impl RouteCache {
     /// The cached route, if it is still valid.
     #[inline]
     pub(crate) fn find(&self, generation: u64, key: RouteCacheKey<'_>) -> Option<CachedRoute> {
-        let (at, tag) = self.bucket_and_tag_of_key(key)?;
+        let (at, tag) = self.group_and_tag_of_key(key)?;
         let group = self.groups.get(at)?;
         let tags = self.tags.get(at)?;
         let (slot, _) = group
@@ -155,7 +159,7 @@ impl RouteCache {
     ) {
         let mut slots = [None; KEYS_AT_ONCE];
         for (found, key) in slots.iter_mut().zip(keys) {
-            *found = self.bucket_and_tag_of_key(*key).and_then(|(at, tag)| {
+            *found = self.group_and_tag_of_key(*key).and_then(|(at, tag)| {
                 let group = self.groups.get(at)?;
                 let tags = self.tags.get(at)?;
                 group.get(tags.iter().position(|other| *other == tag)?)
@@ -174,7 +178,7 @@ impl RouteCache {
         if self.groups.is_empty() || (may_grow && self.evictions > self.groups.len()) {
             self.grow();
         }
-        let Some((at, tag)) = self.bucket_and_tag_of_key(key) else {
+        let Some((at, tag)) = self.group_and_tag_of_key(key) else {
             return;
         };
         let (Some(group), Some(tags)) = (self.groups.get_mut(at), self.tags.get_mut(at)) else {
@@ -211,7 +215,7 @@ impl RouteCache {
     /// Returns the index of the key's group of slots, and the hash tag that identifies the key
     /// within it.
     #[inline]
-    fn bucket_and_tag_of_key(
+    fn group_and_tag_of_key(
         &self,
         (exchange, routing_key): RouteCacheKey<'_>,
     ) -> Option<(usize, u16)> {
@@ -233,9 +237,9 @@ const TEXT_BYTES_MAX: usize = 94;
 const KEYS_AT_ONCE: usize = 16;
 const GROUP_SLOTS: usize = 8;
 const GROUPS_MIN: usize = 4;
-/// With this many buckets (512 KiB), the cache is assumed not to fit in the processor's cache.
+/// With this many groups (512 KiB), the table is assumed not to fit in the processor's cache.
 const GROUPS_LARGE: usize = 512;
-/// The maximum number of hash buckets: 4 MiB, for 32,768 keys.
+/// The maximum number of groups, which take 4 MiB and hold 32,768 keys.
 const GROUPS_MAX: usize = 4096;
 
 #[cfg(test)]

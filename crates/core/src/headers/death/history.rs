@@ -17,8 +17,9 @@ pub(super) const DEATHS_BYTES_MAX: usize = 64 << 10;
 pub(crate) const X_DEATH: &[u8] = b"x-death";
 const CC: &[u8] = b"CC";
 
-/// Builds the headers of a dead letter with at most `entries_max` `x-death` entries. With 0, no
-/// header is added.
+/// Builds the headers of a dead letter with at most `entries_max` `x-death` entries. If
+/// `entries_max` is 0, no header is added. The existing history is continued only if
+/// `trusts_history` is set.
 pub(super) fn build_dead_letter_headers(
     message: &Message,
     death: &DeadLetterEvent<'_>,
@@ -52,6 +53,7 @@ pub(super) fn build_dead_letter_headers(
         put("x-last-death-queue", death.queue.as_bytes());
         put("x-last-death-exchange", message.exchange());
     }
+    // A dead-letter routing key replaces all routing keys, so the `CC` header is removed.
     let without = death.routing_key.map(|_| CC);
     merge_tables(&added, properties.headers.unwrap_or_default(), without)
 }
@@ -114,10 +116,12 @@ fn write_x_death_header<'a>(
         put_table(&mut deaths, other.rest());
     }
     out.put_short_string(X_DEATH);
+    // `A` is the AMQP type tag of an array.
     out.put_u8(b'A');
     out.put_long_string(&deaths);
 }
 
+/// Appends encoded fields as a value with the AMQP type tag of a table, `F`.
 fn put_table(out: &mut Vec<u8>, content: &[u8]) {
     out.put_u8(b'F');
     out.put_long_string(content);

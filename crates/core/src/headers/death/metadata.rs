@@ -1,4 +1,8 @@
 //! The dead-lettering state and the `BCC` keys in a message's notes.
+//!
+//! *Notes* are internal metadata that clients cannot write. They hold a byte of flags, the `BCC`
+//! keys, and the optional parts that the flags announce. A *death* is one dead-lettering, and a
+//! *transfer* is a move of the message by an operator.
 
 use menzil_model::table::write_value;
 use menzil_model::wire::{Reader, Writer};
@@ -11,14 +15,18 @@ use crate::api::mqtt::TopicNotes;
 /// The broker wrote the `x-death` header. This and the following flags are in the first byte of a
 /// message's notes (its internal metadata).
 pub(super) const BROKER_HISTORY: u8 = 1;
+/// The `x-death` history was omitted because the headers were too large.
 pub(super) const HISTORY_OMITTED: u8 = 2;
+/// The notes end with the target queues that have yet to receive the dead letter.
 const PENDING_QUEUES: u8 = 4;
+/// The message was a firehose trace before it was dead-lettered.
 pub(super) const TRACE: u8 = 8;
 /// The `BCC` keys are followed by two bytes: the number of deaths since an operator's action.
 /// Releases up to 0.3.0 ignore them, because they are too short to be a key.
 const TRANSFERRED: u8 = 16;
-/// The history, or an internal exchange, comes from an import or a client. The counts continue,
-/// but a replay does not trust the origins. The flag stays through later deaths.
+/// The message's `x-death` history, or the internal exchange that it names, was supplied by an
+/// import or a client. Later deaths still increment the counts in the history and keep this flag,
+/// but a replay does not trust the exchanges that the message names.
 pub(super) const UNVERIFIED: u8 = 32;
 
 /// In a message's notes (its internal metadata), separates the `BCC` keys from the queue ids that
@@ -53,6 +61,7 @@ impl<'a> DeadLetterMetadata<'a> {
     }
 
     pub(crate) fn from_notes(notes: &'a [u8]) -> Self {
+        // If the message has MQTT metadata, the dead-lettering state is nested inside it.
         let notes = TopicNotes::read(notes).map_or(notes, |mqtt_notes| mqtt_notes.others);
         let Some((flags, rest)) = notes.split_first() else {
             return Self::default();
@@ -113,7 +122,8 @@ impl<'a> DeadLetterMetadata<'a> {
         }
     }
 
-    /// Encodes this metadata for a message that an operator moves now.
+    /// Encodes this metadata for a message that an operator moves now. The count of deaths since
+    /// the transfer restarts at 0.
     pub(in crate::headers) fn encode_for_transfer(&self) -> Vec<u8> {
         Self::encode(
             self.encode_flags() & !HISTORY_OMITTED,

@@ -63,7 +63,7 @@ pub(crate) fn with_headers(stored: &[u8], added: &[u8]) -> Vec<u8> {
 }
 
 /// Merges two tables, sorted by field name, as RabbitMQ does when it adds to a table. Of fields
-/// with the same name, the first is kept.
+/// with the same name, the first is kept. The field that `without` names is left out.
 pub(crate) fn merge_tables(added: &[u8], existing: &[u8], without: Option<&[u8]>) -> Vec<u8> {
     let mut fields: Vec<(&[u8], &[u8])> = Fields::of(added)
         .encoded()

@@ -1,4 +1,7 @@
 //! PCRE's character classes, and the escapes that stand for a byte or a set of bytes.
+//!
+//! In a pattern, the *quote marks* `\Q` and `\E` enclose bytes that have no special meaning. They
+//! may appear anywhere in a class, so the parser skips them before each token.
 
 use menzil_model::Escaped;
 
@@ -20,6 +23,7 @@ impl Translator<'_> {
         self.skip_quote_marks();
         let is_negated = self.consume_unless_quoted(b"^");
         self.skip_quote_marks();
+        // The first member is read before the test for `]`, because a leading `]` is a literal.
         let mut set = self.parse_class_range()?;
         loop {
             self.skip_quote_marks();
@@ -44,6 +48,7 @@ impl Translator<'_> {
         }
         self.skip_quote_marks();
         if !self.is_quoting && self.rest.starts_with(b"]") {
+            // A hyphen at the end of a class is a literal. `--` is the range from `-` to `-`.
             return Ok(single.union(&ByteSet::from_ranges(b"--")));
         }
         match self.parse_class_member()? {
@@ -62,6 +67,7 @@ impl Translator<'_> {
             .ok_or("a character class has no closing ]")?
         {
             byte if self.is_quoting => Ok(CharClassMember::Byte(byte)),
+            // Inside a class, `\b` is the backspace character and not a word boundary.
             b'\\' if self.consume_prefix(b"b") => Ok(CharClassMember::Byte(0x08)),
             b'\\' => self.parse_escaped_member(),
             b'[' => self.parse_posix_class(),
@@ -77,6 +83,7 @@ impl Translator<'_> {
         if !self.consume_prefix(b":") {
             return Err("POSIX collating elements are not supported".into());
         }
+        // Skip the name and the closing `:]`.
         self.take_bytes(name.len() + 2);
         let bare = name.strip_prefix(b"^").unwrap_or(name);
         let set = ByteSet::from_posix_class(bare, self.flags.is_caseless)
@@ -87,6 +94,7 @@ impl Translator<'_> {
     /// Parses an escape for a byte or a set of bytes, such as `\n` or `\d`, after its backslash.
     pub(super) fn parse_escaped_member(&mut self) -> ParseResult<CharClassMember> {
         if matches!(self.rest, [b'0'..=b'7', ..]) {
+            // An octal code has at most three digits.
             return self.parse_character_code(8, 3);
         }
         let letter = self
@@ -107,6 +115,7 @@ impl Translator<'_> {
                     .next_byte()
                     .filter(u8::is_ascii)
                     .ok_or(r"\c must be followed by an ASCII character")?;
+                // `\cX` is the control character Ctrl-X, which differs from `X` in one bit.
                 byte.to_ascii_uppercase() ^ 0x40
             }
             b'o' if self.consume_prefix(b"{") => return self.parse_braced_character_code(8),

@@ -29,6 +29,7 @@ const ELEMENTS_MAX: usize = 8192;
 #[derive(Debug)]
 pub struct Engine {
     regex: Regex,
+    /// Whether the newlines inside a name are replaced with [`INNER_NEWLINE`] before matching.
     marks_newlines: bool,
 }
 
@@ -42,6 +43,8 @@ impl Engine {
     pub(super) fn new(pattern: &[u8], is_caseless: bool) -> Result<Self, String> {
         let translated = translate_pcre(pattern, is_caseless)?;
         let regex = if !translated.backtracks {
+            // The translation has already added both cases of each letter where needed, so the
+            // engine itself must not ignore case.
             Regex::Linear(compile_linear(&translated.text, false).ok_or(TOO_LARGE)?)
         } else if translated.elements > ELEMENTS_MAX {
             return Err(TOO_LARGE.to_owned());
@@ -58,6 +61,7 @@ impl Engine {
         matches!(self.regex, Regex::Backtracking(_))
     }
 
+    /// Returns whether the name matches, or `None` if the backtracking limit is exceeded.
     pub(super) fn try_match(&self, name: &[u8]) -> Option<bool> {
         let mut text = decode_latin1(name);
         if self.marks_newlines && name.contains(&b'\n') {

@@ -14,15 +14,19 @@ impl Translator<'_> {
         Ok(match self.next_byte() {
             Some(b'A' | b'G') => PatternFragment::anchor(r"\A"),
             Some(b'z') => PatternFragment::anchor(r"\z"),
+            // `\Z` means the same as `$` outside multi-line mode.
             Some(b'Z') => self.translate_end_anchor(false),
             // `\K` only moves the start of the match, which no caller uses.
             Some(b'K') => PatternFragment::anchor(""),
             Some(b'b') => self.translate_word_boundary("!", "="),
             Some(b'B') => self.translate_word_boundary("=", "!"),
             Some(b'C') => PatternFragment::from_byte_set(&ByteSet::ALL),
+            // `\N` matches any character except a newline.
             Some(b'N') if !self.rest.starts_with(b"{") || self.is_at_repeat_bounds() => {
                 PatternFragment::any_character(false)
             }
+            // `\R` matches any line break. Each pair of bytes below is the start and end of a
+            // range.
             Some(b'R') => {
                 let cr = ByteSet::from_ranges(b"\r\r").to_regex_syntax();
                 let lf = ByteSet::from_ranges(b"\n\n").to_regex_syntax();
@@ -38,6 +42,7 @@ impl Translator<'_> {
                 _ => return Err(r"\k must be followed by a name, as in \k<name>".into()),
             },
             _ => {
+                // The other escapes stand for bytes, and are parsed as in a character class.
                 self.rest = before;
                 match self.parse_escaped_member()? {
                     CharClassMember::Byte(byte) => self.translate_literal(byte),
@@ -58,7 +63,11 @@ impl Translator<'_> {
         )
     }
 
-    /// Translates `$`.
+    /// Translates `$`, which also matches before a final newline.
+    ///
+    /// The engine normally replaces all other newlines in a name, so that its multi-line `$` has
+    /// that meaning. It does not do so for a pattern with backreferences (`self.captures`), which
+    /// therefore needs a look-ahead.
     pub(super) fn translate_end_anchor(&mut self, is_multi_line: bool) -> PatternFragment {
         if is_multi_line {
             let newline = ByteSet::from_ranges(b"\n\n").to_regex_syntax();
@@ -71,7 +80,9 @@ impl Translator<'_> {
     }
 
     /// Translates `\b` or `\B` into look-around, because the regex engines' own `\b` does not use
-    /// the Latin-1 word characters.
+    /// the Latin-1 word characters. `after_word` and `otherwise` are the look-ahead operators that
+    /// apply after a word character and elsewhere: `=` requires a word character next, and `!`
+    /// forbids one.
     fn translate_word_boundary(&mut self, after_word: &str, otherwise: &str) -> PatternFragment {
         let word = ByteSet::word_characters().to_regex_syntax();
         let text = format!("(?:(?<={word})(?{after_word}{word})|(?<!{word})(?{otherwise}{word}))");
@@ -120,6 +131,7 @@ impl Translator<'_> {
             .groups
             .iter()
             .position(|group| group.name == Some(name));
+        // Groups are numbered from 1. An unknown name becomes 0, which is refused.
         self.translate_backreference(found.map_or(0, |at| at + 1))
     }
 

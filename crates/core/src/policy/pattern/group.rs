@@ -8,6 +8,7 @@ const DEPTH_MAX: usize = 50;
 /// A capturing group.
 pub(super) struct CaptureGroup<'a> {
     pub(super) name: Option<&'a [u8]>,
+    /// Whether the group's `)` has been read. A backreference may refer only to a closed group.
     pub(super) is_closed: bool,
 }
 
@@ -20,6 +21,7 @@ impl<'a> Translator<'a> {
         if !self.consume_prefix(b"?") {
             return self.translate_capture_group(None);
         }
+        // These prefixes start a look-ahead, a look-behind or an atomic group.
         for kind in ["=", "!", "<=", "<!", ">"] {
             if self.consume_prefix(kind.as_bytes()) {
                 let mut fragment = self.translate_group_body(&format!("(?{kind}"), self.flags)?;
@@ -32,6 +34,7 @@ impl<'a> Translator<'a> {
                 return Ok(fragment);
             }
         }
+        // PCRE has three spellings for a named group.
         for (start, end) in [(&b"<"[..], b'>'), (b"P<", b'>'), (b"'", b'\'')] {
             if self.consume_prefix(start) {
                 let name = self.parse_group_name(end)?;
@@ -65,6 +68,7 @@ impl<'a> Translator<'a> {
                 Some(b'U') => flags.is_lazy = is_on,
                 Some(b':') => return self.translate_group_body("(?:", flags),
                 Some(b')') => {
+                    // The flags apply to the rest of the enclosing group, and produce no output.
                     self.flags = flags;
                     return Ok(PatternFragment::anchor(""));
                 }

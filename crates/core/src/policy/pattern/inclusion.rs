@@ -25,7 +25,8 @@ const AUTOMATON_BYTES_MAX: usize = 4 << 20;
 pub enum Inclusion {
     /// The outer pattern matches every name that the inner one matches.
     Complete,
-    /// One of the shortest names that only the inner pattern matches.
+    /// The outer pattern misses some names. The value is one of the shortest names that only the
+    /// inner pattern matches.
     Lacks(Vec<u8>),
     /// The answer depends on a construct that needs backtracking, or the patterns are too large.
     Unknown,
@@ -41,12 +42,16 @@ impl Inclusion {
     }
 }
 
+/// Searches for a name that only `inner` matches, with both patterns case-sensitive. Returns `None`
+/// if the search cannot decide.
 fn search_counterexample(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
     let inner = translate_pcre(inner, false).ok()?;
     let outer = translate_pcre(outer, false).ok()?;
     if outer.backtracks || inner.has_backreference {
         return None;
     }
+    // Without its look-around, the inner pattern may match more names. Inclusion of those names is
+    // still a proof, but a counterexample may then be false.
     let is_exact = !inner.backtracks;
     let mut inner = Automaton::new(&strip_lookaround_assertions(&inner.text))?;
     let mut outer = Automaton::new(&outer.text)?;

@@ -45,6 +45,8 @@ fn split_leading_look_ahead(text: &str) -> Option<(&str, bool, &str)> {
 /// Recognizes the "does not contain" and "does not end with" idioms. Returns the expression that
 /// must not match and the one that must.
 fn parse_negated_pattern(text: &str) -> Option<(String, &'static str)> {
+    // Each form lists the text before and after the unwanted expression, the anchor to append to
+    // that expression, and the expression that the name must match.
     let forms = [
         ("^((?!", ").)*$", "", "^.*$"),
         ("^(?:(?!", ").)*$", "", "^.*$"),
@@ -62,6 +64,7 @@ fn parse_negated_pattern(text: &str) -> Option<(String, &'static str)> {
 /// Returns the first position of `wanted` outside any group or character class.
 fn find_outside_groups(text: &str, wanted: char) -> Option<usize> {
     let mut depth = 0_u32;
+    // Inside a character class, this is the position of the first member of the class.
     let mut class = None;
     let mut characters = text.char_indices();
     while let Some((position, character)) = characters.next() {

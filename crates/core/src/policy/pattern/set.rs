@@ -3,6 +3,7 @@
 
 use super::engine::INNER_NEWLINE;
 
+/// A set of byte values, with one flag for each value.
 #[derive(Clone, Copy)]
 pub(super) struct ByteSet([bool; 256]);
 
@@ -132,6 +133,7 @@ impl ByteSet {
     /// A range of bytes, with the other case of each letter if `is_caseless`.
     pub(super) fn range(low: u8, high: u8, is_caseless: bool) -> Self {
         let has = |byte| (low..=high).contains(&byte);
+        // In Latin-1, the two cases of a letter differ only in the bit 0x20.
         let has_case = |byte: u8| matches!(byte & !0x20, b'A'..=b'Z' | 0xc0..=0xd6 | 0xd8..=0xde);
         Self::from_fn(|byte| has(byte) || is_caseless && has_case(byte) && has(byte ^ 0x20))
     }
@@ -144,6 +146,7 @@ impl ByteSet {
             .filter_map(|run| Some((run.first()?, run.last()?)))
             .map(|(low, high)| format!(r"\x{low:02x}-\x{high:02x}"))
             .collect();
+        // The engine replaces newlines inside a name with `INNER_NEWLINE` before it matches.
         if self.contains(b'\n') {
             ranges.push(INNER_NEWLINE.to_string());
         }

@@ -26,6 +26,8 @@ pub(super) struct TranslatedPattern {
     pub(super) has_backreference: bool,
 }
 
+/// Translates a PCRE pattern. The first pass makes all groups non-capturing. If it finds a
+/// backreference, which needs the captured text, a second pass translates with capturing groups.
 pub(super) fn translate_pcre(pattern: &[u8], is_caseless: bool) -> ParseResult<TranslatedPattern> {
     let translated = Translator::translate_pattern(pattern, is_caseless, false)?;
     if translated.has_backreference {
@@ -37,7 +39,9 @@ pub(super) fn translate_pcre(pattern: &[u8], is_caseless: bool) -> ParseResult<T
 /// A translated part of a pattern.
 pub(super) struct PatternFragment {
     pub(super) text: String,
+    /// The number of atoms, anchors and groups in the fragment, with repetitions expanded.
     pub(super) elements: usize,
+    /// Whether a quantifier may follow the fragment.
     pub(super) is_repeatable: bool,
 }
 
@@ -50,6 +54,7 @@ impl PatternFragment {
         }
     }
 
+    /// Creates a fragment that consumes no input and cannot be repeated.
     pub(super) fn anchor(text: impl Into<String>) -> Self {
         Self {
             is_repeatable: false,
@@ -68,6 +73,7 @@ impl PatternFragment {
     }
 }
 
+/// The PCRE options `i`, `m`, `s`, `x` and `U`, in that order.
 #[derive(Clone, Copy, Default)]
 pub(super) struct PatternFlags {
     pub(super) is_caseless: bool,
@@ -77,8 +83,10 @@ pub(super) struct PatternFlags {
     pub(super) is_lazy: bool,
 }
 
+/// A recursive-descent parser that translates a pattern while it reads it.
 #[derive(Default)]
 pub(super) struct Translator<'a> {
+    /// The part of the pattern that has not been read yet.
     pub(super) rest: &'a [u8],
     pub(super) flags: PatternFlags,
     /// Whether the parser is between `\Q` and `\E`, where every byte is a literal.
@@ -161,7 +169,8 @@ impl<'a> Translator<'a> {
         PatternFragment::from_byte_set(&ByteSet::range(byte, byte, self.flags.is_caseless))
     }
 
-    /// Applies the quantifier that follows, if there is one.
+    /// Applies the quantifier that follows, if there is one. `is_leading_set` says that the atom is
+    /// a character class at the start of a top-level alternative.
     fn apply_quantifier(
         &mut self,
         atom: PatternFragment,
@@ -180,6 +189,7 @@ impl<'a> Translator<'a> {
         }
         self.skip_comments_and_whitespace()?;
         let is_possessive = self.consume_unless_quoted(b"+");
+        // A `?` after the quantifier inverts the default, which the option `U` sets.
         let is_lazy = !is_possessive && self.consume_unless_quoted(b"?") != self.flags.is_lazy;
         if is_leading_set && !is_possessive {
             // Repeat a leading character class only `min` times: the search tries every start
@@ -267,6 +277,7 @@ impl<'a> Translator<'a> {
         }
     }
 
+    /// Consumes any `\Q` and `\E` at the current position, and updates `is_quoting`.
     pub(super) fn skip_quote_marks(&mut self) {
         loop {
             if self.consume_prefix(br"\E") {

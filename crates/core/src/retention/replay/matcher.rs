@@ -83,6 +83,7 @@ impl BindingMatcher {
         matcher.topology.declare_exchange(matcher.source.clone());
 
         if depends_on_other_bindings(source.routes_as()) {
+            // Add the existing bindings in their original order, which can affect the routing.
             let mut others: Vec<_> = topology.ranked_bindings_from(source.id).collect();
             others.sort_by_key(|(rank, _)| *rank);
             for (_, other) in others {

@@ -1,5 +1,9 @@
 //! The retained messages that a replay will add to one queue, in order: encoded references to
 //! journal records, and messages that exist only in memory.
+//!
+//! The matches are kept as *runs*: consecutive messages that are all in the journal (stored) or all
+//! in memory only (volatile). A backward scan finds the newest match first, so it passes `prepend`
+//! to keep the order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -47,6 +51,7 @@ impl ReplayMatches {
     /// call.
     pub(crate) fn add(&mut self, item: QueueItem, content: Option<Arc<Message>>, prepend: bool) {
         self.count += 1;
+        // A message in the journal can be read again, so its content is not kept.
         let content = if item.is_journaled() { None } else { content };
         if prepend {
             self.unencoded.push_front((item, content));
