@@ -29,7 +29,7 @@ struct ArgumentPrefixGroup {
 
 /// The extensions, in families that share a prefix. An argument that has one of these prefixes but
 /// is not listed is refused as a misspelling.
-const FAMILIES: [ArgumentPrefixGroup; 8] = [
+const FAMILIES: &[ArgumentPrefixGroup] = &[
     ArgumentPrefixGroup {
         prefix: b"x-deduplication",
         known: &[(
@@ -98,7 +98,7 @@ const FAMILIES: [ArgumentPrefixGroup; 8] = [
 const DEDUPLICATION: &str = "x-deduplication";
 
 /// RabbitMQ's arguments that are often passed to the wrong kind of object.
-const STANDARD_ARGUMENTS: [(ArgumentTarget, &[&str]); 2] = [
+const STANDARD_ARGUMENTS: &[(ArgumentTarget, &[&str])] = &[
     (
         ArgumentTarget::Exchange,
         &[
@@ -138,7 +138,7 @@ fn object_kind_of_argument(name: &[u8]) -> Option<ArgumentTarget> {
     let (target, _) = FAMILIES
         .iter()
         .flat_map(|family| family.known)
-        .chain(&STANDARD_ARGUMENTS)
+        .chain(STANDARD_ARGUMENTS)
         .find(|(_, names)| names.iter().any(|known| known.as_bytes() == name))?;
     Some(*target)
 }
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn an_argument_of_another_kind_of_object_is_ignored_and_reported() {
-        for family in &FAMILIES {
+        for family in FAMILIES {
             for (holder, names) in family.known {
                 for name in *names {
                     let needs = name.starts_with("x-deduplication-");

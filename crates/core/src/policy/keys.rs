@@ -218,7 +218,7 @@ fn is_valid_max_age(value: Value<'_>) -> bool {
 
 /// The policy keys that RabbitMQ validates together after all others, which determines the error
 /// that is reported first.
-pub(super) const CHECKED_LAST: [&str; 5] = [
+pub(super) const CHECKED_LAST: &[&str] = &[
     "target-group-size",
     "member-placement-tag",
     "delayed-retry-type",
@@ -235,7 +235,7 @@ pub(crate) const RETAIN_AGE: &str = "retain-age";
 pub(super) const LAYERED: &str = "layered";
 
 /// All policy keys.
-pub(super) static KEYS: [PolicyKey; 36] = {
+pub(super) static KEYS: &[PolicyKey] = {
     use MergeRule::{ByType, Higher, Imposed, Limit, Lower, Own};
     const BYTES: &str = "is not a valid maximum memory in bytes";
     const NAME: &str = "a string of at most 255 bytes";
@@ -243,7 +243,7 @@ pub(super) static KEYS: [PolicyKey; 36] = {
     const POSITIVE: &str = "a positive integer";
     const MILLISECONDS: &str = "a non-negative integer (milliseconds)";
     const POSITIVE_MILLISECONDS: &str = "a positive integer (milliseconds)";
-    [
+    &[
         PolicyKey {
             name: LAYERED,
             accepts: |value| matches!(value, Value::Bool(_)),

@@ -15,7 +15,7 @@ pub(crate) struct ConsumeArguments {
 }
 
 /// Arguments that only consumers of streams have.
-const STREAM_ARGUMENTS: [&str; 4] = [
+const STREAM_ARGUMENTS: &[&str] = &[
     "x-stream-consumer-name",
     "x-stream-offset",
     "x-stream-filter",
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn refuses_stream_arguments_and_ignores_unknown_ones() {
-        for name in STREAM_ARGUMENTS {
+        for &name in STREAM_ARGUMENTS {
             let Err(Refusal::ArgumentOfOtherType { argument, kind, .. }) =
                 parse(name, Value::LongString(b"first"))
             else {

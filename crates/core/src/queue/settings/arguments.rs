@@ -20,7 +20,7 @@ const DEDUPLICATION_SIZE_MAX: u64 = 10_000_000;
 const DEDUPLICATION_AGE: u64 = 600_000;
 
 /// Arguments that only streams have.
-const STREAM_ARGUMENTS: [&str; 4] = [
+const STREAM_ARGUMENTS: &[&str] = &[
     "x-max-age",
     "x-stream-max-segment-size-bytes",
     "x-stream-filter-size-bytes",
@@ -29,7 +29,7 @@ const STREAM_ARGUMENTS: [&str; 4] = [
 
 /// Arguments of quorum queues that have no meaning on a classic queue. Arguments that Menzil
 /// supports on every queue are not listed, although RabbitMQ refuses them.
-const QUORUM_ARGUMENTS: [&str; 5] = [
+const QUORUM_ARGUMENTS: &[&str] = &[
     "x-max-in-memory-length",
     "x-max-in-memory-bytes",
     "x-quorum-initial-group-size",
@@ -38,10 +38,10 @@ const QUORUM_ARGUMENTS: [&str; 5] = [
 ];
 
 /// Arguments of classic queues that mean nothing on a quorum one.
-const CLASSIC_ARGUMENTS: [&str; 3] = ["x-queue-mode", "x-queue-version", "x-queue-master-locator"];
+const CLASSIC_ARGUMENTS: &[&str] = &["x-queue-mode", "x-queue-version", "x-queue-master-locator"];
 
 /// Arguments of queues that mean nothing on a stream.
-const NON_STREAM_ARGUMENTS: [&str; 14] = [
+const NON_STREAM_ARGUMENTS: &[&str] = &[
     "x-expires",
     "x-message-ttl",
     "x-dead-letter-exchange",
@@ -214,9 +214,9 @@ impl ArgumentParser<'_> {
     /// effect.
     fn reject_other_type_arguments(&self, kind: &'static str) -> Result<(), Refusal> {
         let foreign: &[&[&str]] = match kind {
-            "stream" => &[&CLASSIC_ARGUMENTS, &QUORUM_ARGUMENTS, &NON_STREAM_ARGUMENTS],
-            "quorum" => &[&CLASSIC_ARGUMENTS, &STREAM_ARGUMENTS],
-            _ => &[&QUORUM_ARGUMENTS, &STREAM_ARGUMENTS],
+            "stream" => &[CLASSIC_ARGUMENTS, QUORUM_ARGUMENTS, NON_STREAM_ARGUMENTS],
+            "quorum" => &[CLASSIC_ARGUMENTS, STREAM_ARGUMENTS],
+            _ => &[QUORUM_ARGUMENTS, STREAM_ARGUMENTS],
         };
         let mut names = self.table.fields().map(|(name, _)| name);
         let is_foreign = |name: &[u8]| {
@@ -294,7 +294,7 @@ impl ArgumentParser<'_> {
 }
 
 /// The values of `x-queue-leader-locator`, the deprecated ones too.
-const LOCATORS: [&[u8]; 5] = [
+const LOCATORS: &[&[u8]] = &[
     b"client-local",
     b"balanced",
     b"random",
