@@ -321,6 +321,7 @@ def test_a_queue_that_was_just_imported_again_is_not_reported_as_missing(brokers
     target.node.stop()
     target.node.start()
     until(lambda: "404 NOT_FOUND" in str(target.api.get("shovels")))
+    time.sleep(4)  # The pause between attempts must grow longer than the start of the command.
     target.queue("q")
     result = subprocess.run([binary(), "migrate", *words, "--messages"], check=False, **PIPES)
     assert "does not have it" not in result.stderr
