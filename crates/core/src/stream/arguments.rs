@@ -40,7 +40,9 @@ impl StreamConsumerArguments {
                 Name::new(as_string(value)?).filter(|name| !name.is_empty())
             })
         };
-        reader.get(CONSUMER_NAME, NOT_OF_A_LINK, |value| {
+        // This lookup only validates the argument. Shovels and federation links pass their reserved
+        // names in `forwarding::ARGUMENT` instead.
+        reader.get(CONSUMER_NAME, UNRESERVED_NAME, |value| {
             (!as_string(value).is_some_and(forwarding::is_link_name)).then_some(())
         })?;
         let name = read_name(CONSUMER_NAME)?.or(read_name(forwarding::ARGUMENT)?);
@@ -53,7 +55,7 @@ impl StreamConsumerArguments {
 }
 
 const CONSUMER_NAME: &str = "x-stream-consumer-name";
-const NOT_OF_A_LINK: &str = "a name that is not reserved for a shovel or a federation link";
+const UNRESERVED_NAME: &str = "a name that is not reserved for a shovel or a federation link";
 
 const OFFSET_FORMS: &str = "first, last, next, an offset, a timestamp, or an interval such as \
                             30s, 12h or 7D (units s m h D M Y)";
@@ -64,6 +66,8 @@ struct StreamArgumentReader<'a> {
 }
 
 impl<'a> StreamArgumentReader<'a> {
+    /// Parses the argument `name` with `read`. Returns `Ok(None)` if the argument is absent. If
+    /// `read` rejects the value, the error quotes `wanted` as the expected form.
     fn get<T>(
         &self,
         name: &'static str,
@@ -97,6 +101,7 @@ fn parse_start_offset(value: Value<'_>, now: u64) -> Option<StartOffset> {
             let age = interval_to_milliseconds(interval).filter(|age| *age > 0)?;
             StartOffset::Time(now.saturating_sub(age))
         }
+        // A negative offset is treated as 0.
         None => StartOffset::Offset(u64::try_from(value.as_integer()?).unwrap_or_default()),
     })
 }
@@ -114,8 +119,8 @@ fn as_string_list(value: Value<'_>) -> Option<Vec<&[u8]>> {
 pub(crate) fn to_queue_arguments(arguments: &Pairs<'_>) -> Result<Table, StreamError> {
     let mut table = TableBuilder::new().field("x-queue-type", Value::LongString(b"stream"));
     for (argument, is_number) in CREATE_ARGUMENTS {
-        let is_meant = |key: &[u8]| argument.as_bytes().strip_prefix(b"x-") == Some(key);
-        let Some((_, text)) = arguments.iter().find(|(key, _)| is_meant(key)) else {
+        let names_argument = |key: &[u8]| argument.as_bytes().strip_prefix(b"x-") == Some(key);
+        let Some((_, text)) = arguments.iter().find(|(key, _)| names_argument(key)) else {
             continue;
         };
         // Clients round an age below a second down to 0s. RabbitMQ then sets no limit.

@@ -16,6 +16,7 @@ pub(crate) struct StreamClient {
     pub(crate) streams: BTreeMap<QueueId, Name>,
     /// The size limit of the chunks that are delivered on this connection.
     pub(crate) chunk_bytes: u64,
+    /// The correlation ID of the last request that the server sent to this client.
     pub(crate) last_correlation: u32,
     /// A counter that rotates which subscription first uses the connection's flow-control credit.
     pub(crate) rotation: usize,

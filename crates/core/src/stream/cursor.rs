@@ -1,5 +1,8 @@
 //! A reader's position in a stream, and the entries ahead of it that are in memory or being read.
 //!
+//! An *entry* holds one message or a batch of messages. Its `sequence` is the offset after its last
+//! message, and its `expires_at` field holds the time at which it was appended.
+//!
 //! Invariant: the read-ahead window holds every retained entry from the position up to `loaded`,
 //! and its size is less than two disk reads (`disk_read_bytes` each) plus one entry.
 
@@ -15,6 +18,7 @@ use crate::queue::{QueueIndex, QueueItem};
 pub(crate) struct Cursor {
     /// The next offset to deliver.
     pub(crate) next: u64,
+    /// The offset up to which entries have been added to `window`.
     loaded: u64,
     window: VecDeque<ReadAheadEntry>,
     window_bytes: u64,
@@ -27,10 +31,14 @@ pub(crate) struct Cursor {
 
 #[derive(Debug)]
 struct ReadAheadEntry {
+    /// The offset after the entry's last message.
     end: u64,
+    /// When the entry was appended.
     time: u64,
+    /// The journal index of the entry's record.
     index: u64,
     bytes: u64,
+    /// Whether a disk read for the entry is in progress.
     is_requested: bool,
     /// `None` while the message is being read from disk, or if the read failed.
     message: Option<LoadedEntry>,
@@ -129,6 +137,7 @@ impl Cursor {
         let from = self.window.partition_point(|slot| slot.end < first.0);
         let mut messages = messages.iter().peekable();
         for slot in self.window.range_mut(from..) {
+            // Both lists are sorted, so skip the results that precede this entry.
             while messages
                 .next_if(|(sequence, _)| sequence.0 < slot.end)
                 .is_some()
@@ -144,8 +153,9 @@ impl Cursor {
         }
     }
 
-    /// The entry with the next message, if it is in memory. The position moves past messages
-    /// that are gone; `first` is the first retained offset.
+    /// Returns the entry that holds the next message, if it is in memory. First frees the entries
+    /// that are consumed or unreadable, and moves the position past messages that no longer exist.
+    /// `first` is the stream's first retained offset.
     pub(crate) fn peek(&mut self, first: u64) -> Option<EntryAtCursor<'_>> {
         let is_done = |slot: &mut ReadAheadEntry| {
             !slot.is_requested && (slot.end <= self.next || slot.message.is_none())

@@ -1,5 +1,7 @@
-//! Decompresses a sub-entry batch in bounded steps. It may consist of several gzip members, LZ4
-//! frames or Zstandard frames.
+//! Decompresses a sub-entry batch, which is a group of messages that a stream client has compressed
+//! together. The work is split into parts of bounded size, and its CPU cost is counted in the
+//! *steps* of [`crate::budget`]. A batch may consist of several gzip members, LZ4 frames or
+//! Zstandard frames.
 //!
 //! Invariant: memory and work are limited by the batch's declared size and its compressed size,
 //! whatever its data claims.
@@ -17,15 +19,15 @@ const GZIP: u8 = 1;
 const SNAPPY: u8 = 2;
 const LZ4: u8 = 3;
 
-/// The most bytes that one decompression step produces. This does not apply to Zstandard.
-const STEP_BYTES: u64 = 64 << 10;
+/// The most output bytes of one part of a decompression. This does not apply to Zstandard.
+const PART_BYTES: u64 = 64 << 10;
 
 /// The CPU cost of creating a decoder, in steps (1 to 2 ns) of [`crate::budget`].
 const START_STEPS: u64 = 16 << 10;
 
-/// The most gzip input for one step. It is limited because a few bytes can make the decoder rebuild
+/// The most gzip input for one part. It is limited because a few bytes can make the decoder rebuild
 /// its tables without producing output.
-const GZIP_STEP_INPUT_BYTES: usize = 2 << 10;
+const GZIP_PART_INPUT_BYTES: usize = 2 << 10;
 const GZIP_STEPS_PER_INPUT_BYTE: u64 = 64;
 
 /// The base-2 logarithm of Zstandard's largest block size, 128 KiB.
@@ -37,6 +39,7 @@ const ZSTD_WINDOW_LOG_MIN: u32 = 10;
 pub(crate) struct CompressedBatch {
     /// The stream offset of the batch's first message.
     pub(crate) offset: u64,
+    /// The compression code of the stream protocol.
     pub(crate) kind: u8,
     /// The declared uncompressed size, which was checked against the limit when the batch was
     /// published.
@@ -48,6 +51,7 @@ pub(crate) struct CompressedBatch {
 pub(crate) struct Decompression {
     kind: u8,
     decoder: Decoder,
+    /// The output so far, which consists of encoded messages.
     records: Vec<u8>,
     size: usize,
     /// The CPU cost of decompression not yet reported to the caller, in steps of [`crate::budget`].
@@ -84,7 +88,8 @@ impl CompressedBatch {
 
 impl Decompression {
     pub(crate) fn new(batch: &CompressedBatch) -> Self {
-        // Snappy and LZ4 may read any amount of input for one part of the output.
+        // Snappy and LZ4 may read any amount of input for one part of the output. Their whole input
+        // is therefore charged in advance.
         let is_input_unlimited = matches!(batch.kind, SNAPPY | LZ4);
         Self {
             kind: batch.kind,
@@ -117,7 +122,8 @@ impl Decompression {
     fn decode_next_part(&mut self) -> Option<bool> {
         let before = self.records.len();
         let records = &mut self.records;
-        let wanted = STEP_BYTES.min(self.size.saturating_sub(before) as u64);
+        let wanted = PART_BYTES.min(self.size.saturating_sub(before) as u64);
+        // A read that yields less than was asked for has reached the end of its frame.
         let is_short = |bytes: usize| (bytes as u64) < wanted;
         // The remaining input, if the decoder has reached the end of its frame.
         let rest = match &mut self.decoder {
@@ -127,9 +133,9 @@ impl Decompression {
                 None
             }
             Decoder::Gzip(decoder) => {
-                decoder.get_mut().allowed = GZIP_STEP_INPUT_BYTES;
+                decoder.get_mut().allowed = GZIP_PART_INPUT_BYTES;
                 let read = decoder.by_ref().take(wanted).read_to_end(records);
-                let used = GZIP_STEP_INPUT_BYTES - decoder.get_ref().allowed;
+                let used = GZIP_PART_INPUT_BYTES - decoder.get_ref().allowed;
                 self.steps += used as u64 * GZIP_STEPS_PER_INPUT_BYTE;
                 match read {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
@@ -175,7 +181,8 @@ impl Decompression {
                 Decoder::Idle(data.slice_ref(rest.get(u32::from_le_bytes(*length) as usize..)?))
             }
             (LZ4, header) => {
-                // The decoder fills a buffer of the block size that the header names.
+                // The decoder fills a buffer of the block size that the header names. The size code
+                // is in bits 4 to 6 of the sixth byte, and each increment quadruples the size.
                 let block_code = header.get(5).map_or(0, |descriptor| descriptor >> 4 & 7);
                 self.steps += 64 << (2 * block_code);
                 Decoder::Lz4(Box::new(lz4_flex::frame::FrameDecoder::new(data.reader())))
@@ -195,6 +202,8 @@ fn new_zstd_decoder(data: Bytes, size: usize) -> Option<Decoder> {
         .ilog2()
         .max(ZSTD_BLOCK_LOG);
     let mut input = data.reader();
+    // The header begins with a four-byte magic number and the frame descriptor. Unless the frame is
+    // a single segment, the next byte has the window's exponent in its upper five bits.
     let mut head = [0; 6];
     input.read_exact(&mut head).ok()?;
     let [.., descriptor, window] = &mut head;

@@ -1,11 +1,12 @@
-//! The decompressed sub-entry batches of a shard, which all of its readers share.
+//! The decompressed sub-entry batches of a shard, which all of its readers share. A sub-entry batch
+//! is a group of messages that a stream client has compressed together.
 //!
 //! One batch is decompressed at a time, over as many calls into the shard as it takes. A batch
 //! stays cached while a reader is partway through it, unless its memory is needed for another; it
 //! is then decompressed again on demand.
 //!
-//! Invariant: a batch is not evicted before the readers that wait for it have had a turn, so every
-//! reader makes progress.
+//! Invariant: a reader that waits for a batch *pins* it until the reader is next served. A pinned
+//! batch is not evicted, so every reader makes progress.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
@@ -20,6 +21,7 @@ use crate::budget::CpuBudget;
 const BYTES_MAX: u64 = 64 << 20;
 const BATCHES_MAX: usize = 256;
 
+/// The output of a decompression, which is set when the decompression finishes.
 type DecompressedRecords = Arc<OnceLock<Bytes>>;
 
 /// A cache of decompressed sub-entry batches.
@@ -27,6 +29,7 @@ type DecompressedRecords = Arc<OnceLock<Bytes>>;
 pub(crate) struct DecompressionCache {
     /// The cached batches, least recently used first.
     batches: VecDeque<CachedBatch>,
+    /// The decompression in progress, with the cell that receives its output.
     running: Option<(DecompressedRecords, Decompression)>,
 }
 
@@ -92,13 +95,17 @@ impl DecompressionCache {
     #[inline]
     pub(crate) fn evict_unused_batches(&mut self) {
         if !self.batches.is_empty() {
+            // The cache holds one reference itself, so any further reference belongs to a reader.
             self.batches
                 .retain(|cached| Arc::strong_count(&cached.readers) > 1);
+            // Cancel the running decompression if its batch has just been evicted.
             self.running
                 .take_if(|(records, _)| Arc::strong_count(records) == 1);
         }
     }
 
+    /// Starts to decompress a batch, and evicts others to make space. Returns `None` if another
+    /// decompression is running, or if pinned batches leave too little space.
     fn start_decompression(
         &mut self,
         stream: QueueId,

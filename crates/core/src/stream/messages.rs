@@ -1,4 +1,9 @@
 //! Unpacks a stored stream entry into individual AMQP 0-9-1 messages.
+//!
+//! A stored entry is either one message or a batch from the stream protocol. The body of a batch is
+//! a list of protocol entries ([`StreamEntry`]). Each of those is one message or a *sub-entry
+//! batch* of several, which may be compressed. A *record* is one encoded message with its length
+//! prefix.
 
 use std::sync::Arc;
 
@@ -23,6 +28,7 @@ pub struct StreamMessages {
     stream: Name,
     /// The entry's only message, if the entry is not a stream protocol batch.
     single: Option<Arc<Message>>,
+    /// The protocol entries that have not been read yet.
     entries: Bytes,
     /// The current sub-entry batch, if it is compressed.
     compressed: Option<(CompressedBatch, CachedBatchHandle)>,
@@ -31,7 +37,9 @@ pub struct StreamMessages {
     /// The position of the next message in `records`, and the number of messages left.
     record_at: usize,
     records_left: u16,
+    /// The offset of the next message.
     offset: u64,
+    /// The first offset to return. Earlier messages are skipped.
     from: u64,
     /// The CPU cost of skipping messages since the caller last reset this, in the steps of
     /// [`crate::budget`]. Decompression is not included.
@@ -102,6 +110,7 @@ impl StreamMessages {
                 self.record_at = 0;
                 (self.records, self.compressed) = match entry.sub_batch {
                     None => (Some(self.entries.slice_ref(entry.bytes)), None),
+                    // The compression code 0 means that the sub-entry batch is not compressed.
                     Some((0, _)) => (Some(self.entries.slice_ref(entry.data)), None),
                     Some((kind, size)) => {
                         let batch = CompressedBatch {
@@ -170,7 +179,8 @@ pub(super) const UNKNOWN_FILTER_HEADER: &[u8] = b"x-stream-filter-unknown";
 pub enum BatchFilter {
     /// All messages have this value.
     Common(Bytes),
-    /// They differ, and the batch does not record which message has which.
+    /// The messages have different filter values, and the batch does not record which message has
+    /// which.
     Mixed,
 }
 

@@ -1,4 +1,8 @@
 //! The readers of a shard's streams. None of this state is durable.
+//!
+//! A *reader* is an AMQP consumer or a stream protocol subscription. A stream's *rotation* is the
+//! round-robin order in which its readers are served. A *named* consumer has its offset stored by
+//! the broker, so that it can resume there.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -34,9 +38,11 @@ pub(crate) struct Streams {
     /// The stream whose readers last used up the shard's CPU budget. It is served last next time.
     pub(crate) last_busy: Option<QueueId>,
     pub(crate) decompressed: DecompressionCache,
+    /// The entries that one reader has loaded, kept for the readers behind it.
     pub(crate) shared: SharedEntries,
     /// The connections of the stream protocol.
     pub(crate) clients: BTreeMap<ConnectionId, StreamClient>,
+    /// The newest small entries of each stream, kept to be rewritten as one journal record.
     pub(crate) tails: DefragmentationBuffers,
 }
 
@@ -140,6 +146,7 @@ impl Streams {
 pub(crate) struct Reader {
     pub(crate) cursor: Cursor,
     pub(crate) filter: Option<StreamFilter>,
+    /// The number of messages that were delivered to the reader.
     pub(crate) delivered: u64,
     pub(crate) role: ReaderProtocol,
     pub(crate) is_in_rotation: bool,
@@ -161,6 +168,7 @@ pub(crate) enum ReaderProtocol {
         messages: Option<StreamMessages>,
         /// The filter expression, which only an AMQP 1.0 consumer can have.
         selector: menzil_amqp1_codec::Selector,
+        /// The acknowledgement state, which only a named consumer has.
         progress: Option<ConsumerOffsetTracker>,
     },
     /// A stream protocol subscription, which receives chunks of messages.
@@ -232,7 +240,7 @@ pub(crate) struct ConsumerOffsetTracker {
 
 impl ConsumerOffsetTracker {
     /// Returns the offset to store for the consumer, if it has advanced. All messages up to that
-    /// offset are processed.
+    /// offset are processed. `next` is the next offset to deliver.
     pub(crate) fn next_offset_to_store(&mut self, next: u64) -> Option<u64> {
         if self.is_new {
             self.is_new = false;
@@ -260,6 +268,7 @@ impl ConsumerOffsetTracker {
 #[derive(Debug)]
 pub(crate) struct Subscription {
     pub(crate) connection: ConnectionId,
+    /// The subscription ID, which the client chose.
     pub(crate) number: u8,
     /// The number of chunks that may still be sent to the subscription.
     pub(crate) credit: u32,
@@ -290,6 +299,7 @@ pub(crate) enum ActiveConsumerState {
 #[derive(Debug)]
 pub(crate) struct StreamFilter {
     values: BTreeSet<Box<[u8]>>,
+    /// Whether messages without a filter value pass the filter.
     matches_unfiltered: bool,
 }
 

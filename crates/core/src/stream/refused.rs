@@ -1,4 +1,4 @@
-//! The publishing IDs that a named publisher was refused.
+//! Tracks the publishing IDs of a named stream publisher whose messages were refused.
 //!
 //! Deduplication remembers only the last stored ID. If a publisher skips a refused message and
 //! sends it later, it would look like a duplicate, and be confirmed although it was never stored.
@@ -28,6 +28,7 @@ impl RefusedIds {
     #[inline]
     pub(crate) fn record_stored(&mut self, id: u64) {
         if let Some(pending) = self.pending.take_if(|pending| *pending.start() <= id) {
+            // Refused IDs above `id` can still be sent again. Those below it have now been skipped.
             let (first, last) = pending.into_inner();
             self.pending = (id < last).then(|| id + 1..=last);
             if first < id {

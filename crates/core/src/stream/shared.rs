@@ -15,7 +15,7 @@ use crate::queue::QueueItem;
 /// The most entries that a shard keeps, so that freeing all of them takes about a millisecond.
 const ENTRIES_MAX: usize = 16 << 10;
 
-/// An entry that would take more than this fraction of the memory limit is not kept.
+/// An entry is kept only if this many entries of its size would fit in the memory limit.
 const ENTRY_SHARE_MAX: u64 = 8;
 
 /// A stream, and the offset after the last message of one of its entries.
@@ -32,7 +32,8 @@ pub(crate) struct SharedEntries {
 
 #[derive(Debug)]
 pub(crate) struct SharedEntry {
-    /// Tells the entry from one with the same key that defragmentation has written.
+    /// The entry's location in the journal. Defragmentation can rewrite entries under the same key,
+    /// and the location distinguishes the old entry from the new one.
     origin: Origin,
     bytes: u64,
     /// The entry's message, or `None` while it is being read from disk.
@@ -40,7 +41,7 @@ pub(crate) struct SharedEntry {
 }
 
 impl SharedEntries {
-    /// Whether that many entries of the size of `item` could be kept.
+    /// Whether `count` entries of the size of `item` would fit within the limits.
     pub(crate) fn could_hold(count: u64, item: &QueueItem, bytes_max: u64) -> bool {
         count <= ENTRIES_MAX as u64
             && count.saturating_mul(item.message_memory_bytes()) <= bytes_max

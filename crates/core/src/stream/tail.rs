@@ -1,6 +1,9 @@
 //! Stream defragmentation. The tail of each stream is its newest small entries, kept in memory
 //! until they can be rewritten as one journal record, which is faster to read.
 //!
+//! For a stream entry, `sequence` is the offset after its last message, and `expires_at` holds the
+//! time at which it was appended.
+//!
 //! Invariant: the entries of a tail are consecutive, and no disk read has been requested for any of
 //! them. So no read is in progress when their old records are released.
 
@@ -16,10 +19,10 @@ use crate::queue::QueueItem;
 /// larger one is cheap enough to read on its own.
 const MESSAGE_BYTES_MAX: u64 = 1 << 10;
 
-/// A stream's newest entries are rewritten as one journal record once there are this many, or they
-/// take `BYTES` of memory.
-const ENTRIES: usize = 64;
-const BYTES: u64 = 24 << 10;
+/// A stream's newest entries are rewritten as one journal record once there are this many.
+const REWRITE_ENTRIES: usize = 64;
+/// The entries are also rewritten once they take this much memory.
+const REWRITE_BYTES: u64 = 24 << 10;
 
 /// The memory limit for the entries that await defragmentation, over all streams of a shard.
 const TOTAL_BYTES_MAX: u64 = 8 << 20;
@@ -43,6 +46,7 @@ pub(crate) struct DefragmentationBuffers {
     bytes: u64,
 }
 
+/// The tail of one stream.
 #[derive(Debug, Default)]
 pub(crate) struct DefragmentationBuffer {
     /// The first offset of the first entry.
@@ -67,7 +71,12 @@ impl DefragmentationBuffers {
             return;
         };
         let message = if is_small { message } else { None };
-        if message.is_none() || tail.end_offset() != start || tail.entries.len() >= 2 * ENTRIES {
+        // Discard the tail if this entry cannot continue it, or if the tail has grown too long
+        // without being rewritten.
+        if message.is_none()
+            || tail.end_offset() != start
+            || tail.entries.len() >= 2 * REWRITE_ENTRIES
+        {
             self.take(id);
         }
         if let Some(message) = message
@@ -101,7 +110,7 @@ impl DefragmentationBuffers {
         id: QueueId,
     ) -> Option<DefragmentationBuffer> {
         let tail = self.by_stream.entry(id).or_default();
-        if tail.entries.len() < ENTRIES && tail.bytes < BYTES {
+        if tail.entries.len() < REWRITE_ENTRIES && tail.bytes < REWRITE_BYTES {
             return None;
         }
         self.take(id)
@@ -125,6 +134,7 @@ impl DefragmentationBuffers {
         self.by_stream.remove(&id);
     }
 
+    /// Empties a stream's buffer and returns its content. Buffering continues for that stream.
     fn take(&mut self, id: QueueId) -> Option<DefragmentationBuffer> {
         let tail = std::mem::take(self.by_stream.get_mut(&id)?);
         self.bytes -= tail.bytes;
@@ -155,6 +165,7 @@ impl DefragmentationBuffer {
             });
             let (parts, after) = rest.split_at(parts.count().max(1));
             match parts {
+                // Two or more parts become one batch. A single entry is kept as it is.
                 [_, .., (last, _)] => merged.push((*last, batch.build(bytes_max))),
                 single => merged.extend_from_slice(single),
             }
@@ -163,6 +174,8 @@ impl DefragmentationBuffer {
         merged
     }
 
+    /// Whether the entries are far apart in the journal, or arrived so slowly that they were
+    /// probably committed separately.
     fn is_fragmented_in_journal(&self) -> bool {
         let (Some((first, _)), Some((last, _))) = (self.entries.first(), self.entries.last())
         else {

@@ -1,4 +1,4 @@
-//! Streams as an operator sees them.
+//! Read-only descriptions of streams, their readers and their publishers, for operators.
 
 use menzil_model::{ConnectionId, Name, Table};
 

@@ -1,5 +1,9 @@
 //! Follower mode: a shard that applies the committed facts of a leader and decides nothing.
 //!
+//! A *fact* is the content of a journal record. The journal keeps a record for as long as queue
+//! entries or retained messages refer to it. [`Shard::needs`] lists those references as *runs*,
+//! each of which is a first index and a number of consecutive records.
+//!
 //! A follower stores every journal record with a reference count of zero, and derives the counts by
 //! applying the facts. Invariant: after [`Shard::finish_following`] has returned false, the counts
 //! reported to the log equal those of [`Shard::needs`].
@@ -60,6 +64,7 @@ impl Shard {
             };
             add_journal_references(log, index, kept.extent.chunks, 1);
         } else if let Fact::Returned { queue, .. } | Fact::Dying { queue, .. } = &fact {
+            // These facts record requeued messages and pending dead letters.
             self.queues.compact_queue_on_follower(*queue);
         } else if resets_virtual_host(&self.name, &fact) {
             // The fact empties the shard, so release all its references first.
@@ -82,6 +87,7 @@ impl Shard {
         self.policy_applier().refresh_object_settings(0, count);
         // `start` processes every queue, so a follower need not track which ones changed.
         self.queues.scheduled_queues.clear();
+        // Only the leader reports discards and warnings, so the follower drops them.
         self.take_discards();
         self.take_warnings();
         self.queues

@@ -1,13 +1,15 @@
 //! Applying changes of permissions and topic rules to sessions, connected or not.
 //!
-//! A subscription that its client may no longer read is suspended: it collects nothing, and what
-//! it collected before is not delivered. It resumes when the right is restored. A suspended member
-//! stays in its shared subscription, so the backlog remains for other members. The filter of an
-//! ended subscription is kept and reviewed while the session has queued messages.
+//! A subscription that its client may no longer read is *suspended*: it receives no new messages,
+//! and its queued messages are not delivered. It resumes when the permission is restored. A
+//! suspended member stays in its shared subscription, so the backlog remains for other members.
+//! After an UNSUBSCRIBE, a subscription is *ended*. Its filter is kept while the session has queued
+//! messages, so that the permission for those messages can still be checked.
 //!
-//! Permissions apply to topic filters and may come from a back-end that cannot be asked while the
-//! client is offline, so their outcome is recorded with the subscription. Topic rules apply to
-//! each topic name. They are kept in memory, and the driver sets them again at every start.
+//! *Permissions* apply to topic filters. They may come from an authorization back-end that cannot
+//! be queried while the client is offline, so their outcome is stored with the subscription. *Topic
+//! rules* ([`TopicRights`]) apply to each topic name. They are kept only in memory, and the node
+//! sets them again at every start.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,7 +47,7 @@ pub struct SessionClient {
     pub listener: Name,
     /// The exchange that its permissions refer to.
     pub exchange: Name,
-    /// `None` while the client is offline.
+    /// The client's connection, or `None` while the client is offline.
     pub connection: Option<ConnectionId>,
 }
 
@@ -84,6 +86,7 @@ impl Shard {
             let session = queue.role.session();
             session.is_some_and(|session| matches_owner(&session.user))
         });
+        // Dormant sessions are idle and stored in a compact form. The range covers the whole table.
         let dormant = self
             .queues
             .by_id
@@ -121,6 +124,7 @@ impl Shard {
             return;
         };
         let durable = queue.definition.durable;
+        // For a session that exists, `Opened` only changes the owner.
         let change = SessionChange::Opened {
             client_id: session.client_id.clone(),
             user,
@@ -169,7 +173,8 @@ impl Shard {
         self.process_pending_work(&mut cx);
     }
 
-    /// Sets whether a forbidden message waits, with those behind it, instead of being discarded.
+    /// Sets what happens when the next message of a session is no longer permitted. If `defers` is
+    /// true, delivery stops at that message. Otherwise the message is discarded.
     #[doc(hidden)]
     pub fn defer_discards(
         &mut self,
@@ -186,6 +191,7 @@ impl Shard {
             return;
         };
         let has_deferred = std::mem::replace(&mut session.defers_discards, defers);
+        // A nonzero `revoked_below` means that delivery may have stopped at a forbidden message.
         if has_deferred && !defers && session.revoked_below.0 > 0 {
             self.queues.schedule_queue(id);
             self.process_pending_work(&mut Context { now, log, effects });
@@ -287,6 +293,8 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
+        // Suspend the shared subscriptions first. A shared subscription keeps its backlog if its
+        // last member leaves while suspended.
         let mut permits = |right, text: &[u8]| {
             (right == Right::Read && split_shared_filter(text).is_some()).then_some(false)
         };
@@ -419,7 +427,8 @@ impl Shard {
     }
 
     /// Returns the options with which the filter of an ended subscription is kept, or `None` if the
-    /// filter is removed.
+    /// filter is removed. `WITHDRAWN` marks a forbidden filter, and `ENDED` a permitted one. A
+    /// cluster can use `ENDED` only from feature level 3 on.
     fn options_of_ended(&self, session_ref: QueueRef, is_permitted: bool) -> Option<Options> {
         if !self.has_session_backlog(session_ref) {
             None

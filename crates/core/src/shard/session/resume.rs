@@ -1,8 +1,12 @@
 //! Attaches a client to its session after a crash of the leader, on the same connection (ADR 0037).
 //!
-//! Nothing that the client has in flight is sent again. A delivery whose entry has survived is in
-//! flight as before. For any other, the packet identifier is reserved until the client completes
-//! it.
+//! The client's socket is on its *entry node*, which reports what the client has in flight. The
+//! client is *pending* until it is attached. Its *record* in the replicated log counts the packets
+//! that were executed.
+//!
+//! Nothing that the client has in flight is sent again. If the queue entry of a delivery has
+//! survived the crash, it is put back in flight. Otherwise the delivery's packet identifier is
+//! reserved until the client completes the exchange.
 
 use std::sync::Arc;
 
@@ -17,7 +21,8 @@ use crate::mqtt::{
 use crate::shard::Shard;
 use crate::shard::queues::{QueueRef, Queues};
 
-/// No real counter gets this high, and adding to it cannot overflow.
+/// The limit for the packet counts that an entry node reports. No real count gets this high, and
+/// adding to a lower one cannot overflow.
 const COUNT_MAX: u64 = 1 << 62;
 
 /// A client whose login the new leader has verified.
@@ -25,9 +30,9 @@ const COUNT_MAX: u64 = 1 << 62;
 pub struct ResumedSessionClient<'a> {
     /// The client identifier.
     pub client_id: &'a [u8],
-    /// As in [`crate::SessionOpen::user`].
+    /// The encoded owner of the session, as in [`crate::SessionOpen::user`].
     pub user: Name,
-    /// As in [`crate::SessionOpen::rights`].
+    /// The client's topic rules. `None` allows every topic.
     pub rights: Option<Arc<TopicRights>>,
     /// What the client's entry node knows.
     pub in_flight: &'a ClientInFlight,
@@ -136,6 +141,7 @@ impl Queues {
 
         let index = &mut queue.index;
         for packet_id in &client.received {
+            // The journal index 0 means that the packet identifier is not in the journal.
             session.received.entry(*packet_id).or_insert(0);
         }
         let mut held: Map<u16, HeldDelivery> = client
@@ -144,8 +150,9 @@ impl Queues {
             .map(|delivery| (delivery.packet_id, *delivery))
             .collect();
 
-        // A move lists the entries in flight. After a crash only durable ones are left, which are
-        // delivered in order, and only after the journal has marked them.
+        // Find the entries that the client may have received. A planned change of leader lists
+        // them. After a crash only durable entries are left. They are delivered in order, after the
+        // journal has marked them as delivered, and that mark makes them exempt from expiry.
         let listed = session.left_in_flight.iter();
         let marked = index
             .ready_items()

@@ -2,6 +2,8 @@
 //!
 //! Retained messages enter the session's queue by reference, in batches, as the client consumes
 //! them. A subscription to a million topics therefore needs memory for only a few hundred entries.
+//!
+//! A [`Kept`] holds the journal location, size, QoS and expiry time of a retained message.
 
 use std::collections::BTreeSet;
 
@@ -47,6 +49,7 @@ pub(super) struct RetainedSearchLimiter {
     /// Sessions whose search for retained messages was paused by the rate limit. The timer resumes
     /// them round-robin, starting after `last`.
     waiting: BTreeSet<QueueId>,
+    /// The session whose search was resumed most recently.
     last: Option<QueueId>,
 }
 
@@ -153,6 +156,7 @@ impl Shard {
             .iter()
             .filter(|(_, kept)| kept.expires_at.is_none_or(|expires_at| expires_at > cx.now));
         let end = first + unexpired.clone().count() as u64;
+        // The low bits of a sequence hold delivery flags, which are 0 for the bounds of a range.
         let sequences = mqtt_session_sequence(first, 0)..mqtt_session_sequence(end, 0);
         let head = queue.next_delivery_sequence();
         queue
@@ -175,6 +179,8 @@ impl Shard {
         });
         let packed = Packed::pack(entries);
         let durable = queue.definition.durable;
+        // `RetainedCame` records that the search is complete, and `RetainedBehind` records the
+        // topic after which it continues.
         let change = match resume_after {
             None => SessionChange::RetainedCame { filter },
             Some(topic) => SessionChange::RetainedBehind {
@@ -271,6 +277,7 @@ impl Sessions {
             return;
         }
 
+        // The message's location and size are filled in when it is written.
         let kept = Some(Kept {
             expires_at: publish.ttl.map(|ttl| cx.now.saturating_add(ttl)),
             qos: notes.qos,
@@ -284,7 +291,8 @@ impl Sessions {
         self.retained.snapshot()
     }
 
-    /// Calls `visit` for the journal records that retained messages reference.
+    /// Calls `visit` for the journal records that retained messages reference. The arguments are
+    /// the first index and the length of a range of records.
     pub(crate) fn for_each_retained_record(&self, visit: &mut dyn FnMut(u64, u64)) {
         for block in self.retained.snapshot() {
             for (_, kept) in RetainedTopics::topics_in_block(&block) {
@@ -343,6 +351,7 @@ impl Sessions {
         if split_shared_filter(filter).is_some() || retained.len() == 0 {
             return None;
         }
+        // A search always returns its first match, even with a budget of 0 bytes.
         let mut budget = RetainedSearchBudget {
             topics: 1,
             bytes: 0,

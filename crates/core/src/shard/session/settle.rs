@@ -1,4 +1,7 @@
 //! Handles the acknowledgements of MQTT clients: PUBACK, PUBREC, PUBREL and PUBCOMP.
+//!
+//! To *settle* an entry is to remove it from the session's queue. Each reply waits for the commit
+//! of a journal index, where 0 means that it is sent at once.
 
 use menzil_model::fact::{SessionChange, Why};
 use menzil_model::{ConnectionId, Fact, Sequence};
@@ -42,6 +45,7 @@ impl Shard {
     fn disconnect_for_wrong_ack(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let output = SessionOutput::Ended(EndReason::WrongAck);
         cx.send_to_mqtt_client(connection, 0, output);
+        // The will is published, and the session keeps its expiry interval.
         self.disconnect_session(cx, connection, true, None);
     }
 
@@ -85,7 +89,8 @@ impl Shard {
         }
 
         // A transient session needs no journal record: the flag on its in-flight entry is
-        // sufficient.
+        // sufficient. Neither does a repeated PUBREC, or a reservation, which is a packet
+        // identifier without a message.
         let after =
             if was_released || !self.queues.is_session_durable(session_ref) || is_reservation {
                 0
@@ -163,6 +168,8 @@ impl Queues {
         let Some(queue) = self.by_id.get_by_ref(session_ref) else {
             return;
         };
+        // The client can accept another message now, from its own queue or from a shared
+        // subscription.
         let is_group_member = |session: &Session| session.subscriptions.has_shared_subscription();
         if queue.index.ready_count() > 0 || queue.role.session().is_some_and(is_group_member) {
             self.schedule_queue_at_slot(session_ref.id, session_ref.slot);

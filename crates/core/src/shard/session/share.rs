@@ -1,4 +1,9 @@
 //! Shared subscriptions: groups of sessions that consume from one queue.
+//!
+//! A message waits as an *entry* in the group's queue until it is *assigned* to one member. It is
+//! then also in that member's queue, and stays unacknowledged in the group's queue until the member
+//! settles or returns it. The journal calls an assignment [`Lent`] and a return [`GivenBack`]. A
+//! member is *suspended* while it lacks the read permission.
 
 use bytes::Bytes;
 use menzil_model::fact::{GivenBack, Lent, Origin, QueueDefinition, SessionChange, Why};
@@ -246,6 +251,8 @@ impl Shard {
             self.sessions.groups.mark_member_disconnected(&filter, id);
             self.handle_shared_member_change(cx, session_ref, &filter);
         }
+        // On an assigned entry, `flags.sent` means that it was sent ahead of the member's own
+        // backlog.
         self.return_to_shared_queues(cx, session_ref, |flags, was_sent, _| {
             !was_sent || flags.sent
         });
@@ -389,6 +396,7 @@ impl Sessions {
             if let Some(id) = group.queue
                 && let Some(slot) = queues.by_id.slot_of(&id)
             {
+                // The time 0 keeps any entry from counting as expired.
                 assert!(
                     !self.can_assign_to_member(
                         queues,
@@ -428,6 +436,8 @@ impl Queues {
             return;
         };
         for entry in entries {
+            // `there` is the entry's sequence in the group's queue, and `here` is its sequence in
+            // the session's queue.
             let assignment = SharedMessageAssignment {
                 group,
                 group_sequence: entry.there,

@@ -1,4 +1,8 @@
-//! The steps of traced messages that MQTT clients publish and receive.
+//! Records the steps of traced messages that MQTT clients publish and receive.
+//!
+//! A *trace* is an operator's request to record selected messages, and a *story* is the list of
+//! steps of one such message. The recorder *follows* each queue entry of the message under a key
+//! that consists of the queue's id and the entry's sequence.
 
 use menzil_model::{ConnectionId, QueueId, Sequence};
 
@@ -87,6 +91,7 @@ impl Shard {
             && let Some(session) = self.queues.find_session(id)
         {
             let owner = SessionOwner::decode(&session.user);
+            // Only QoS 0 messages are sent ahead of the queue.
             let to = recipient(connection, &owner, 0);
             recorder.record_direct_delivery(&self.queues, id, &route.notes, &to);
         }

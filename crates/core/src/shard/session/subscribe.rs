@@ -60,6 +60,8 @@ impl Shard {
         id: u32,
         filters: Vec<Filter>,
     ) {
+        // After a change of leader, this can be a request that the previous leader already
+        // executed.
         let is_repeated = self.count_subscription_request(connection);
         let to_create_max = self.room_for_queues();
         let Some(session) = self.queues.session(session_ref) else {
@@ -83,7 +85,7 @@ impl Shard {
             to_create: BTreeSet::new(),
             to_create_max,
         };
-        let mut room = self
+        let mut subscriptions_left = self
             .settings
             .sessions
             .subscriptions_max
@@ -104,7 +106,7 @@ impl Shard {
             // reserved for a full disk.
             bytes += filter.len() as u64;
             let fits_on_disk = || cx.log.has_room(bytes) && cx.log.may_grow(filter.len() as u64);
-            if is_new && (room == 0 || is_durable && !fits_on_disk()) {
+            if is_new && (subscriptions_left == 0 || is_durable && !fits_on_disk()) {
                 codes.push(QUOTA_EXCEEDED);
                 continue;
             }
@@ -114,7 +116,7 @@ impl Shard {
                 continue;
             }
             if is_new {
-                room -= 1;
+                subscriptions_left -= 1;
             }
             codes.push(options.qos());
 
@@ -168,6 +170,7 @@ impl Shard {
         self.enqueue_more_retained_messages(cx, session_ref);
     }
 
+    /// Handles UNSUBSCRIBE. The reply says for each filter whether the subscription existed.
     pub(super) fn unsubscribe(
         &mut self,
         cx: &mut Context<'_>,

@@ -75,6 +75,7 @@ impl Shard {
         );
         let mut cx = Context { now, log, effects };
         self.publish_system_topic(&mut cx, topic, value, route);
+        // Clients of the HTTP API that watch the topic get a copy too.
         self.show_topic_publish(now, &system_publish(topic, value));
         self.process_pending_work(&mut cx);
     }
@@ -86,6 +87,7 @@ impl Shard {
         session_ref: QueueRef,
         filter: &[u8],
     ) {
+        // The map is taken out temporarily, because publishing borrows the whole shard.
         let system = std::mem::take(&mut self.sessions.system);
         for (topic, value) in system
             .iter()
@@ -102,6 +104,7 @@ impl Shard {
         self.sessions.system = system;
     }
 
+    /// Enqueues a `$SYS/` value for the recipients in `route`, leaving out offline sessions.
     fn publish_system_topic(
         &mut self,
         cx: &mut Context<'_>,
@@ -114,6 +117,7 @@ impl Shard {
             session.is_some_and(|session| session.connection.is_some())
         });
         let publish = system_publish(topic, value);
+        // The message has no publishing session, so `QueueId(0)` is passed as a placeholder.
         let message = Arc::new(build_stored_message(
             &self.queues,
             &self.settings,
@@ -135,6 +139,7 @@ impl Shard {
                 !rules::exceeds_limit(queue, rules::PendingTotals::NONE, publish.total_bytes())
             })
         });
+        // The only queues in this route are those that feed the database.
         for backlog in &outgoing.targets {
             let bytes = outgoing.message.total_bytes();
             self.admission_checker().check_ingest_queue_accepts(
@@ -165,6 +170,7 @@ impl Shard {
         let Some(queues) = self.queues.by_id.values_in_slots(from, QUEUES_COUNTED) else {
             return false;
         };
+        // Dormant sessions are idle, have no messages, and are stored apart in a compact form.
         for session in self.queues.by_id.dormant_in_slots(from, QUEUES_COUNTED) {
             stats.add_session(session.connection.is_some(), &session.subscriptions);
         }

@@ -1,5 +1,6 @@
-//! Stores the offsets of consumers before a reply that promises them: a transaction's commit, a
-//! receipt or a settled disposition.
+//! Stores the offsets of named stream consumers before the broker confirms their acknowledgements.
+//! Such a confirmation is the reply to a transaction's commit, a STOMP receipt or a settled AMQP
+//! 1.0 disposition.
 //!
 //! Invariant: such a reply waits for the journal record of the offset, and is refused if a full
 //! disk keeps the offset from being stored.
@@ -36,6 +37,7 @@ impl Shard {
         stream: QueueId,
         consumer: ConsumerId,
     ) -> Option<u64> {
+        // Only a named consumer has an offset tracker.
         self.offset_tracker(stream, consumer)?;
         // The reader is taken out of its map, because storing its offset borrows the whole shard.
         let mut reader = self.streams.readers.get_mut(&stream)?.remove(&consumer)?;
@@ -77,6 +79,8 @@ impl Shard {
                 && let Some(stream) = self.queues.stream_state(id)
                 && !stream.consumers.contains_key(&tracker.name)
             {
+                // The stored offset is that of the last processed message. For a consumer that
+                // starts at 0, it wraps around to the marker `BEFORE_FIRST`.
                 let offset = tracker.resumes_at.wrapping_sub(1);
                 if !self.store_offset(id, tracker.name.clone(), Some(offset), log) {
                     return Err(Refusal::NoRoom);

@@ -1,4 +1,8 @@
 //! AMQP consumers of streams, and the stored offsets of named consumers.
+//!
+//! A *named* consumer has the offset of its last processed message stored by the broker, and
+//! resumes after it. A *reader* holds a consumer's position in the stream. A *forwarder* is a
+//! shovel or a federation link.
 
 use std::collections::BTreeSet;
 
@@ -56,6 +60,8 @@ impl Shard {
             self.queues
                 .check_forwarder_offset_limit(&self.topology, stream, name)?;
         }
+        // An AMQP 1.0 link has its own flow control. Other consumers need a prefetch limit and
+        // manual acknowledgements.
         if channel.link.is_some() {
             Ok(arguments)
         } else if channel.prefetch_next == 0 {
@@ -79,6 +85,7 @@ impl Queues {
     ) -> u64 {
         let name = arguments.name.as_ref();
         match name.and_then(|name| self.stream_state(id)?.consumers.get(name)) {
+            // The marker `BEFORE_FIRST` wraps around to offset 0.
             Some(last) => last.wrapping_add(1),
             None => self.resolve_start_offset(settings, id, arguments.start),
         }
@@ -142,6 +149,7 @@ impl Streams {
         {
             *consumer = None;
             *messages = None;
+            // A new cursor at the same position frees the entries that were read ahead.
             reader.cursor = Cursor::new(reader.cursor.next, 0);
         } else {
             self.remove_reader(stream, id);
@@ -159,7 +167,7 @@ impl Streams {
     ) -> Option<u64> {
         let (queue, stream) = queues.stream(id)?;
         let consumer = clients.channels.get(&key)?.consumers.values().next()?;
-        // Only the consumer of a link has message identifiers.
+        // Only the consumer of a shovel or a federation link has message identifiers.
         clients.consumers.get(consumer)?.ids.as_ref()?;
         let next = self.readers.get(&id)?.get(consumer)?.cursor.next;
         Some(

@@ -1,6 +1,7 @@
-//! Delivery to the readers of a stream. Each has its own cursor, so none waits for another to read.
-//! They share the shard's CPU budget round-robin: a reader that uses it up goes to the end of the
-//! order.
+//! Delivery to the *readers* of a stream, which are AMQP consumers and stream protocol
+//! subscriptions. Each reader has its own cursor, so it never waits for another reader. Readers
+//! share the shard's CPU budget in a round-robin order, the *rotation*, and one that uses up the
+//! budget goes to the end of that order.
 //!
 //! Invariant: a delivery waits for the commit of its entry, so no reader sees an offset that a
 //! crash could give to another message.
@@ -47,7 +48,7 @@ const SHARED_ENTRY_STEPS: u64 = 64;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StopReason {
     /// The reader can accept more, but its next entry is not in memory.
-    Starved,
+    NotInMemory,
     /// The reader has no credit or prefetch capacity left.
     Full,
     /// The shard's CPU budget is used up; delivery continues in a later call.
@@ -58,8 +59,11 @@ enum StopReason {
 struct StreamSnapshot {
     id: QueueId,
     name: Name,
+    /// The first retained offset.
     first: u64,
+    /// The offset that the next appended message gets.
     end: u64,
+    /// A journal index that every delivery waits for, in addition to that of its own entry.
     copied_index: u64,
     /// The first offset of the newest entry, and the stream's last journal index.
     last_entry: (u64, u64),
@@ -92,6 +96,8 @@ struct StreamDispatcher<'a> {
 impl Shard {
     /// Delivers the entries that are in memory, and requests those that the readers need next.
     pub(super) fn deliver_to_stream_readers(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        // The readers and their order are taken out temporarily, because serving them borrows the
+        // whole shard.
         let Some(mut readers) = self.streams.readers.get_mut(&id).map(std::mem::take) else {
             return;
         };
@@ -246,7 +252,7 @@ impl StreamDispatcher<'_> {
         // A reader that has just been served will soon want more, so its next entries are read
         // ahead.
         let may_read_ahead = reader.delivered > 0 && reader.cursor.read_ahead_bytes() > 0;
-        if stop != StopReason::Starved && !may_read_ahead {
+        if stop != StopReason::NotInMemory && !may_read_ahead {
             return false;
         }
 
@@ -259,7 +265,7 @@ impl StreamDispatcher<'_> {
             &mut reader.cursor,
         );
         self.budget.spend(shared_count * SHARED_ENTRY_STEPS);
-        stop == StopReason::Starved && shared_count > 0
+        stop == StopReason::NotInMemory && shared_count > 0
     }
 
     fn deliver_to_amqp_consumer(
@@ -307,7 +313,7 @@ impl StreamDispatcher<'_> {
             }
             let from = cursor.next;
             let Some(entry) = cursor.peek(source.first) else {
-                break StopReason::Starved;
+                break StopReason::NotInMemory;
             };
             let index = entry.index;
             let end = entry.end;
@@ -319,8 +325,11 @@ impl StreamDispatcher<'_> {
                 &mut self.streams.decompressed,
                 self.budget,
             ) {
+                // This return skips the release below, so the batch stays in the cache while the
+                // reader waits.
                 return StopReason::Postponed;
             }
+            // If the entry yields fewer messages than it should, the rest count as undecodable.
             let (offset, message) = unread.next().unwrap_or((end - 1, None));
             self.budget.spend(std::mem::take(&mut unread.steps));
             let count = (offset + 1).saturating_sub(cursor.next);
@@ -380,7 +389,8 @@ impl StreamDispatcher<'_> {
         matches
     }
 
-    /// Sends one message to an AMQP consumer, and tracks it if it must be acknowledged.
+    /// Sends one message to an AMQP consumer, and tracks it if it must be acknowledged. Returns
+    /// `None` if the consumer, its channel or the stream no longer exists.
     fn deliver_from_stream(
         &mut self,
         cx: &mut Context<'_>,
@@ -427,9 +437,12 @@ impl StreamDispatcher<'_> {
                 .ok()
                 .filter(|count| *count > 0);
             let count_max = redeliveries_after_crash_max(prefetch.unwrap_or(u16::MAX)).into();
+            // Only the first messages after a resumption can have been forwarded before.
             delivering.redelivered = offset < stream.forwarded_below
                 && position.since_resume.is_some_and(|count| count < count_max);
             stream.forwarded_below = stream.forwarded_below.max(offset + 1);
+            // Periodically, a delivery waits until the stored offset is committed. This limits how
+            // many messages a crash can cause to be repeated.
             if tag.0 % SYNC_PERIOD == 1 {
                 delivering.after = delivering.after.max(stream.index);
             }
@@ -510,7 +523,7 @@ impl StreamDispatcher<'_> {
                 cursor,
                 filter.as_ref(),
             ) else {
-                return StopReason::Starved;
+                return StopReason::NotInMemory;
             };
             let count = cursor.next - chunk.from;
             if let Some(recorder) = self.monitoring.recorder_mut() {

@@ -14,7 +14,8 @@ const STREAM_ID: &str = "x-menzil-stream-id";
 
 impl Shard {
     /// Returns a number that distinguishes a stream from earlier and later ones with the same name.
-    /// The caller must wait for the commit of the journal before it reveals the result.
+    /// The caller must wait for the commit of the journal before it reveals the result. `entropy`
+    /// supplies the random bits if the stream has no identity yet.
     #[doc(hidden)]
     pub fn stream_identity(
         &mut self,

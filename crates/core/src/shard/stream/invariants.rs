@@ -91,8 +91,8 @@ impl Streams {
         }
     }
 
-    /// Asserts that each client is connected, that each of its subscriptions has a reader, and
-    /// that it lists exactly the streams that its publishers and subscriptions use.
+    /// Asserts that each client is connected, that each of its subscriptions has a reader, and that
+    /// it lists every stream that its publishers and subscriptions use.
     fn check_clients(&self, queues: &Queues, clients: &Clients) {
         for (connection, client) in &self.clients {
             assert!(

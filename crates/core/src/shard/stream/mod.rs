@@ -1,4 +1,8 @@
 //! Streams in a shard: applying journal facts, seeking, retention and truncation.
+//!
+//! A stream is a queue whose *entries* each hold one message or a batch. An entry's sequence is the
+//! offset after its last message. A *fact* is the content of a journal record. The fact `Regrouped`
+//! removes the entries from an offset on, so that defragmentation can write them again.
 
 mod commit;
 mod consume;
@@ -51,7 +55,8 @@ impl Shard {
     }
 
     /// Writes a stream's newest entries again as one journal record, if they are so scattered that
-    /// a reader would need a disk read for each.
+    /// a reader would need a disk read for each. Returns the index of that record, or `None` if
+    /// nothing was written.
     fn defragment_stream_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> Option<u64> {
         let tail = self.streams.tails.take_entries_to_defragment(id)?;
         let (queue, stream) = self.queues.stream(id)?;
@@ -81,6 +86,7 @@ impl Shard {
         self.deliver_to_stream_readers(cx, id);
         self.defragment_stream_entries(cx, id);
         if self.queues.exceeds_stream_size_limit(id) && !self.queues.grown.contains(&id) {
+            // The size limit is enforced later for the queues in this list.
             self.queues.grown.push(id);
         }
         self.queues.reset_queue_timer(id);
@@ -145,8 +151,9 @@ impl Shard {
 }
 
 impl Streams {
-    /// Appends an entry to a stream. Its message stays in memory only for the readers that are
-    /// near the end of the stream.
+    /// Appends an entry to a stream. Its message stays in memory only for the readers that are near
+    /// the end of the stream. `is_only_target` says that no other queue received the message, which
+    /// is required for defragmentation.
     pub(crate) fn apply_stream_append(
         &mut self,
         queues: &mut Queues,
@@ -170,6 +177,7 @@ impl Streams {
         }
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += item.sequence.0.saturating_sub(start);
+        // The index keeps only the entry's location, so it gets no message and no memory allowance.
         queue.index.insert(item, None, 0);
         let unshared_message = if is_only_target { message } else { None };
         self.tails.add(id, start, item, unshared_message);
@@ -240,6 +248,8 @@ impl Queues {
             StartOffset::Next => queue.stream_end_offset(),
             StartOffset::Offset(offset) => offset,
             StartOffset::Time(at) => {
+                // Convert the client's wall-clock time to the shard's clock, which may be ahead of
+                // it.
                 let at = at.saturating_add(settings.clock_lead_ms);
                 queue
                     .index

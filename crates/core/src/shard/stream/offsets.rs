@@ -1,4 +1,6 @@
 //! The stored stream offsets of named consumers and of links (shovels and federation links).
+//! Function names call such a link a *forwarder*. The offset of a link has an *owner*, which is
+//! stored as a hash of the user's name.
 //!
 //! Invariant: the end of a stream is recorded with each stored offset, so after a crash the stream
 //! never ends before an offset that a reader has processed. The offset of a link is never evicted
@@ -69,6 +71,8 @@ impl Shard {
     }
 
     /// Makes the consumer's user the owner of the stored offset of a shovel or federation link.
+    /// Returns `None` if the name is not that of a link, or if the consumer or stream no longer
+    /// exists.
     pub(super) fn set_forwarder_offset_owner(
         &mut self,
         log: &mut dyn Log,
@@ -103,9 +107,11 @@ impl Shard {
             .into_iter()
             .map(|change| Fact::Stream { queue, change });
         let fact = Fact::Group(facts.collect());
+        // Pending settlements are written first, to keep the journal in the order of events.
         self.queues.settle_batch.write_to_journal(log);
         let index = log.append_lazy(&fact);
-        // A stored offset is the settlement of a stream's deliveries.
+        // For a stream, storing an offset takes the place of settling deliveries, so this record
+        // counts as the last written settlement.
         self.queues.settle_batch.written = index;
         self.apply(index, fact);
     }
@@ -173,6 +179,8 @@ impl Monitoring {
 /// If a stream is at its limit of stored offsets, returns the named consumer that is furthest
 /// behind.
 fn consumer_offset_to_evict(stream: &Stream) -> Option<Name> {
+    // The total includes the offsets of links, so this is only a quick check before the exact
+    // count.
     if stream.consumers.len() < NAMES_MAX {
         return None;
     }
@@ -183,7 +191,8 @@ fn consumer_offset_to_evict(stream: &Stream) -> Option<Name> {
     if consumers.clone().count() < NAMES_MAX {
         return None;
     }
-    // The addition wraps `BEFORE_FIRST` around to 0.
+    // The marker for a consumer that has processed nothing is `u64::MAX`. The addition wraps it
+    // around to 0, so that such a consumer counts as furthest behind.
     let (name, _) = consumers.min_by_key(|(_, offset)| offset.wrapping_add(1))?;
     Some(name.clone())
 }

@@ -1,4 +1,5 @@
-//! Publishers of the stream protocol.
+//! Publishers of the stream protocol. A *named* publisher has its messages deduplicated: a message
+//! whose publishing ID is not above the last stored ID is confirmed without being stored again.
 //!
 //! Invariant: a named publisher's last publishing ID is in the same journal record as its messages,
 //! so a message that is sent again after a crash is stored exactly once.
@@ -42,6 +43,7 @@ impl Shard {
             let last_id = publisher
                 .as_ref()
                 .and_then(|publisher| self.queues.last_publishing_id(publisher));
+            // Message tracing needs the stream's end offset from before the append.
             let traced = if self.monitoring.has_recorder()
                 && let Some(publisher) = &publisher
                 && let Some(queue) = self.queues.by_id.get(&publisher.stream)
@@ -71,6 +73,8 @@ impl Shard {
                 ids.sort_unstable_by_key(|id| (Some(*id) <= last_id, *id));
                 ids.dedup();
             }
+            // A confirm waits for the commit of this journal index. An error, with index 0, is sent
+            // at once.
             let after = *result.as_ref().unwrap_or(&0);
             let error = result.err();
             if error.is_some() {
@@ -137,6 +141,8 @@ impl Shard {
                     }
                     return (publishes.len(), Err(error));
                 }
+                // A batch has one result, so a refused entry either is answered alone or ends the
+                // batch before it.
                 Some(error) if count == 0 => return (1, Err(error)),
                 Some(_) => break,
                 None if is_duplicate => duplicates += 1,
@@ -168,12 +174,14 @@ impl Shard {
             } else {
                 queue.counters.refused += batch.messages;
                 queue.counters.refused_for_disk += batch.messages;
+                // The publisher must send this ID again before any later ID is accepted.
                 publisher.gap = if is_named { first_id } else { None };
             }
         }
         (count, result)
     }
 
+    /// Stores a batch as one stream entry. Returns the journal index that its confirm waits for.
     fn write_batch_to_journal(
         &mut self,
         cx: &mut Context<'_>,
@@ -195,6 +203,8 @@ impl Shard {
         let changes =
             self.queues
                 .publishing_id_updates(&mut self.monitoring, cx, publisher, last)?;
+        // A stream entry's sequence is the offset after its last message, and `expires_at` holds
+        // the time of the append.
         let entry = Entry {
             queue: id,
             sequence: Sequence(end),
@@ -256,6 +266,7 @@ impl Streams {
         Ok(())
     }
 
+    /// Removes a publisher. Returns `None` if the connection has no publisher with that ID.
     pub(super) fn delete_publisher(&mut self, connection: ConnectionId, number: u8) -> Option<()> {
         let client = self.clients.get_mut(&connection)?;
         let publisher = client.publishers.remove(&number)?;

@@ -1,5 +1,7 @@
-//! Brings the entries of a stream to the cursors of its readers: as they are appended, from the
-//! entries that readers share, or from disk.
+//! Loads the entries of a stream for its readers. Each reader has a *cursor*, with a *window* of
+//! the entries that it will deliver next. An entry reaches the window when it is appended, from the
+//! cache that all readers share, or from disk. An entry's sequence is the offset after its last
+//! message.
 
 use std::sync::Arc;
 
@@ -51,22 +53,30 @@ impl Streams {
         let Some(queue) = queues.by_id.get(&id) else {
             return 0;
         };
-        let run_bytes = self.disk_read_bytes_max(settings);
+        let read_bytes_max = self.disk_read_bytes_max(settings);
         let bytes_max = queues.content.shared_stream_bytes_max();
         let mut requests = Vec::new();
         let mut shared_count = 0;
-        cursor.read_ahead(&queue.index, queue.stream_end_offset(), run_bytes, |item| {
-            if let Some(entry) = self.shared.get(id, item) {
-                shared_count += 1;
-                return entry.loaded.clone();
-            }
-            requests.push(item.disk_read_request());
-            if has_other_readers {
-                self.shared.insert(id, item, None, bytes_max);
-            }
-            None
-        });
+        cursor.read_ahead(
+            &queue.index,
+            queue.stream_end_offset(),
+            read_bytes_max,
+            |item| {
+                if let Some(entry) = self.shared.get(id, item) {
+                    shared_count += 1;
+                    return entry.loaded.clone();
+                }
+                requests.push(item.disk_read_request());
+                if has_other_readers {
+                    // An entry without a message tells the other readers that the read is already
+                    // requested.
+                    self.shared.insert(id, item, None, bytes_max);
+                }
+                None
+            },
+        );
         if let Some(last) = requests.last() {
+            // Defragmentation must not release journal records that are being read.
             self.tails.discard_if_read_overlaps(id, last.sequence.0);
         }
         queues.request_disk_read(cx, id, requests);
@@ -107,7 +117,7 @@ impl Streams {
         item: &QueueItem,
         message: &Arc<Message>,
     ) {
-        let run_bytes = self.disk_read_bytes_max(settings);
+        let read_bytes_max = self.disk_read_bytes_max(settings);
         let Some(readers) = self.readers.get_mut(&id) else {
             return;
         };
@@ -120,7 +130,7 @@ impl Streams {
         for reader in readers.values_mut().filter(|reader| reader.is_active()) {
             reader
                 .cursor
-                .buffer_appended_entry(start, item, &entry, run_bytes);
+                .buffer_appended_entry(start, item, &entry, read_bytes_max);
             let position = reader.cursor.read_ahead_end();
             slowest = slowest.min(position);
             if position < end {
@@ -137,6 +147,8 @@ impl Streams {
         }
     }
 
+    /// Returns the size of one disk read. Stream readers may use half of the shard's memory for
+    /// message content.
     fn disk_read_bytes_max(&self, settings: &ShardSettings) -> u64 {
         self.disk_read_bytes(settings.content_bytes_max / 2)
     }

@@ -66,6 +66,8 @@ impl Shard {
             Ok(_) => StreamOutcome::Done,
             Err(error) => StreamOutcome::Failed(error.clone()),
         };
+        // The protocol answers `Credit` only on failure, and never answers `StoreOffset` or
+        // `Updated`.
         let is_answered = if let StreamAction::Credit { .. } = action {
             result.is_err()
         } else {
@@ -78,6 +80,7 @@ impl Shard {
             let stream_index = self
                 .queues
                 .commit_index_before_reply(&self.topology, action);
+            // The reply also waits until the last declaration or deletion is committed.
             let after = self.topology_index.max(stream_index);
             cx.send_to_stream_client(connection, after, StreamOutput::Reply { tag, result });
         }
@@ -85,6 +88,8 @@ impl Shard {
         if let StreamAction::Subscribe { subscription, .. } = action
             && outcome == StreamOutcome::Done
         {
+            // The election follows the reply, so that the client knows its subscription before it
+            // is activated.
             self.streams
                 .elect_active_after_subscribe(&mut cx, connection, *subscription);
         }
@@ -99,6 +104,8 @@ impl Shard {
             action
             && let Some(id) = self.stream_id(stream)
         {
+            // A failure means that the connection or the stream is gone, so there is nothing to
+            // register.
             let _client = self
                 .streams
                 .register_client_on_stream(&self.queues, connection, id);
@@ -190,6 +197,8 @@ impl Shard {
                 }
             }
             StreamAction::Updated { correlation, start } => {
+                // This is the client's answer to an activation or deactivation of a single active
+                // consumer.
                 self.streams.handle_consumer_update_reply(
                     &mut self.queues,
                     &self.settings,
@@ -235,6 +244,8 @@ impl Shard {
                 let (queue, stream) = find_stream(stream)?;
                 let first = stream.first;
                 let end = queue.stream_end_offset();
+                // The reply has the first offset, the start of the newest entry, and the last
+                // offset.
                 let offsets = (first < end).then(|| [first, stream.last_entry.max(first), end - 1]);
                 return Ok(StreamReply::Stats(offsets));
             }
@@ -358,7 +369,9 @@ impl Streams {
         Ok(client)
     }
 
-    /// Ends a connection's publishers and subscriptions on one stream, and tells its client.
+    /// Ends a connection's publishers and subscriptions on one stream, and tells its client. The
+    /// notification waits for the commit of the journal index `topology_index`. Returns `None` if
+    /// the connection does not use the stream.
     fn detach_client_from_stream(
         &mut self,
         topology_index: u64,

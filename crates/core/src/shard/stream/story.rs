@@ -45,6 +45,7 @@ impl Shard {
         let mut end = end_before;
         for publish in publishes {
             end += u64::from(publish.entry.messages);
+            // The message has neither an exchange nor a topic, so a trace selects it by its stream.
             if publish.entry.sub_batch.is_some()
                 || !recorder.select(&self.topology, None, None, |id| id == stream)
             {

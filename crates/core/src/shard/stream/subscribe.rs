@@ -83,6 +83,8 @@ impl Streams {
             .is_some_and(|member| member.partition != new.partition)
     }
 
+    /// Removes a subscription, and elects another active member of its group if necessary. Returns
+    /// `None` if the subscription does not exist.
     pub(super) fn unsubscribe(
         &mut self,
         cx: &mut Context<'_>,
@@ -120,7 +122,7 @@ impl Streams {
     }
 
     /// If a new subscription joined a single active consumer group, chooses the group's active
-    /// member.
+    /// member. Returns `None` if no consumer update was sent.
     pub(super) fn elect_active_after_subscribe(
         &mut self,
         cx: &mut Context<'_>,
@@ -138,7 +140,8 @@ impl Streams {
 
     /// Sends the next activation or deactivation needed to make the right member of a single active
     /// consumer group active. That is the oldest member, or the n-th oldest for the n-th partition
-    /// of a super stream, so that the members share the partitions.
+    /// of a super stream, so that the members share the partitions. Returns `None` if there is
+    /// nothing to send.
     fn elect_active_consumer(
         &mut self,
         cx: &mut Context<'_>,
@@ -182,6 +185,7 @@ impl Streams {
         } else {
             ActiveConsumerState::Deactivating(correlation)
         };
+        // The journal index 0 means that the update waits for no commit.
         cx.send_to_stream_client(
             member.connection,
             0,
@@ -194,7 +198,9 @@ impl Streams {
         Some(())
     }
 
-    /// Handles a client's response to a consumer update. An unexpected response is ignored.
+    /// Handles a client's response to a consumer update, which is the request that activates or
+    /// deactivates a subscription. An unexpected response is ignored. Returns `Some` only if a
+    /// further update was sent.
     pub(super) fn handle_consumer_update_reply(
         &mut self,
         queues: &mut Queues,
@@ -230,6 +236,8 @@ impl Streams {
             ActiveConsumerState::Inactive
         };
         queues.schedule_queue(stream);
+        // The group's members may have changed meanwhile, and a deactivation is followed by the
+        // next activation.
         self.elect_active_consumer(cx, stream, &group)
     }
 }
@@ -296,6 +304,8 @@ impl Shard {
 }
 
 impl Queues {
+    /// Creates a cursor at `start`. The cursor also needs the stream's end, to which
+    /// `StartOffset::Next` resolves.
     fn cursor_at_start_offset(
         &self,
         settings: &ShardSettings,

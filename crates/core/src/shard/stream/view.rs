@@ -1,4 +1,6 @@
-//! Copies of the state of streams, for operators.
+//! Copies of the state of streams, for operators. A *reader* is an AMQP consumer or a stream
+//! protocol subscription. The stored offset `BEFORE_FIRST` marks a named consumer that has
+//! processed no message yet.
 
 use menzil_model::{ConnectionId, Name, QueueId, Sequence};
 
@@ -53,6 +55,7 @@ impl Shard {
     #[doc(hidden)]
     pub fn resume_offsets(&self, name: &[u8]) -> Option<Vec<(Name, u64)>> {
         let stream = self.queues.stream_state(self.stream_id(name)?)?;
+        // `BEFORE_FIRST` wraps around to offset 0.
         let next = |(name, last): (&Name, &u64)| (name.clone(), last.wrapping_add(1));
         Some(stream.consumers.iter().map(next).collect())
     }
@@ -96,6 +99,7 @@ impl Shard {
                 .to_wall_clock(item.expires_at.unwrap_or_default());
             entries.push((item.disk_read_request(), appended_at));
             bytes += item.message_memory_bytes();
+            // An entry's sequence is the offset after its last message.
             if item.sequence.0 - from >= count || bytes >= READ_BATCH_BYTES_MAX {
                 break;
             }
@@ -194,6 +198,7 @@ impl Clients {
     }
 }
 
+/// Returns the number of messages that a reader has yet to receive, or 0 if it is inactive.
 fn reader_lag(queue: &Queue, reader: &Reader) -> u64 {
     if reader.is_active() {
         queue.stream_end_offset().saturating_sub(reader.cursor.next)

@@ -1,4 +1,8 @@
-//! Describes the state of a shard for its next leader.
+//! Exports the state of a shard for its next leader.
+//!
+//! In a planned change of leader, a *move*, the old leader sends a *handoff* with the state that is
+//! not in the replicated log. That includes connections, consumers, unacknowledged deliveries and
+//! transient messages. Each `Moved` type is the exported form of one such object.
 
 use std::collections::BTreeSet;
 
@@ -49,6 +53,7 @@ impl Shard {
         }
 
         if self.dead_letter_state.holds_nack_of(connection) {
+            // A nack for one of the connection's publishes is still waiting for dead-lettering.
             return Some(UNFINISHED);
         }
         open.channels.iter().find_map(|&channel| {
@@ -123,7 +128,9 @@ impl Shard {
 const OTHER_PROTOCOL: &str = "its protocol is not AMQP 0-9-1 or MQTT";
 const UNFINISHED: &str = "a request is in progress";
 
+/// Returns why a channel prevents its connection from moving, or `None` if it does not.
 fn obstacle_of(channel: &Channel) -> Option<&'static str> {
+    // A channel with a link belongs to an AMQP 1.0 connection.
     if channel.link.is_some() {
         Some(OTHER_PROTOCOL)
     } else if channel.link_source.is_some() || channel.publish_ids.is_some() {
@@ -143,6 +150,7 @@ pub(super) fn is_exported(queue: &Queue) -> bool {
 /// Copies the state of a shard, and collects the messages that the copy refers to.
 struct Exporter<'a> {
     shard: &'a Shard,
+    /// The connections that move to the next leader.
     moved: BTreeSet<ConnectionId>,
     messages: MessageTable,
 }
@@ -156,6 +164,8 @@ impl Exporter<'_> {
             .filter(|queue| is_exported(queue))
             .map(|queue| self.queue(queue))
             .collect();
+        // Dormant sessions are idle and stored in a compact form, so each is expanded for the
+        // export.
         let dormant = table.dormant_in_slots(0, usize::MAX);
         queues.extend(dormant.map(|session| self.queue(&table.rebuild(session))));
         queues.sort_unstable_by_key(|queue| queue.id);
@@ -326,6 +336,8 @@ impl Exporter<'_> {
         moved
     }
 
+    /// Exports a queue with its entries, its pending dead letters and its MQTT session, if it has
+    /// one.
     fn queue(&mut self, queue: &Queue) -> MovedQueue {
         let session = queue.role.session();
         let client = session.and_then(|session| Some(session.connection?.connection));
@@ -359,6 +371,8 @@ impl Exporter<'_> {
         }
     }
 
+    /// Exports the entries whose state the journal lacks. Only transient entries include their
+    /// message and expiry time.
     fn entries(&mut self, queue: &Queue) -> Vec<MovedEntry> {
         let mut entries = Vec::new();
         let groups = queue.groups.as_deref();

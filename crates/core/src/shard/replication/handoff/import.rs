@@ -1,4 +1,9 @@
 //! Adds a validated handoff to a recovered shard. Nothing here can fail, and nothing is delivered.
+//!
+//! A *handoff* is the state that is not in the replicated log, which the old leader sends in a
+//! planned change of leader. Each `Moved` type is the exported form of one object. Functions here
+//! return `Option<()>` only to skip an object when a lookup finds nothing, so callers ignore the
+//! result.
 
 use std::sync::Arc;
 
@@ -23,7 +28,9 @@ use crate::stream::{Cursor, Reader, ReaderProtocol, StreamConsumerArguments};
 /// Adds the objects of a handoff to a shard.
 pub(super) struct Importer<'a> {
     shard: &'a mut Shard,
+    /// The messages of the handoff, to which other objects refer by position.
     messages: &'a [Arc<Message>],
+    /// The entries that stay unacknowledged, each with the consumer that holds it, if any.
     holders: &'a Holders,
 }
 
@@ -91,6 +98,7 @@ impl<'a> Importer<'a> {
                 .count_imported_qos0(moved.id, &moved.entries, self.messages);
         }
 
+        // These publishes were refused by a queue, and have yet to be dead-lettered.
         for moved in state.refused {
             if let Some(message) = self.messages.get(moved.message) {
                 self.shard.dead_letter_state.schedule_dead_letter_copies(
@@ -105,8 +113,8 @@ impl<'a> Importer<'a> {
         }
     }
 
-    /// Creates the connection with its record and exclusive queues, but without credit. Its
-    /// channels have no state yet.
+    /// Creates a connection, and gives it the client's resumption record and exclusive queues. The
+    /// connection has no delivery credit, so nothing is sent to it yet. Its channels are empty.
     fn import_connection(&mut self, cx: &mut Context<'_>, moved: &MovedConnection) {
         let connection = moved.id;
         let clients = &mut self.shard.clients;
@@ -159,6 +167,7 @@ impl<'a> Importer<'a> {
             exclusive: moved.exclusive,
             priority: moved.priority,
             prefetch: moved.prefetch,
+            // `import_delivery` counts the unacknowledged deliveries later.
             unsettled: 0,
             last_served: moved.last_served,
             ack_timeout: moved.ack_timeout,
@@ -367,6 +376,8 @@ impl<'a> Importer<'a> {
         queue.reset_counters();
         import_dead_letters(queue, moved);
         for seen in &moved.keys {
+            // These keys belong to transient messages, so they have no journal index and are not
+            // durable.
             let entry = DeduplicationEntry {
                 key: seen.key,
                 at: seen.at,
