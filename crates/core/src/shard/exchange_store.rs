@@ -3,6 +3,9 @@
 //!
 //! `delays` lists and cancels delayed messages, and `delay_routing` routes them when they are due.
 //! `replay` sends retained messages to new bindings.
+//!
+//! The sequence number of a retained message encodes its arrival time, so an age limit translates
+//! into a sequence. A store drops nothing while a replay is reading it.
 
 pub(crate) mod delay_routing;
 pub(crate) mod delays;
@@ -28,6 +31,8 @@ impl Shard {
     /// reply waits for this, so it runs once per batch of commands.
     pub(crate) fn enforce_retention_limits(&mut self, log: &mut dyn Log) {
         let mut unfinished = Vec::new();
+        // `grown` lists the queues with new messages. A queue stays listed if one batch of drops
+        // was not enough.
         for id in std::mem::take(&mut self.queues.grown) {
             if self.drop_excess_retained_messages(log, id)
                 || self.enforce_stream_size_limit(log, id)
@@ -193,6 +198,8 @@ impl Queues {
 
 /// Returns the sequence up to which retained messages must be dropped to meet the exchange's length
 /// and size limits, examining at most `entries_max`.
+///
+/// Returns `None` if the queue is within its limits or does not hold retained messages.
 fn last_sequence_over_limit(queue: &Queue, entries_max: usize) -> Option<Sequence> {
     let retention = queue.role.retention_state()?.retention;
     let mut count = queue.index.ready_count();

@@ -10,6 +10,9 @@
 //! expires_at   arrival in milliseconds since 1970 << 1 | 1 if a topic rule matched
 //!              | 1 << 62 if an array is to be split into several documents
 //! ```
+//!
+//! In a backlog, the `expires_at` field is therefore not an expiry time; [`Receipt`] decodes it.
+//! The *driver* is the code that calls the shard and performs its I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,6 +82,7 @@ pub struct Receipt {
 }
 
 impl Receipt {
+    /// The bit of `expires_at` that says that an array is to be split into several documents.
     const SPLIT: u64 = 1 << 62;
 
     /// Whether an entry's `expires_at` says that an array is to be split.
@@ -105,17 +109,21 @@ impl Receipt {
 pub(crate) struct DatabaseIngestState {
     rules: Vec<CollectionRules>,
     backlogs: BTreeMap<QueueId, DatabaseIngestQueue>,
+    /// The topic filters of all rules. Each backlog is registered as if it were an MQTT shared
+    /// subscription, so a match reports it as a group.
     topics: SubscriptionTree,
     /// The collections whose rules split arrays.
     splitting: BTreeSet<CollectionName>,
     is_started: bool,
 }
 
+/// The link between a backlog queue and its collection.
 #[derive(Debug)]
 struct DatabaseIngestQueue {
     collection: CollectionName,
     /// The index of the collection's rules in [`DatabaseIngestState::rules`].
     rules: Option<usize>,
+    /// The last sequence that was assigned before the shard started.
     recovered: Sequence,
 }
 
@@ -179,13 +187,15 @@ impl Shard {
     pub fn set_ingest_rules(&mut self, now: u64, rules: Vec<CollectionRules>, log: &mut dyn Log) {
         self.ingest.rules = rules;
         if self.ingest.is_started {
+            // Declaring a backlog sends nothing to clients, so the effects are discarded.
             let effects = &mut Vec::new();
             self.apply_ingest_rules(&mut Context { now, log, effects });
         }
     }
 
-    /// Names the collections that store each element of an array as a document. Each entry records
-    /// this, because it decides the ids of all later documents.
+    /// Sets the collections that store each element of an array as a separate document. Each new
+    /// entry records this setting, because the number of its documents determines the IDs of all
+    /// later ones.
     #[doc(hidden)]
     pub fn set_splitting_collections(&mut self, collections: BTreeSet<CollectionName>) {
         self.ingest.splitting = collections;
@@ -230,6 +240,7 @@ impl Shard {
         }
     }
 
+    /// Records where each backlog ended at recovery, and puts the rules into effect.
     pub(crate) fn start_database_ingest(&mut self, cx: &mut Context<'_>) {
         self.ingest.is_started = true;
         for (id, backlog) in &mut self.ingest.backlogs {
@@ -243,6 +254,8 @@ impl Shard {
         self.apply_ingest_rules(cx);
     }
 
+    /// Rebuilds the routing indexes from the rules, and declares a backlog for each collection that
+    /// has none.
     fn apply_ingest_rules(&mut self, cx: &mut Context<'_>) {
         let mut routes = IngestRouteIndex::default();
         let mut topics = SubscriptionTree::default();
@@ -400,6 +413,9 @@ impl Shard {
 
 impl AdmissionChecker<'_> {
     /// Checks whether a database ingest queue accepts a message of `bytes` bytes in the journal.
+    ///
+    /// The outcome is added to `admission`: a new entry, a refusal, or nothing if a full backlog
+    /// drops the message.
     #[inline(never)]
     pub(crate) fn check_ingest_queue_accepts(
         &mut self,

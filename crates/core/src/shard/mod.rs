@@ -22,6 +22,10 @@
 //!
 //! Invariant: between commands no queue has both a ready entry and a consumer with capacity, unless
 //! the entry's message is being read from disk.
+//!
+//! An *entry* is a message's place in a queue. The *driver* is the code that calls the shard and
+//! performs its I/O. A command *schedules* the queues that it affects, and they are processed
+//! before the call returns.
 
 mod apply;
 mod checkpoint;
@@ -109,6 +113,7 @@ pub struct Shard {
     settings: ShardSettings,
     name: Name,
     options: VirtualHostOptions,
+    /// This shard's share of the server-wide counts of queues and exchanges.
     counted_objects: Option<settings::object_limits::CountedObjects>,
     topology: Topology,
     queues: Queues,
@@ -130,19 +135,25 @@ pub struct Shard {
     /// A reusable buffer for the results of routing.
     targets: Targets,
     sessions: session::Sessions,
+    /// The subscriptions of the HTTP API, which get copies of published messages.
     viewers: Viewers,
     ingest: ingest::DatabaseIngestState,
     streams: Streams,
     /// The CPU time budget of the current batch of commands.
     budget: CpuBudget,
     links: clients::amqp1_link::Amqp1Links,
+    /// The identifiers of messages from shovels and federation links, by which resends are
+    /// detected.
     forwarded: publish::forwarded::ForwardedIds,
+    /// The bytes that operators' moves, copies, replays and imports have stored in streams.
     actions: operator::destination::Actions,
     /// The number of the last user deletion whose MQTT sessions this shard has ended.
     users_deleted_through: u64,
     /// Durable auto-delete exchanges that have had a transient binding.
     transiently_bound: BTreeSet<ExchangeId>,
+    /// The state that keeps queues from expiring while the broker refuses their clients.
     lockout: clients::lockout::Lockout,
+    /// The state that lets connections continue on the next leader of a cluster.
     resumption: replication::resume::Resumption,
     audit: operator::audit::AuditOutbox,
 }
@@ -251,6 +262,8 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         if let Some(slot) = self.clients.channel_slot(channel) {
+            // Stamps are properties that the broker adds to each message, which the fast path
+            // cannot do.
             let needs_slow_path =
                 self.monitoring.must_observe_publishes() || self.settings.rules.stamps.is_some();
             if needs_slow_path
@@ -384,6 +397,8 @@ impl Shard {
         }
 
         let method = amqp_method_id_of(&request);
+        // The events that the request causes are attributed to this connection. Requests can nest
+        // when a blocked channel resumes, so the previous value is restored afterwards.
         let previous_actor = self.monitoring.replace_actor(Some(key.connection));
         if let Err(refusal) = self.handle_request(cx, key, request) {
             self.refuse_request(cx, key, refusal, method);
@@ -486,11 +501,15 @@ impl Shard {
     }
 
     /// Applies a state change (a fact), after writing it to the journal if `durable`. Returns its
-    /// journal index, or 0 if it was not written. For a transient object of a resumable shard, it
-    /// returns the index of the fact that replicates it.
+    /// journal index, or 0 if it was not written.
+    ///
+    /// If connections can continue on the next leader, changes to transient objects are replicated
+    /// too. The result is then the index of the record that replicates the change.
     fn journal_and_apply(&mut self, cx: &mut Context<'_>, fact: Fact, durable: bool) -> u64 {
         add_journal_record_references(cx.log, &fact);
         let index = if durable {
+            // Buffered acknowledgements were applied earlier, so they must precede this fact in the
+            // journal.
             self.queues.settle_batch.write_to_journal(cx.log);
             cx.log.append(&fact, count_journal_references(&fact))
         } else if self.resumption.is_active() {
@@ -526,6 +545,8 @@ impl Shard {
         }
     }
 
+    /// Processes queues until none is scheduled. Disconnecting a session or dead-lettering a
+    /// refused publish can schedule further queues, hence the outer loop.
     fn process_scheduled_queues(&mut self, cx: &mut Context<'_>) {
         loop {
             while let Some((id, slot)) = self.queues.scheduled_queues.pop_front() {
@@ -550,6 +571,8 @@ impl Shard {
             self.queues.over_limit.forget_queue(id);
             self.resume_blocked_basic_gets(cx, id);
         }
+        // The queue may deliver to AMQP consumers, to the members of an MQTT shared subscription,
+        // or to an MQTT session.
         self.dispatch(cx, id, slot);
         self.dispatch_shared_subscription(cx, id, slot);
         self.dispatch_session(cx, id, slot);
@@ -569,6 +592,7 @@ impl Shard {
         }
         queue.release_arrivals();
         queue.update_consumer_lag(cx.now);
+        // The retention limits of the queues in `grown` are enforced at the end of the batch.
         if queue.role.is_delay_or_retention_queue() && self.queues.grown.last() != Some(&id) {
             self.queues.grown.push(id);
         }
@@ -615,6 +639,7 @@ impl Shard {
     ) {
         self.queues.counters.refusals += 1;
         let is_link = self.clients.is_amqp1_link(key);
+        // On an AMQP 1.0 link, the protocol session decides what a refused publish leads to.
         if is_link && method == PUBLISH {
             return cx.send_to_amqp1_link(
                 key,

@@ -4,6 +4,10 @@
 //! target queues, and `admission` decides which accept the message, using `overflow` and
 //! `deduplicate`. `forwarded` recognizes messages that a link resends, and `chunks` writes large
 //! bodies.
+//!
+//! An *entry* is a message's place in a queue, and a *link* is a shovel or a federation link.
+//! Output carries the journal index that must be committed before it is sent, named `after` or
+//! `index`; 0 means that it is sent at once.
 
 mod admission;
 mod chunks;
@@ -58,6 +62,8 @@ impl Shard {
         if publish.exchange == import::EXCHANGE.as_bytes() {
             return self.publish_import(cx, key, publish);
         }
+        // Add the properties, such as a timestamp, that the server is configured to stamp on
+        // messages.
         let changed;
         let stamped = self.settings.stamped(cx.now, publish.properties, None);
         let publish = match stamped.as_deref() {
@@ -75,6 +81,7 @@ impl Shard {
         if self.monitoring.must_observe_publishes() {
             self.monitoring
                 .observe_publish(&self.queues, &self.settings, key, publish, &route);
+            // A story is the recorded history of a traced message.
             self.begin_channel_story(key, publish, &mut route);
         }
 
@@ -86,7 +93,8 @@ impl Shard {
             self.end_channel_story(key, &mut route);
         }
         if self.queues.is_resending {
-            // Without a cached route, the next publish does not take the fast path either.
+            // The client is resending messages after a change of leader, which the fast path cannot
+            // handle. The route is not cached, so that the next publish takes the general path too.
             self.queues.is_resending = false;
         } else {
             self.clients.cache_route_in_channel(key, slot, route);
@@ -131,6 +139,8 @@ impl Shard {
             .and_then(AnnouncedMessageIds::take_next_id);
         let allows_fast_path =
             !transactional && forwarded_id.is_none() && !self.queues.is_resending;
+        // A link has resent a message that is already stored. Confirm it when the original is
+        // committed.
         if let Some(after) = forwarded_id
             .and_then(|forwarded_id| self.forwarded.find_original_of_resend(forwarded_id))
         {
@@ -196,6 +206,7 @@ impl Shard {
         }
 
         let waits_for_commit = transactional && (publish.mandatory || !unroutable);
+        // There is nothing to store if the route has no queues and no MQTT metadata (`notes`).
         if route.targets.is_empty() && route.notes.is_empty() && !waits_for_commit {
             if reaches_reply_consumer {
                 self.queues.counters.routed += 1;
@@ -226,6 +237,7 @@ impl Shard {
             return Ok(());
         }
 
+        // This message is kept only to be returned at the commit, so it stays as it was published.
         let message = if unroutable && route.targets.is_empty() && !route.retains {
             publish.message(self.settings.chunk_bytes)
         } else {
@@ -314,6 +326,8 @@ impl Shard {
             .send_rejection_reason(cx, &self.queues, key, confirm, &admission);
         let dead_lettering_queues = admission.dead_letters.clone();
         let message = Arc::clone(&publish.message);
+        // The queues that accepted the message still get it. The nack follows once that record and
+        // any dead letters are committed.
         let index = self.enqueue_message(
             cx,
             publish.message,
@@ -366,6 +380,8 @@ impl Shard {
         let dropped = self
             .queues
             .build_overflow_drop_records(&self.clients, pending);
+        // Companions are further facts that belong in the message's record. The message is the
+        // record's first part, at position 0.
         let (published, companions) =
             admission.into_journal_records(cx, message, pending.chunks, 0);
         if dropped.is_empty() && source.facts.is_empty() && companions.is_empty() {
@@ -399,8 +415,9 @@ impl Shard {
         rules::confirm_waits_for(index, after)
     }
 
-    /// Writes state changes as one journal record and applies them. A single change only removes
-    /// entries, so no reply waits for its commit and 0 is returned.
+    /// Writes the changes to a message's source as one journal record, applies them, and returns
+    /// the index to wait for. A single change only removes entries, which no reply waits for, so
+    /// the result is then 0.
     fn journal_and_apply_atomically(
         &mut self,
         cx: &mut Context<'_>,
@@ -422,6 +439,9 @@ impl Shard {
 }
 
 impl Queues {
+    /// Sends a publisher confirm, or a nack if `accepted` is false, once the journal index `after`
+    /// is committed. `sequence` is `None` if the channel is not in confirm mode, and nothing is
+    /// sent then.
     #[inline]
     pub(crate) fn send_confirm(
         &mut self,
@@ -448,8 +468,9 @@ impl Queues {
         })
     }
 
-    /// Returns the journal index that must be committed before the transient entries that `facts`
-    /// remove may be delivered, since they may have come from another queue, as dead letters do.
+    /// Returns the journal index that deliveries of transient entries wait for in the queues from
+    /// which `facts` remove entries. A message may have entered such a queue by an earlier move
+    /// that is not committed yet, so its next queue must wait for the same index.
     fn source_queue_commit_index(&self, facts: &[Fact]) -> u64 {
         facts
             .iter()

@@ -1,5 +1,10 @@
 //! Starting and cancelling consumers, and their prefetch limits: `basic.consume`, `basic.cancel`
 //! and `basic.qos`.
+//!
+//! A *link* is a shovel or a federation link. A queue that is *on hold* is neither expired nor
+//! auto-deleted, because its consumers are absent through no fault of their own. A queue's
+//! *delivery watermark* records in the journal which messages may have been delivered, so that they
+//! are flagged as redelivered after a crash.
 
 use menzil_model::{Name, QueueId};
 
@@ -15,8 +20,8 @@ use crate::shard::clients::direct_reply::reply_address;
 use crate::shard::{Clients, Queues, Shard};
 
 impl Shard {
-    /// Sets the prefetch limit of the channel's later consumers; 0 is none. Unlike `basic.qos`, it
-    /// never raises the limits of running consumers.
+    /// Sets the prefetch limit of the consumers that the channel starts later; 0 means no limit.
+    /// Unlike `basic.qos`, this never raises the limits of running consumers.
     #[doc(hidden)]
     pub fn set_next_prefetch(&mut self, key: ChannelKey, prefetch: u64) {
         if let Some(channel) = self.clients.channel_mut(key) {
@@ -43,10 +48,12 @@ impl Shard {
             return Err(Refusal::ConsumerLimit(limit));
         }
 
-        // A crash loses the `no-ack` deliveries in transit, and a resumed client would not notice.
+        // A crash loses the `no-ack` deliveries in transit. A client that can continue on the next
+        // leader would not notice the loss, so these deliveries count as transient messages.
         self.queues.has_transient_messages |=
             consume.no_ack && self.client_of(key.connection).is_some();
         if queue.as_bytes() == DIRECT_REPLY_TO {
+            // Replicate the reply address, so that the next leader can restore it.
             self.record_channel_extras(cx.log, key, Some(reply_address(&consume)));
             return self
                 .clients
@@ -58,6 +65,7 @@ impl Shard {
         self.add_queue_consumer(cx, key, &queue, consume)
     }
 
+    /// Validates a `basic.consume` of a queue or stream, starts the consumer and sends the reply.
     fn add_queue_consumer(
         &mut self,
         cx: &mut Context<'_>,
@@ -89,6 +97,7 @@ impl Shard {
             None
         };
 
+        // Streams, and quorum queues with a single active consumer, ignore the exclusive flag.
         let exclusive = exclusive && !queue.is_single_active_quorum() && stream_options.is_none();
         let forbids_exclusive =
             queue.consumers.is_single_active_consumer() || !queue.consumers.has_no_consumers();
@@ -122,6 +131,8 @@ impl Shard {
             &arguments,
             &Object::Queue(name),
         );
+        // A generated tag can report the consumer's starting position in a stream. `tag_index` is
+        // the journal index that the reply must then wait for, and otherwise 0.
         let (tag, tag_index) = if consumer_tag.is_empty() {
             self.position_tag(cx, id, &arguments, stream_options.as_ref(), consume.entropy)
                 .unwrap_or_else(|| (generated_name("amq.ctag-", consume.entropy), 0))
@@ -133,6 +144,7 @@ impl Shard {
         let reader = stream_options
             .as_ref()
             .and_then(|options| options.name.as_ref());
+        // A link gets an identifier with each message, by which its destination detects duplicates.
         let ids = if link.is_some() {
             Some(Box::new(self.create_message_id_generator(
                 cx,
@@ -171,6 +183,7 @@ impl Shard {
 
         self.record_queue_consumer(cx.log, id);
         self.update_hold_for_consumer(key, id, cx.log);
+        // Remember the user as a reader, so that the queue is put on hold if the user loses access.
         self.note_user(key, id, true, cx.log);
         if let Some(arguments) = stream_options {
             self.streams.add_stream_consumer(
@@ -181,6 +194,7 @@ impl Shard {
                 arguments,
             );
         } else if durable {
+            // Write the watermark now, so that its commit is under way before the first delivery.
             self.advance_delivery_watermark(cx, id, head);
         }
 
@@ -223,6 +237,8 @@ impl Shard {
         consumer_tag: Name,
         nowait: bool,
     ) {
+        // A link that was deleted cancels this special tag to report that it no longer needs its
+        // queue.
         if consumer_tag.as_bytes() == forwarding::RELEASE_TAG.as_bytes()
             && let Some(channel) = self.clients.channels.get_mut(&key)
             && let Some(source) = &mut channel.link_source
@@ -253,7 +269,8 @@ impl Shard {
             channel.consumers.remove(&consumer.tag);
         }
         if !self.lockout.is_on_hold(consumer.queue) {
-            // Other users may have replaced this one since the consumer began.
+            // A queue remembers only a few users, so this reader may have been displaced since the
+            // consumer began. Record it again.
             self.note_user(consumer.channel, consumer.queue, true, cx.log);
         }
 
@@ -281,8 +298,11 @@ impl Shard {
                     self.delete_queue(cx, consumer.queue);
                     return;
                 }
+                // A link still needs the queue, so its deletion is postponed.
                 self.lockout.kept_sources.insert(consumer.queue);
             }
+            // The journaled watermark runs ahead of deliveries. Record the exact position now, so
+            // that a crash does not flag undelivered messages as redelivered.
             if queue
                 .watermarks
                 .actual_watermarks_if_lower()

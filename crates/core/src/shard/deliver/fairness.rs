@@ -5,6 +5,9 @@
 //! until the read completes. Otherwise queues with messages in memory would always use it first.
 //!
 //! Invariant: a queue has at most one reservation, and only while a read for it is in progress.
+//!
+//! A connection's *credit* is the number of bytes that deliveries may still add to its send buffer.
+//! To *schedule* a queue is to have it deliver before the current call into the shard returns.
 
 use std::cmp::Reverse;
 
@@ -91,8 +94,8 @@ impl Shard {
         let Some(connection) = self.clients.connections.get_mut(&key.connection) else {
             return;
         };
-        // Other queues may have exceeded the connection's credit since, so use only the reserved
-        // part.
+        // Other queues may have made the connection's credit negative during the read. Set that
+        // balance aside while this queue delivers with its reservation; it is restored below.
         let unreserved = std::mem::replace(
             &mut connection.credit,
             saturating_i64(reservation.credit_bytes),
@@ -207,6 +210,8 @@ impl Clients {
         };
         let index = &queue.index;
         let ready_bytes = index.ready_total_bytes() + index.ready_count() * DELIVERY_OVERHEAD_BYTES;
+        // Reserve one disk read's worth, but no more than the queue holds or the connection has
+        // left. The next message is always covered.
         let credit_bytes = queues
             .content
             .disk_read_batch_bytes()
@@ -226,8 +231,9 @@ impl Clients {
 /// Queues, each with a counter that tells when it last delivered on the connection.
 type QueueDispatchOrder = SmallVec<[(QueueId, u64); 8]>;
 
-/// The queues of these consumers, the least recently served first. A queue counts by its most
-/// recently served consumer, because one that never gets a message would keep it first for ever.
+/// Returns the queues of these consumers, the least recently served first. A queue is ranked by its
+/// most recently served consumer, because otherwise a consumer that never gets a message would keep
+/// its queue first forever.
 fn least_recently_served_queues<'a>(
     consumers: impl Iterator<Item = &'a Consumer>,
 ) -> QueueDispatchOrder {

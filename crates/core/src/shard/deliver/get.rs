@@ -1,6 +1,9 @@
 //! Handles `basic.get`. If the message is not in memory, or the client has not read earlier output,
 //! the channel is blocked: its later requests wait too, so that replies keep their order. A bind
 //! that replays retained messages blocks its channel in the same way.
+//!
+//! An *entry* is a message's place in a queue. A connection's flow-control *credit* is the number
+//! of bytes that may still be added to its send buffer.
 
 use bytes::Bytes;
 use menzil_model::{ConnectionId, Name, QueueId, Sequence};
@@ -52,8 +55,9 @@ impl Shard {
             }
 
             queue.unused_since = cx.now;
-            // An operator's request, which comes from within the process, does not count as the
-            // return of the queue's application.
+            // A queue is kept from expiring (it is on hold) while its application is refused
+            // access. A `basic.get` shows that the application is back, unless it is an operator's
+            // request, which comes from within this process.
             if !key.connection.is_in_process() {
                 if queue.settings.expires.is_some() && !queue.definition.auto_delete {
                     self.end_hold(key.connection, id, cx.log);
@@ -68,6 +72,7 @@ impl Shard {
         Ok(())
     }
 
+    /// Answers a `basic.get` if that is possible now, and otherwise blocks the channel.
     fn answer_basic_get(
         &mut self,
         cx: &mut Context<'_>,
@@ -97,6 +102,8 @@ impl Shard {
         let Some(slot) = self.queues.by_id.slot_of(&id) else {
             return GetStatus::Empty;
         };
+        // Trimming takes several calls if the queue is far over its limit, and nothing is delivered
+        // meanwhile.
         if !self.trim_to_length_limit(cx, id, slot) {
             return GetStatus::MustWait;
         }
@@ -145,6 +152,7 @@ impl Shard {
             };
         }
 
+        // Reserve credit, so that the connection's consumers cannot use all of it during the read.
         if let Some(queue) = self.queues.by_id.get_by_slot(slot, id)
             && let Some((head, MessageLoadState::Loading)) = queue.index.head_with_load_state()
         {
@@ -298,6 +306,8 @@ impl Shard {
             if let ChannelBlockReason::Get { queue, no_ack } = blocked.waiting {
                 self.answer_basic_get(cx, key, queue, no_ack);
             }
+            // The request that blocked the channel counts as executed only now. A client that
+            // continues on another leader resumes from this count.
             self.count_request(cx.log, key, NO_METHOD);
             for request in blocked.queued {
                 self.execute_or_defer_request(cx, key, request);
@@ -340,6 +350,7 @@ impl Clients {
         cx.send_reply(key, false, 0, Reply::GetEmpty);
     }
 
+    /// Applies `count` to the delivery counters of the shard, the queue and the channel.
     fn count_basic_get(
         &mut self,
         queues: &mut Queues,

@@ -1,5 +1,10 @@
 //! Delivery from a queue with message groups, which delivers the first eligible entry instead of
 //! the head. `MessageGroups` tracks which entries are skipped and why.
+//!
+//! A *message group* consists of the messages with the same value in the queue's group header. A
+//! group is assigned to one consumer at a time, its *holder*, so its entries are skipped while that
+//! consumer has no capacity. An entry's group is known only after its message has been examined,
+//! which may need a disk read.
 
 use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
@@ -141,6 +146,8 @@ impl Shard {
             }
         }
 
+        // The journal must first record that the entry may have been delivered, so that it is
+        // flagged as redelivered after a crash.
         if item.durable
             && queue
                 .watermarks
@@ -219,6 +226,8 @@ impl Queues {
                 return found;
             }
         }
+        // Continue the search in the next call into the shard. The list of queues with unfinished
+        // work is shared with dead-lettering.
         dead_letter_state.defer_queue_work(queue_ref.id);
         MessageGroupSearchResult::Pending
     }
@@ -232,6 +241,7 @@ impl Queues {
     ) -> Option<GroupDispatchStep> {
         let queue = self.by_id.get_by_slot(slot, id)?;
         let lookup = clients.consumer_lookup();
+        // Stop if no consumer has capacity. The recipient is chosen later.
         lookup.find_available_consumer(queue)?;
         let is_eligible = |consumer| {
             let mut eligible = queue.consumers.eligible_consumers().iter();
@@ -282,6 +292,8 @@ impl Queues {
             return;
         };
 
+        // Without a holder, only look at the next consumer: choosing it would advance the
+        // round-robin order.
         let recipient = match holder {
             Some(_) => self.choose_consumer_for_entry(clients, id, slot, holder),
             None => self
@@ -308,6 +320,7 @@ impl Queues {
         let Some(queue) = self.by_id.get_by_ref_mut(queue_ref) else {
             return Some(MessageGroupSearchResult::Nothing);
         };
+        // Scanning decodes entries, so return the excess to the compact encoding to bound memory.
         queue.index.reencode_excess_entries();
         let entry = queue
             .index
@@ -319,6 +332,7 @@ impl Queues {
 
         if let Some(message) = message {
             let group = groups.group_key_of_message(message);
+            // The message of a skipped entry is evicted if the queue is over its memory limit.
             if groups.record_entry_group(item.sequence, group)
                 && queue.index.evictable_bytes() > memory_limit
             {
@@ -360,6 +374,7 @@ impl Queues {
             .first_ready_in_range(range)
             .and_then(|found| queue.index.ready_entry_with_message(found));
         let Some((item, message, load_state)) = entry else {
+            // The range has no ready entry left.
             groups.record_waiting_range_scan(group, None);
             return None;
         };

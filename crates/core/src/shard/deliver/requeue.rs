@@ -1,5 +1,9 @@
 //! Requeueing in bounded batches, with delivery counts, delivery limits, retry delays, and the
 //! headers that report the counts to consumers.
+//!
+//! An entry has two counts: `acquired` is the number of its earlier deliveries, and `failed` is how
+//! many of those failed. Only failures count toward the delivery limit. *Annotations* are headers
+//! that an AMQP 1.0 consumer adds to a message when it returns it.
 
 use menzil_amqp1_codec::{delivery_time_ms, with_kept_annotations, write_kept_headers};
 use menzil_model::fact::{Returned, Why};
@@ -21,12 +25,16 @@ const RETRIES_READY_PER_CALL: usize = 1000;
 
 /// The size limit of the headers that consumers add to one message.
 const ANNOTATION_BYTES_MAX: u64 = 4 << 10;
-/// The same limit for a whole queue. On reaching it, the queue frees the headers of messages that
-/// have left it, and accepts new ones only if that frees half of the limit.
+/// The size limit of the headers that consumers add to all messages of a queue. On reaching it, the
+/// queue frees the headers of messages that have left it, and accepts new headers only if that
+/// frees half of the limit.
 const QUEUE_ANNOTATION_BYTES_MAX: u64 = 16 << 20;
 
 impl DelayedRetry {
     /// Returns the retry delay of a requeued entry, which grows with each failure.
+    ///
+    /// `failed` is the number of failed deliveries so far, and `has_failed` says whether the latest
+    /// delivery failed. The result is `None` if this kind of requeue is not delayed.
     fn retry_delay_ms(&self, failed: u16, has_failed: bool) -> Option<u64> {
         let is_delayed = match self.kind {
             RetryKind::Disabled => false,
@@ -70,7 +78,8 @@ impl Shard {
         let before = queue
             .annotations_of(sequence)
             .map_or(&[][..], Table::as_bytes);
-        // A replay trusts the history that the broker wrote, so a consumer cannot replace it.
+        // The replay of a dead letter trusts the `x-death` header that the broker wrote, so a
+        // consumer may not replace that header.
         let merged = death::merge_tables(headers.as_bytes(), before, Some(death::X_DEATH));
         if merged.len() as u64 > ANNOTATION_BYTES_MAX {
             return Err(Refusal::LimitReached {
@@ -93,6 +102,7 @@ impl Shard {
         }
 
         let headers = Table::new(merged.into()).unwrap_or_default();
+        // A quorum queue is always durable, so the fact is always written.
         self.journal_without_fsync(
             cx.log,
             Fact::Annotated {
@@ -140,6 +150,7 @@ impl Queues {
             sequence: delivery.sequence,
             has_failed,
         };
+        // Earlier requeues are still deferred, and this one must not overtake them.
         if queue.requeuing.is_some() {
             queue.defer_requeue(requeue, now);
             return;
@@ -267,7 +278,8 @@ impl Queues {
             .settings
             .delayed_retry
             .retry_delay_ms(failed, has_failed);
-        // An annotation from an earlier requeue is in the past, because the entry waited for it.
+        // A delivery time in the consumer's annotations overrides the queue's retry delay. A time
+        // from an earlier requeue has already passed, so the filter ignores it.
         let ready_at = queue
             .annotations_of(sequence)
             .and_then(delivery_time_ms)
@@ -301,6 +313,8 @@ pub(crate) fn properties_with_delivery_count(
 }
 
 /// Returns a delivery's properties, with delivery counts and headers that consumers added.
+///
+/// Returns `None` if the stored properties can be sent unchanged.
 #[inline]
 pub(crate) fn properties_for_delivery(
     queue: &Queue,
@@ -311,7 +325,8 @@ pub(crate) fn properties_for_delivery(
         .then(|| with_delivery_count_headers(item, message, queue.annotations_of(item.sequence)))
 }
 
-/// The message of an entry with the headers that consumers have added, if there are any.
+/// Returns an entry's message with the headers that consumers have added. Returns `None` if there
+/// are none, or if the resulting properties would not fit in a frame.
 pub(crate) fn with_annotations(
     queue: &Queue,
     sequence: Sequence,

@@ -1,8 +1,11 @@
-//! Delivery of consecutive entries to a queue's only consumer.
+//! The fast path for delivering to a queue's only consumer.
 //!
-//! Limits are computed and counters updated once for each run. Invariant: the deliveries and the
-//! resulting state are the same as with [`DeliveryTarget::deliver`] for each entry. A run therefore
-//! ends before any entry that needs more than the common steps.
+//! A *run* is a series of consecutive entries at the head of the queue that are delivered together.
+//! Limits are computed and counters are updated once for the whole run.
+//!
+//! Invariant: the deliveries and the resulting state are the same as with
+//! [`DeliveryTarget::deliver`] for each entry. A run therefore ends before any entry that needs
+//! extra work, such as expiry or a journal write.
 
 use std::sync::Arc;
 
@@ -15,14 +18,16 @@ use crate::delivery::Delivery;
 use crate::memory::SlotIndex;
 use crate::queue::Queue;
 
-/// The most messages in a run. They stay in the CPU cache between its steps.
+/// The maximum number of messages in a run. It is small enough for the messages to stay in the CPU
+/// cache while they are collected, sent and recorded.
 const RUN_MESSAGES_MAX: usize = 64;
 
 /// A run ends once it has used this much flow-control credit, which is returned as a whole when the
 /// last of its messages has been sent.
 const RUN_CREDIT_BYTES: u64 = 16 << 10;
 
-/// For fewer messages, setting up a run costs more than it saves.
+/// The minimum number of deliverable messages for which a run is tried. For fewer messages, setting
+/// up a run costs more than it saves.
 const RUN_MESSAGES_MIN: u64 = 3;
 
 impl DeliveryTarget<'_> {
@@ -35,12 +40,14 @@ impl DeliveryTarget<'_> {
         slot: SlotIndex,
         shard: &mut DeliveryContext<'_>,
     ) -> bool {
-        let room = queue
+        let count_max = queue
             .index
             .ready_count()
             .min(self.consumer.remaining_prefetch())
             .min(self.channel.remaining_prefetch());
-        if room < RUN_MESSAGES_MIN
+        // Some deliveries need work for each message: a shovel gets message identifiers (`ids`), an
+        // AMQP 1.0 link may limit the size, and monitoring may trace the message.
+        if count_max < RUN_MESSAGES_MIN
             || self.consumer.ids.is_some()
             || self.channel.has_size_limit()
             || (shard.monitoring.observes_deliveries()
@@ -52,7 +59,7 @@ impl DeliveryTarget<'_> {
         }
 
         let first_tag = DeliveryTag(self.channel.last_tag + 1);
-        let Some((sequence, count)) = self.send_run(cx, queue, first_tag, room) else {
+        let Some((sequence, count)) = self.send_run(cx, queue, first_tag, count_max) else {
             return false;
         };
         let first = Delivery {
@@ -66,7 +73,7 @@ impl DeliveryTarget<'_> {
         true
     }
 
-    /// Sends up to `room` entries and leaves them in the queue. Returns the first sequence and the
+    /// Sends up to `count_max` entries and leaves them in the queue. Returns the first sequence and the
     /// number of entries, or `None` if it sent none.
     #[inline(never)]
     fn send_run(
@@ -74,22 +81,25 @@ impl DeliveryTarget<'_> {
         cx: &mut Context<'_>,
         queue: &mut Queue,
         first_tag: DeliveryTag,
-        room: u64,
+        count_max: u64,
     ) -> Option<(Sequence, usize)> {
-        let room =
-            usize::try_from(room).map_or(RUN_MESSAGES_MAX, |room| room.min(RUN_MESSAGES_MAX));
+        let count_max = usize::try_from(count_max).map_or(RUN_MESSAGES_MAX, |count_max| {
+            count_max.min(RUN_MESSAGES_MAX)
+        });
         let credit = u64::try_from(self.connection.credit)
             .ok()?
             .min(RUN_CREDIT_BYTES);
+        // Each message is paired with the journal index that must be committed before it is sent.
         let mut messages = SmallVec::<[(u64, &Arc<Message>); RUN_MESSAGES_MAX]>::new();
         let mut spent = 0;
-        for (item, message) in queue.index.next_run().take(room) {
+        for (item, message) in queue.index.next_run().take(count_max) {
             if spent >= credit || item.has_expired(cx.now) {
                 break;
             }
 
             let mut after = queue.commit_wait.commit_index_for_delivery(item);
             if item.durable {
+                // Stop if the journal must first record that this entry may have been delivered.
                 if queue
                     .watermarks
                     .next_watermark_to_journal(item.sequence)
@@ -137,11 +147,13 @@ impl DeliveryTarget<'_> {
             queue.delivery_counters.no_ack += count;
             self.channel.delivery_counters.no_ack += count;
             shard.counters.manners.no_ack += count;
+            // The argument `true` marks these as automatic acknowledgements.
             shard.counters.acknowledged +=
                 queue.acknowledge_run(first.sequence, count, true, &mut shard.settled);
             return;
         }
 
+        // The result says whether the consumer's acknowledgement timer must be started.
         if self.consumer.record_deliveries(first.tag, count, now) {
             shard.pending_ack_timers.push(self.recipient.consumer);
         }

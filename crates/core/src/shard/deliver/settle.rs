@@ -1,4 +1,7 @@
 //! Settling deliveries: acknowledge, reject and recover.
+//!
+//! To *settle* a delivery is to end its unacknowledged state. This frees its prefetch capacity, and
+//! removes, dead-letters or requeues its *entry*, the message's place in the queue.
 
 use menzil_model::fact::Why;
 use menzil_model::{DeliveryTag, Sequence};
@@ -51,6 +54,8 @@ impl DeliverySettler<'_> {
         let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return Ok(());
         };
+        // The loop below does not handle a channel-wide prefetch limit, streams or transactions.
+        // Such a channel settles each tag separately, with `multiple` set to false.
         if channel.prefetch_channel != 0
             || channel.reads_streams
             || matches!(channel.mode, ChannelMode::Transaction(_))
@@ -103,8 +108,8 @@ impl DeliverySettler<'_> {
                 {
                     self.queues.counters.acknowledged += 1;
                 }
-                // The following tags may name the queue's following entries, which are settled as
-                // one run.
+                // The next tags often name the next entries of the same queue. Such a run of
+                // consecutive entries is settled in one step.
                 if let (Some(consumer), Some(queue)) = (&mut consumer, &mut queue) {
                     let count = channel
                         .deliveries
@@ -133,6 +138,8 @@ impl DeliverySettler<'_> {
                     Err(refusal) => break Some(refusal),
                 }
             };
+            // The queue may be able to deliver again, because prefetch capacity or a message group
+            // was freed.
             let frees_group = queue.is_some_and(|queue| queue.groups.is_some());
             if consumer.is_some() || frees_group {
                 self.queues
@@ -145,6 +152,8 @@ impl DeliverySettler<'_> {
         Ok(())
     }
 
+    /// Handles `basic.reject` and `basic.nack`. A requeue by `basic.reject` counts as a failed
+    /// delivery, toward the delivery limit, but a requeue by `basic.nack` does not.
     pub(crate) fn reject_deliveries(
         &mut self,
         cx: &mut Context<'_>,
@@ -238,6 +247,7 @@ impl DeliverySettler<'_> {
         if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.record_settlement(self.queues, self.clients, delivery, settlement);
         }
+        // A stream keeps its messages, so a delivery from a stream needs nothing further.
         if self
             .streams
             .settle_in_stream(self.queues, delivery, settlement)
@@ -259,6 +269,7 @@ impl DeliverySettler<'_> {
                 );
             }
             Settlement::Reject => self.queues.settle(queue, delivery.sequence, Why::Rejected),
+            // The last argument says whether the delivery counts as failed.
             Settlement::Requeue => self
                 .queues
                 .requeue(self.monitoring, cx.now, delivery, false),
@@ -266,6 +277,8 @@ impl DeliverySettler<'_> {
         }
     }
 
+    /// Requeues all unacknowledged deliveries of the channel. `reply` is false for
+    /// `basic.recover-async`, which gets no response.
     pub(crate) fn handle_basic_recover(
         &mut self,
         cx: &mut Context<'_>,
@@ -306,6 +319,7 @@ impl Clients {
         let Some(channel) = self.channels.get_by_slot_mut(slot, key) else {
             return;
         };
+        // A delivery without a consumer comes from `basic.get`, which uses no prefetch.
         let Some(recipient) = delivery.consumer else {
             if let Some(gets) = &mut channel.get_timeouts {
                 gets.record_settlement(delivery.queue, delivery.tag);

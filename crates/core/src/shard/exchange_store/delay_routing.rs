@@ -10,6 +10,10 @@
 //! remaining queues in its internal metadata, so that no queue gets it twice or out of order. An
 //! exchange with `atomic-routing` sends it to all queues or none. Routing pauses when too many
 //! refused messages wait.
+//!
+//! Throughout this module, `id` identifies the delay store. A store reuses two mechanisms of
+//! ordinary queues: refused messages are held and loaded like pending dead letters, and
+//! `unused_since` is the time until which routing is paused because the disk is full.
 
 use std::sync::Arc;
 
@@ -95,8 +99,8 @@ impl Queue {
         if !self.holds_delayed_messages() {
             return None;
         }
-        let overdue = self.wait_lists.as_deref();
-        if overdue.is_some_and(RefusedMessageLists::is_full) {
+        let refused_lists = self.wait_lists.as_deref();
+        if refused_lists.is_some_and(RefusedMessageLists::is_full) {
             return None;
         }
 
@@ -144,11 +148,11 @@ impl Shard {
             let Some(queue) = self.queues.by_id.get_mut(&id) else {
                 return false;
             };
-            let Some(overdue) = queue.wait_lists.as_deref_mut() else {
+            let Some(refused_lists) = queue.wait_lists.as_deref_mut() else {
                 return true;
             };
-            let Some((target, sequence)) = overdue.next_due_retry(cx.now) else {
-                if overdue.next_retry_at().is_none() {
+            let Some((target, sequence)) = refused_lists.next_due_retry(cx.now) else {
+                if refused_lists.next_retry_at().is_none() {
                     queue.wait_lists = None;
                 }
                 return true;
@@ -157,17 +161,17 @@ impl Shard {
             let message = match queue.index.dead_letter_load_state(sequence) {
                 DeadLetterLoadState::InMemory(message) => message,
                 DeadLetterLoadState::Loading => {
-                    overdue.record_disk_read_started(target, cx.now + RETRY_DELAY_MS);
+                    refused_lists.record_disk_read_started(target, cx.now + RETRY_DELAY_MS);
                     continue;
                 }
                 DeadLetterLoadState::OnDisk => {
-                    overdue.record_disk_read_started(target, cx.now + RETRY_DELAY_MS);
+                    refused_lists.record_disk_read_started(target, cx.now + RETRY_DELAY_MS);
                     self.queues.fetch_refused_messages(cx, id, target);
                     continue;
                 }
-                // The delayed message was cancelled.
+                // The delayed message was cancelled. An empty list of queues ends its wait.
                 DeadLetterLoadState::Removed => {
-                    overdue.set_queues_to_wait_for(sequence, &[], 0);
+                    refused_lists.set_queues_to_wait_for(sequence, &[], 0);
                     continue;
                 }
             };
@@ -180,8 +184,9 @@ impl Shard {
 
             match self.route_due_message(cx, id, item, &message) {
                 DelayedRoutingResult::Removed => {
-                    if let Some(overdue) = self.queues.refused_delayed_messages_mut(id) {
-                        overdue.set_queues_to_wait_for(sequence, &[], 0);
+                    // The message no longer waits for any queue.
+                    if let Some(refused_lists) = self.queues.refused_delayed_messages_mut(id) {
+                        refused_lists.set_queues_to_wait_for(sequence, &[], 0);
                     }
                 }
                 DelayedRoutingResult::Refused(remaining) => {
@@ -204,6 +209,8 @@ impl Shard {
         }
     }
 
+    /// Routes the due messages at the head of the store, until one is not due or not in memory, or
+    /// a limit is reached.
     fn route_newly_due_messages(
         &mut self,
         cx: &mut Context<'_>,
@@ -313,6 +320,7 @@ impl Shard {
             return DelayedRoutingResult::DiskFull;
         }
         let target_count = route.publish.targets.len();
+        // `remaining` collects the queues that cannot take the message now, and get it on a retry.
         let mut remaining = self
             .queues
             .take_blocked_target_queues(id, item.sequence, &mut route);
@@ -465,6 +473,7 @@ impl Router<'_> {
             let keys = RoutingKeys::new(message.routing_key(), &properties).ok()?;
             let keys = keys.with_extra_keys(notes.bcc_keys());
 
+            // The results are left in `targets`. The caller handles an empty route.
             let _routed = self.topology.route(exchange, &keys, &properties, targets);
             subscribers =
                 self.mqtt_recipients(targets, &keys, &properties, &mut TrieScratch::default());
@@ -523,9 +532,9 @@ impl Queues {
     /// one again.
     fn postpone_refused_messages(&mut self, cx: &Context<'_>, id: QueueId, target: QueueId) {
         if let Some(queue) = self.by_id.get_mut(&id)
-            && let Some(overdue) = queue.wait_lists.as_deref_mut()
+            && let Some(refused_lists) = queue.wait_lists.as_deref_mut()
         {
-            for sequence in overdue.postpone_retry(target, cx.now + RETRY_DELAY_MS) {
+            for sequence in refused_lists.postpone_retry(target, cx.now + RETRY_DELAY_MS) {
                 queue.index.evict_dead_letter_message(sequence);
             }
         }
@@ -553,7 +562,7 @@ impl Queues {
         let sequences = queue
             .wait_lists
             .as_deref()
-            .map(|overdue| overdue.entries_to_read_from_disk(target))
+            .map(|refused_lists| refused_lists.entries_to_read_from_disk(target))
             .unwrap_or_default()
             .into_iter();
         let requests = queue.index.plan_dead_letter_disk_reads(sequences, limits);
@@ -569,16 +578,16 @@ impl Queues {
         route: &mut DelayedMessageRoute,
     ) -> Vec<QueueId> {
         let queue = self.by_id.get(&id);
-        let Some(overdue) = queue.and_then(|queue| queue.wait_lists.as_deref()) else {
+        let Some(refused_lists) = queue.and_then(|queue| queue.wait_lists.as_deref()) else {
             return Vec::new();
         };
         let targets = &mut route.publish.targets;
         if route.atomic {
-            return overdue.blocking_target_queues(sequence, targets);
+            return refused_lists.blocking_target_queues(sequence, targets);
         }
         targets
             .extract_if(.., |target| {
-                overdue.has_earlier_waiting_message(*target, sequence)
+                refused_lists.has_earlier_waiting_message(*target, sequence)
             })
             .collect()
     }
@@ -641,14 +650,15 @@ impl Queues {
             queue.index.take_for_dead_letter(&[single_range(sequence)]);
         }
         queue.index.evict_dead_letter_message(sequence);
-        let overdue = queue.wait_lists.get_or_insert_default();
-        overdue.set_queues_to_wait_for(sequence, remaining, cx.now + RETRY_DELAY_MS);
+        let refused_lists = queue.wait_lists.get_or_insert_default();
+        refused_lists.set_queues_to_wait_for(sequence, remaining, cx.now + RETRY_DELAY_MS);
         for target in remaining {
             dead_letter_state.wait_for_target_capacity(*target, id, 0);
         }
     }
 }
 
+/// Builds the journal fact that removes one entry from a queue for the reason `why`.
 pub(crate) fn build_settlement_record(queue: QueueId, sequence: Sequence, why: Why) -> Fact {
     Fact::Settled {
         queue,

@@ -2,6 +2,9 @@
 //!
 //! They are entries of the exchange's delay store, an internal queue whose sequence numbers encode
 //! the due time. The `delay_routing` module routes them when that time comes.
+//!
+//! A due message that a full queue has refused is *overdue*. It stays in the store as an
+//! unacknowledged entry until a retry succeeds; all other entries are ready.
 
 use std::sync::Arc;
 
@@ -135,7 +138,7 @@ impl DelayedMessageState {
                 queue.index.unsettled_count() == 0 || queue.delayed_message_retry_at().is_some(),
                 "the overdue messages of {name} have no retry time"
             );
-            // A cancelled delayed message stays listed as refused until its next retry.
+            // With the time `u64::MAX`, every retry counts as due.
             if let Some((_, next)) = queue
                 .wait_lists
                 .as_deref()
@@ -193,6 +196,7 @@ impl Shard {
         count: usize,
     ) -> Option<Vec<Delay>> {
         let (_, queue) = self.queues.find_delay_queue(&self.topology, exchange)?;
+        // A paged-out message is on disk but not in the journal, so it has no origin to report.
         let delay = |item: &QueueItem, refused| Delay {
             id: item.sequence,
             due_at: time_of_sequence(item.sequence),
@@ -217,7 +221,8 @@ impl Shard {
         Some(delays)
     }
 
-    /// Cancels a delayed message. Returns false if the exchange has none with that number.
+    /// Cancels the delayed message whose [`Delay::id`] is `number`. Returns false if the exchange
+    /// has no such message.
     pub fn cancel_delay(
         &mut self,
         now: u64,
@@ -262,6 +267,7 @@ impl Queues {
         }
     }
 
+    /// Returns the name of the exchange that owns a delay store. The store has the same name.
     pub(crate) fn exchange_of_delay_queue(&self, id: QueueId) -> Name {
         let queue = self.by_id.get(&id);
         queue.map_or_else(Name::empty, |queue| queue.definition.name.clone())
@@ -289,6 +295,7 @@ impl Queues {
     }
 }
 
+/// Returns the total body size of the overdue messages in a delay store.
 fn unacked_bytes(queue: &Queue) -> u64 {
     let refused = queue.index.unacked_items();
     refused.map(|item| item.extent.body_bytes).sum()

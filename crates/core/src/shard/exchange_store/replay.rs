@@ -1,4 +1,10 @@
 //! Replays: a new binding receives the messages that its exchange retained, before new ones.
+//!
+//! An exchange retains messages in an internal queue, its *store*. A replay scans the store in
+//! batches and collects the messages that match the binding (`matcher`). It scans forward from a
+//! starting point, or backward if the binding asks for the last few messages. Messages that arrive
+//! during the scan are collected separately, as *live* matches. The binding is created only at the
+//! end, together with all matches (`enqueue`).
 
 mod enqueue;
 mod matcher;
@@ -97,7 +103,10 @@ impl Shard {
         };
 
         let store = retention_queue_of(source);
+        // There is no matcher if the binding matches every message.
         let probe = BindingMatcher::new(&self.topology, source, &binding, name_of);
+        // The names of both ends are kept for the error that is reported if one is deleted
+        // meanwhile.
         let ends = [
             Object::Exchange(source.name.clone()),
             self.queues
@@ -117,6 +126,8 @@ impl Shard {
             return;
         };
 
+        // The scan ends at the store's next free sequence. The arguments (priority, time and
+        // pending entries) are 0 because no message is being added.
         let end = queue.sequence_for_new_message(0, 0, 0);
         if let Some(state) = queue.role.retention_state_mut() {
             state.readers += 1;
@@ -167,6 +178,8 @@ impl Shard {
     /// left.
     fn advance_replay(&mut self, cx: &mut Context<'_>, id: u64) {
         self.replay_matcher().match_newly_retained_messages(cx);
+        // The replay is taken out of the map while it is advanced, so that the shard can be
+        // borrowed.
         let Some(mut replay) = self.replays.running.remove(&id) else {
             return;
         };
@@ -181,6 +194,7 @@ impl Shard {
                 return;
             };
 
+            // A backward scan holds its position and the number of matches that it still wants.
             let mut entries = match replay.backward_scan {
                 Some((_, 0)) => Vec::new(),
                 Some((below, _)) => queue.index.scan_entries_before(below, ENTRIES_PER_READ),
@@ -245,6 +259,7 @@ impl Shard {
         for matches in replay.found.values_mut() {
             matches.encode_remaining_matches(page_entries, &self.queues.page_budget, is_backward);
         }
+        // Live matches come last, and were always collected in forward order.
         for (key, mut matches) in std::mem::take(&mut replay.live) {
             matches.encode_remaining_matches(page_entries, &self.queues.page_budget, false);
             replay.found.entry(key).or_default().append(matches);
@@ -259,10 +274,13 @@ impl Shard {
                 queue.index.evict_all_messages();
             }
         }
+        // Retention limits are not enforced during a replay, so the store may have messages to
+        // drop.
         self.queues.schedule_queue(replay.store);
         self.send_bind_reply(cx, &replay.requester, result);
     }
 
+    /// Answers the bind request, unless it came from no channel or its channel has been closed.
     pub(crate) fn send_bind_reply(
         &mut self,
         cx: &mut Context<'_>,
@@ -346,6 +364,8 @@ pub(crate) fn replay_start_of(
     )?;
     Ok(match start {
         Some(ReplayStart::Time(at)) => {
+            // The client gives a wall-clock time, but the store uses the shard's clock, which may
+            // be ahead.
             Some(ReplayStart::Time(at.saturating_add(settings.clock_lead_ms)))
         }
         None if exchange.kind == ExchangeKind::RecentHistory => Some(ReplayStart::First),

@@ -1,7 +1,11 @@
-//! The audit records of a virtual host that the catalog does not have yet (ADR 0040).
+//! The audit records of a virtual host that have not been copied to the catalog yet (ADR 0040).
 //!
-//! Invariant: a record precedes the facts of its action in the log, so an action is never durable
-//! without it. Records are opaque here, and their numbers ascend.
+//! The *catalog* stores the server-wide state, including the audit trail. A record is first written
+//! to the virtual host's own log and waits in an outbox until the catalog has committed it. The
+//! caller encodes the records; this module only gives them ascending numbers.
+//!
+//! Invariant: a record precedes the changes of its action in the log, so an action is never durable
+//! without its record.
 
 use std::collections::VecDeque;
 
@@ -12,7 +16,9 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId};
 use crate::api::{ChannelKey, Context, Log};
 use crate::shard::Shard;
 
+/// The section of the metadata facts (`Fact::Catalogued`) that hold audit records.
 const RECORD_SECTION: &str = "audit";
+/// The section of the metadata facts that say up to which number the catalog has the records.
 const STORED_SECTION: &str = "audit-stored";
 
 /// The maximum number of records that wait for the catalog.
@@ -67,7 +73,8 @@ impl AuditOutbox {
 
 impl Shard {
     /// Appends an audit record without starting a commit. Returns false if the disk or the outbox
-    /// is full: a record never uses the disk's reserve.
+    /// is full. An audit record never uses the disk space that is reserved for acknowledgements and
+    /// deletions.
     #[doc(hidden)]
     pub fn add_audit_record(&mut self, now: u64, record: &Bytes, log: &mut dyn Log) -> bool {
         let AuditOutbox { records, stored } = &self.audit;
@@ -130,6 +137,9 @@ impl Shard {
     }
 
     /// Records that a connection has begun to import into a queue.
+    ///
+    /// This is called for every imported message. The channel and the connection remember the
+    /// queue, so that one import causes one record even if it opens several channels.
     pub(crate) fn audit_import(&mut self, cx: &mut Context<'_>, key: ChannelKey, queue: &[u8]) {
         let Some(id) = self.topology.queue(queue) else {
             return;
@@ -151,6 +161,7 @@ impl Shard {
             return;
         }
         connection.import_queue = Some(Box::new((Name::cut(queue), id)));
+        // The record has no message count and no further details.
         let record = cx
             .effects
             .audit_record(key.connection, "messages.imported", queue, None, &[]);
@@ -182,6 +193,7 @@ impl Shard {
                 .exchange_by_id(id)
                 .map(|exchange| &exchange.name)
         };
+        // The kind is "e" for an exchange and "q" for a queue, as in the HTTP API's paths.
         let (kind, destination) = match binding.destination {
             Destination::Exchange(id) => ("e", exchange_name(id)),
             Destination::Queue(id) => {
@@ -212,6 +224,8 @@ impl Shard {
         self.add_or_defer_audit_record(cx, record);
     }
 
+    /// Adds a record to the outbox or, if there is no space, hands it back to the caller to store
+    /// later. `record` is `None` if the action is not audited.
     fn add_or_defer_audit_record(&mut self, cx: &mut Context<'_>, record: Option<Bytes>) {
         if let Some(record) = record
             && !self.add_audit_record(cx.now, &record, cx.log)
@@ -221,6 +235,7 @@ impl Shard {
     }
 }
 
+/// Builds the fact which says that the catalog has all records up to `number`.
 fn stored_fact(number: u64) -> Fact {
     numbered_fact(STORED_SECTION, number, Bytes::from_static(b"true"))
 }

@@ -44,13 +44,13 @@ pub struct TransferTarget {
     pub queue: QueueId,
     /// Whether a message that is on disk may be moved to a queue that is not durable.
     pub allows_transient: bool,
-    /// See [`ReplayOptions::allows_discard`].
+    /// Whether a message is stored even though the target may discard it or another message.
     pub allows_discard: bool,
-    /// Whether the action has already waited for busy consumers without success. No option skips
-    /// that wait.
+    /// Whether the action has already waited for the target's busy consumers without success.
+    /// `allows_discard` overrides busy consumers only after that wait.
     pub has_waited: bool,
-    /// The action that sends the message. It is `None` for a link, whose messages a stream's
-    /// retention may discard like any others.
+    /// The action that sends the message. It is `None` for a shovel or federation link, whose
+    /// messages a stream's retention may discard like any others.
     pub step: Option<ActionStep>,
 }
 
@@ -66,11 +66,13 @@ pub struct DryRunTotals {
 /// Where a message comes from, which decides what else its journal record holds.
 #[derive(Clone, Copy)]
 pub(crate) enum Source<'a> {
-    /// The record removes this entry.
+    /// The message is moved, so the record also removes this entry from this queue.
     Entry(QueueId, &'a QueueItem),
-    /// The original stays in this queue. A dry run passes `None`, because it does not wait.
+    /// The message is copied, and the original stays in this queue. The queue only affects whether
+    /// to wait for busy consumers, so a dry run, which never waits, passes `None`.
     Copy(Option<QueueId>),
-    /// The record has the deduplication key, and any identifier by which a retry is recognized.
+    /// The message is imported. The record also holds its deduplication key and this identifier, by
+    /// which a retry is recognized.
     Import(Option<ForwardedMessageId>),
 }
 
@@ -126,11 +128,13 @@ impl Shard {
             pending.chunks = self.queues.reusable_body_chunks(item);
         }
 
+        // Routing is atomic (`true`): if one target refuses the message, no target gets it.
         let mut admission =
             self.admission_checker()
                 .check_admission(cx, publish, true, &mut pending);
         if admission.is_refused() {
-            // The check has found room in every target, unless the operator has overridden it.
+            // The earlier check found space in every target, so the disk must be the cause, unless
+            // the operator overrode that check.
             if admission.is_disk_full || !requirements.options.allows_discard {
                 return Err(TransferError::DiskFull.into());
             }
@@ -149,7 +153,7 @@ impl Shard {
         if let Some(step) = requirements.step {
             self.count_stream_bytes(step, publish);
         }
-        self.renew_queues(cx.now, checked);
+        self.restart_queue_expiry(cx.now, checked);
         let is_written = admission.needs_journal_record();
         if is_written && let Source::Import(Some(id)) = source {
             admission.companions.push(id.to_journal_record());
@@ -169,7 +173,7 @@ impl Shard {
     }
 
     /// Restarts the `x-expires` period of the queues that get the message.
-    fn renew_queues(&mut self, now: u64, checked: &Checked) {
+    fn restart_queue_expiry(&mut self, now: u64, checked: &Checked) {
         for id in &checked.reached {
             if let Some(queue) = self.queues.by_id.get_mut(id)
                 && matches!(queue.role, QueueRole::Classic)
@@ -181,6 +185,7 @@ impl Shard {
         }
     }
 
+    /// Adds the message's size to what the action has stored in each target stream.
     fn count_stream_bytes(&mut self, step: ActionStep, publish: &RoutedPublish) {
         for id in &publish.targets {
             if let Some(queue) = self.queues.by_id.get(id)
@@ -193,6 +198,9 @@ impl Shard {
     }
 
     /// Returns the message in the form in which the target stores it.
+    ///
+    /// A moved message includes the headers that consumers have added. Detection of dead-letter
+    /// cycles starts afresh, so that the message's earlier history does not cause it to be dropped.
     fn transferred_message(&self, source: Source<'_>, message: Arc<Message>) -> Arc<Message> {
         let changed = match source {
             Source::Entry(id, item) => self

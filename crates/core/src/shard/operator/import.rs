@@ -1,4 +1,8 @@
 //! Imports a message from an export or from another broker; see [`crate::import`].
+//!
+//! An export has one message on each *line*, so an imported message is also called a line. A *link*
+//! is a shovel that migrates messages from another broker. An *action* is one execution of an
+//! import; its identifier is used to count the bytes that it has stored in a stream.
 
 mod claims;
 mod validation;
@@ -22,29 +26,31 @@ use crate::shard::Shard;
 pub struct ImportTarget {
     /// The queue's ID. A queue that is deleted and declared again has a different ID.
     pub queue: QueueId,
-    /// Identifies the import if its lines do not.
+    /// Identifies the action. If the lines carry an import identifier of their own, that is used
+    /// instead.
     pub step: ActionStep,
     /// Whether a line is stored although the queue may discard it or another message.
     pub allows_discard: bool,
 }
 
-/// A line that was stored.
+/// The result of storing one imported message.
 #[derive(Clone, Copy, Debug)]
 pub struct ImportedLine {
     /// Whether the message survives a restart.
     pub is_durable: bool,
-    /// Whether a target may have discarded it or another message.
+    /// Whether a target queue may have discarded this message or another one.
     pub is_incomplete: bool,
 }
 
-/// How an import arrives.
+/// Who sends an imported message.
 #[derive(Clone, Copy)]
 enum Sender {
-    /// In a request, which stops at a full queue.
+    /// An HTTP request, which stops when the queue is full.
     Request(ImportTarget),
-    /// From a link, which has announced this identifier and waits at a full queue.
+    /// A link, which has announced this identifier for the message and waits when the queue is
+    /// full.
     Link(ForwardedMessageId),
-    /// From a publisher, which keeps its lines in order after a refusal.
+    /// An AMQP publisher, which is responsible for resending its messages in order after a refusal.
     Channel,
 }
 
@@ -88,8 +94,8 @@ impl Shard {
         })
     }
 
-    /// Executes an import on a channel. A lack of room closes the channel, because after a nack
-    /// later messages could overtake this one.
+    /// Imports a message that was published on a channel. If the queue or the disk is full, the
+    /// channel is closed, because after a mere nack later messages could overtake this one.
     #[cold]
     pub(crate) fn publish_import(
         &mut self,
@@ -109,6 +115,7 @@ impl Shard {
             publish,
             announced.map_or(Sender::Channel, Sender::Link),
         );
+        // `count_import` may have set this flag, which applies to one message only.
         self.queues.is_resending = false;
         let index = stored?.index;
         self.audit_import(cx, key, publish.routing_key);
@@ -138,6 +145,7 @@ impl Shard {
         };
         *last += 1;
         let sequence = *last;
+        // An import goes to one queue and is not mandatory.
         channel.publishes.count_publish(1, false);
         let ids = channel.publish_ids.as_deref_mut();
         let announced = ids.and_then(AnnouncedMessageIds::take_next_id);
@@ -169,6 +177,7 @@ impl Shard {
         let Some(queue) = self.topology.queue(publish.routing_key) else {
             return Err(Refusal::NotFound(Object::Queue(name)));
         };
+        // Refuse to continue an import into a queue that was deleted and declared again.
         if self
             .earlier_queue(key, &name, sender)
             .is_some_and(|earlier| earlier != queue)
@@ -209,8 +218,8 @@ impl Shard {
                 ..step
             }),
             Sender::Link(_) => None,
-            // An outbox keeps the identifiers of its lines from one run to the next, so the
-            // connection identifies the action.
+            // A publisher may keep the same line identifiers across several imports, so the
+            // connection identifies the action instead.
             Sender::Channel => Some(ActionStep {
                 action: key.connection.0,
                 earlier_bytes: import.earlier_bytes,

@@ -1,7 +1,8 @@
 //! Read-only inspection of a queue's messages.
 //!
-//! The shard only copies entries. The driver unpacks them and reads their messages after it has
-//! unlocked the shard, so a message may be gone by then.
+//! An *entry* is a message's place in a queue, and is ready, unacknowledged or waiting for a retry.
+//! While it is locked, the shard only copies entries. The caller decodes them and reads their
+//! messages after it has unlocked the shard, so a message may be gone by then.
 
 use std::sync::Arc;
 
@@ -35,12 +36,14 @@ pub struct QueueSlice {
 #[derive(Clone, Debug)]
 pub struct PeekedEntry {
     loaded: LoadedItem,
+    /// The queue's record of arrival times.
     arrivals: Arrivals,
+    /// The queue's delivery order, which determines how a sequence is decoded.
     order: DeliveryOrder,
     /// When the entry's retry delay ends, in milliseconds since 1970.
     pub retry_at: Option<u64>,
-    /// The number of later entries in the same state. Exact for ready entries; otherwise at least 1
-    /// if there are any.
+    /// The number of later entries in the same state. The number is exact for ready entries. In
+    /// other states it is only guaranteed to be at least 1 if there are any.
     pub behind: u64,
 }
 
@@ -117,7 +120,8 @@ impl PeekedEntry {
         self.arrivals.of(self.arrival())
     }
 
-    /// Whether earlier arrivals can be behind this entry, because the queue has priorities.
+    /// Whether this entry may have overtaken messages that arrived earlier, because of its
+    /// priority.
     pub fn has_priority(&self) -> bool {
         self.order.may_have_overtaken(self.sequence())
     }
@@ -143,12 +147,14 @@ impl PeekedEntry {
         self.loaded.item.has_expired(now)
     }
 
-    /// The arrival time and the kind of rule that matched. Valid only in a database ingest queue.
+    /// Returns when the message arrived and which kind of ingest rule matched it. This is valid
+    /// only in a queue of messages for a database, which stores these values in `expires_at`.
     pub fn receipt(&self) -> Receipt {
         Receipt::decode(self.loaded.item.expires_at.unwrap_or_default())
     }
 
-    /// Whether an array is to be split into documents. Valid only in a database ingest queue.
+    /// Whether a JSON array in the body is to be stored as one document for each element. This is
+    /// valid only in a queue of messages for a database.
     #[doc(hidden)]
     pub fn is_split(&self) -> bool {
         Receipt::is_split(self.loaded.item.expires_at.unwrap_or_default())
@@ -226,9 +232,12 @@ impl Shard {
         Some(self.queues.by_id.get(&queue)?.index.ready_sequence_ranges())
     }
 
-    /// Finds the channels that hold the unacknowledged entries `sequences` (ascending), in a batch
-    /// of channels starting at slot `from`. Also returns the slot to continue at. Returns `None`
-    /// past the last slot.
+    /// Finds the channels that hold the unacknowledged entries `sequences`, which must be
+    /// ascending.
+    ///
+    /// One call searches a limited part of the channel table, starting at slot `from`. It returns
+    /// the holders that it found and the slot at which to continue, or `None` if `from` is past the
+    /// last slot.
     pub fn holders(
         &self,
         queue: QueueId,
@@ -242,6 +251,7 @@ impl Shard {
             && scanned < DELIVERIES_PER_SCAN
             && let Some(slot) = self.clients.channels.entries_in_slots(next, 1)
         {
+            // A slot holds one channel, or none if it is vacant.
             for (key, channel) in slot {
                 scanned += channel.deliveries.len();
                 let deliveries = channel.deliveries.iter().take(DELIVERIES_PER_SCAN);
@@ -311,6 +321,7 @@ impl Shard {
             && is_by_key
         {
             let keys = RoutingKeys::one(key.as_bytes());
+            // The matching queues are left in `scratch`.
             let _routed = self
                 .topology
                 .route(exchange.id, &keys, &Properties::default(), scratch);

@@ -3,6 +3,9 @@
 //! A message that an alternate exchange captured still names the exchange that it was published
 //! to, and a dead letter has its origin in `x-death`. Each move is one record (ADR 0011), so after
 //! a crash the message is either where it was or where it went.
+//!
+//! Such a move is called a *replay*. An *entry* is a message's place in a queue, and an *action* is
+//! one replay of many messages that an operator has requested.
 
 use std::sync::Arc;
 
@@ -27,8 +30,8 @@ const PERSISTENT_DELIVERY_MODE: u8 = 2;
 pub enum MoveError {
     /// The message has no route, or its route leads back to its own queue.
     Unroutable,
-    /// A target queue or the disk is full, or every target would discard the message at once or
-    /// take it off the disk.
+    /// A target queue or the disk is full, or no target would keep the message: each would discard
+    /// it at once, or would hold a durable message only in memory.
     Refused,
 }
 
@@ -102,7 +105,9 @@ pub struct ReplayOptions {
 }
 
 impl Shard {
-    /// Refuses to route a message through an internal exchange that only a client has named.
+    /// Refuses to route a message through an internal exchange unless the broker itself recorded
+    /// that exchange as the message's origin. A client could otherwise reach the exchange by
+    /// forging `x-death`.
     #[doc(hidden)]
     pub fn permit_replay_to_exchange(&self, message: &Message) -> Result<(), Refusal> {
         if self.is_internal_exchange(message.exchange())
@@ -154,14 +159,16 @@ impl Shard {
                 .release_prefetch(&mut self.queues, key, slot, &delivery);
             self.queues.schedule_queue(delivery.queue);
         } else if let Some(channel) = self.clients.channel(key) {
+            // The move failed, so the delivery that was taken above is unacknowledged again.
             channel.deliveries.insert(delivery);
         }
         self.process_pending_work(&mut cx);
         moved.map_err(MoveError::from)
     }
 
-    /// Replaces a ready entry by `message` in the queue that `target` names, or in the queues that
-    /// its exchange routes it to. Returns `None` if the entry is not ready or has expired.
+    /// Removes a ready entry and stores `message` in its place: in the queue `origin`, or in the
+    /// queues that its exchange routes it to, as `target` selects. Returns `None` if the entry is
+    /// not ready or has expired, and otherwise the result of the move.
     pub fn replay_dead_letter(
         &mut self,
         now: u64,
@@ -191,6 +198,8 @@ impl Shard {
 
     /// Like [`Shard::replay_dead_letter`], with options. Returns the targets that were left out or
     /// may discard a message.
+    ///
+    /// As there, the result is `None` if the entry is not ready or has expired.
     #[doc(hidden)]
     pub fn replay_ready_entry(
         &mut self,
@@ -278,6 +287,7 @@ impl Shard {
         let stored = self
             .check_targets(cx, entry, publish, requirements)
             .and_then(|checked| {
+                // The message must not overtake an earlier one that a full target refused.
                 replayed.full.check(checked.publish())?;
                 self.store_checked(cx, entry, &checked)?;
                 Ok(checked)
@@ -297,6 +307,7 @@ impl Shard {
         }
     }
 
+    /// Returns the names of the targets that were left out or may discard a message.
     pub(crate) fn missed_targets(&self, checked: &Checked) -> Vec<TargetName> {
         checked
             .missed
@@ -337,7 +348,8 @@ impl Router<'_> {
             .ok_or(ReplayError::Unroutable)?
             .id;
         let properties = republished_properties(message.properties(), item.durable);
-        // `x-delay` is ignored, because the targets can be checked only in their present state.
+        // `x-delay` is ignored (the delay is 0), because the targets can be checked only in their
+        // present state.
         Ok(self.route_republished_message(exchange, message, &properties, 0, targets))
     }
 
@@ -385,8 +397,9 @@ impl Router<'_> {
     }
 }
 
-/// The properties by which a message is routed and stored when the broker moves it. One that was
-/// on disk counts as persistent, whatever its delivery mode. The message itself is not changed.
+/// Returns the properties by which a message is routed and stored when the broker moves it. A
+/// message that was on disk counts as persistent, whatever its delivery mode. The message itself is
+/// not changed.
 pub(crate) fn republished_properties(stored: &[u8], was_durable: bool) -> Properties<'_> {
     let mut properties = Properties::of_stored(stored);
     if was_durable {

@@ -1,7 +1,9 @@
 //! Moves, copies and deletes ready messages for an operator.
 //!
-//! The driver reads the messages without the shard's lock, so each call first checks that the entry
-//! is still ready. `destination` stores them.
+//! The caller reads the messages without holding the shard's lock. A move or deletion therefore
+//! first checks that the *entry*, the message's place in its queue, is still ready. The
+//! `destination` module checks the target queue and stores the message. A target is *busy* if it
+//! has no space now but its consumers may soon free some.
 
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use crate::delivery::sequences_to_ranges;
 use crate::queue::time_of_sequence;
 use crate::shard::Shard;
 
-/// The driver waits at least this long for a busy destination.
+/// The minimum time for which the caller waits for a busy target before it gives up.
 const WAIT_MS_MIN: u64 = 2000;
 
 /// The ready entry that an operator moves or copies.
@@ -36,7 +38,7 @@ pub struct TransferSource<'a> {
 pub struct TransferOutcome {
     /// The size of the stored message.
     pub bytes: u64,
-    /// The targets that may discard a message.
+    /// The target queues that may discard this message, or another one to make space for it.
     pub missed: Vec<TargetName>,
 }
 
@@ -83,6 +85,8 @@ impl Shard {
         Ok(copied)
     }
 
+    /// Checks the target and stores the message in it. `is_durable` says whether the original is on
+    /// disk.
     fn store_and_measure(
         &mut self,
         cx: &mut Context<'_>,
@@ -91,6 +95,8 @@ impl Shard {
         is_durable: bool,
         target: TransferTarget,
     ) -> Result<TransferOutcome, TransferError> {
+        // This is not a dry run, so earlier messages are already in the target and need not be
+        // added.
         let pending = DryRunTotals::default();
         let checked = self.check_destination(cx, source, message, is_durable, target, pending)?;
         self.store_checked(cx, source, &checked)
@@ -113,7 +119,8 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> Result<Vec<TargetName>, TransferError> {
-        // The consumers of a queue may make room for each message.
+        // The earlier messages of the dry run count against the target's limit, unless it is a
+        // queue with consumers, which could have taken them.
         let pending = match self.queues.by_id.get(&target.queue) {
             Some(queue) if queue.role.is_stream() || queue.consumers.has_no_consumers() => *totals,
             Some(_) | None => DryRunTotals::default(),
@@ -133,10 +140,13 @@ impl Shard {
             target,
             pending,
         ) {
-            // The action would give up before a consumer could receive a retry.
+            // The target holds messages whose retry delay ends only after a real transfer would
+            // have stopped waiting.
             Err(TransferError::TargetBusy) if has_only_late_retries && !target.allows_discard => {
                 return Err(TransferError::TargetFull);
             }
+            // A real transfer would wait for the consumers, so assume that it succeeds and check
+            // only durability.
             Err(error) if error.is_busy() => {
                 let needs_disk =
                     source.is_durable && !target.allows_transient && !target.allows_discard;
@@ -183,8 +193,9 @@ impl Shard {
         }
     }
 
-    /// Deletes those of the entries that are ready, and returns their number. They are counted as
-    /// purged and are not dead-lettered. `sequences` must be ascending and close together.
+    /// Deletes the entries in `sequences` that are ready, and returns their number. They are
+    /// counted as purged and are not dead-lettered. `sequences` must be ascending, and should be
+    /// close together because all entries between the first and the last are scanned.
     #[doc(hidden)]
     pub fn delete_messages(
         &mut self,

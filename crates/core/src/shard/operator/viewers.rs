@@ -1,7 +1,11 @@
 //! Gives viewers copies of the messages that are published to their topics (ADR 0042).
 //!
-//! Invariant: a copy is made after the shard has decided where the message goes. Nothing here has
-//! access to the journal or can send an effect.
+//! A *viewer* is a subscription to MQTT topics through the HTTP API. It does not count as a
+//! recipient of a message. To *show* a message is to add a copy, with a possibly truncated payload,
+//! to the buffer of each matching viewer.
+//!
+//! Invariant: a copy is made after the shard has decided where the message goes. Nothing here
+//! writes to the journal or sends output to a client.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -22,12 +26,13 @@ use crate::shard::{Shard, ShardSettings};
 use crate::topology::{RoutingKeys, Targets};
 
 impl Shard {
-    /// Adds a viewer. Of the retained messages it gets only those under `$SYS/`; the caller reads
-    /// the others from the journal.
+    /// Adds a viewer. If it asks for retained messages, it gets those under `$SYS/` here; the
+    /// caller reads the others from the journal.
     #[doc(hidden)]
     pub fn add_viewer(&mut self, now: u64, options: ViewerOptions) -> ViewerId {
         let wants_retained = options.wants_retained;
         let id = self.viewers.add(options);
+        // A cached route records whether any viewer matches it.
         self.topology.invalidate_routes();
         if wants_retained {
             self.show_system_topics(now, id);
@@ -48,8 +53,9 @@ impl Shard {
         self.viewers = Viewers::default();
     }
 
-    /// Takes a viewer's copies and replaces its topic rules. The caller must wait for the commit of
-    /// the journal before it reveals them.
+    /// Takes the copies in a viewer's buffer, and replaces its topic permissions by `rights`.
+    /// Returns `None` if the viewer does not exist. The caller must wait for the journal to commit
+    /// before it sends the copies.
     #[doc(hidden)]
     pub fn take_viewed_messages(
         &mut self,
@@ -81,6 +87,7 @@ impl Shard {
         );
         let received_at = self.settings.to_wall_clock(now);
         for (topic, ids) in self.viewers_of_message(message) {
+            // A persistent message is shown with QoS 1, and a transient message with QoS 0.
             let notes = TopicNotes {
                 qos: u8::from(properties.is_persistent()),
                 topic: &topic,
@@ -97,8 +104,9 @@ impl Shard {
         }
     }
 
-    /// Shows a channel's publish that has no recipient. A transaction keeps it until the commit,
-    /// but does not count it against its limits.
+    /// Shows a message that was published on a channel and has no recipient. In a transaction, the
+    /// message is kept until the commit. Such messages have their own size limit, so that a viewer
+    /// cannot make a transaction fail; beyond it, the copies count as dropped.
     #[cold]
     pub(crate) fn show_unroutable_publish(&mut self, now: u64, key: ChannelKey, message: Message) {
         let Some(transaction) = self.transaction_of(key) else {
@@ -170,6 +178,8 @@ impl Router<'_> {
     }
 }
 
+/// Translates a routing key into an MQTT topic name. Returns `None` if there is no such topic name,
+/// or if AMQP clients may not publish to it.
 fn topic_of<'a>(settings: &ShardSettings, key: &'a [u8]) -> Option<Cow<'a, [u8]>> {
     let topic = settings.sessions.translation.topic_of(key)?;
     may_amqp_publish_to_topic(&topic).then_some(topic)

@@ -1,4 +1,7 @@
 //! Adds the retained messages that a replay has matched to their target queues.
+//!
+//! A *replay* gives a new binding the messages that its exchange has retained. A message that is in
+//! the journal is not written again: its new queue entry refers to the existing record.
 
 use menzil_model::fact::{Chunks, Destination, Entry, Published};
 use menzil_model::{Fact, QueueId};
@@ -27,6 +30,7 @@ impl Shard {
             let [_, destination] = &replay.ends;
             return Err(Refusal::NotFound(destination.clone()));
         }
+        // Another request created the same binding during the replay.
         if self.topology.has_binding(&binding) {
             return Ok(());
         }
@@ -66,6 +70,7 @@ impl Shard {
 
         if let Some(fact) = combine_into_atomic_record(durable_facts) {
             let index = self.journal_and_apply(cx, fact, true);
+            // The reply to the bind waits for the commit of this index.
             self.topology_index = self.topology_index.max(index);
         }
         for fact in transient_facts {
@@ -91,6 +96,8 @@ impl Shard {
             && let Some(message) = &published.message
             && published.entries.iter().any(|entry| entry.durable)
         {
+            // The message has no chunks in the journal to reuse, and one entry will refer to the
+            // new ones.
             published.extent = write_or_reuse_body_chunks(cx, message, Chunks::default(), 1);
             durable = true;
         }
@@ -115,11 +122,12 @@ impl Queues {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return 0;
         };
+        // A queue that rejects publishes when it is full gets only the matches that fit.
         if queue.settings.overflow != Overflow::DropHead {
             let count = queue.index.ready_count() + totals.count;
             let bytes = queue.index.ready_bytes() + totals.body_bytes;
-            let count_max = room_below(queue.settings.length_max, count);
-            let bytes_max = room_below(queue.settings.bytes_max, bytes);
+            let count_max = remaining_capacity(queue.settings.length_max, count);
+            let bytes_max = remaining_capacity(queue.settings.bytes_max, bytes);
             queue.counters.refused += matches.truncate(count_max, bytes_max, &self.page_budget);
         }
 
@@ -129,6 +137,7 @@ impl Queues {
         for batch in matches.into_encoded_matches() {
             match batch {
                 MatchedMessages::Stored(page, count) => {
+                    // The entries of a page are numbered from 1. Renumber them to start at `next`.
                     let entries = page.load_encoded_entries().shifted(next.0 - 1);
                     next.0 += count;
                     bytes += entries.as_bytes().len() as u64;
@@ -140,6 +149,7 @@ impl Queues {
                         transient_facts.push(fact);
                     }
                 }
+                // These messages are in memory, so each is published with its content.
                 MatchedMessages::Volatile(messages) => {
                     for matched in messages {
                         totals.body_bytes += matched.extent.body_bytes;
@@ -200,6 +210,6 @@ impl ReplayedMessageTotals {
 }
 
 /// Returns how much of an optional limit is unused.
-fn room_below(limit: Option<u64>, used: u64) -> u64 {
+fn remaining_capacity(limit: Option<u64>, used: u64) -> u64 {
     limit.map_or(u64::MAX, |limit| limit.saturating_sub(used))
 }

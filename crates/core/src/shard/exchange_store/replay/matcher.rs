@@ -1,4 +1,9 @@
 //! Finds the retained messages that match a replay's new binding.
+//!
+//! A *replay* gives a new binding the messages that its exchange has retained in an internal queue,
+//! the *store*. It scans the store forward, or backward if the binding asks for the last few
+//! messages. A match normally refers to the message's existing journal record. Where that is not
+//! possible, the message must be read and *copied*.
 
 use std::sync::Arc;
 
@@ -96,6 +101,8 @@ impl ReplayMatcher<'_> {
         replay.advance_scan(&entries);
         if replay.backward_scan.is_some() {
             for entry in entries.into_iter().rev() {
+                // The second field of `backward_scan` is the number of matches that are still
+                // wanted.
                 let is_wanted = matches!(replay.backward_scan, Some((_, 1..)));
                 if is_wanted
                     && self.match_entry(cx, replay, InsertPosition::Before, &entry)
@@ -134,6 +141,7 @@ impl ReplayMatcher<'_> {
             ..entry.item
         };
         let must_copy = self.queues.must_copy_message_to_journal(&item);
+        // A copy does not refer to the original's location on disk.
         if must_copy {
             item.origin = Origin::default();
             item.extent.chunks = Chunks::default();
@@ -143,6 +151,8 @@ impl ReplayMatcher<'_> {
             Some(message) => self.target_queues_of(replay, message),
             None if must_copy => Vec::new(),
             None => match (&replay.probe, replay.binding.destination) {
+                // Without a matcher (`probe`), the binding matches every message, so the content is
+                // not needed.
                 (None, Destination::Queue(id)) => vec![id],
                 // The message's journal record could not be read.
                 _ => Vec::new(),
@@ -153,6 +163,7 @@ impl ReplayMatcher<'_> {
                 continue;
             };
 
+            // The copy must not be delivered before the original's record is committed.
             if must_copy && entry.item.is_journaled() {
                 queue
                     .commit_wait
@@ -196,6 +207,8 @@ impl ReplayMatcher<'_> {
         !targets.is_empty()
     }
 
+    /// Returns the queues that the message reaches through the new binding. The list is empty if
+    /// the message does not match.
     fn target_queues_of(&mut self, replay: &mut Replay, message: &Message) -> Vec<QueueId> {
         let properties = Properties::of_stored(message.properties());
         let keys = RoutingKeys::new(message.routing_key(), &properties)
@@ -230,6 +243,7 @@ impl ReplayMatcher<'_> {
         } in std::mem::take(&mut self.queues.newly_retained)
         {
             for id in self.replays.ids() {
+                // The replay is taken out of the map so that `self` can be borrowed for the match.
                 let Some(mut replay) = self.replays.running.remove(&id) else {
                     continue;
                 };
@@ -261,7 +275,9 @@ impl Queues {
 /// Where a matching entry is inserted among a replay's results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum InsertPosition {
+    /// Before the matches found so far, as in a backward scan.
     Before,
+    /// After the matches found so far, as in a forward scan.
     After,
     /// After all entries that existed when the replay began.
     Live,
@@ -274,13 +290,14 @@ fn truncate_to_one_disk_read(
     bytes_max: u64,
     is_backward: bool,
 ) -> Vec<ScannedEntry> {
-    let mut room = bytes_max;
+    let mut bytes_left = bytes_max;
+    // The first entry is always kept, so that a message above the limit can be read.
     let mut is_first = true;
     let mut fits = |entry: &ScannedEntry| {
         let bytes = entry.item.extent.total_bytes;
-        let fits = bytes <= room || is_first;
+        let fits = bytes <= bytes_left || is_first;
         is_first = false;
-        room = room.saturating_sub(bytes);
+        bytes_left = bytes_left.saturating_sub(bytes);
         fits
     };
     if is_backward {

@@ -1,6 +1,8 @@
-//! Counts what each run of a move, copy, replay or import has stored in streams.
+//! Counts the bytes that each action has stored in streams. An *action* is one execution of an
+//! operator's move, copy, replay or import. The counts let an action stop before a stream's size
+//! limit would discard the action's own messages.
 //!
-//! Invariant: no two runs share an identifier, so a count never affects a later run.
+//! Invariant: no two actions share an identifier, so a count never affects a later action.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +14,7 @@ use crate::queue::Queue;
 /// changed count is forgotten.
 const TARGETS_MAX: usize = 8192;
 
-/// One run of a move, copy, replay or import.
+/// Identifies the action that a message belongs to, and says how much that action stored earlier.
 #[derive(Clone, Copy, Debug)]
 pub struct ActionStep {
     /// Identifies the action across its requests.
@@ -31,14 +33,17 @@ pub(crate) struct Actions {
     clock: u64,
 }
 
+/// What one action has stored in one stream.
 #[derive(Debug, Default)]
 struct Progress {
     stream_bytes: u64,
+    /// The value of the logical clock at the last change.
     changed_at: u64,
 }
 
 impl Actions {
-    /// The bytes that the action has stored in a stream.
+    /// Returns the bytes that the action has stored in a stream. If the shard has no count, it uses
+    /// the caller's upper bound, limited to the size of the stream.
     pub(super) fn stream_bytes(&self, step: ActionStep, stream: &Queue) -> u64 {
         let progress = self.targets.get(&(step.action, stream.definition.id));
         match progress {

@@ -1,7 +1,11 @@
-//! Decides whether a moved message is stored, from the verdicts on all of its targets.
+//! Decides whether a message that an operator moves, copies, replays or imports is stored.
 //!
-//! Invariant: only this module creates a [`Checked`], and a message must be in one to be stored or
-//! counted.
+//! A *target* is a queue, stream or MQTT session that the message is routed to. The `verdict`
+//! module predicts what each target would do with the message, and this module combines those
+//! predictions with the operator's options.
+//!
+//! Invariant: only this module creates a [`Checked`], and storing a message requires one, so no
+//! caller can skip the checks.
 
 use std::collections::BTreeSet;
 
@@ -19,10 +23,13 @@ use crate::shard::{ReplayOptions, Shard};
 pub(crate) struct Requirements {
     /// Whether the original is on disk.
     pub(crate) is_durable: bool,
+    /// The checks that the operator has relaxed.
     pub(crate) options: ReplayOptions,
+    /// What the earlier messages of a dry run would have added to the target.
     pub(crate) pending: DryRunTotals,
+    /// The operator's action that the message belongs to, if any.
     pub(crate) step: Option<ActionStep>,
-    /// See [`super::TransferTarget::has_waited`].
+    /// Whether the action has already waited for busy consumers without success.
     pub(crate) has_waited: bool,
     /// Whether the message is replayed because it had no route.
     pub(crate) is_captured: bool,
@@ -32,7 +39,7 @@ pub(crate) struct Requirements {
 }
 
 impl Requirements {
-    /// Whether one target must keep the message on disk.
+    /// Whether at least one target must keep the message on disk.
     pub(crate) fn needs_disk(&self) -> bool {
         self.is_durable && !self.options.allows_transient
     }
@@ -42,7 +49,7 @@ impl Requirements {
 pub(crate) struct Checked {
     publish: RoutedPublish,
     pub(super) requirements: Requirements,
-    /// The targets, and the queues to which they pass the message on.
+    /// The targets, and the queues to which they dead-letter the message at once.
     pub(super) reached: BTreeSet<QueueId>,
     /// The targets that were left out, or that may drop this message or another one to make room.
     pub(crate) missed: BTreeSet<QueueId>,
@@ -101,6 +108,8 @@ impl Shard {
             .map(|prediction| prediction.target)
             .collect();
         let mut is_kept = false;
+        // The error to report if no target keeps the message. The initial value applies if there is
+        // no target at all.
         let mut error_if_not_kept = TargetError::from(TransferError::TargetDeleted);
         let mut refusals = Vec::new();
         let mut reached = BTreeSet::new();
@@ -123,6 +132,7 @@ impl Shard {
                 Err(error) if !self.is_overridden(target, error, requirements) => {
                     refusals.push(TargetError::new(target, error));
                 }
+                // This target does not refuse the message, but cannot be relied on to keep it.
                 Ok(Verdict::Takes(error) | Verdict::MayDrop(error)) if !options.allows_discard => {
                     // Prefer to report `WouldBeTransient`, because the option that overrides it is
                     // the least harmful.
@@ -130,6 +140,8 @@ impl Shard {
                         error_if_not_kept = TargetError::new(final_target, error);
                     }
                 }
+                // The target keeps the message, or the operator has accepted the risk that it does
+                // not.
                 Ok(_) | Err(_) => is_kept = true,
             }
             if matches!(outcome, Ok(Verdict::MayDrop(_)) | Err(_)) {
@@ -160,6 +172,9 @@ impl Shard {
     }
 
     /// Whether the operator's options allow the message to be stored despite this error.
+    ///
+    /// `allows_discard` overrides every error except a deleted target, an oversized message, busy
+    /// consumers that have not been waited for, and a full queue that rejects publishes.
     fn is_overridden(&self, id: QueueId, error: TransferError, requirements: Requirements) -> bool {
         requirements.options.allows_discard
             && !matches!(

@@ -1,5 +1,8 @@
-//! Keeps the messages of a replay in order: once a target has had no room for one message, later
-//! messages for it are refused too. The caller keeps this state between messages.
+//! Keeps messages in order when an operator replays them. Once a target queue has been too full for
+//! one message, later messages for that target are refused too, so that they cannot overtake it.
+//!
+//! The caller keeps this state between messages. Between requests, it is encoded in the *position*,
+//! the token from which a client continues the replay.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +27,8 @@ pub struct FullTargets {
 }
 
 impl FullTargets {
-    /// The errors that are remembered. A position stores an index into this list.
+    /// The errors that mean that a target is full or busy. A position encodes an error as its index
+    /// in this list, so the order must not change.
     pub const ERRORS: [TransferError; 5] = [
         TransferError::TargetFull,
         TransferError::TargetBusy,
@@ -44,7 +48,8 @@ impl FullTargets {
         }
     }
 
-    /// Refuses a message that would enter one of these targets.
+    /// Refuses a message that would enter one of the full targets. After the disk was full, every
+    /// message is refused.
     pub(crate) fn check(&self, publish: &RoutedPublish) -> Result<(), TargetError> {
         if self.has_disk {
             return Err(TransferError::DiskFull.into());

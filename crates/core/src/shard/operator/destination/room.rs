@@ -1,4 +1,6 @@
-//! Checks that a queue has room for a moved message and for those that are on their way to it.
+//! Checks that a queue's length limits allow a message that an operator moves into it, counting the
+//! other messages that will enter the queue first. Also checks that a message fits in a database
+//! document.
 
 use menzil_model::Message;
 
@@ -6,7 +8,8 @@ use crate::api::TransferError;
 use crate::publish_rules as rules;
 use crate::queue::Queue;
 
-/// The limit of `menzil-documents`, above which a collection truncates a payload.
+/// The maximum size of a payload in a database collection, which truncates larger ones. It must
+/// equal the limit in the `menzil-documents` crate.
 const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
 
 /// The length of `\u0000`, the longest escape of one byte in a JSON string.
@@ -21,7 +24,7 @@ pub(super) struct EarlierMessages {
 }
 
 impl EarlierMessages {
-    /// The entries of a queue that are not being delivered.
+    /// Counts the messages of a queue that are ready or wait for a retry delay.
     fn stored_in(queue: &Queue) -> Self {
         let index = &queue.index;
         Self {
@@ -31,10 +34,12 @@ impl EarlierMessages {
         }
     }
 
-    /// The entries that a queue has yet to dead-letter. Dead-lettering adds `growth_bytes` to each.
+    /// Counts the messages that a queue has yet to dead-letter. `growth_bytes` is the size of the
+    /// headers that dead-lettering adds to each.
     pub(super) fn waiting_in(queue: &Queue, growth_bytes: u64, now: u64) -> Self {
         let index = &queue.index;
         let mut waiting = Self::default();
+        // If any message is due to expire, assume the worst case, in which all of them are.
         if queue.settings.message_ttl == Some(0) || queue.next_expiry().is_some_and(|at| at <= now)
         {
             waiting = Self::stored_in(queue);
@@ -61,6 +66,9 @@ impl EarlierMessages {
 
 /// Checks that the queue stays within its limits with the earlier messages and this one.
 /// `is_delivered` says whether a consumer is certain to take the message at once.
+///
+/// The error is `TooLarge` if the message alone exceeds the limit, `TargetBusy` if consumers may
+/// soon free enough space, and otherwise `TargetFull`.
 pub(super) fn check_room(
     queue: &Queue,
     message: &Message,
@@ -69,20 +77,22 @@ pub(super) fn check_room(
 ) -> Result<(), TransferError> {
     let settings = &queue.settings;
     let size = queue.message_size_for_limit(message);
-    // A `drop-head` queue may drop a message when it is requeued. That is ignored for a queue with
-    // a limit of 0, which is meant to keep nothing.
+    // A `drop-head` queue may drop a message when it is requeued, so even a delivered message must
+    // fit. That is ignored for a queue that cannot hold one message of one byte, because such a
+    // queue is meant to keep nothing.
     let drops_on_requeue = queue.drops_head_on_overflow() && !settings.exceeds_length_limit(1, 1);
     if settings.bytes_max.is_some_and(|limit| size > limit) && (drops_on_requeue || !is_delivered) {
         return Err(TransferError::TooLarge);
     }
     if !is_delivered && rules::exceeds_limit(queue, rules::PendingTotals::NONE, size) {
-        // Entries such as due retries stay ready while their messages are read for a consumer.
+        // The queue may be full only until a disk read lets its consumers take the ready messages.
         if queue.index.is_reading_from_disk() && !queue.consumers.has_no_consumers() {
             return Err(TransferError::TargetBusy);
         }
         return Err(TransferError::TargetFull);
     }
 
+    // Check the limit again, this time including the messages that will enter the queue first.
     let mut count = earlier.count;
     let mut bytes = queue.size_for_byte_limit(earlier.body_bytes, earlier.total_bytes);
     if drops_on_requeue {
@@ -101,6 +111,7 @@ pub(super) fn check_room(
 /// Whether the body fits into a document both as base64 and as a JSON string.
 pub(super) fn fits_in_document(message: &Message) -> bool {
     let bytes = message.body_bytes();
+    // A small body fits even if every byte needs the longest escape.
     if bytes < DOCUMENT_BYTES_MAX / UNICODE_ESCAPE_BYTES {
         return true;
     }

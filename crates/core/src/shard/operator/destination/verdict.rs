@@ -1,7 +1,13 @@
-//! Predicts what each target does with a moved message.
+//! Predicts what each target does with a message that an operator moves, copies, replays or
+//! imports.
+//!
+//! A *target* is a queue, stream, MQTT session or database collection that the message is routed
+//! to. If the message would expire there at once, the prediction follows its dead letter to the
+//! *final targets*.
 //!
 //! Invariant: an outcome is an error unless the target is known to discard no other message at
-//! once. This module names every queue role and setting, so a new one needs a decision here.
+//! once. The patterns here list every queue role and setting, so that adding one fails to compile
+//! until its effect is decided.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +22,8 @@ use crate::queue::{Queue, QueueRole, Settings};
 use crate::shard::Shard;
 use crate::topology::{RouteDependency, Targets};
 
-/// The metadata that fits the smallest `frame_max`, 4096, with the headers that a delivery adds.
+/// The largest size of properties and internal metadata that every client can receive. It is the
+/// smallest `frame_max`, 4096, less space for the headers that a delivery adds.
 const METADATA_BYTES_MAX: usize = 3584;
 
 /// What a target does with a message that displaces no other message.
@@ -49,8 +56,9 @@ type Outcomes = Vec<(QueueId, Outcome)>;
 /// How a message gets to a target.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Path {
+    /// The operator's action puts the message into the target.
     Direct,
-    /// As a dead letter of a queue in which its TTL is 0.
+    /// The message arrives as the dead letter of a queue in which its TTL is 0.
     Expired,
 }
 
@@ -68,6 +76,7 @@ struct Predictor<'a, 'c> {
     cx: &'a Context<'c>,
     source: Source<'a>,
     requirements: Requirements,
+    /// The shard's routing buffer, which holds the last route that was computed.
     route: Targets,
     /// The targets that the message has reached so far.
     reached: BTreeSet<QueueId>,
@@ -117,6 +126,9 @@ impl Shard {
 
 impl Predictor<'_, '_> {
     /// Predicts the outcomes of a message that enters the target `id`.
+    ///
+    /// `qos_max` is the highest QoS that an MQTT target accepts. If the message must stay on disk,
+    /// nothing that it reaches through a transient queue counts as keeping it.
     fn outcomes(&mut self, id: QueueId, qos_max: u8, arrival: Arrival<'_>) -> Outcomes {
         let mut outcomes = self
             .outcomes_by_role(id, qos_max, arrival)
@@ -160,6 +172,7 @@ impl Predictor<'_, '_> {
             QueueRole::Classic => return self.queue_outcomes(queue, arrival),
             QueueRole::Stream(_) => self.stream_verdict(queue, arrival)?,
             QueueRole::Session(_) | QueueRole::SharedSubscription(_) => {
+                // An MQTT client is never assumed to take the message at once, hence `false`.
                 let room = check_room(queue, &arrival.publish.message, arrival.earlier, false);
                 shard.subscriber_verdict(
                     queue,
@@ -214,6 +227,8 @@ impl Predictor<'_, '_> {
         let is_unpredictable = match arrival.path {
             Path::Direct => dead_letters_at_once && !matches!(queue.role, QueueRole::Classic),
             Path::Expired => {
+                // Only one step of dead-lettering is followed, and limits are checked for only one
+                // copy of the message in each queue.
                 let is_reached_twice = !self.reached.insert(queue.definition.id);
                 let is_limited = queue.has_length_limit() || queue.role.is_database_ingest_queue();
                 dead_letters_at_once
@@ -247,12 +262,15 @@ impl Predictor<'_, '_> {
             return Ok(vec![(id, Ok(Verdict::Keeps))]);
         }
 
+        // A message that a consumer takes at once neither expires nor counts against a limit. If
+        // the consumers are only busy, waiting for them may achieve that.
         let has_consumers = arrival.path == Path::Direct && !queue.consumers.has_no_consumers();
         let is_idle =
             has_consumers && shard.queues.immediate_consumer_capacity(&shard.clients, id) > 0;
         let is_accepted = has_consumers && self.all_consumers_accept(queue, &publish.message);
         let is_delivered = is_idle && is_accepted;
         let should_wait = has_consumers && !is_idle && (is_accepted || options.allows_discard);
+        // Such a queue cannot hold even one message of one byte.
         let has_zero_limit = queue.settings.exceeds_length_limit(1, 1);
         if has_zero_limit {
             if should_wait && !has_waited {
@@ -381,6 +399,8 @@ impl Predictor<'_, '_> {
             path: Path::Expired,
             earlier: EarlierMessages::waiting_in(queue, growth_bytes, self.cx.now),
         };
+        // The errors are restated for the queue that the operator chose, which is not the one that
+        // is full.
         recipients(&next)
             .flat_map(|(id, qos_max)| self.outcomes(id, qos_max, arrival))
             .map(|(id, outcome)| match outcome {

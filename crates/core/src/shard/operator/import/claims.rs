@@ -3,6 +3,10 @@
 //!
 //! Consumers trust them, and replays and dead letters are routed by them, so the importer needs the
 //! permission to publish with each.
+//!
+//! A *claim* is one such pair of an exchange and a routing key. A message's *notes* are the
+//! internal metadata that the broker stores with it, and its *copy keys* are the additional routing
+//! keys in `CC` and `BCC`.
 
 use bytes::Bytes;
 use menzil_model::{Message, Name, Properties};
@@ -44,6 +48,8 @@ impl Shard {
             &[import.routing_key],
             &copy_keys,
         )?;
+        // An MQTT topic name is a claim too: it is translated into a routing key on the message's
+        // MQTT exchange, or else on the default MQTT exchange.
         if let Some(notes) = TopicNotes::read(import.notes) {
             let sessions = &self.settings.sessions;
             let mut key = Vec::new();
@@ -58,7 +64,8 @@ impl Shard {
             ));
         }
 
-        // A replay trusts the origins in a history that the broker wrote.
+        // A dead letter can be replayed to the origins in its `x-death` history. Entries that are
+        // marked as written by a client are not trusted for that, so they need no check.
         for death in LastDeath::candidates(&message).filter(|death| !death.is_from_client) {
             let mut keys = death.cc_keys;
             keys.push(death.routing_key);
@@ -89,15 +96,19 @@ fn without_body(import: &Import<'_>) -> Message {
     Message::copied(import.exchange, import.routing_key, import.properties, &[]).with_notes(&notes)
 }
 
-/// The `CC` and `BCC` keys. Validation refuses a message in which either header is malformed.
+/// Returns the message's `CC` and `BCC` keys. A malformed header is ignored here, because
+/// validation refuses such a message later.
 fn copy_keys_of(message: &Message) -> Vec<Bytes> {
     let properties = Properties::of_stored(message.properties());
     let keys = RoutingKeys::new(message.routing_key(), &properties)
         .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()))
         .with_extra_keys(DeadLetterMetadata::from_message(message).bcc_keys());
+    // The first key is the routing key itself.
     keys.iter().skip(1).map(Bytes::copy_from_slice).collect()
 }
 
+/// Adds a claim on `exchange` for each of `keys` and `copy_keys`. Fails if there would be too many
+/// claims.
 fn add_claims(
     claims: &mut Vec<Claim>,
     exchange: &[u8],

@@ -48,6 +48,7 @@ pub(super) fn checked_message(
 /// Whether an `expiration` could come from an MQTT Message Expiry Interval. Release 0.3.0 stores
 /// any such interval, even one above the limit of `expiration`.
 fn is_mqtt_expiry(expiration: &[u8]) -> bool {
+    // An MQTT interval is a 32-bit number of seconds, and `expiration` is in milliseconds.
     str::from_utf8(expiration)
         .ok()
         .and_then(|text| text.strip_suffix("000"))
@@ -76,13 +77,16 @@ fn check_envelope(import: &Import<'_>) -> Result<(), Refusal> {
     Err(Refusal::InvalidImport(problem))
 }
 
-/// Validates the message's notes, its internal metadata. They are encoded again, so that they
-/// cannot name queues or mark a batch of a stream.
+/// Validates the message's notes, the internal metadata that the broker stores with it, and returns
+/// them encoded again. Only the fields that are safe to import are kept, so forged notes cannot
+/// name target queues or make the message look like a batch of stream messages.
 fn checked_notes(import: &Import<'_>, is_unverified: bool) -> Result<Vec<u8>, Refusal> {
     let mut metadata = DeadLetterMetadata::from_notes(import.notes);
     if is_unverified {
         metadata = metadata.with_unverified_origin();
     }
+    // The notes of an MQTT message wrap these other notes, together with its topic name and
+    // properties.
     let others = metadata.encode_for_import(&Properties::of_stored(import.properties));
     let Some(topic_notes) = TopicNotes::read(import.notes) else {
         return Ok(others);
