@@ -23,6 +23,7 @@ pub(crate) struct ConsumerList {
     rules: Option<Box<DispatchRules>>,
 }
 
+/// The state of a queue whose dispatch needs more than round-robin.
 #[derive(Debug, Default)]
 struct DispatchRules {
     /// The priority levels of the eligible consumers, highest first. No level is empty.
@@ -88,6 +89,7 @@ impl ConsumerList {
 
     #[inline]
     pub(crate) fn has_no_consumers(&self) -> bool {
+        // The first test is a shortcut. `count` also includes the consumers that are not active.
         self.eligible.is_empty() && self.count() == 0
     }
 
@@ -100,6 +102,8 @@ impl ConsumerList {
         self.rules.as_ref()?.single.as_ref()
     }
 
+    /// Adds a consumer. With `x-single-active-consumer`, it receives nothing until
+    /// [`ConsumerList::elect_active_consumer`] selects it.
     pub(crate) fn add(&mut self, added: ConsumerRef, priority: i64) {
         if priority != 0 && self.rules.is_none() {
             self.rules = Some(Box::new(DispatchRules {
@@ -138,6 +142,7 @@ impl ConsumerList {
             return;
         };
         rules.remove_at(at);
+        // Return to plain round-robin once only the default priority is left.
         if !rules.groups && rules.levels.iter().all(|level| level.priority == 0) {
             self.rules = None;
         }
@@ -182,6 +187,8 @@ impl ConsumerList {
         self.rotate_round_robin(at, 0);
     }
 
+    /// Rotates the consumer at `at` to the front of its priority level if `past` is 0, or to the
+    /// end if `past` is 1.
     #[inline(never)]
     fn rotate_round_robin(&mut self, at: usize, past: usize) {
         match &self.rules {
@@ -337,6 +344,8 @@ impl SingleActiveConsumers {
         let next = self.waiting.first().copied();
         match (self.active, next) {
             (Some(active), Some(next)) if next.priority > active.priority => {
+                // A consumer with a higher priority takes over only after the active one has
+                // settled its deliveries. Until then, neither receives entries.
                 if has_unacked(active.recipient) {
                     return None;
                 }

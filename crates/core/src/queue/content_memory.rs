@@ -6,6 +6,9 @@
 //! every message.
 //!
 //! Invariant: every queue that contributes to the total is in the eviction list.
+//!
+//! To *evict* a message is to drop it from memory when it can be read again from disk. To *page
+//! out* a message that is not in the journal is to write it to temporary disk space first.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -28,7 +31,8 @@ pub(crate) struct QueueMemory {
 }
 
 impl QueueMemory {
-    /// Passes each field to `visit` as a number; see [`super::DormantSession`].
+    /// Passes each field to `visit` as a number, so that [`super::DormantSession`] can save or
+    /// restore it.
     pub(super) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
         visit(&mut self.bytes);
         visit(&mut self.pinned);
@@ -94,7 +98,7 @@ impl MessageMemory {
         has_changed
     }
 
-    /// Returns the limit on the entries that the readers of streams share.
+    /// Returns the memory limit, in bytes, for the entries that the readers of streams share.
     pub(crate) fn shared_stream_bytes_max(&self) -> u64 {
         self.bytes_max / 2
     }
@@ -117,9 +121,8 @@ impl MessageMemory {
         if has_consumers { self.bytes_max / 2 } else { 0 }
     }
 
-    /// Returns the memory that the queue may use when it gets a new message. One that is not on
-    /// disk yet may stay in memory even if the queue has no consumer. A lazy queue has a limit of
-    /// 0.
+    /// Returns the memory that the queue may use when it gets a new message. A message that is not
+    /// on disk may stay in memory even if the queue has no consumer. A lazy queue has a limit of 0.
     #[inline]
     pub(crate) fn memory_limit_for_entry(
         &self,
@@ -135,8 +138,10 @@ impl MessageMemory {
     pub(crate) fn page_out_messages(&mut self, id: QueueId, queue: &mut Queue, keeps_next: bool) {
         if !queue.index.page_out_messages(keeps_next) {
             self.refused.insert(id);
+            // Time 0 makes the first retry due at once.
             self.retry_at.get_or_insert(0);
         }
+        // The messages that are still in memory no longer count towards the shard's total.
         queue.memory.pinned = queue.index.pageable_bytes();
     }
 
@@ -155,7 +160,8 @@ impl MessageMemory {
         std::mem::take(&mut self.refused)
     }
 
-    /// Returns how many bytes a queue may read from disk at once.
+    /// Returns how many bytes a queue may read from disk at once. Half of the memory limit is
+    /// divided among the queues that hold messages.
     pub(crate) fn disk_read_batch_bytes(&self) -> u64 {
         let half = self.bytes_max / 2;
         let queue_count = self.eviction_list.len().max(1) as u64;
@@ -219,6 +225,8 @@ impl MessageMemory {
 
     /// Records that a queue evicted all the messages it could and still uses `bytes` of memory.
     pub(crate) fn record_eviction(&mut self, queue: QueueId, usage: &mut QueueMemory, bytes: u64) {
+        // `next_queue_to_evict` took the queue off the list. `record_usage` adds it again if it
+        // still uses memory.
         usage.is_listed = false;
         self.record_usage(queue, usage, bytes);
     }

@@ -43,7 +43,7 @@ pub struct QueueCounters {
 }
 
 impl QueueCounters {
-    /// Passes each counter to `visit`; see [`super::DormantSession`].
+    /// Passes each counter to `visit`, so that [`super::DormantSession`] can save or restore it.
     pub(super) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
         let Self {
             entered,

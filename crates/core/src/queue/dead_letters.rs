@@ -24,7 +24,7 @@ pub(crate) struct PendingDeadLetters {
     /// Entries for which dead-lettering has not been attempted yet, in order.
     untried: VecDeque<(Sequence, DeadLetterReason)>,
     /// The number of entries at the end of `untried` that are not yet recorded in the journal.
-    unrecorded: usize,
+    unjournaled_count: usize,
     /// The number of the first entry in `untried`. Entries are numbered in the order of insertion.
     next_number: u64,
     /// Entries that a target queue refused, keyed by their insertion number.
@@ -73,7 +73,7 @@ impl PendingDeadLetters {
 
     pub(crate) fn push(&mut self, sequence: Sequence, reason: DeadLetterReason) {
         self.untried.push_back((sequence, reason));
-        self.unrecorded += 1;
+        self.unjournaled_count += 1;
         // Retry the dead letters that wait for a route or for disk space: no event signals either,
         // and they must go before this one.
         self.wait_lists.retry_target_queue_now(NO_QUEUE);
@@ -81,7 +81,10 @@ impl PendingDeadLetters {
 
     /// Adds an entry that the journal already records as waiting to be dead-lettered.
     pub(crate) fn push_already_journaled(&mut self, sequence: Sequence, reason: DeadLetterReason) {
-        debug_assert_eq!(self.unrecorded, 0, "those that are written come first");
+        debug_assert_eq!(
+            self.unjournaled_count, 0,
+            "those that are written come first"
+        );
         self.untried.push_back((sequence, reason));
     }
 
@@ -110,13 +113,13 @@ impl PendingDeadLetters {
     /// Marks all entries as journaled. Returns how many of `untried` already were.
     fn mark_all_journaled(&mut self) -> usize {
         let journaled = self.journaled_count();
-        self.unrecorded = 0;
+        self.unjournaled_count = 0;
         journaled
     }
 
     /// Returns how many entries at the front of `untried` are recorded in the journal.
     fn journaled_count(&self) -> usize {
-        self.untried.len().saturating_sub(self.unrecorded)
+        self.untried.len().saturating_sub(self.unjournaled_count)
     }
 
     /// After recovery, forgets the pending dead letters whose entries are no longer in the queue.
@@ -171,9 +174,12 @@ impl PendingDeadLetters {
             .blocking_target_queues(attempt.number, targets)
     }
 
+    /// Removes the entry of a finished attempt.
     pub(crate) fn remove(&mut self, attempt: DeadLetterAttempt) {
         if attempt.waits_for.is_some() {
             self.refused.remove(&attempt.number);
+            // An empty list of queues removes the entry from all wait lists, so the retry time is
+            // unused.
             self.wait_lists
                 .set_queues_to_wait_for(attempt.number, &[], 0);
         } else {
@@ -183,13 +189,13 @@ impl PendingDeadLetters {
 
     fn pop_unattempted_entry(&mut self) {
         self.untried.pop_front();
-        self.unrecorded = self.unrecorded.min(self.untried.len());
+        self.unjournaled_count = self.unjournaled_count.min(self.untried.len());
         self.next_number += 1;
     }
 
     /// Whether the journal does not yet record that this entry waits to be dead-lettered.
     pub(crate) fn is_missing_from_journal(&self, attempt: DeadLetterAttempt) -> bool {
-        attempt.waits_for.is_none() && self.unrecorded == self.untried.len()
+        attempt.waits_for.is_none() && self.unjournaled_count == self.untried.len()
     }
 
     /// Makes a dead letter wait for `targets`, or for a route or disk space if
@@ -209,10 +215,12 @@ impl PendingDeadLetters {
         self.wait_lists
             .set_queues_to_wait_for(attempt.number, targets, retry_at);
         match attempt.waits_for {
+            // The queue that was being retried has refused again, so its whole list waits.
             Some(target) if targets.contains(&target) => {
                 let numbers = self.wait_lists.postpone_retry(target, retry_at);
                 return self.sequences_of_refused(&numbers);
             }
+            // The entry now waits only for other queues, and is already in `refused`.
             Some(_) => {}
             None => {
                 let entry = (attempt.sequence, attempt.reason);

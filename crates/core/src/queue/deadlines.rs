@@ -18,8 +18,9 @@ impl Queue {
         Some(now.saturating_add(ttl))
     }
 
-    /// Whether a new entry that expires at `expires_at` leaves the queue's timer as it is, and the
-    /// timer is not due. This holds for the entries behind the first under a queue's TTL.
+    /// Whether the queue's timer is set for a time after `now` and no later than `expires_at`, so
+    /// that a new entry with that expiry needs no change of the timer. With a per-queue TTL, this
+    /// is normally true for every entry but the first.
     #[inline]
     pub(crate) fn timer_covers_expiry(&self, now: u64, expires_at: u64) -> bool {
         self.timer.is_some_and(|at| now < at && at <= expires_at)
@@ -43,6 +44,8 @@ impl Queue {
     /// Returns a lower bound on when the first ready entry expires.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         let store = self.role.retention_state();
+        // Retained messages do not expire in a recent-history exchange, or while a replay reads
+        // them.
         if store.is_some_and(|store| store.retention.is_history || store.readers > 0) {
             return None;
         }

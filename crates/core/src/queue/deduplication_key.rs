@@ -19,6 +19,7 @@ pub(crate) fn deduplication_key_of(header: Option<&Name>, properties: &[u8]) -> 
     }
 }
 
+/// Hashes a header value together with its AMQP type tag. A void value gives no key.
 fn deduplication_key_of_value(value: Value<'_>) -> Option<MessageKey> {
     Some(match value {
         Value::Void => return None,

@@ -221,6 +221,7 @@ impl DeduplicationWindow {
         self.first += 1;
         if self.first - self.start == BLOCK_KEYS as u64 {
             self.start = self.first;
+            // If there is no full block, the exhausted keys are those in `tail`.
             if self.blocks.pop_front().is_none() {
                 self.tail.clear();
             }
@@ -245,7 +246,9 @@ impl DeduplicationWindow {
     }
 }
 
-/// Returns a key's partition of the hash table, and its hash.
+/// Returns a key's partition of the hash table, and its hash. A key is already a 128-bit hash, so
+/// its low half selects the partition and its high half is the hash within it. `partitions` is a
+/// power of two.
 fn partition_and_hash(key: MessageKey, partitions: usize) -> (usize, u64) {
     let low = u64::try_from(key.0 & u128::from(u64::MAX)).unwrap_or_default();
     let partition = usize::try_from(low & (partitions as u64).wrapping_sub(1)).unwrap_or_default();

@@ -1,7 +1,10 @@
 //! The compact form of an MQTT session that has no messages.
 //!
-//! Invariant: the queue that is rebuilt from it behaves like the one that it replaced. Only spare
-//! capacity, cached routes and what describes past entries are lost.
+//! Invariant: the queue that is rebuilt from the compact form behaves like the one that it
+//! replaced. Only spare capacity, cached routes and the arrival times of past entries are lost.
+//!
+//! Most counters and times of such a *dormant* session are 0, so only the others are stored.
+//! `Queue::visit_numbers` visits them in a fixed order, both to save and to restore them.
 
 use std::sync::Arc;
 
@@ -116,6 +119,7 @@ impl DormantSession {
 impl Queue {
     /// Whether this is an MQTT session whose whole state fits in a [`DormantSession`].
     pub(super) fn is_idle_session(&self) -> bool {
+        // Every field is named, so that adding a field forces a decision about it here.
         let Self {
             role,
             index,

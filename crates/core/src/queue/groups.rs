@@ -50,6 +50,7 @@ pub(crate) struct MessageGroups {
     hasher: FixedHasher,
     /// The groups that have unacknowledged or waiting entries.
     states: Map<MessageGroupKey, MessageGroupState>,
+    /// The scanned entries that are listed individually until their delivery, with their groups.
     waiting: BTreeMap<Sequence, MessageGroupKey>,
     /// Entries inserted behind the scan position `seen_below`, whose message group header has not
     /// been read yet.
@@ -208,6 +209,8 @@ impl MessageGroups {
                 last: Sequence(u64::MAX),
             });
         };
+        // An entry that is listed individually can be delivered. Otherwise the candidate is only
+        // the start of a skipped range, which must be searched for the group's next entry.
         let state = self
             .states
             .get(&group)
@@ -426,6 +429,8 @@ impl MessageGroups {
     /// Records that a requeued entry is ready again.
     pub(crate) fn record_requeue(&mut self, sequence: Sequence) {
         if let Some(group) = self.end_retry_delay(sequence) {
+            // An entry at or above the scan position needs no listing, because the scan will reach
+            // it.
             if sequence.0 < self.seen_below {
                 self.add_waiting_entry(sequence, group);
                 self.limit_tracked_entries();

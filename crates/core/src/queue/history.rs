@@ -14,7 +14,9 @@ pub(crate) struct DeliveryHistory {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct EntryDeliveryCounts {
     redelivered: bool,
+    /// The number of failed deliveries.
     failed: u16,
+    /// The number of deliveries that ended in a requeue, whether or not they failed.
     acquired: u16,
 }
 

@@ -130,6 +130,7 @@ impl DeliveredBeforeCrash {
             return true;
         };
         let at = classes.partition_point(|below| *below <= sequence.0);
+        // The first bound above the sequence applies only if it belongs to the same priority.
         let below = classes.get(at).copied();
         below.is_some_and(|below| {
             first_sequence_of_priority(Sequence(below)) == first_sequence_of_priority(sequence)
@@ -194,7 +195,7 @@ impl QueueIndex {
     }
 
     /// Loads the fields that an insertion needs into the CPU cache; see
-    /// [`super::Queue::prefetch_cache_lines`].
+    /// [`super::Queue::prefetch_cache_lines`]. The result has no meaning.
     #[inline]
     pub(crate) fn prefetch_cache_lines(&self) -> u64 {
         let last = self.packed_tail.last().map_or(0, |last| last.0);
@@ -249,6 +250,7 @@ impl QueueIndex {
             IndexPageContent::Plain(entries) => entries.len() as u64 * ENTRY_PACKED_BYTES,
         });
         let listed = self.head.len() + self.tail.len() + self.requeued.len();
+        // A delayed entry counts twice, because the checkpoint also has its retry time.
         let plain = listed as u64 + self.unsettled.len() + 2 * self.delayed_count();
         let tail = if self.packed_tail.is_empty() {
             0
@@ -342,6 +344,8 @@ impl QueueIndex {
             .or_else(|| self.head.back().map(LoadedItem::sequence))
     }
 
+    /// Appends an entry whose sequence is the highest so far. It goes to the head if that has room
+    /// and nothing follows it, and otherwise to the tail. A full tail becomes a page.
     #[inline]
     fn push_back(&mut self, item: QueueItem, content: Option<Arc<Message>>) {
         let is_packable = content.is_none() && item.can_be_stored_compactly();
@@ -605,6 +609,8 @@ impl QueueIndex {
         Some(self.mark_unacked(loaded))
     }
 
+    /// Records the delivery of an entry that the caller has taken from the ready entries. Returns
+    /// the entry, and its message unless the index must keep the only copy.
     #[inline]
     fn mark_unacked(&mut self, mut loaded: LoadedItem) -> (QueueItem, Option<Arc<Message>>) {
         self.subtract_from_totals(&loaded);
@@ -736,6 +742,7 @@ impl QueueIndex {
     /// sequence has one of the flags in `sent_bits`.
     pub(crate) fn set_delivered_before_crash(&mut self, below: Vec<u64>, sent_bits: u64, end: u64) {
         let last = below.last().copied().unwrap_or_default();
+        // If the highest bound has no priority bits, that one bound covers all entries.
         let is_one_class = first_sequence_of_priority(Sequence(last)) == 0;
         self.recovered = DeliveredBeforeCrash {
             below: last,
@@ -758,6 +765,8 @@ impl QueueIndex {
 
     /// Loads a page of entries from a checkpoint.
     pub(crate) fn load_entries_from_checkpoint(&mut self, packed: Packed, summary: PackedSummary) {
+        // The page can stay encoded only if it follows existing entries. Otherwise its entries are
+        // inserted one by one, without their messages.
         let is_last = self
             .last_ready_sequence()
             .is_some_and(|last| last < summary.first);

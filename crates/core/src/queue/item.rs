@@ -17,6 +17,7 @@ pub(crate) struct QueueItem {
     pub(crate) sequence: Sequence,
     /// The message's location in the journal or in temporary disk space; index 0 if only in memory.
     pub(crate) origin: Origin,
+    /// The sizes of the message, and the journal records that hold the chunks of a large body.
     pub(crate) extent: Extent,
     pub(crate) expires_at: Option<u64>,
     /// The journal records that the message is in this queue, so the entry survives a restart.
@@ -26,9 +27,9 @@ pub(crate) struct QueueItem {
     pub(crate) stays_unpacked: bool,
     /// The entry was delivered before, or may have been before a crash.
     pub(crate) redelivered: bool,
-    /// The number of failed deliveries, if the queue counts them. `acquired` also counts requeues
-    /// that were not failures.
+    /// The number of failed deliveries, if the queue counts them.
     pub(crate) failed: u16,
+    /// The number of deliveries that ended in a requeue, whether or not they failed.
     pub(crate) acquired: u16,
 }
 
@@ -57,6 +58,8 @@ impl QueueItem {
             origin: entry.origin,
             extent: entry.extent,
             expires_at: entry.expires_at,
+            // A paged-out message is only in temporary disk space, so it does not survive a
+            // restart.
             durable: durable && !is_paged(entry.origin.index),
             stays_unpacked: false,
             redelivered: false,
@@ -194,6 +197,7 @@ impl LoadedItem {
             return 0;
         };
         self.item.origin = origin;
+        // The pager stores the whole message, so the entry refers to no separate body chunks.
         self.item.extent.chunks = Chunks::default();
         self.evict_message()
     }

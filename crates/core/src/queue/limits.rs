@@ -17,6 +17,7 @@ impl Queue {
     /// than its payload.
     #[inline]
     pub(crate) fn size_for_byte_limit(&self, body_bytes: u64, total_bytes: u64) -> u64 {
+        // Only MQTT sessions and shared subscriptions have this delivery order.
         if matches!(self.order, DeliveryOrder::Session) {
             total_bytes
         } else {

@@ -1,4 +1,9 @@
-//! One queue: its settings, its order, its consumers.
+//! A queue with its settings, entries and consumers.
+//!
+//! An *entry* is a message's place in a queue. Its *sequence* determines the delivery order, and
+//! consists of an arrival counter and, in some queues, a priority, a time or flags (see `order`).
+//! Streams, MQTT sessions and the messages that exchanges hold are stored as queues too (see
+//! `role`).
 
 mod age;
 mod annotations;
@@ -114,12 +119,14 @@ pub(crate) struct Queue {
     /// `Some` if the queue has message groups.
     pub(crate) groups: Option<Box<MessageGroups>>,
     pub(crate) counters: QueueCounters,
+    /// The bounds below which the journal marks entries as possibly delivered.
     pub(crate) watermarks: DeliveryWatermarks,
     pub(crate) order: DeliveryOrder,
-    /// The upper bits of the sequence of a message without a priority. Not 0 only in a quorum queue
-    /// that applies priorities.
+    /// The upper bits of the sequence of a message without a priority. They are 0 except in a
+    /// quorum queue that applies priorities.
     default_class: u8,
-    /// The second of the last mark in `arrivals`, which every insertion compares.
+    /// The last second that `arrivals` has recorded. It is copied here because every insertion
+    /// compares it with the current time.
     arrival_second: u32,
     pub(crate) index: QueueIndex,
     pub(crate) delivery_counters: DeliveryCounters,
@@ -133,8 +140,8 @@ pub(crate) struct Queue {
     pub(crate) settings: Arc<Settings>,
     /// Owner of an exclusive queue.
     pub(crate) owner: Option<ConnectionId>,
-    /// When the queue was last used, for `x-expires` while it has no consumer. If the queue holds
-    /// an exchange's delayed messages: the time before which none is routed.
+    /// When the queue was last used, for `x-expires` while it has no consumer. In the queue of an
+    /// exchange's delayed messages, this is instead the time before which no message is routed.
     pub(crate) unused_since: u64,
     /// The queue has an exclusive consumer.
     pub(crate) exclusive_consumer: bool,
@@ -153,6 +160,7 @@ pub(crate) struct Queue {
     pub(crate) commit_wait: DeliveryCommitWait,
     /// How much of the time messages wait for consumers. `None` until one has had to wait.
     pub(crate) lag: Option<Box<ConsumerLag>>,
+    /// The headers that AMQP 1.0 consumers have added to entries.
     pub(crate) annotations: Option<Box<annotations::Annotations>>,
     pub(crate) arrivals: Arrivals,
 }
@@ -380,6 +388,7 @@ impl Queue {
                 Sequence(self.next_sequence.max(first_sequence_at_time(now).0) + pending)
             }
             DeliveryOrder::Due => self.sequence_for_due_time(now, self.next_sequence + pending),
+            // For an MQTT session, `priority` carries the entry's delivery flags.
             DeliveryOrder::Session => mqtt_session_sequence(self.next_sequence + pending, priority),
         }
     }
@@ -419,6 +428,7 @@ impl Queue {
     /// arrive.
     pub(crate) fn next_delivery_sequence(&self) -> Sequence {
         let head = self.index.head().map(|head| head.sequence);
+        // Assume that the next message has no priority, and that no other message is pending.
         let priority = self.order.effective_priority(0, || false);
         head.unwrap_or_else(|| self.sequence_for_new_message(priority, 0, 0))
     }
@@ -445,6 +455,8 @@ impl Queue {
         let below = self.watermarks.finish_recovery(next);
         self.index
             .set_delivered_before_crash(below, self.order.sent_on_arrival_flag_mask(), next);
+        // Recovery cannot tell which messages shovels and federation links have received, so it
+        // assumes that they have received all.
         let end = self.stream_end_offset();
         if let Some(stream) = self.role.stream_mut() {
             stream.forwarded_below = end;
@@ -455,6 +467,7 @@ impl Queue {
             // letters.
             pending.retain(|sequence| self.index.is_unacked(sequence));
         }
+        // Free the list if no dead letters remain.
         self.pending_dead_letters
             .take_if(|pending| pending.len() == 0);
     }

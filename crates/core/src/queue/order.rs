@@ -28,8 +28,8 @@ pub(crate) enum DeliveryOrder {
     Priority(u8),
     /// Highest priority first, with the fixed range of a quorum queue.
     Quorum {
-        /// The upper bits of the lowest priority that an entry has had, or of the default priority
-        /// if that is lower.
+        /// The highest class, and so the lowest priority, that an entry has had. It starts as the
+        /// class of the default priority.
         last_class: u8,
     },
     /// By arrival time, which the sequence encodes. Used for an exchange's retained messages.

@@ -122,6 +122,7 @@ impl EncodedIndexPage {
     /// reference, in no particular order. Returns whether any entry's message is paged out instead.
     pub(crate) fn for_each_journal_reference(&self, visit: &mut dyn FnMut(u64, u64)) -> bool {
         let mut has_paged = false;
+        // `needs` visits the ranges of record indexes that the encoded entries refer to.
         self.page.load_encoded_entries().needs(&mut |first, count| {
             if is_paged(first) {
                 has_paged = true;
@@ -131,6 +132,7 @@ impl EncodedIndexPage {
         });
         for entry in self.buffered_insertions() {
             has_paged |= is_paged(entry.origin.index);
+            // The durability flag (`true`) does not affect which records an entry refers to.
             for_each_journal_record_of(&QueueItem::from_stored_entry(entry, true), visit);
         }
         has_paged

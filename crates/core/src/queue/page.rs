@@ -42,7 +42,8 @@ pub(crate) enum IndexPageContent {
 }
 
 impl IndexPageContent {
-    /// The durable entries that have a delivery count, in order.
+    /// Returns the durable entries that have a delivery count, in order. Encoded entries are
+    /// decoded as those of a durable queue.
     pub(crate) fn items_with_delivery_count(&self) -> Vec<QueueItem> {
         let mut items = Vec::new();
         let mut add = |item: QueueItem| {

@@ -1,6 +1,9 @@
 //! The references to journal records and paged-out messages that removed entries held, until they
 //! are released. A late release only costs disk space for a while, so the references of a large
 //! removal (a purge or a queue deletion) are released in batches between other work.
+//!
+//! An *index page* is an encoded block of queue entries. It is unrelated to a *paged-out* message,
+//! which is in temporary disk space instead of the journal.
 
 use std::collections::VecDeque;
 
@@ -15,11 +18,11 @@ use crate::memory::IndexMemoryBudget;
 
 /// The most index pages of purged entries whose references to journal records are released in one
 /// batch.
-const PAGES_AT_ONCE: usize = 512;
+const INDEX_PAGES_PER_BATCH: usize = 512;
 
 /// A batch of releases ends once it has collected this many paged-out messages; the remaining index
 /// pages wait for a later batch.
-const PAGED_AT_ONCE: usize = 16_384;
+const PAGED_OUT_MESSAGES_PER_BATCH: usize = 16_384;
 
 /// References to journal records and paged-out messages that removed entries held and that are
 /// still to be released, so that the disk space can be reclaimed.
@@ -27,19 +30,20 @@ const PAGED_AT_ONCE: usize = 16_384;
 pub(crate) struct JournalReferencesToRelease {
     /// The shard has finished recovery and is in service. Before that, references to journal
     /// records are not released.
-    active: bool,
+    is_release_enabled: bool,
     /// Ranges of journal records whose reference counts are each to be decremented by one: the
     /// first index and the count.
     runs: Vec<(u64, u64)>,
+    /// Removed index pages whose entries have not been examined yet.
     pages: VecDeque<EncodedIndexPage>,
     /// Paged-out messages whose reference counts are each to be decremented by one.
-    paged: Vec<Origin>,
+    paged_out: Vec<Origin>,
 }
 
 impl JournalReferencesToRelease {
     /// Starts releasing the references that removed entries hold to journal records.
     pub(crate) fn enable_reference_release(&mut self) {
-        self.active = true;
+        self.is_release_enabled = true;
     }
 
     /// Schedules the release of one reference to each of the `count` journal records starting at
@@ -59,11 +63,12 @@ impl JournalReferencesToRelease {
         if !item.is_on_disk() {
             return;
         }
+        // A message without body chunks is a single journal record, which is the common case.
         if item.is_paged_out() {
-            self.paged.push(item.origin);
-        } else if self.active && item.extent.chunks.count == 0 {
+            self.paged_out.push(item.origin);
+        } else if self.is_release_enabled && item.extent.chunks.count == 0 {
             self.add_journal_record_range(item.origin.index, 1);
-        } else if self.active {
+        } else if self.is_release_enabled {
             for_each_journal_record_of(item, &mut |first, count| {
                 self.add_journal_record_range(first, count);
             });
@@ -72,7 +77,7 @@ impl JournalReferencesToRelease {
 
     fn add_removed_index_page(&mut self, page: IndexPage) {
         match page.form {
-            IndexPageContent::Packed(page) if self.active => self.pages.push_back(page),
+            IndexPageContent::Packed(page) if self.is_release_enabled => self.pages.push_back(page),
             IndexPageContent::Packed(_) => {}
             IndexPageContent::Plain(entries) => entries
                 .iter()
@@ -100,7 +105,7 @@ impl JournalReferencesToRelease {
             release(first, count);
         }
 
-        for _ in 0..PAGES_AT_ONCE {
+        for _ in 0..INDEX_PAGES_PER_BATCH {
             let Some(page) = self.pages.pop_front() else {
                 break;
             };
@@ -108,21 +113,21 @@ impl JournalReferencesToRelease {
             if has_paged_out {
                 page.for_each_entry(|StoredEntry { origin, .. }| {
                     if is_paged(origin.index) {
-                        self.paged.push(origin);
+                        self.paged_out.push(origin);
                     }
                 });
-                if self.paged.len() >= PAGED_AT_ONCE {
+                if self.paged_out.len() >= PAGED_OUT_MESSAGES_PER_BATCH {
                     break;
                 }
             }
         }
 
-        if !self.paged.is_empty()
+        if !self.paged_out.is_empty()
             && let Some(pager) = page_budget.message_pager()
         {
-            pager.release(&std::mem::take(&mut self.paged));
+            pager.release(&std::mem::take(&mut self.paged_out));
         }
-        if self.pages.is_empty() && self.pages.capacity() > PAGES_AT_ONCE {
+        if self.pages.is_empty() && self.pages.capacity() > INDEX_PAGES_PER_BATCH {
             self.pages = VecDeque::new();
         }
     }

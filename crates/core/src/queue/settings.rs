@@ -39,7 +39,7 @@ impl Overflow {
 pub(crate) struct DeadLetterSettings {
     /// `x-dead-letter-exchange`.
     pub(crate) exchange: Name,
-    /// `x-dead-letter-routing-key`; without one the message's own keys stay.
+    /// `x-dead-letter-routing-key`. If it is not set, a dead letter keeps its own routing keys.
     pub(crate) routing_key: Option<Name>,
     /// `x-dead-letter-strategy=at-least-once`.
     pub(crate) at_least_once: bool,
@@ -92,7 +92,7 @@ pub(crate) struct Deduplication {
     pub(crate) age: u64,
 }
 
-/// How much a stream retains; without limits, everything.
+/// The limits on the messages that a stream retains. A stream without limits retains all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StreamRetention {
     /// `x-max-length-bytes`.
@@ -118,7 +118,7 @@ pub(crate) struct Settings {
     pub(crate) message_ttl: Option<u64>,
     /// `x-expires` in milliseconds.
     pub(crate) expires: Option<u64>,
-    /// `x-max-priority`: the highest priority; 0 where the queue has none.
+    /// `x-max-priority`: the highest priority, or 0 if the argument is not set.
     pub(crate) priority_max: u8,
     /// `x-single-active-consumer`.
     pub(crate) single_active_consumer: bool,
@@ -128,7 +128,8 @@ pub(crate) struct Settings {
     pub(crate) counts_requeues: bool,
     /// `x-delivery-limit`: failed deliveries after which a message is dead-lettered.
     pub(crate) delivery_limit: Option<u64>,
-    /// The limit comes from an argument or a policy, and is not the default of a quorum queue.
+    /// Whether `delivery_limit` comes from an argument or a policy, and is not the default of a
+    /// quorum queue.
     pub(crate) has_explicit_delivery_limit: bool,
     /// `x-consumer-timeout` in milliseconds: how long a delivery may stay unsettled.
     pub(crate) consumer_timeout: Option<u64>,

@@ -44,6 +44,7 @@ const RUNS_SEARCHED_MAX: usize = 8;
 const RANGES_MAX: usize = 1024;
 
 impl SettleBatch {
+    /// Records that a client settled one entry.
     pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, reason: Why) {
         self.has_client_request = true;
         self.add_settlement(queue, single_range(sequence), reason);
@@ -122,6 +123,8 @@ impl SettleBatch {
         }
     }
 
+    /// Appends the batch to the journal without requesting a sync. `Fact::Returned` records
+    /// requeues, and `Fact::Dying` records entries that wait to be dead-lettered.
     fn write_records(&mut self, log: &mut dyn Log) {
         self.has_client_request = false;
         for (queue, entries) in self.requeued.drain(..) {
@@ -172,6 +175,8 @@ fn try_append_sequence(ranges: &mut Ranges, sequence: Sequence) -> bool {
     try_append_range(ranges, single_range(sequence))
 }
 
+/// Appends `range` to ascending ranges, and merges it with the last one if they are adjacent.
+/// Returns false if it is out of order, or if the list is empty or full.
 #[inline]
 fn try_append_range(ranges: &mut Ranges, range: Range) -> bool {
     let is_full = ranges.len() >= RANGES_MAX;

@@ -80,6 +80,7 @@ impl Queue {
             None => self
                 .index
                 .settle_run(first, count, context.releases, context.pool),
+            // Message groups must be updated for each entry, so nothing is settled in bulk.
             Some(_) => (0, false),
         };
         self.counters.acknowledged += acknowledged;

@@ -14,9 +14,10 @@ pub(crate) const NAMES_MAX: usize = 10_000;
 /// The stored offset of a consumer that resumes at offset 0. It is not shown to clients.
 pub(crate) const BEFORE_FIRST: u64 = u64::MAX;
 
-/// The user who owns the stream offset of a shovel or federation link is stored as the offset of a
-/// pseudo-consumer, named with this prefix and the link's name. This way a cluster member of
-/// version 0.2.0 preserves it too.
+/// The name prefix under which the owner of a shovel's or federation link's offset is stored.
+///
+/// The owner's hash is stored as the offset of a pseudo-consumer, whose name is this prefix
+/// followed by the link's name. A cluster member of version 0.2.0 therefore preserves it too.
 const OWNER_PREFIX: &[u8] = b"\xff\xff";
 
 /// An upper bound on what a checkpoint stores for a publisher, consumer or owner besides its name.
@@ -48,6 +49,7 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
+    /// Applies the change that the journal record at `index` describes.
     pub(crate) fn apply_change(&mut self, index: u64, change: StreamChange) {
         self.index = self.index.max(index);
         match change {
@@ -62,6 +64,7 @@ impl Stream {
                 Some(link) => insert_or_remove(&mut self.owners, link, offset),
                 None => insert_or_remove(&mut self.consumers, name, offset),
             },
+            // Regrouping rewrites the stream's entries, and changes none of this state.
             StreamChange::Regrouped { .. } => {}
         }
     }

@@ -1,8 +1,9 @@
 //! The queues of a shard, by ID and by slot. Idle MQTT sessions are stored as [`DormantSession`]s.
 //!
-//! Lookups hide the difference. A shared reference to a dormant session's queue is to a copy, which
-//! stays until the slot is compacted again. A mutable one makes the session resident. Only the
-//! methods for periodic scans leave dormant sessions out, and say so.
+//! A *resident* queue is a complete [`Queue`]; a *dormant* session is the compact form from which
+//! one can be rebuilt. Lookups hide the difference. An immutable lookup of a dormant session
+//! returns a rebuilt copy, which is kept until the slot is compacted again. A mutable lookup makes
+//! the session resident. Only the methods for periodic scans leave dormant sessions out.
 //!
 //! Invariant: a slot in use has either a resident queue or a dormant session.
 
@@ -90,7 +91,7 @@ impl QueueTable {
     #[inline]
     pub(crate) fn get_by_slot_mut(&mut self, index: SlotIndex, id: QueueId) -> Option<&mut Queue> {
         if self.resident.get_by_slot(index, id).is_none() {
-            return self.wake(index, id);
+            return self.make_resident(index, id);
         }
         self.resident.get_by_slot_mut(index, id)
     }
@@ -99,10 +100,10 @@ impl QueueTable {
     #[inline(never)]
     fn copy_of_dormant(&self, index: SlotIndex, id: QueueId) -> Option<&Queue> {
         let slot = self.dormant.get(index.position())?.as_deref()?.as_ref()?;
-        (slot.session.id == id).then(|| self.copy_in(slot))
+        (slot.session.id == id).then(|| self.cached_copy_of(slot))
     }
 
-    fn copy_in<'a>(&self, slot: &'a DormantSlot) -> &'a Queue {
+    fn cached_copy_of<'a>(&self, slot: &'a DormantSlot) -> &'a Queue {
         slot.copy
             .get_or_init(|| Box::new(self.rebuild(&slot.session)))
     }
@@ -110,7 +111,7 @@ impl QueueTable {
     /// Makes a dormant session resident. Returns `None` if the slot has no such session.
     #[cold]
     #[inline(never)]
-    fn wake(&mut self, index: SlotIndex, id: QueueId) -> Option<&mut Queue> {
+    fn make_resident(&mut self, index: SlotIndex, id: QueueId) -> Option<&mut Queue> {
         let place = self.dormant.get_mut(index.position())?.as_deref_mut()?;
         let DormantSlot { session, copy } = place.take_if(|slot| slot.session.id == id)?;
         let mut queue = copy
@@ -169,6 +170,7 @@ impl QueueTable {
     }
 
     pub(crate) fn len(&self) -> usize {
+        // A dormant session keeps its key in `resident`, so it is counted too.
         self.resident.len()
     }
 
@@ -191,7 +193,7 @@ impl QueueTable {
             .dormant
             .iter()
             .filter_map(|place| place.as_deref()?.as_ref())
-            .map(|slot| (&slot.session.id, self.copy_in(slot)));
+            .map(|slot| (&slot.session.id, self.cached_copy_of(slot)));
         self.resident.iter().chain(dormant)
     }
 
@@ -242,7 +244,8 @@ impl QueueTable {
         self.resident.is_tracking_changes()
     }
 
-    /// See [`SlotMap::next_slot_to_copy`].
+    /// Returns the next slot of an incremental copy, with its queue unless the slot is free. A
+    /// dormant session is rebuilt temporarily. See [`SlotMap::next_slot_to_copy`].
     pub(crate) fn next_slot_to_copy(&mut self) -> Option<(usize, Option<&Queue>)> {
         let (at, queue) = self.resident.next_slot_to_copy()?;
         let Some(Some(slot)) = self.dormant.get(at).and_then(Option::as_deref) else {

@@ -57,8 +57,8 @@ impl UnackedEntries {
         self.slots.back().is_none_or(|(last, _)| *last < sequence)
     }
 
-    /// Inserts ascending entries at the end; see [`UnackedEntries::is_before`]. `body_bytes` is
-    /// their total.
+    /// Appends entries in ascending order. [`UnackedEntries::is_before`] must be true for the first
+    /// of them. `body_bytes` is the total size of their bodies.
     #[inline]
     pub(crate) fn append(
         &mut self,
@@ -114,6 +114,8 @@ impl UnackedEntries {
             .or_else(|| self.out_of_order.get_mut(&sequence))
     }
 
+    /// Returns the position of the first slot at or after `sequence`. The two ends are tried first,
+    /// because most lookups are for the oldest or the newest entry.
     fn position_of(&self, sequence: Sequence) -> usize {
         match (self.slots.front(), self.slots.back()) {
             (Some((first, _)), _) if *first == sequence => 0,
@@ -129,7 +131,7 @@ impl UnackedEntries {
         sequence: Sequence,
         visit: impl FnOnce(&mut LoadedItem) -> R,
     ) -> Option<R> {
-        // The first slot of the deque is never empty.
+        // The oldest entry is the usual case, and is visited without moving it out of its slot.
         if self.slots.len() > 1
             && let Some((first, Some(loaded))) = self.slots.front_mut()
             && *first == sequence

@@ -19,7 +19,9 @@ use menzil_model::{QueueId, Sequence};
 #[derive(Debug, Default)]
 pub(crate) struct RefusedMessageLists {
     lists: BTreeMap<QueueId, RefusedMessageList>,
+    /// The retry time of each wait list, earliest first.
     times: BTreeSet<(u64, QueueId)>,
+    /// Each waiting message, paired with each target queue that it waits for.
     waits: BTreeSet<(Sequence, QueueId)>,
     /// The target queues whose waiting messages are being read from disk.
     loading: Vec<QueueId>,
@@ -113,6 +115,8 @@ impl RefusedMessageLists {
         }
     }
 
+    /// Removes a message from one wait list. The list has made progress, so its next disk read may
+    /// be twice as large.
     fn remove(&mut self, target: QueueId, sequence: Sequence) {
         self.waits.remove(&(sequence, target));
         let Some(list) = self.lists.get_mut(&target) else {

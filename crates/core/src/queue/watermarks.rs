@@ -4,6 +4,9 @@
 //! they are flagged as redelivered after a crash. It runs ahead of the actual deliveries, so that
 //! one fact serves many. In a priority queue it covers only one priority. Otherwise one delivery
 //! could mark the whole backlog of other priorities as redelivered after a crash.
+//!
+//! The *lookahead* is the number of entries by which a watermark runs ahead. A priority is
+//! identified by its *start*, the lowest sequence that an entry of that priority can have.
 
 use menzil_model::Sequence;
 
@@ -12,7 +15,7 @@ use super::order::{DeliveryOrder, first_sequence_of_priority};
 /// The most entries that one journal record marks as possibly delivered before they are sent. The
 /// first record covers one entry and each further one twice as many, so a crash flags few entries
 /// of a barely consumed backlog as redelivered.
-const DELIVERING_AHEAD: u64 = 4096;
+const LOOKAHEAD_MAX: u64 = 4096;
 
 /// The watermark below which entries count as possibly delivered after a crash: its last two
 /// journaled values, each with its journal index, and the position of the actual deliveries.
@@ -29,7 +32,7 @@ struct DeliveryWatermark {
     delivered_below: u64,
     /// How many entries the journal last marked as possibly delivered before they were sent; 0 if
     /// it marks only actual deliveries.
-    ahead: u64,
+    lookahead: u64,
 }
 
 impl DeliveryWatermark {
@@ -52,8 +55,10 @@ impl DeliveryWatermark {
         self.below.max(self.delivered_below) == self.start()
     }
 
+    /// Applies the journal record at `index`. Raising the watermark doubles the lookahead, up to
+    /// its maximum. Any other record resets the lookahead.
     fn set_journaled_watermark(&mut self, below: u64, index: u64) {
-        self.ahead = if below > self.below {
+        self.lookahead = if below > self.below {
             self.next_lookahead_count()
         } else {
             0
@@ -67,12 +72,12 @@ impl DeliveryWatermark {
     /// Returns a new watermark once `sequence` has used up half of the last lookahead.
     #[inline]
     fn next_watermark_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
-        (sequence.0 + self.ahead / 2 >= self.below)
+        (sequence.0 + self.lookahead / 2 >= self.below)
             .then(|| Sequence(sequence.0 + self.next_lookahead_count()))
     }
 
     fn next_lookahead_count(&self) -> u64 {
-        (2 * self.ahead).clamp(1, DELIVERING_AHEAD)
+        (2 * self.lookahead).clamp(1, LOOKAHEAD_MAX)
     }
 
     /// Returns the new bound for the journal that marks only entries up to `sequence` as delivered.
@@ -96,12 +101,14 @@ impl DeliveryWatermark {
         (self.delivered_below < self.below).then_some(Sequence(self.delivered_below))
     }
 
+    /// Counts the marked entries before `next` as delivered. Recovered records are committed, so no
+    /// delivery has to wait for them.
     fn finish_recovery(&mut self, next: u64) {
         self.delivered_below = self.below.min(next);
         self.earlier_below = self.below;
         self.index = 0;
         self.earlier_index = 0;
-        self.ahead = 0;
+        self.lookahead = 0;
     }
 }
 
@@ -161,7 +168,8 @@ impl DeliveryWatermarks {
         }
     }
 
-    /// Passes each number of a queue without priorities to `visit`; see [`super::DormantSession`].
+    /// Passes each field of the current watermark to `visit`, so that [`super::DormantSession`] can
+    /// save or restore it. A session has no priorities, and so no other watermarks.
     pub(super) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
         let DeliveryWatermark {
             below,
@@ -169,7 +177,7 @@ impl DeliveryWatermarks {
             earlier_below,
             earlier_index,
             delivered_below,
-            ahead,
+            lookahead,
         } = &mut self.current;
         for number in [
             below,
@@ -177,7 +185,7 @@ impl DeliveryWatermarks {
             earlier_below,
             earlier_index,
             delivered_below,
-            ahead,
+            lookahead,
         ] {
             visit(number);
         }
@@ -186,6 +194,7 @@ impl DeliveryWatermarks {
     /// Applies the journal record at `index`, which marks entries before `below` as possibly
     /// delivered.
     pub(crate) fn set_journaled_watermark(&mut self, below: Sequence, index: u64) {
+        // If the record is for another priority, make that priority's watermark the current one.
         if let Some(start) = self.other_priority_of(below) {
             let known = self
                 .others
@@ -231,16 +240,16 @@ impl DeliveryWatermarks {
     /// Makes the next journal record for this entry's priority mark the maximum number of entries
     /// as possibly delivered in advance.
     pub(crate) fn maximize_watermark_lookahead(&mut self, sequence: Sequence) {
-        self.watermark_for_sequence_mut(sequence).ahead = DELIVERING_AHEAD;
+        self.watermark_for_sequence_mut(sequence).lookahead = LOOKAHEAD_MAX;
     }
 
     /// Marks an entry as possibly delivered by the journal record at `index`, which also enqueued
-    /// or assigned it. The result does not depend on `DeliveryWatermark::ahead`, which recovery
+    /// or assigned it. The result does not depend on `DeliveryWatermark::lookahead`, which recovery
     /// does not restore.
     pub(crate) fn mark_possibly_delivered(&mut self, sequence: Sequence, index: u64) {
         let mark = self.watermark_for_sequence_mut(sequence);
-        if sequence.0 + DELIVERING_AHEAD / 2 >= mark.below {
-            mark.set_journaled_watermark(sequence.0 + DELIVERING_AHEAD, index);
+        if sequence.0 + LOOKAHEAD_MAX / 2 >= mark.below {
+            mark.set_journaled_watermark(sequence.0 + LOOKAHEAD_MAX, index);
         }
     }
 
@@ -264,6 +273,7 @@ impl DeliveryWatermarks {
     fn other_watermark_mut(&mut self, start: u64) -> &mut DeliveryWatermark {
         let others = self.others.get_or_insert_default();
         let at = others.insert(DeliveryWatermark::starting_at(start));
+        // The position is always valid; the fallback only avoids a panic path.
         others.marks.get_mut(at).unwrap_or(&mut self.current)
     }
 

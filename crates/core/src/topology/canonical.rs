@@ -89,6 +89,7 @@ fn put_nested_value(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
 }
 
 fn put_array(out: &mut Vec<u8>, items: Items<'_>, depth: usize) {
+    // An empty top-level array has no length, so that it equals an empty table.
     if items.as_bytes().is_empty() && depth == 0 {
         out.put_u8(b'A');
         return;

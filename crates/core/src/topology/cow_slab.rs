@@ -17,8 +17,8 @@ type CowBlock<T> = Arc<Vec<Option<T>>>;
 /// Items per block. The first write to a block after a snapshot copies this many.
 const BLOCK_ITEMS: usize = if cfg!(test) { 2 } else { 32 };
 
-/// The size of the allocation that triggers a merge. Freeing at least 64 KiB makes glibc merge
-/// small chunks, and from 128 KiB it uses `mmap` instead.
+/// The size of the temporary allocation in [`CowSlab::merge_free_memory_near`]. Freeing at least 64
+/// KiB makes glibc merge small free chunks, and from 128 KiB it uses `mmap` instead.
 const MERGE_TRIGGER_BYTES: usize = 80 << 10;
 
 impl<T> Default for CowSlab<T> {
@@ -64,6 +64,7 @@ impl<T: Clone> CowSlab<T> {
         let block = self.blocks.get_mut(slot / BLOCK_ITEMS);
         if let Some(block) = block.and_then(Arc::get_mut) {
             block.reserve_exact(MERGE_TRIGGER_BYTES / size_of::<Option<T>>());
+            // `black_box` keeps the compiler from removing the unused allocation.
             std::hint::black_box(&mut *block).shrink_to(BLOCK_ITEMS);
         }
     }

@@ -56,6 +56,7 @@ impl QueueIndex {
         self.remove_sequence_ranges(ranges, &mut taken);
         let mut sequences: Vec<Sequence> = taken.entries.iter().map(LoadedItem::sequence).collect();
         sequences.sort_unstable();
+        // The removal subtracted the messages from the memory totals, but they stay in the index.
         for loaded in taken.entries {
             self.content_bytes += loaded.evictable_bytes();
             self.transient_bytes += loaded.item.memory_only_bytes();

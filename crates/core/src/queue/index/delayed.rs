@@ -1,4 +1,7 @@
 //! Requeued entries: their delivery counts and delayed retries.
+//!
+//! A `Returned` is the journal's record of one requeue, with the entry's delivery counts and the
+//! time at which its retry delay ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -99,6 +102,7 @@ impl QueueIndex {
         Some(loaded)
     }
 
+    /// Adds an entry to the ready ones at its original position, and marks it as redelivered.
     pub(super) fn make_entry_ready(&mut self, mut loaded: LoadedItem) {
         loaded.item.redelivered = true;
         loaded.is_loading = false;

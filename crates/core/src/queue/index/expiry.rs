@@ -111,6 +111,8 @@ impl QueueIndex {
         scan.due
     }
 
+    /// Scans the head, the pages and the tail of the queue in that order. A page is decoded only if
+    /// it may contribute an expired entry.
     fn scan_for_expired(&self, scan: &mut ExpiryScan) {
         let in_order = self.expiry.in_order;
         for loaded in &self.head {

@@ -78,6 +78,7 @@ impl DiskReadBatch {
             return true;
         }
         let bytes = loaded.item.extent.total_bytes;
+        // The first message is always accepted, so that one above the byte limit can be read.
         if bytes > self.bytes_left && !self.requests.is_empty() {
             return false;
         }
@@ -226,6 +227,8 @@ impl QueueIndex {
             None => find_entry_mut(&mut self.head, sequence),
         };
         let Some(loaded) = loaded.filter(|loaded| loaded.is_loading) else {
+            // No ready entry waits for the message, so it may have been read for a pending dead
+            // letter.
             return self.store_fetched_dead_letter(sequence, content);
         };
         loaded.is_loading = false;

@@ -17,7 +17,9 @@ pub(crate) struct MovedEntry {
     pub(crate) sequence: Sequence,
     pub(crate) placement: Placement,
     pub(crate) redelivered: bool,
+    /// The number of failed deliveries.
     pub(crate) failed: u16,
+    /// The number of deliveries that ended in a requeue, whether or not they failed.
     pub(crate) acquired: u16,
     /// The message group that an unacknowledged or delayed entry blocks.
     pub(crate) group: Option<u64>,
@@ -36,7 +38,8 @@ pub(crate) enum Placement {
     Delayed(u64),
 }
 
-/// The arguments of [`QueueIndex::set_delivered_before_crash`].
+/// Describes which entries may have been delivered before the last crash. The fields are the
+/// arguments of [`QueueIndex::set_delivered_before_crash`].
 #[derive(Debug)]
 pub(crate) struct RecoveredMarks {
     pub(crate) below: Vec<u64>,
@@ -83,6 +86,8 @@ impl QueueIndex {
             })
             .flat_map(|page| page.clone().into_entries(self.durable));
 
+        // The encoded tail has no redelivered entries, so it is skipped unless it may have
+        // transient ones.
         let tail_count = if may_be_transient {
             self.packed_tail.len()
         } else {
@@ -136,8 +141,11 @@ impl QueueIndex {
         })
     }
 
-    /// Adds the transient ones of these ascending entries, and gives the durable ones their state.
-    /// Afterwards no other entry is unacknowledged. `memory_limit` is as in [`QueueIndex::insert`].
+    /// Restores the entries that the previous leader transferred, which are in ascending order.
+    /// Transient entries are added to the index. Durable entries are already in it, and get their
+    /// delivery state back.
+    ///
+    /// Any other unacknowledged entry is requeued. `memory_limit` is as in [`QueueIndex::insert`].
     pub(crate) fn restore_entries(
         &mut self,
         entries: &[MovedEntry],
@@ -180,6 +188,7 @@ impl QueueIndex {
             Placement::Ready => self.make_entry_ready(loaded),
             Placement::Unacked => self.unsettled.insert(loaded),
             Placement::Delayed(at) => {
+                // `apply_requeue` delays only an entry that is already in the index.
                 self.unsettled.insert(loaded);
                 self.apply_requeue(&item.to_requeue_record(Some(at)));
             }
@@ -196,6 +205,7 @@ impl MovedEntry {
     /// Builds the transient entry, whose message is only in memory.
     fn load(&self, message: &Arc<Message>) -> LoadedItem {
         let entry = Entry {
+            // `QueueItem` does not keep the queue ID, so a placeholder is enough.
             queue: QueueId(0),
             sequence: self.sequence,
             expires_at: self.expires_at,

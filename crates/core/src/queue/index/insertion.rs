@@ -2,11 +2,12 @@
 //!
 //! When the sequence encodes a priority or a due time, entries arrive in any order, but often at a
 //! few positions: the end of each priority, or a few seconds from now. The first few insertions
-//! into a page are therefore buffered, and the next one opens the page: it becomes a plain list and
-//! stays open for later insertions. The least recently used open page is packed again. With random
-//! positions, a page is opened once for each full buffer. An oversized page is split just after the
-//! insertion point if it grows at one position, which leaves full pages behind, and otherwise in
-//! half.
+//! into an encoded page are therefore buffered. The next one decodes the page into a plain list,
+//! which stays decoded for later insertions. The least recently used decoded page is encoded again.
+//! With random positions, a page is decoded once for each full buffer.
+//!
+//! An oversized page is split just after the insertion point if it grows at one position, which
+//! leaves full pages behind, and otherwise in half.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,10 +20,10 @@ use crate::queue::page::{IndexPage, IndexPageContent};
 
 /// The most queue entries in index pages that stay decoded for insertions, excluding the most
 /// recently used page.
-const OPEN_ENTRIES_MAX: u64 = 2048;
+const DECODED_ENTRIES_MAX: u64 = 2048;
 
 /// The most index pages that stay decoded, so that entries can be inserted cheaply.
-const OPEN_PAGES_MAX: usize = 32;
+const DECODED_PAGES_MAX: usize = 32;
 
 /// An encoded index page buffers inserted entries up to the page size divided by this number. The
 /// buffer stays in memory even if no more entries arrive.
@@ -146,6 +147,7 @@ impl QueueIndex {
             }
             self.reencode_least_recent_pages(&mut decoded_pages.pages);
         }
+        // The page is borrowed again because re-encoding other pages needed the whole index.
         let Some(page) = self.pages.get_mut(at) else {
             return;
         };
@@ -153,6 +155,7 @@ impl QueueIndex {
         let position = page.insert(loaded, self.durable);
         let mut last = page.last;
         if page.count > entries_max {
+            // The page grows at one position if this entry directly follows the previous insertion.
             let grows_here =
                 tracked.is_some_and(|decoded| page.count_entries_up_to(decoded.newest) == position);
             let (cut, encodes_front) = if grows_here {
@@ -189,10 +192,10 @@ impl QueueIndex {
                 IndexPage::from_entries(back, &self.page_budget)?,
             )
         };
-        let open = if encodes_front { back.last } else { front.last };
+        let decoded_last = if encodes_front { back.last } else { front.last };
         *page = back;
         self.pages.insert(at, front);
-        Some(open)
+        Some(decoded_last)
     }
 
     /// Re-encodes the least recently used decoded index pages, until the limits allow decoding
@@ -206,7 +209,7 @@ impl QueueIndex {
         let mut entries: u64 = decoded_pages.iter().map(count_of).sum();
         let mut excess = 0;
         for decoded in decoded_pages.iter() {
-            if entries <= OPEN_ENTRIES_MAX && decoded_pages.len() - excess < OPEN_PAGES_MAX {
+            if entries <= DECODED_ENTRIES_MAX && decoded_pages.len() - excess < DECODED_PAGES_MAX {
                 break;
             }
             entries -= count_of(decoded);
@@ -223,7 +226,7 @@ impl QueueIndex {
 
     /// Checks the limits on decoded index pages, page sizes and insertion buffers; for tests.
     pub(super) fn check_index_page_invariants(&self) {
-        let is_open = |page: &&IndexPage| match &page.form {
+        let could_be_encoded = |page: &&IndexPage| match &page.form {
             IndexPageContent::Packed(_) => false,
             IndexPageContent::Plain(entries) => {
                 entries.iter().all(IndexPage::can_be_stored_compactly)
@@ -233,10 +236,10 @@ impl QueueIndex {
             .decoded_pages
             .as_ref()
             .map_or(&[][..], |decoded_pages| &decoded_pages.pages);
-        for page in self.pages.iter().filter(is_open) {
+        for page in self.pages.iter().filter(could_be_encoded) {
             assert!(tracked.iter().any(|decoded| decoded.last == page.last));
         }
-        assert!(tracked.len() <= OPEN_PAGES_MAX);
+        assert!(tracked.len() <= DECODED_PAGES_MAX);
         let entries_max = self.page_entries_max();
         assert!(self.pages.iter().all(|page| page.count <= entries_max));
         let buffered_max = self.buffered_insertions_max();

@@ -1,6 +1,9 @@
 //! The entries of a queue that arrived first.
 //!
 //! The entries of one priority are in order of arrival, so only the first of each is a candidate.
+//!
+//! An entry's *arrival counter* is its sequence without the bits for priority and flags. The oldest
+//! entry has the lowest counter.
 
 use std::collections::VecDeque;
 
@@ -12,10 +15,12 @@ use crate::queue::order::DeliveryOrder;
 use crate::queue::packed_page::EncodedIndexPage;
 use crate::queue::page::IndexPageContent;
 
-/// The ready entry that arrived first, possibly still to be found in some index pages.
+/// The unfinished search for the ready entry that arrived first. [`OldestReady::counter`] finishes
+/// it by decoding the pages that may hold an older entry.
 #[derive(Clone, Debug)]
 pub(crate) struct OldestReady {
     order: DeliveryOrder,
+    /// The lowest arrival counter that was found without decoding a page.
     counter: Option<u64>,
     /// The encoded pages in which a priority begins. They may be on disk.
     pages: Vec<EncodedIndexPage>,

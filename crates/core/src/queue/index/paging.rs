@@ -1,4 +1,6 @@
 //! Paging out the messages of a queue that are not in the journal.
+//!
+//! Paging out writes a message to temporary disk space and drops it from memory.
 
 use std::sync::Arc;
 
@@ -12,6 +14,7 @@ impl QueueIndex {
     /// Returns the memory used by messages that exist only in memory and could be paged out.
     #[inline]
     pub(crate) fn pageable_bytes(&self) -> u64 {
+        // The mask is 0 if there is no temporary disk space, and all ones otherwise.
         self.transient_bytes & self.pageable_mask
     }
 

@@ -52,6 +52,7 @@ impl QueueIndex {
     /// `requeued` map, unless that map already has an earlier entry of the range.
     fn decode_entries_in_range(&mut self, first: Sequence, last: Sequence) {
         let at = self.pages.partition_point(|page| page.last < first);
+        // If the range starts in the tail, make the tail a page, so that the code below applies.
         if at == self.pages.len() && self.last_ready_sequence() >= Some(first) {
             self.move_tail_to_index_pages();
         }
@@ -148,6 +149,7 @@ impl QueueIndex {
     }
 
     fn ready_entry_mut(&mut self, sequence: Sequence) -> Option<&mut LoadedItem> {
+        // This call moves the entry to the head or to `requeued` if it is in a page.
         self.first_ready_in_range(single_range(sequence))?;
         let requeued = self.requeued.get_mut(&sequence);
         requeued.or_else(|| find_entry_mut(&mut self.head, sequence))

@@ -1,4 +1,8 @@
 //! Removal of single entries and ranges of entries from a queue.
+//!
+//! Ready entries are in the *head* (the next ones to deliver), in the *index pages* behind it, in
+//! the *tail* (the newest ones), or in the map of requeued entries. Pages and the tail may be
+//! compactly encoded.
 
 use std::collections::VecDeque;
 
@@ -222,6 +226,8 @@ impl QueueIndex {
             let Some(range) = cursor.seek(first) else {
                 return;
             };
+            // Skip the pages before the range, remove the pages inside it whole, and decode only a
+            // page that it covers in part.
             if range.first > last {
                 at = self.pages.partition_point(|page| page.last < range.first);
             } else if range.first <= first && last <= range.last {

@@ -50,6 +50,7 @@ impl QueueIndex {
                 entries.push(loaded);
             }
 
+            // If any merged entry expires, queue order may no longer be the order of expiry.
             let expires_at = entries.iter().find_map(|loaded| loaded.item.expires_at);
             self.expiry.record_out_of_order_insert(expires_at);
             if let Some(page) = page {

@@ -1,5 +1,7 @@
 //! Delivery and settlement of entries with consecutive sequences, with the totals updated once for
 //! each run. The result is the same as for one entry at a time.
+//!
+//! A *run* is such a series of entries with consecutive sequences.
 
 use std::sync::Arc;
 
@@ -15,10 +17,13 @@ impl QueueIndex {
     /// were never delivered, their messages are in memory and no disk read is due.
     #[inline]
     pub(crate) fn next_run(&self) -> impl Iterator<Item = (&QueueItem, &Arc<Message>)> {
+        // Only the first contiguous part of the ring buffer is used, so the run may end early.
         let (front, _) = self.head.as_slices();
         let first = front
             .first()
             .map_or(Sequence(0), |loaded| loaded.item.sequence);
+        // There is no run if a requeued entry may come first, or if a later entry is
+        // unacknowledged.
         let is_in_order = self.requeued.is_empty() && self.unsettled.is_before(first);
         let count = if is_in_order {
             self.deliveries_until_read_ahead()

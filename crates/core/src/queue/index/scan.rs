@@ -79,6 +79,7 @@ impl QueueIndex {
     /// `expires_at` holds the arrival time.
     pub(crate) fn last_entry_before_time(&self, time: u64) -> Option<Sequence> {
         let is_before = |at: Option<u64>| at.unwrap_or_default() < time;
+        // Only the last page that starts before `time`, and the entries after it, need a search.
         let pages = self
             .pages
             .partition_point(|page| is_before(page.expires_first));

@@ -39,7 +39,8 @@ pub(crate) struct EntriesSnapshot {
 
 impl EntriesSnapshot {
     /// Returns the entries of the snapshot in order, and the number of entries that the queue had
-    /// from the first of them onward. It may read index pages from disk.
+    /// from the first of them onward. It may read index pages from disk. Each entry comes with the
+    /// end of its retry delay, if it has one.
     pub(crate) fn into_entries(self) -> (Vec<(LoadedItem, Option<u64>)>, u64) {
         let mut entries = self.entries;
         let mut remaining = self.remaining;
@@ -113,6 +114,7 @@ impl QueueIndex {
 
         let at = self.pages.partition_point(|page| page.last < first);
         let skipped_in_pages: u64 = self.pages.range(..at).map(|page| page.count).sum();
+        // The exact number is known for ready entries, and replaces the estimate that `add` made.
         snapshot.remaining = self.ready_count - skipped_in_pages - skipped as u64;
 
         // Share pages until they and the head are certain to hold enough entries. A page that

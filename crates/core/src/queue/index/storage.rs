@@ -74,6 +74,8 @@ impl QueueIndex {
 
         // The remaining ready entries are encoded, so their messages are only on disk.
         let encoded = self.ready_count.saturating_sub(ready.total.count);
+        // In a durable queue they are all persistent, unless some may have been paged out. In that
+        // case they must be decoded, which is done only within the limit on visits.
         let on_disk = if !self.durable || !may_be_paged {
             let bytes = self.ready_bytes.saturating_sub(ready.total.bytes);
             Some(Tally {
@@ -113,6 +115,8 @@ impl QueueIndex {
     }
 }
 
+/// Whether none of the page's messages is on disk. That is so if the memory of its memory-only
+/// messages equals that of all its messages.
 fn is_only_in_memory(page: &IndexPage) -> bool {
     page.transient_bytes == page.total_bytes + page.count * ENTRY_OVERHEAD_BYTES
 }

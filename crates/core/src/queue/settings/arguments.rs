@@ -3,6 +3,9 @@
 //! The order of checks decides which of several errors a client sees: the type of the dead-letter
 //! exchange, the queue's type, values in RabbitMQ's order, arguments of other queue types in the
 //! client's order, and last the arguments that RabbitMQ does not check or know.
+//!
+//! A number that follows an argument's name in a call is its minimum, and a second number is its
+//! maximum. Strings such as `invalid_overflow` are RabbitMQ's error tags.
 
 use menzil_model::{Escaped, Name, Table, Value};
 

@@ -69,6 +69,7 @@ impl RequestedSettings {
         let delayed_retry = self.delayed_retry();
         let delivery_limit = match self.delivery_limit {
             None => self.is_quorum.then_some(QUORUM_DELIVERY_LIMIT),
+            // A negative limit fails the conversion, and so means no limit.
             Some(limit) => u64::try_from(limit).ok(),
         };
         Settings {
