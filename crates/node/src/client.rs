@@ -4,6 +4,10 @@
 //! Invariants: [`Client::next`] returns no output before the journal has committed what it
 //! reveals. Unread outputs are bounded, deliveries by the connection's credit and confirms by
 //! [`UNCONFIRMED_MAX`]. A dropped client holds no message.
+//!
+//! A *batch* is one period for which the shard is locked. Its `touched` list collects the
+//! connections whose output must be flushed afterwards. *Credit* is the number of bytes that the
+//! shard may deliver before the client has read them.
 
 mod audit;
 mod batches;
@@ -57,9 +61,11 @@ pub struct Client {
     waiting: Option<(u64, Output)>,
     published: u64,
     confirmed: u64,
+    /// This publisher's state in the commit log's fair scheduling of publishers.
     turn: Turn,
     /// The unacknowledged deliveries from [`Client::get`].
     unsettled: Vec<DeliveryTag>,
+    /// The memory budget against which transfers and replays count the messages they read.
     reader: Option<Arc<Reader>>,
 }
 
@@ -137,9 +143,12 @@ impl Client {
         });
         let is_impersonator = identity.tags.has(Tag::Impersonator);
         client.in_batch(|batch, touched| {
+            // This only sets `is_impersonator`. A new connection has no consumers to review, so the
+            // permission check accepts everything.
             batch.review_connection(connection, is_impersonator, &mut |_| true, touched);
         });
         client.execute(Command::ChannelOpened(key));
+        // Discard the reply to the opening of the channel.
         client.next().await?;
         client.request(Request::ConfirmSelect { nowait: true });
         Ok(client)
@@ -163,7 +172,8 @@ impl Client {
         self.next().await
     }
 
-    /// As [`Client::ask`], but only if the condition holds. No command comes between the two.
+    /// Sends a request like [`Client::ask`] if the condition holds, and otherwise returns `None`.
+    /// The shard stays locked from the test of the condition to the request.
     pub async fn ask_if(
         &mut self,
         request: Request,
@@ -230,6 +240,8 @@ impl Client {
             .log
             .wait_for_turn(&self.shard.marks, &self.turn)
             .await;
+        // Wait while the journal is behind. `sleep` returns false if the node is stopping, which
+        // `send` then reports.
         loop {
             if let Some(reason) = self.node.blocked_reason() {
                 return Err(Failure::Unavailable(reason));
@@ -243,8 +255,9 @@ impl Client {
         Ok(self.published)
     }
 
-    /// Takes the head of a queue until [`Client::settle`]. It does not wait for a commit, so the
-    /// caller must sync the log before it passes the message on.
+    /// Fetches the first message of a queue, which stays unacknowledged until [`Client::settle`].
+    /// It does not wait for a commit, so the caller must sync the log before it passes the message
+    /// on.
     pub async fn get(&mut self, queue: Name) -> Result<Option<FetchedMessage>, Failure> {
         self.send(Request::Get {
             queue,
@@ -273,6 +286,7 @@ impl Client {
     /// Settles all messages of [`Client::get`].
     pub fn settle(&mut self, outcome: Settle) {
         let tags = std::mem::take(&mut self.unsettled);
+        // With `multiple`, the last tag settles its whole chunk. Chunks keep each batch short.
         for &delivery_tag in tags.chunks(SETTLED_AT_ONCE).filter_map(<[_]>::last) {
             self.request(match outcome {
                 Settle::Acknowledge => Request::Ack {

@@ -2,6 +2,10 @@
 //!
 //! Invariant: only committed records are moved. The catalog stores each outbox's cursor together
 //! with its records, so a crash or a failover neither loses nor repeats one.
+//!
+//! An *outbox* holds the numbered audit records in a virtual host's own log. Its *cursor* is the
+//! number of the last record that the catalog has. A record that no outbox can take is *deferred*:
+//! it waits in memory. One *round* of collection moves both kinds of record.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +21,7 @@ use crate::driver::shard_driver::ShardDriver;
 use crate::metadata::catalog::audit::{Record, Stage, Trail};
 use crate::metadata::changes::{CatalogLock, ChangeError};
 
+/// The name of the request with which one node asks the others to collect their records.
 const SERVICE: &str = "audit-collect";
 /// The shortest time between two changes of the catalog, however many records arrive.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -48,6 +53,8 @@ pub fn append(node: &Node, shard: Option<&ShardDriver>, record: &Record) -> bool
     if !is_added {
         node.defer_audit_record(record.clone());
     } else if record.stage() != Stage::Begun {
+        // A request that has only begun does not wake the collector, because another record follows
+        // when it ends.
         node.audit.added.notify_one();
     }
     is_added
@@ -65,6 +72,7 @@ pub async fn commit(node: &Arc<Node>, shard: Option<&ShardDriver>, record: Recor
             }
             node.defer_audit_record(record);
         }
+        // The record is deferred, so try to store it directly in the catalog.
         has_current_catalog(node) && collect_local(node).await
     };
     timeout(COMMIT_TIMEOUT, committed).await.unwrap_or(false)
@@ -72,6 +80,7 @@ pub async fn commit(node: &Arc<Node>, shard: Option<&ShardDriver>, record: Recor
 
 /// Writes the records that still wait in memory to the server's log. Call it at the end of a stop.
 pub fn discard_deferred(node: &Node) {
+    // Dropping the old value logs its records.
     *node.audit.deferred.lock() = DeferredRecords::default();
 }
 
@@ -116,6 +125,7 @@ pub(crate) async fn collect_loop(node: Arc<Node>) {
             collect_local(&node).await
         };
         if !is_done {
+            // Records remain, so this task wakes itself for another round.
             node.audit.added.notify_one();
         }
         if !node.sleep(if is_done { PAUSE } else { RETRY_PAUSE }).await {
@@ -131,7 +141,7 @@ async fn collect_local(node: &Arc<Node>) -> bool {
     let node = Arc::clone(node);
     let round = tokio::spawn(async move {
         let _turn = turn;
-        // These are taken first, so that no record of a later round is older.
+        // The deferred records are taken first, so that no record of a later round is older.
         let mut deferred = std::mem::take(&mut *node.audit.deferred.lock());
         let (outboxes, is_complete) = committed_outboxes(&node).await;
         if outboxes.is_empty() && deferred.categories.is_empty() {
@@ -140,6 +150,7 @@ async fn collect_local(node: &Arc<Node>) -> bool {
         let stored = tokio::task::spawn_blocking(move || {
             let is_stored = store(&node, &outboxes, &deferred).is_ok();
             if is_stored {
+                // Records that are still in `deferred` when it is dropped are logged as lost.
                 deferred.categories.clear();
             } else {
                 let records_max = node.settings.audit_records_max;
@@ -185,13 +196,15 @@ fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result
         return Err(ChangeError::NoRoom);
     }
 
+    // No user makes this change, so the user name is empty.
     let lock = CatalogLock::take(node, &Name::empty());
     lock.check_granted()?;
     let mut draft = lock.draft();
     let trail = &mut draft.catalog.audit;
     let mut new = Vec::new();
 
-    // A deleted virtual host has no cursor, and a deposed leader's successor has its records.
+    // A shard counts as deleted if its virtual host was deleted, which leaves no cursor, or if
+    // another node now leads it and will collect its records.
     for outbox in outboxes.iter().filter(|outbox| !outbox.shard.is_deleted()) {
         take_new_records(trail, outbox, &mut new);
     }
@@ -206,6 +219,7 @@ fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result
     }
     lock.commit(draft)?;
     drop(lock);
+    // The catalog now has the records, so the outboxes can remove them.
     for Outbox { shard, records } in outboxes.iter().filter(|outbox| !outbox.shard.is_deleted()) {
         if let Some((last, _)) = records.last() {
             shard.with_batch(node, |batch, touched| {

@@ -1,4 +1,7 @@
 //! The volatile state of a node's audit trail.
+//!
+//! An audit record normally waits in the log of its virtual host, the *outbox*, until it is moved
+//! to the catalog. If no outbox can take it, it is *deferred*: it waits here in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +34,7 @@ pub(crate) struct DeferredRecords {
 #[derive(Default)]
 pub(crate) struct DeferredCategory {
     pub(crate) records: Vec<Record>,
-    /// The records that did not fit here either.
+    /// Counts the records that were evicted because too many were deferred.
     pub(crate) lost: Counts,
 }
 
@@ -40,7 +43,8 @@ impl DeferredRecords {
     pub(crate) fn push(&mut self, record: Record, records_max: u64) {
         let category = self.categories.entry(record.category()).or_default();
         category.add(record);
-        // Trimming visits every record, so it waits until there is a whole share too many.
+        // A category keeps as many records as `FULL_SHARES_MAX` full shares. Trimming visits every
+        // record, so it waits until the excess amounts to another full share.
         let records_per_share = category.records.len() / (FULL_SHARES_MAX + 1);
         if records_per_share as u64 >= records_max {
             category.trim(records_max);
@@ -80,8 +84,8 @@ impl Drop for DeferredRecords {
 }
 
 impl DeferredCategory {
-    /// Adds a record, which replaces the earlier stage of the same request. A withdrawal that finds
-    /// the earlier stage only removes it.
+    /// Adds a record. A request can be recorded when it begins and again when it ends, and the
+    /// later record replaces the earlier one. If the request was withdrawn, both are removed.
     fn add(&mut self, record: Record) {
         if record.revision.is_some()
             && record.stage() != Stage::Begun

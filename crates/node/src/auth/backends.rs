@@ -43,7 +43,7 @@ struct Step {
     authorization: Option<Box<dyn Backend>>,
 }
 
-/// The user name and credentials that a client presents.
+/// The user name and credentials that a client presents. They are not verified yet.
 #[derive(Clone, Copy)]
 pub(crate) struct Claim<'a> {
     pub(crate) user: &'a [u8],
@@ -73,9 +73,11 @@ pub(crate) enum Proof<'a> {
     AlreadyGiven,
 }
 
+/// The future result of a login at one backend.
 type Verdict<'a> = Pin<Box<dyn Future<Output = Result<Identity, LoginRefused>> + Send + 'a>>;
 
 trait Backend: Send + Sync {
+    /// Verifies the credentials, and returns the user's identity.
     fn identify<'a>(&'a self, clock: &'a Clock, claim: Claim<'a>) -> Verdict<'a>;
 
     /// The inverse of [`Authority::encode`]. `None` unless the backend grants that kind.
@@ -123,6 +125,8 @@ impl Backends {
         &self.internal.rehashes
     }
 
+    /// Adds a key for verifying tokens to every OAuth 2.0 backend. Fails if there is no such
+    /// backend, or if one rejects the key.
     pub(crate) fn add_signing_key(&self, id: &str, text: &str) -> Result<(), &'static str> {
         let outcomes = self
             .steps
@@ -170,6 +174,7 @@ impl Backends {
                         .check_source_address(identity.name.as_bytes(), claim.from)?;
                     return Ok(identity);
                 }
+                // `Credentials` is the generic refusal, which any other reason replaces.
                 Err(error) if refused == LoginRefused::Credentials || error.is_temporary() => {
                     refused = error;
                 }
@@ -211,6 +216,7 @@ impl Step {
             ..claim
         };
         let mut identity = authorization.identify(clock, claim).await?;
+        // The login still ends when its token expires or its password changes.
         identity.expires_at_ms = authenticated.expires_at_ms;
         identity.stamp = identity.stamp.or(authenticated.stamp);
         Ok(identity)

@@ -22,7 +22,8 @@ pub async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginR
     login_to(node, attempt, None).await
 }
 
-/// As [`login`], for a client that has already named its session.
+/// Authenticates a client like [`login`]. `session` holds the client identifier and the virtual
+/// host of an MQTT client, which the HTTP backend passes on.
 pub async fn login_to(
     node: &Node,
     attempt: Attempt<'_>,
@@ -68,7 +69,7 @@ async fn authenticate(
     node.backends.identify(&node.clock, claim).await
 }
 
-/// As [`login`], for a user who is already authenticated and needs no password.
+/// Logs in a user who is already authenticated, and therefore needs no password.
 pub async fn login_proved(
     node: &Node,
     user: &[u8],
@@ -93,8 +94,8 @@ pub async fn login_proved(
     verdict
 }
 
-/// As [`login`], with the first of a verified certificate's names that a backend knows. If there is
-/// none and `any_user` is set, an MQTT client is accepted under the first name.
+/// Logs in under the first name in a verified certificate that a backend knows. If there is none
+/// and `any_user` is set, an MQTT client is accepted under the certificate's first name.
 pub async fn login_certified(
     node: &Node,
     certificate: &Certificate,
@@ -125,7 +126,8 @@ pub async fn login_certified(
         }
     }
 
-    // The owner of a session is stored as a marker byte and the name.
+    // The owner of an MQTT session is stored as a marker byte and the name, so the name must leave
+    // one byte free.
     let is_storable = first.as_bytes().len() < Name::BYTES_MAX;
     let is_unknown = matches!(verdict, Err(LoginRefused::Credentials));
     if is_unknown && any_user && protocol.is_mqtt() && is_storable {
@@ -147,6 +149,7 @@ pub struct PendingLogin<'a> {
     /// The key for counting guesses. `None` for tokens, which cannot be guessed and often expire
     /// many at once.
     guesser: Option<u64>,
+    /// A hash of the password, by which a repeated guess is recognized.
     password: u64,
 }
 

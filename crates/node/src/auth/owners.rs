@@ -2,6 +2,10 @@
 //! to them. The supervisor of links makes the same checks for shovels and federation.
 //!
 //! Invariant: a rule is never deleted here, and a capture keeps its queue.
+//!
+//! An *ingest rule* stores messages in a collection. A *capture* keeps the unroutable messages of
+//! an exchange in a queue, by means of a policy. Their creators are recorded in the catalog's
+//! `links` section, keyed by virtual host, kind of definition and name.
 
 pub mod traces;
 
@@ -69,7 +73,8 @@ pub fn denied_captures(node: &Node, vhost: &Name) -> Vec<(Name, Denial)> {
         .collect()
 }
 
-/// Applies a change of the catalog to the virtual hosts that it concerns.
+/// Applies a change of the catalog to the virtual hosts that it concerns. `changed` is the whole
+/// new catalog, whose sections list the entries that have changed.
 pub(crate) fn after_change(node: &Node, changed: &Catalog) {
     apply_changed_rules(node, changed);
     apply_changed_rights(node, changed);
@@ -93,7 +98,8 @@ fn apply_changed_rules(node: &Node, changed: &Catalog) {
         }
     }
 
-    // A rule of the settings begins to split arrays when the feature level rises.
+    // A rule in the configuration file can split JSON arrays into documents only at a sufficient
+    // feature level, so a change of the cluster's state rebuilds the rules.
     let splits = node
         .settings
         .ingest_rules
@@ -167,7 +173,8 @@ pub(crate) fn review(node: &Node, shard: &ShardDriver) {
     for (exchange, denial) in denied_captures(node, vhost) {
         let policy = capture_name(&exchange);
         let was_running = shard.with_batch(node, |batch, touched| {
-            batch.clear_policy(&policy, false, touched)
+            let is_operator_policy = false;
+            batch.clear_policy(&policy, is_operator_policy, touched)
         });
         if was_running {
             // The exchange captures messages until its settings are recomputed.

@@ -29,7 +29,7 @@ pub struct TopicRules {
 #[derive(Debug, Default)]
 struct RuleSet {
     /// Whether there is an ACL file or `mqtt_topics`.
-    has_lists: bool,
+    has_acl_or_topics: bool,
     dynamic_security: Option<DynamicSecurity>,
     of_everybody: Vec<Rule>,
     of_anonymous: Vec<Rule>,
@@ -60,9 +60,9 @@ impl TopicRules {
         Ok(has_any.then_some(rules))
     }
 
-    /// The topic permissions of a client on the listener named `scope`; `None` if that has no
-    /// rules. An anonymous client gets the rules of the user that it is mapped to, but has no name
-    /// to substitute in patterns.
+    /// Returns the topic rights of a client on the listener named `scope`, or `None` if that
+    /// listener has no rules. An anonymous client gets the rules of the user that it is mapped to,
+    /// but has no name to substitute in patterns.
     pub fn rights_of(
         &self,
         scope: &[u8],
@@ -79,7 +79,7 @@ impl RuleSet {
     fn load(settings: &Settings, listener: &Settings) -> Result<Option<Self>, String> {
         let has_acl = !listener.mqtt_acl_file.as_os_str().is_empty();
         let mut rules = Self {
-            has_lists: has_acl || !settings.mqtt_topics.is_empty(),
+            has_acl_or_topics: has_acl || !settings.mqtt_topics.is_empty(),
             dynamic_security: DynamicSecurity::read(&listener.mqtt_dynamic_security_file)?,
             ..Self::default()
         };
@@ -100,7 +100,7 @@ impl RuleSet {
             }
         }
         acl::read(listener, &mut rules)?;
-        Ok((rules.has_lists || rules.dynamic_security.is_some()).then_some(rules))
+        Ok((rules.has_acl_or_topics || rules.dynamic_security.is_some()).then_some(rules))
     }
 
     fn of_user(&mut self, user: &str) -> &mut Vec<Rule> {
@@ -120,7 +120,14 @@ impl RuleSet {
             .map(Vec::as_slice)
             .unwrap_or_default();
         let name = (!is_anonymous).then_some(user);
-        let ordered = |file| Box::new(ordered::rules_of(file, client_id, name, self.has_lists));
+        let ordered = |file| {
+            Box::new(ordered::rules_of(
+                file,
+                client_id,
+                name,
+                self.has_acl_or_topics,
+            ))
+        };
         let mut rights = TopicRights {
             ordered: self.dynamic_security.as_ref().map(ordered),
             ..TopicRights::default()
@@ -132,6 +139,8 @@ impl RuleSet {
             .chain(anonymous_rules)
             .chain(user_rules)
         {
+            // A filter is widened if a name cannot be substituted literally. It then matches more
+            // than intended, so it may deny access but never grant it.
             match (rule.access, rule.pattern.fill(client_id, name)) {
                 (Access::Deny, Substitution::Exact(filter) | Substitution::Widened(filter)) => {
                     let code = rule

@@ -50,6 +50,7 @@ pub struct Users {
     /// catalog.
     #[doc(hidden)]
     pub topics: Arc<TopicAccess>,
+    /// The digests of the logins that have succeeded.
     verified: Mutex<HashSet<LoginDigest>>,
     cache_key: [u8; 64],
     checks: Arc<Checks>,
@@ -71,7 +72,8 @@ impl PasswordFingerprint {
 /// A keyed digest of user, stored hash and password.
 type LoginDigest = [u8; 64];
 
-/// A check gets the scope and the user as one name, with this byte between them. No scope has it.
+/// Separates the scope from the user name, which a password check receives as one string. A scope
+/// is the name of a listener with its own password files, and never has this byte.
 const SCOPE_SEPARATOR: u8 = b'/';
 
 /// The minimum size of the login cache, however low `connections_max` is.
@@ -156,7 +158,8 @@ impl Users {
         .await
     }
 
-    /// As [`Users::login`], taking turns with the logins of the attempt's protocol.
+    /// Checks a password like [`Users::login`], but queues the check under the attempt's protocol.
+    /// The scope is empty, so no listener's own files are used.
     pub(crate) async fn verify(&self, attempt: Attempt<'_>) -> Result<(), LoginRefused> {
         self.verify_in(attempt, &[]).await
     }
@@ -168,6 +171,7 @@ impl Users {
         let is_guest =
             self.look(|directory| matches!(directory.account(user), Some(Account::Guest)));
         let is_correct = if is_guest {
+            // The default password is public, so it needs no slow hash.
             self.login_digest(user, scope, &Secret::new("guest")) == digest
         } else {
             let cached = self.verified.lock().contains(&digest);
@@ -181,6 +185,7 @@ impl Users {
 
     /// A fingerprint of the user's stored password, or `None` for an unknown user.
     pub fn stamp(&self, user: &[u8]) -> Option<PasswordFingerprint> {
+        // With an empty scope and password, the digest depends only on the stored account.
         let digest = self.login_digest(user, &[], &Secret::new(""));
         if self.look(|directory| directory.account(user).is_none()) {
             return None;
@@ -188,8 +193,8 @@ impl Users {
         digest.first_chunk().copied().map(PasswordFingerprint)
     }
 
-    /// Whether a client that logged in with that stamp may stay connected. As in RabbitMQ, changing
-    /// a password through the API disconnects nobody.
+    /// Checks that a client that logged in with the password fingerprint `stamp` may stay
+    /// connected. As in RabbitMQ, changing a password through the API disconnects nobody.
     pub fn still_holds(
         &self,
         user: &[u8],
@@ -242,7 +247,7 @@ impl Users {
         Ok(())
     }
 
-    /// Queues the slow password hash check, and waits for its result.
+    /// Queues the slow check of the password hash, and returns whether the password is correct.
     async fn check(
         &self,
         digest: LoginDigest,

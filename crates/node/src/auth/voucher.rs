@@ -6,6 +6,10 @@
 //! ```
 //! Invariant: a voucher has no password or token, and grants nothing that the connection would have
 //! lost on its first node. It proves nothing by itself, so it is accepted only from a member.
+//!
+//! Such a description is a *voucher*. It lets a connection continue on a new leader without another
+//! login. An identity's `stamp` is the fingerprint of its password at login, which only internal
+//! users have.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -122,7 +126,7 @@ impl<'a> Verifier<'a> {
             identity.has_user_limits,
         ];
 
-        // The nodes' own clocks are not comparable.
+        // The expiry is sent as system time, because the nodes' own clocks are not comparable.
         let expiry_ms = identity.expires_at_ms.map_or(0, |at_ms| {
             at_ms
                 .saturating_add(system_ms())
@@ -166,8 +170,9 @@ impl<'a> Verifier<'a> {
         Ok(identity)
     }
 
-    /// Returns the password fingerprint for a rebuilt identity. A login from before its password
-    /// was cleared stays outdated, so that it ends no hold.
+    /// Returns the password fingerprint for a rebuilt identity. If the password was cleared after
+    /// the login, the result is `OUTDATED`. The user's queues then stay on hold, which keeps them
+    /// from expiring.
     fn stamp(&self, name: &[u8], at_login: Incarnation) -> Option<PasswordFingerprint> {
         let is_cleared = self.users.look(|directory| match directory.account(name) {
             Some(account @ Account::Catalog(user)) => {
@@ -184,7 +189,7 @@ impl<'a> Verifier<'a> {
     }
 
     /// Decodes a voucher. Returns `None` if it is malformed, or if this node lacks the backend that
-    /// granted the permissions.
+    /// granted the permissions. The incarnation is present only for an internal user.
     fn decode(&self, voucher: &[u8]) -> Option<(Identity, Option<Incarnation>)> {
         let reader = &mut Reader::new(voucher.strip_prefix(&[VERSION])?);
         let name = read_name(reader)?;

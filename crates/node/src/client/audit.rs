@@ -8,7 +8,7 @@ use super::Client;
 use crate::driver::Node;
 use crate::metadata::catalog::audit::Actor;
 
-/// Ends the attribution when it is dropped.
+/// A guard that attributes a client's actions to a user until it is dropped.
 pub struct Attribution {
     node: Arc<Node>,
     connection: ConnectionId,

@@ -24,8 +24,8 @@ impl Client {
         }
     }
 
-    /// Publishes all messages, or none if one is not permitted. Returns when the client may publish
-    /// again.
+    /// Publishes all messages, or none if one is not permitted. It then waits until the commit log,
+    /// which schedules publishers fairly, lets this client publish again.
     pub async fn publish_all(&mut self, messages: Vec<Publish>) -> Result<(), Failure> {
         if *self.node.stopping.borrow() {
             return Err(STOPPING);
@@ -47,8 +47,8 @@ impl Client {
         Ok(())
     }
 
-    /// As [`Client::next`], and also takes the committed outputs that follow. Those before a
-    /// refusal are passed to `on_output`.
+    /// Waits for the next output like [`Client::next`], and passes it and the committed outputs
+    /// that follow it to `on_output`. A refusal ends the batch with an error.
     pub async fn next_batch(&mut self, mut on_output: impl FnMut(Output)) -> Result<(), Failure> {
         on_output(self.next().await?);
         let committed = self.shard.marks.committed();
@@ -58,6 +58,7 @@ impl Client {
             let Some((_, output)) = self.waiting.take_if(|(after, _)| *after <= committed) else {
                 break;
             };
+            // Deliveries use flow-control credit, which is returned once for the whole batch.
             bytes += self.count(&output)?;
             on_output(output);
         }

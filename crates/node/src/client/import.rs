@@ -24,9 +24,12 @@ impl From<Failure> for ImportError {
 }
 
 impl Client {
-    /// Executes a publish of [`menzil_core::import`]. The caller must sync the log before it reports
-    /// the result. All messages of the request share the random `target.step`. `waits` counts
-    /// how often they have waited for consumers.
+    /// Imports one message, which is encoded as [`menzil_core::import`] describes. It retries while
+    /// the destination's consumers are busy. The caller must sync the log before it reports the
+    /// result.
+    ///
+    /// All messages of one request share the random `target.step` and the counter `waits`, which
+    /// limits their retries.
     pub async fn import(
         &mut self,
         publish: Publish,
@@ -50,7 +53,7 @@ impl Client {
         publish: &Publish,
         target: ImportTarget,
     ) -> Result<ImportedLine, ImportError> {
-        self.wait_for_room().await?;
+        self.wait_until_publishable().await?;
         let key = self.key;
         let request = Request::Publish(publish.clone());
         let imported = self.if_permitted(request, |_, batch, touched| {
@@ -66,7 +69,8 @@ impl Client {
         }
     }
 
-    async fn wait_for_room(&self) -> Result<(), Failure> {
+    async fn wait_until_publishable(&self) -> Result<(), Failure> {
+        // Yield to other tasks now and then, because the loop may never have to wait.
         tokio::task::consume_budget().await;
         loop {
             if *self.node.stopping.borrow() {

@@ -1,6 +1,10 @@
 //! Sends captured messages and dead letters back to where they came from.
 //!
 //! The queue is read as a [`Selection`], so messages that are not moved stay untouched.
+//!
+//! A *captured* message is an unroutable one that an exchange has kept in a queue. A *run* is the
+//! group of messages that one read of the selection returns. A *target* is a destination of a
+//! replayed message. It is *busy* if it is full but its consumers may soon free space.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,7 +65,8 @@ pub enum ReplayKind {
 pub struct Replayed {
     pub replayed: u64,
     pub missed: Missed,
-    /// Whether a wait for busy consumers has timed out, so that the options apply at once.
+    /// Whether a wait for busy consumers has timed out. After that, `allows_discard` and
+    /// `allows_full` apply without another wait.
     has_waited: bool,
     pub unroutable: u64,
     pub refused: u64,
@@ -84,7 +89,8 @@ pub struct Replayed {
     pub remaining: u64,
 }
 
-/// The stored messages for which a target was left out, or may have discarded a message.
+/// Counts the messages that were stored, but that did not reach one of their targets or may have
+/// made it discard another message.
 #[derive(Default)]
 pub struct Missed {
     pub messages: u64,
@@ -114,7 +120,8 @@ impl Replayed {
         self.tried() + self.skipped
     }
 
-    /// Counts one attempt. A failure is a missing permission.
+    /// Counts one attempt. The outer error is a failed permission check, and the inner one is a
+    /// refusal by the shard. A success lists the targets that the message missed.
     fn count(&mut self, outcome: &Result<Result<Vec<TargetName>, ReplayError>, Failure>) {
         match outcome {
             Ok(Ok(left_out)) => {
@@ -144,10 +151,11 @@ impl Client {
         };
         'runs: while let Some(after) = progress.next {
             work.selection.cursor.after = after;
-            if !self.renew_permissions(&work) {
+            if !self.reload_login(&work) {
                 progress.is_revoked = true;
                 break;
             }
+            // After some progress, a failure is reported with the counts instead of as an error.
             let run = match self.read_for_replay(work.selection.clone()).await {
                 Err(Failure::Refused(_)) if progress.scanned() > 0 => {
                     progress.is_revoked = true;
@@ -160,6 +168,8 @@ impl Client {
                 run => run?,
             };
             let read_at = Instant::now();
+            // `selected.skipped` is a running total within the run. This is the part already
+            // counted.
             let mut skipped = 0;
             for selected in &run.selected {
                 let unmoved = progress.scanned() - progress.replayed;
@@ -176,6 +186,7 @@ impl Client {
                 progress.next = Some(selected.position);
                 self.replay_one(&work, selected, &mut progress).await;
                 if read_at.elapsed() >= RUN_TIME_MAX {
+                    // Begin a new run, so that the permissions are checked again.
                     continue 'runs;
                 }
             }
@@ -190,7 +201,7 @@ impl Client {
     }
 
     /// Reloads the user's permissions. Returns false if the login has ended.
-    fn renew_permissions(&mut self, work: &ReplayWork) -> bool {
+    fn reload_login(&mut self, work: &ReplayWork) -> bool {
         let Some(identity) = (work.login)() else {
             return false;
         };
@@ -198,12 +209,14 @@ impl Client {
         true
     }
 
-    /// Reads on a blocking thread, if the user may. A deleted queue has no more messages.
+    /// Reads the next run on a blocking thread, within the memory budget of readers. A deleted
+    /// queue yields an empty run.
     async fn read_for_replay(&mut self, selection: Selection) -> Result<Run, Failure> {
         if *self.node.stopping.borrow() {
             return Err(STOPPING);
         }
         self.take_turn().await?;
+        // This request is not executed. It only serves to check the read permission.
         let get = Request::Get {
             queue: selection.name.clone(),
             no_ack: false,
@@ -223,6 +236,8 @@ impl Client {
         selected: &Selected,
         progress: &mut Replayed,
     ) {
+        // `origin` is the queue that dead-lettered the message. `is_verified` says whether the
+        // broker, rather than a client, recorded that.
         let (message, origin, is_verified) = match &work.kind {
             // Any queue can be replayed, so nothing proves that the message had no route.
             ReplayKind::Captured => (Arc::clone(&selected.message), Name::empty(), false),
@@ -253,7 +268,8 @@ impl Client {
         origin: Name,
         progress: &mut Replayed,
     ) {
-        // Over AMQP, a message for one queue is published to the default exchange.
+        // This request is only for the permission check. A replay to one queue needs the permission
+        // to publish to the default exchange, whose name is empty.
         let publish = match work.target {
             ReplayTarget::Queue => as_publish(&Message::copied(b"", origin.as_bytes(), b"", b"")),
             ReplayTarget::Exchange => as_publish(&message),
@@ -284,6 +300,7 @@ impl Client {
             let Ok(Some(Err(ReplayError::Refused(refusal)))) = &moved else {
                 break moved;
             };
+            // Do not wait again for a queue that was already found to be full.
             let has_refused = refusal
                 .queue
                 .is_some_and(|id| progress.full.queues.contains_key(&id));
@@ -303,6 +320,7 @@ impl Client {
 
         match outcome.transpose() {
             Some(outcome) => progress.count(&outcome),
+            // The message is no longer ready in the source queue.
             None => progress.skipped += 1,
         }
         if self.node.is_journal_behind() {
@@ -322,7 +340,8 @@ impl Client {
         if work.target == ReplayTarget::Exchange && !self.may_replay_to_exchange(message) {
             return false;
         }
-        // An exchange also routes to queues that did not dead-letter the message.
+        // Returning a verified dead letter to its queue needs no check of its publisher's rights.
+        // An exchange also routes to other queues, so there only an administrator is exempt.
         let is_exempt =
             is_verified && (work.target == ReplayTarget::Queue || work.is_administrator);
         is_exempt || self.check_provenance_of_copy(message).await.is_ok()

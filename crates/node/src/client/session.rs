@@ -26,14 +26,15 @@ pub struct Session {
     outputs: mpsc::UnboundedReceiver<(u64, SessionOutput)>,
     /// The output that waits for its commit.
     waiting: Option<(u64, SessionOutput)>,
+    /// This publisher's state in the commit log's fair scheduling of publishers.
     turn: Turn,
 }
 
 impl Session {
-    /// Opens or resumes the session. Unless it is clean, it never expires.
+    /// Opens or resumes the session of a bridge. Unless it is clean, it never expires.
     ///
     /// A stored session is resumed whatever its owner, because an import cannot recognise every
-    /// bridge's session. The bridge forwards only the messages that its topic lines match.
+    /// bridge's session. That is safe, because a bridge forwards only its configured topics.
     pub fn open(
         node: Arc<Node>,
         shard: Arc<ShardDriver>,
@@ -67,7 +68,7 @@ impl Session {
         Self::connect(node, shard, open)
     }
 
-    /// Opens a user's session, which ends with this client. `owner` is encoded.
+    /// Opens a user's session, which ends with this client. `owner` is an encoded [`SessionOwner`].
     pub fn open_temporary(
         node: Arc<Node>,
         shard: Arc<ShardDriver>,
@@ -105,8 +106,8 @@ impl Session {
         session
     }
 
-    /// Publishes from a session without subscriptions, and returns once that is committed. QoS 0
-    /// has no verdict.
+    /// Publishes from a session without subscriptions, and waits for the commit. Returns the
+    /// shard's verdict on the message, or `None` for QoS 0, which is not acknowledged.
     pub async fn publish_and_commit(
         &mut self,
         publish: &TopicPublish<'_>,
@@ -215,6 +216,7 @@ impl Session {
         }
         let committed = self.shard.marks.committed();
         let (after, output) = self.waiting.take_if(|(after, _)| *after <= committed)?;
+        // A `Copy` is a delivered message. Return the flow-control credit that it used.
         if let SessionOutput::Copy(copy) = &output {
             let connection = self.connection;
             let bytes = copy.borrowed(connection, after).credit_bytes();

@@ -1,7 +1,9 @@
 //! Moves, copies or deletes the messages of a [`Selection`] for a limited time.
 //!
-//! Other clients wait for at most one short hold of the shard, and for the commit of at most
-//! [`UNCOMMITTED_BYTES_MAX`] and one message.
+//! Messages are read in groups, called *runs*, and the shard is locked only briefly to act on them.
+//! Other clients wait for at most one such lock, and for the commit of at most
+//! [`UNCOMMITTED_BYTES_MAX`] and one message. A destination is *busy* if it is full but its
+//! consumers may soon free space.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -63,7 +65,7 @@ pub struct Transferred {
     /// Messages that were moved, copied or deleted.
     pub affected: u64,
     pub missed: Missed,
-    /// See [`TransferTarget::has_waited`].
+    /// Whether a wait for the consumers of a busy destination has timed out.
     pub has_waited: bool,
     pub scanned: u64,
     /// Messages that have expired, are no longer ready or cannot be read.
@@ -99,6 +101,7 @@ impl Client {
     /// Moves, copies or deletes the selected messages for a limited time. It fails only if it
     /// changed nothing. The caller must sync the log before it reports the result.
     pub async fn transfer(&mut self, mut work: Transfer) -> Result<Transferred, Failure> {
+        // The closure is empty, because only the permission check is needed here.
         self.if_all_permitted(work.requests(), |_, _, _| ()).await?;
         let mut deadline = None;
         let mut progress = Transferred {
@@ -127,6 +130,7 @@ impl Client {
         deadline: &mut Option<Instant>,
         progress: &mut Transferred,
     ) -> Result<(), TransferStop> {
+        // Wait for the readers' memory budget. `keep` then reserves what the run occupies.
         self.take_turn().await.map_err(TransferStop::Failed)?;
         let mut run = read_run(work.selection.clone(), self.reader.clone()).await?;
         self.keep(run.memory_bytes());
@@ -139,6 +143,8 @@ impl Client {
         let denial = self.keep_permitted(work, &mut run.selected).await;
         // The first read does not count, because the next call may have to repeat it.
         let deadline = deadline.get_or_insert_with(|| Instant::now() + WORK_TIME_MAX);
+        // The counts in `Selected` are running totals within the run. `scanned` is the total before
+        // the run, and `skipped` is the part of the run's total that is already counted.
         let scanned = progress.scanned;
         let mut skipped = 0;
         let mut rest = run.selected.as_slice();
@@ -190,6 +196,7 @@ impl Client {
             self.pace(progress).await?;
         }
 
+        // A denied message matters only if the requested count was not reached before it.
         match denial {
             Some(_) if progress.affected >= work.count => return Ok(()),
             Some(failure) => return Err(TransferStop::Failed(failure)),
@@ -288,7 +295,7 @@ impl Transferred {
 }
 
 impl Action {
-    /// `None` for a deletion.
+    /// Returns the queue that receives the messages, or `None` for a deletion.
     pub fn destination(&self) -> Option<&Destination> {
         match self {
             Self::Move(destination) | Self::Copy(destination) => Some(destination),
@@ -311,13 +318,15 @@ impl Transfer {
             no_ack: false,
         }];
         if let Some(destination) = self.action.destination() {
+            // This is an empty message for the default exchange, with the queue as its routing key.
             let message = Message::copied(b"", destination.name.as_bytes(), b"", b"");
             requests.push(as_publish(&message));
         }
         requests
     }
 
-    /// Acts on the first of the messages, for one hold of the shard. Returns how many it handled.
+    /// Acts on as many of the messages as fit into one lock of the shard. Returns how many it
+    /// handled, and the reason if the destination refused the next one.
     fn apply(
         &self,
         batch: &mut Batch<'_>,

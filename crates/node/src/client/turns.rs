@@ -1,4 +1,6 @@
 //! Counts the messages that a client reads for an operator towards the readers' budget.
+//!
+//! The budget limits the memory of all such reads. A *turn* is the permission for one read.
 
 use std::sync::Arc;
 
@@ -11,7 +13,7 @@ impl Client {
         self.reader = reader;
     }
 
-    /// See [`Reader::take_turn`].
+    /// Waits until the budget allows another read. See [`Reader::take_turn`].
     pub(super) async fn take_turn(&self) -> Result<(), Failure> {
         match &self.reader {
             Some(reader) => reader.take_turn().await.map_err(|_| STOPPING),
@@ -19,7 +21,7 @@ impl Client {
         }
     }
 
-    /// See [`Reader::keep`].
+    /// Reports how many bytes of the last read stay in memory. See [`Reader::keep`].
     pub(super) fn keep(&self, bytes: u64) {
         if let Some(reader) = &self.reader {
             reader.keep(bytes);

@@ -1,6 +1,9 @@
 //! Maintenance mode (drain): the node runs and can be managed, but serves no clients.
 //!
 //! The mode is not stored, so the restart that it usually prepares for ends it.
+//!
+//! In a cluster, a drain can be *deferred*: the node keeps its connections open until other nodes
+//! have taken over the leadership of its virtual hosts.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
@@ -46,7 +49,8 @@ impl Maintenance {
         maintenance
     }
 
-    /// Applies `mqtt_redirect`. Clients that are redirected temporarily return to their sessions.
+    /// Applies the setting `mqtt_redirect`. Only a temporary redirection is recorded, because only
+    /// then are clients expected to return to their sessions.
     pub fn set_redirect(&self, redirect: Redirect) {
         self.is_redirecting
             .store(redirect == Redirect::Temporary, Ordering::Release);
@@ -69,8 +73,8 @@ impl Maintenance {
         self.is_stopping.store(true, Ordering::Release);
     }
 
-    /// Whether a stop or a drain keeps clients from this node's virtual hosts. While those are
-    /// being moved, other nodes still admit their clients.
+    /// Whether a stop or a drain keeps all clients from this node's virtual hosts. A deferred drain
+    /// does not, because clients can still connect through other nodes.
     #[inline]
     pub(crate) fn locks_out(&self) -> bool {
         self.is_in_effect(Stage::Refusing) || self.is_stopping.load(Ordering::Acquire)
@@ -89,6 +93,8 @@ impl Maintenance {
         self.state() != Stage::Serving as u8
     }
 
+    /// Whether a new connection is refused. A connection that another node forwards is accepted
+    /// until the drain closes connections.
     pub(crate) fn refuses(&self, is_forwarded: bool) -> bool {
         self.closes_connections() || (!is_forwarded && self.is_draining())
     }
@@ -105,6 +111,7 @@ impl Maintenance {
     #[inline]
     fn is_in_effect(&self, stage: Stage) -> bool {
         let state = self.state();
+        // `DEFERRED` is the highest bit, so any smaller value does not have it.
         state >= stage as u8 && state < DEFERRED
     }
 

@@ -33,7 +33,7 @@ struct OpenChannels {
 impl ConnectionSlot {
     /// Admits a connection to a virtual host if permissions and limits allow it.
     /// [`OpenError::Down`] means that the authorization backend is unreachable, or that this node
-    /// no longer leads the virtual host. Any refusal renews the queues that the user has read.
+    /// no longer leads the virtual host.
     pub async fn take(
         node: &Arc<Node>,
         connection: &ConnectionHandle,
@@ -50,6 +50,8 @@ impl ConnectionSlot {
         if slot.is_ok() {
             connection.set_shard(shard);
         } else if !connection.protocol.is_mqtt() {
+            // Restart the expiry of the queues that the user has read, so that they are not deleted
+            // while their client is being refused.
             shard.batch(node).renew_queues_of(identity.name.clone());
         }
         slot
@@ -69,6 +71,8 @@ impl ConnectionSlot {
         let user = limited_user(identity);
         let user_max = user_limit(node, &user, Limits::CONNECTIONS);
         let (slot, local_count) = Self::count(node, user, shard, user_max)?;
+        // A user's limits apply to the whole cluster. The connection is counted here before the
+        // other nodes are asked, so that two logins cannot both take the last slot.
         if node.cluster.is_some() && node.catalog.read().user_limits.get([&slot.user]).is_some() {
             let elsewhere = Box::pin(cluster::refresh(node, &slot.user)).await;
             if let Some(limit) = user_max
@@ -100,7 +104,7 @@ impl ConnectionSlot {
         }
     }
 
-    /// As [`ConnectionSlot::resume`], for one of its channels.
+    /// Counts a channel of a resumed connection, without checking the limits.
     pub fn resume_channel(&mut self, channel: ChannelId) {
         if self.channels.get_or_insert_default().ids.insert(channel) {
             let mut counts = self.node.connection_counts.lock();
@@ -151,6 +155,7 @@ impl ConnectionSlot {
 
     /// Counts a channel against the limits of the user and the node.
     pub fn open_channel(&mut self, channel: ChannelId) -> Result<(), ChannelLimit> {
+        // A channel number that is opened again must not count twice.
         self.close_channel(channel);
         let user = &self.user;
         let limit = user_limit(&self.node, user, Limits::CHANNELS);
@@ -276,6 +281,7 @@ pub fn close_reason(
         }
         return Some(AccessEnd::VirtualHostDeleted(vhost));
     }
+    // Only internal users have a `stamp`, so this does not affect users of other backends.
     if identity.stamp.is_some()
         && node
             .users
@@ -290,6 +296,8 @@ pub fn close_reason(
 
 /// The reason to close a connection whose virtual host this node has stopped leading.
 pub fn failover_reason(node: &Node, connection: &ConnectionHandle) -> Option<String> {
+    // A shard is also marked as deleted when its leadership is lost. In that case, the virtual host
+    // still has the same Raft group.
     let shard = connection.shard().filter(|shard| shard.is_deleted())?;
     let group = node.cluster.as_ref()?.group_of(shard.name.as_bytes())?;
     (group == shard.marks.leadership()?.group).then(|| lost_leader_text(&shard.name))

@@ -9,6 +9,9 @@
 //! The other 40 bits are masked with a key of the queue, and for a transient entry also of the shard
 //! driver. An ID of another queue, or of a message that a crash has lost, therefore points to a
 //! random place, which is almost always empty. The check's high byte tells which key applies.
+//!
+//! A *sequence*, or *place*, is an entry's position in its queue. It consists of the priority and
+//! the *arrival number*, which counts the entries of the queue. The *check* is a hash of the entry.
 
 use menzil_core::{EntryState, PeekedEntry};
 use menzil_model::Sequence;
@@ -46,6 +49,7 @@ impl Cursor {
     /// The place that the message with this ID has or had. Returns `None` if the queue never had
     /// that place, or has another message there. It blocks.
     pub fn place_of(&self, id: u64) -> Option<Sequence> {
+        // An ID without a check is a plain sequence from release 0.3.0.
         if id & CHECK_MASK == 0 {
             return Some(Sequence(id));
         }
@@ -67,6 +71,7 @@ impl Cursor {
         Some(Sequence((place & PRIORITY_MASK) | arrival))
     }
 
+    /// Finds the entry with this sequence, whichever state it is in.
     fn entry_at(&self, sequence: Sequence) -> Option<PeekedEntry> {
         use EntryState::{Ready, Retrying, Unacknowledged};
         let slices = self.shard.inspect(|shard| {

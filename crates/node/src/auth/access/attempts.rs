@@ -19,10 +19,11 @@ use parking_lot::Mutex;
 #[derive(Default)]
 pub struct Logins {
     counts: Mutex<BTreeMap<Protocol, LoginCounts>>,
-    /// The same counts by source. `None` unless that is enabled.
+    /// The login counts of each source. It is `None` unless `track_sources` has enabled it.
     sources: Mutex<Option<BTreeMap<Source, LoginCounts>>>,
-    /// Recent wrong passwords, keyed by a hash of address and user.
+    /// The recent wrong passwords of each *guesser*, which is a hash of an address and a user.
     guesses: Mutex<HashMap<u64, Guesses>>,
+    /// Computes the hashes of guessers and passwords, so that no password is stored here.
     pub(crate) hasher: RandomState,
     log_limiter: RateLimiter,
     /// Refusals since the last one that was logged.
@@ -38,6 +39,7 @@ type Source = (IpAddr, String, Protocol);
 /// The hashes of the passwords that one address has tried for one user in the current window.
 #[derive(Default)]
 struct Guesses {
+    /// When the window ends, and the passwords are forgotten.
     until_ms: u64,
     passwords: Vec<u64>,
 }
@@ -73,6 +75,8 @@ impl Logins {
         self.sources.lock().clone().unwrap_or_default()
     }
 
+    /// Counts a login for its source, if sources are tracked. New sources are ignored once there
+    /// are `SOURCES_MAX` of them.
     pub(crate) fn count_source(
         &self,
         from: IpAddr,
@@ -90,6 +94,7 @@ impl Logins {
 
     /// Logs a refused login, at most 100 in ten seconds. The next line counts those left out.
     pub fn log_refusal(&self, uptime_ms: u64, fields: &[log::Field<'_>]) {
+        // The limiter averages its rate over ten seconds, which permits a burst of lines.
         if !self.log_limiter.take_over(10, uptime_ms) {
             self.not_logged.fetch_add(1, Ordering::Relaxed);
             return;
@@ -113,7 +118,7 @@ impl Logins {
     ) -> bool {
         let mut table = self.guesses.lock();
         if table.len() >= GUESSERS_MAX {
-            make_room(&mut table, now_ms);
+            evict_guessers(&mut table, now_ms);
         }
         let guesses = table.entry(guesser).or_default();
         if guesses.until_ms <= now_ms {
@@ -161,7 +166,7 @@ fn increment(counts: &mut LoginCounts, has_succeeded: bool) {
 }
 
 /// Shrinks the table to half its limit, removing the entries with the fewest guesses first.
-fn make_room(table: &mut HashMap<u64, Guesses>, now_ms: u64) {
+fn evict_guessers(table: &mut HashMap<u64, Guesses>, now_ms: u64) {
     let mut guesses_min = 1;
     while table.len() > GUESSERS_MAX / 2 {
         table.retain(|_, guesses| {

@@ -67,8 +67,8 @@ pub trait Authority: Send + Sync {
         None
     }
 
-    /// Appends what another node needs to rebuild this, without a password or token. `None` if that
-    /// is not possible.
+    /// Appends the state from which another node can rebuild this authority, and returns its kind.
+    /// The state includes no password or token. Returns `None` if it cannot be rebuilt.
     fn encode(&self, _out: &mut Vec<u8>) -> Option<AuthorityKind> {
         None
     }
@@ -88,7 +88,8 @@ pub trait Authority: Send + Sync {
         false
     }
 
-    /// False if it is known that the user has this right on no queue or exchange of the virtual host.
+    /// Whether the user may have this right on some queue or exchange of the virtual host. It
+    /// returns false only if the user is known to have it on none.
     fn allows_some_name(&self, _vhost: &[u8], _right: Right) -> bool {
         true
     }

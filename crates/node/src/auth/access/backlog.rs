@@ -2,6 +2,9 @@
 //!
 //! Invariant: reading or deleting `mqtt.share/GROUP/FILTER` requires permission to read the filter.
 //! Connections, the HTTP API and owners all ask through [`BacklogAuthority`].
+//!
+//! That queue is the subscription's *backlog*. Without the additional checks, a user could read
+//! forbidden topics by consuming from it.
 
 use std::sync::Arc;
 
@@ -30,18 +33,21 @@ impl BacklogAuthority {
         }
     }
 
+    /// Returns the user's rights under the MQTT topic rules, or `None` if no rules apply.
     pub(super) fn topic_rights(&self) -> Option<TopicRights> {
         self.topics.rights_of(self.user.as_ref()?.as_bytes())
     }
 
-    /// The key for the topic permission, or `None` if the topic rules refuse the subscription.
+    /// Converts the filter to the binding key against which topic permissions are checked. Returns
+    /// `None` if the topic rules refuse the subscription.
     fn permitted_key(&self, subject: Subject<'_>, filter: &[u8]) -> Option<Vec<u8>> {
-        // A name that is truncated before the first level may hide a `$` topic, which `#` omits.
-        let is_hidden =
+        // The filter of a truncated queue name is completed with `#`. If that is all of the filter,
+        // the real one may name a `$` topic, which the permission for `#` does not cover.
+        let is_filter_unknown =
             plain_filter(filter) == b"#" && !matches!(subject, Subject::Queue([.., b'#'], _));
         if self
             .topic_rights()
-            .is_some_and(|rights| is_hidden || rights.refusal(filter).is_some())
+            .is_some_and(|rights| is_filter_unknown || rights.refusal(filter).is_some())
         {
             return None;
         }
@@ -116,7 +122,8 @@ impl Authority for BacklogAuthority {
     }
 }
 
-/// The shared subscription whose messages this permission would reveal or destroy.
+/// Returns the filter of the shared subscription whose messages this access would reveal or
+/// destroy. Returns `None` for any other access, which needs no additional checks.
 pub(super) fn guarded_filter(subject: Subject<'_>) -> Option<Vec<u8>> {
     let Subject::Queue(name, Right::Read | Right::Configure) = subject else {
         return None;

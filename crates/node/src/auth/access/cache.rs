@@ -2,6 +2,12 @@
 //!
 //! Invariants: the cache is trimmed only between reads, so no request loses an awaited answer.
 //! A failure of the backend is not an answer, so the permission stays unknown.
+//!
+//! A *lookup* asks a remote backend for an unknown answer. A *review* checks a connection's
+//! existing consumers, subscriptions and will again, with lookups in the background. A *recheck*
+//! repeats the review of an MQTT session with denied filters, to confirm the denials before
+//! messages are discarded. An exchange is *open* if the user may publish to it with any routing
+//! key.
 
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
@@ -33,18 +39,21 @@ pub struct PermissionCache {
     exchanges: HashMap<Name, bool>,
     /// The last exchange found to allow any routing key.
     last_open: Option<Name>,
-    /// The approximate size of both maps, and when they were last cleared.
+    /// The approximate size of `answers` and `exchanges`.
     bytes: usize,
+    /// When `trim` last cleared the cache, or else when the cache was created.
     since_ms: u64,
     /// Checks that need a lookup in the backend.
     unknown: VecDeque<Key>,
-    /// The task that looks up the first of them.
+    /// The task that looks up the first check in `unknown`.
     lookup: Option<JoinSet<Option<bool>>>,
+    /// A reusable buffer for encoding a subject.
     scratch: Vec<u8>,
     /// While a review makes its checks: how many of `unknown` belong to the client's requests.
     review_start: Option<usize>,
+    /// The review that still waits for answers, if there is one.
     review: Option<Box<Review>>,
-    /// Present while a filter of the session is denied.
+    /// The state of rechecks. It is present while a filter of the MQTT session is denied.
     recheck: Option<Box<Recheck>>,
 }
 
@@ -89,6 +98,7 @@ impl PermissionCache {
         if let Some(answer) = self.answers.get(self.scratch.as_slice()) {
             return Some(*answer);
         }
+        // A review keeps its own answers, because the cache may be trimmed before it ends.
         if self.review_start.is_some()
             && let Some(review) = &self.review
             && let Some(answer) = review.answers.get(self.scratch.as_slice())
@@ -117,7 +127,9 @@ impl PermissionCache {
         if let Some(is_open) = self.exchanges.get(exchange) {
             return *is_open;
         }
-        // The permissions of an import depend on its message, and a review's answers may be old.
+        // Returning false makes the caller check each message. That is needed for the exchange that
+        // imports messages, whose permissions depend on the message. Nothing is cached during a
+        // review, because its answers may be old.
         if exchange == menzil_core::import::EXCHANGE.as_bytes() || self.review_start.is_some() {
             return false;
         }
@@ -165,6 +177,7 @@ impl PermissionCache {
         Poll::Ready(Ok(()))
     }
 
+    /// Starts or polls the lookup of one check. The result is `None` if the lookup failed.
     fn poll_answer(&mut self, cx: &mut Context<'_>, key: &Key) -> Poll<Option<bool>> {
         let lookup = self.lookup.get_or_insert_with(JoinSet::new);
         if lookup.is_empty() {
@@ -208,7 +221,8 @@ impl PermissionCache {
 
     /// Keeps the deadline of an unfinished review, so that a reload does not extend it.
     pub fn continue_review_of(&mut self, replaced: &Self) {
-        // Input that waits for the backend continues only at the end of a lookup.
+        // Input that waits for the backend continues only at the end of a lookup, so the new cache
+        // repeats the lookup that was in progress.
         self.unknown.extend(replaced.unknown.front().cloned());
         self.review = replaced
             .review
@@ -287,6 +301,7 @@ impl PermissionCache {
             match ready!(review.poll(cx, look_up)) {
                 Progress::Answer(key, true) => self.remember(key, true),
                 Progress::Answer(key, false) => {
+                    // A denial must take effect at once, without waiting for the remaining answers.
                     self.remember(key, false);
                     break;
                 }

@@ -21,19 +21,21 @@ pub struct Identity {
     /// When the credentials expire, by the node's clock.
     pub expires_at_ms: Option<u64>,
     pub authority: Arc<dyn Authority>,
-    /// For an internal user, the fingerprint of the stored password at login.
+    /// The fingerprint of an internal user's stored password at login. It is compared with the
+    /// current one to detect a change of password.
     pub stamp: Option<PasswordFingerprint>,
-    /// The client gave no credentials, and `name` is the name used for anonymous clients.
+    /// Whether the client gave no credentials. `name` is then the name for anonymous clients.
     pub is_anonymous: bool,
-    /// The user name that an anonymous client gave, if topic rules apply by it.
+    /// The user name that an anonymous client gave, if that name selects its topic rules.
     pub unverified_name: Option<Name>,
-    /// An MQTT client whose certificate has a name that is not a user.
+    /// Whether this is an MQTT client whose certificate names no existing user.
     pub is_certificate_only: bool,
     /// The MQTT listener of the login, if that has access rules of its own; otherwise empty.
     pub scope: Name,
     /// Whether the limits of the user with this name apply.
     pub has_user_limits: bool,
-    /// The client connected through the Unix socket in the data directory.
+    /// Whether the client connected through the Unix socket in the data directory, and therefore
+    /// counts as the owner of that directory.
     pub is_owner: bool,
 }
 
@@ -107,6 +109,7 @@ impl Identity {
     /// Checks a permission without waiting. Denies it if a backend or the topic rules would have to
     /// be asked.
     pub fn may_now(&self, check: PermissionCheck<'_>) -> bool {
+        // Access to the queue of a shared subscription also depends on the topic rules.
         guarded_filter(check.subject).is_none() && self.authority.answer(check) == Some(true)
     }
 

@@ -30,6 +30,7 @@ impl Authority for Everything {
 /// An authority that answers from the current catalog.
 pub(super) struct Internal {
     users: Arc<Users>,
+    /// Whether the client has the permissions of an anonymous client, which needs no account.
     user: Name,
     is_anonymous: bool,
     /// The last expression with its variables substituted, cached to avoid compiling it again.
@@ -70,6 +71,7 @@ impl Internal {
             } => {
                 let entry_key = [self.user.as_bytes(), check.vhost, exchange];
                 let Some(topics) = directory.catalog.topic_permissions.get(entry_key) else {
+                    // Without topic permissions for the exchange, every key is allowed.
                     return true;
                 };
                 let expression = if right == Right::Read {
@@ -82,6 +84,8 @@ impl Internal {
         }
     }
 
+    /// Whether a topic permission matches a key, after the user name, the virtual host and the
+    /// client identifier are substituted for its variables.
     fn allows_key(&self, expression: &Expression, check: PermissionCheck<'_>, key: &[u8]) -> bool {
         if !expression.has_variables() {
             return expression.is_match(key);
@@ -120,13 +124,14 @@ impl Authority for Internal {
 
     fn allows_everything(&self, vhost: &[u8]) -> bool {
         self.users.look(|directory| {
+            // The key of a topic permission is the user, the virtual host and the exchange.
             let mut topics = directory
                 .catalog
                 .topic_permissions
                 .under(self.user.as_bytes());
             self.permission(directory, vhost)
                 .is_some_and(Permission::is_everything)
-                && topics.all(|([_, other, _], _)| other.as_bytes() != vhost)
+                && topics.all(|([_, topic_vhost, _], _)| topic_vhost.as_bytes() != vhost)
         })
     }
 
@@ -163,15 +168,16 @@ pub fn known(
         return Err(LoginRefused::MqttOnly);
     }
     let name = Name::cut(user);
-    let authority = Internal::of(users, &name, false);
+    let is_anonymous = false;
+    let authority = Internal::of(users, &name, is_anonymous);
     Ok(Identity {
         stamp: Some(stamp),
         ..Identity::new(name, users.tags(user), authority)
     })
 }
 
-/// An MQTT client without a user name, listed as `user`. It has that user's permissions and limits
-/// only if `has_user`.
+/// Returns the identity of an MQTT client without a user name, which is listed as `user`. The
+/// client has that user's permissions and limits only if `has_user` is true.
 pub fn anonymous(users: &Arc<Users>, user: Name, has_user: bool) -> Identity {
     // No user has the empty name.
     let account = if has_user {
@@ -179,7 +185,8 @@ pub fn anonymous(users: &Arc<Users>, user: Name, has_user: bool) -> Identity {
     } else {
         Name::empty()
     };
-    let authority = Internal::of(users, &account, true);
+    let is_anonymous = true;
+    let authority = Internal::of(users, &account, is_anonymous);
     Identity {
         is_anonymous: true,
         has_user_limits: has_user,
@@ -190,7 +197,8 @@ pub fn anonymous(users: &Arc<Users>, user: Name, has_user: bool) -> Identity {
 /// An MQTT client that only its certificate identifies. Like an anonymous client, it is limited
 /// by permissions only if a user of that name is created.
 pub(crate) fn certificate_only(users: &Arc<Users>, name: &Name) -> Identity {
-    let authority = Internal::of(users, name, true);
+    let is_anonymous = true;
+    let authority = Internal::of(users, name, is_anonymous);
     Identity {
         is_certificate_only: true,
         ..Identity::new(name.clone(), Tags::default(), authority)
@@ -199,6 +207,7 @@ pub(crate) fn certificate_only(users: &Arc<Users>, name: &Name) -> Identity {
 
 /// The identity of an internal user who is not logged in, for permission checks.
 pub fn absent(users: &Arc<Users>, user: &Name) -> Identity {
-    let authority = Internal::of(users, user, false);
+    let is_anonymous = false;
+    let authority = Internal::of(users, user, is_anonymous);
     Identity::new(user.clone(), Tags::default(), authority)
 }

@@ -2,6 +2,9 @@
 //!
 //! Invariant: the same checks decide whether a definition is accepted and whether it keeps running,
 //! and they ask the authority that the user's client would.
+//!
+//! A *definition* is the configuration of such an object. Its *creator* is the user name that is
+//! stored with it, from which its [`Owner`] is rebuilt after the login has ended.
 
 mod topics;
 
@@ -36,7 +39,8 @@ pub enum Denial {
 }
 
 impl Owner {
-    /// The creator of a stored definition. Without one, it belongs to the administrators.
+    /// Returns the owner of a stored definition. A definition without a creator belongs to the
+    /// administrators, and has all permissions.
     pub fn stored(users: &Arc<Users>, creator: Option<&str>) -> Self {
         let user = creator.map(|user| Name::cut(user.as_bytes()));
         let identity = user.map_or_else(Identity::owner, |user| absent(users, &user));
@@ -46,7 +50,8 @@ impl Owner {
         }
     }
 
-    /// A user who has logged in. Checks may wait for a backend, so async tasks must not make them.
+    /// Returns the owner for a user who is logged in. Its checks may block the thread while a
+    /// backend is asked, so async tasks must not make them.
     pub fn present(users: &Arc<Users>, identity: &Identity) -> Self {
         Self {
             identity: Identity {
@@ -61,9 +66,11 @@ impl Owner {
     }
 
     /// The creator to store with a definition of this user. Only the permissions of users that
-    /// Menzil stores can be checked after a login has ended.
+    /// Menzil stores can be checked after a login has ended. For a user of another backend, it
+    /// returns `None` if that is an administrator, and an error otherwise.
     pub fn creator(&self) -> Result<Option<String>, Denial> {
         let identity = &self.identity;
+        // Both conditions hold only for a user whose password and permissions Menzil stores.
         if identity.stamp.is_some() && identity.authority.tags().is_some() {
             return Ok(Some(menzil_model::text_of(identity.name.as_bytes())));
         }
@@ -100,6 +107,8 @@ impl Owner {
         if self.may_do_everything(vhost) {
             return Ok(());
         }
+        // The comparison needs the stored permission, so refuse users whose permissions cannot be
+        // checked after the login.
         self.creator()?;
         let read = self
             .users
@@ -132,6 +141,7 @@ impl Owner {
 
     /// Checks that the user may bind with `#` to every exchange whose name a pattern matches.
     pub fn check_reads_all_topics(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
+        // Only the exchanges for which the user has topic permissions restrict binding keys.
         let restricted: Vec<Name> = self.users.look(|directory| {
             directory
                 .catalog

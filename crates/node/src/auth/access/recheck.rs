@@ -2,6 +2,9 @@
 //!
 //! A backend answers one check at a time, so one review can mix answers from before and after a
 //! change. Invariant: denials are confirmed only if two reviews that share no answer agree on them.
+//!
+//! A *review* checks the subscriptions of an MQTT session against the user's permissions. The
+//! session discards the messages of denied filters only after the denials are *confirmed*.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -19,12 +22,14 @@ pub(super) struct Recheck {
     latest: Vec<Bytes>,
     /// The value of `latest` when the last recheck began, unless a review has differed since.
     previous: Vec<Bytes>,
+    /// Whether the next review begins after `CONFIRMATION_DELAY` instead of `INTERVAL`.
     is_urgent: bool,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Recheck {
-    /// Records a complete review with denials. Returns whether they are confirmed.
+    /// Records a complete review with denials. Returns whether they are confirmed. Denials are
+    /// never confirmed while the session has no permitted filter.
     pub(super) fn confirm(&mut self, denied: Vec<Bytes>, has_permitted_filter: bool) -> bool {
         let is_confirmed = has_permitted_filter && denied == self.previous;
         if !is_confirmed {
@@ -43,6 +48,7 @@ impl Recheck {
 
     /// Shortens the wait for the next review, unless the denials are confirmed.
     pub(super) fn expedite(&mut self) {
+        // `previous` stays filled only while reviews agree, which means confirmed denials.
         if self.previous.is_empty() && !self.is_urgent {
             self.is_urgent = true;
             self.timer = None;

@@ -1,6 +1,9 @@
 //! The background lookups for a review of a connection's consumers, subscriptions and will.
 //!
 //! No request waits for them, so a failed lookup is repeated until the backend answers.
+//!
+//! A *review* repeats a connection's permission checks after permissions may have changed. A
+//! *lookup* asks the remote authorization backend for the answer to one check.
 
 use std::collections::{BTreeSet, HashMap};
 use std::task::{Context, Poll, ready};
@@ -26,20 +29,25 @@ pub(super) type Key = Box<[u8]>;
 
 /// A review that lacks answers. Dropping it cancels its lookup.
 pub(super) struct Review {
+    /// The checks that have no answer yet.
     pub(super) unknown: BTreeSet<Key>,
     /// The answers so far, because the connection's cache may be trimmed before the last arrives.
     pub(super) answers: HashMap<Key, bool>,
+    /// Whether the review has found that `due` has passed.
     pub(super) is_overdue: bool,
+    /// When the grace period ends.
     due: Instant,
-    /// The latest check.
+    /// The check whose lookup was started last.
     current: Key,
     /// At most one task, which looks up `current`.
     lookup: JoinSet<Option<bool>>,
     has_last_failed: bool,
+    /// Whether answers have arrived for which no `Progress::Changed` was reported yet.
     has_new_answers: bool,
 }
 
 pub(super) enum Progress {
+    /// The backend answered a check. The value is true if access is allowed.
     Answer(Key, bool),
     /// The connection must apply its permissions again.
     Changed,
@@ -92,6 +100,7 @@ impl Review {
                 self.is_overdue = true;
                 return Poll::Ready(Progress::Changed);
             }
+            // Apply the answers when all have arrived, or when a failure delays the rest.
             if (self.has_last_failed || self.unknown.is_empty()) && self.has_new_answers {
                 self.has_new_answers = false;
                 return Poll::Ready(Progress::Changed);
@@ -109,6 +118,7 @@ impl Review {
     fn next_check(&self) -> Option<&Key> {
         let count = u128::try_from(self.unknown.len()).ok()?;
         let start = usize::try_from(entropy().checked_rem(count)?).ok()?;
+        // Start at a random position, wrap around, and prefer a check other than the last one.
         self.unknown
             .iter()
             .skip(start)
@@ -130,6 +140,7 @@ impl Review {
         if self.is_overdue {
             self.lookup.spawn(task);
         } else {
+            // The timeout wakes `poll` at the end of the grace period.
             let due = self.due;
             self.lookup
                 .spawn(async move { timeout_at(due, task).await.ok()? });

@@ -27,6 +27,7 @@ pub(super) struct WebService {
     http: HttpClient,
     limiter: RequestLimiter,
     is_get: bool,
+    /// The URL for logins. The following URLs are for the three kinds of permission check.
     user: Uri,
     vhost: Option<Uri>,
     resource: Option<Uri>,
@@ -51,6 +52,8 @@ impl WebService {
                 .transpose()
         };
 
+        // An entry is `AUTHENTICATION+AUTHORIZATION` or one name, so its end says which backend
+        // provides permissions.
         let gives_rights = settings
             .auth_backends
             .iter()
@@ -89,7 +92,8 @@ impl WebService {
         }))
     }
 
-    /// Sends a form to the service, and returns the tags that follow `allow`.
+    /// Sends a form to the service, and returns the tags that follow `allow`. The response `deny`
+    /// becomes the error `Credentials`.
     async fn ask(&self, url: &Uri, form: Form<'_>) -> Result<Tags, LoginRefused> {
         let pairs: Vec<String> = form
             .iter()

@@ -24,8 +24,8 @@ use crate::auth::access::{Authority, AuthorityKind};
 use connection::Connection;
 use queries::Queries;
 
-/// How long a server that failed is tried after the others.
-const DEMOTION: Duration = Duration::from_mins(1);
+/// For this long after a failure, a server is tried only after the other servers.
+const FAILURE_PENALTY_PERIOD: Duration = Duration::from_mins(1);
 
 /// The LDAP servers and the settings for querying them.
 pub(super) struct Directory {
@@ -69,13 +69,15 @@ impl Directory {
         })
     }
 
-    /// The user's scopes, from the first server that answers; `None` if the login is refused.
+    /// Returns the user's scopes from the first server that answers, or `None` if the login is
+    /// refused. A scope grants a permission or a tag, as in `read:VHOST/NAME`.
     async fn query_servers(
         &self,
         user: &str,
         proof: Proof<'_>,
     ) -> Result<Option<Vec<&str>>, Failure> {
         let mut servers: Vec<&Server> = self.servers.iter().collect();
+        // Servers without a recent failure come first, because `None` sorts before `Some`.
         servers.sort_by_cached_key(|server| server.recent_failure());
         let start = Instant::now();
         let mut failures = Vec::new();
@@ -122,7 +124,9 @@ fn is_ldap_url(url: &str) -> bool {
 
 impl Server {
     fn recent_failure(&self) -> Option<Instant> {
-        self.failed_at.lock().filter(|at| at.elapsed() < DEMOTION)
+        self.failed_at
+            .lock()
+            .filter(|at| at.elapsed() < FAILURE_PENALTY_PERIOD)
     }
 }
 
@@ -143,6 +147,7 @@ impl Backend for Directory {
                 .run(self.query_servers(user, claim.proof))
                 .await?
                 .ok_or(Credentials)?;
+            // `{username}` is the only variable that this backend supplies to scopes.
             Ok(scopes::identity(name, &found, &|word| {
                 (word == "username").then(|| user.to_owned())
             }))

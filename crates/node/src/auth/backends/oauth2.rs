@@ -38,12 +38,14 @@ pub(super) struct OAuth2 {
 
 /// An audience, with the keys and rules for its tokens.
 struct ResourceServer {
+    /// The rules for checking and interpreting a token's claims.
     expectations: Expectations,
     algorithms: Vec<String>,
     default_key: Option<String>,
     configured_keys: Arc<[Key]>,
     /// Keys from `add_signing_key`, by `kid`. They replace others with that `kid`.
     added_keys: RwLock<BTreeMap<String, Arc<[Key]>>>,
+    /// The keys that the issuer publishes (JWKS). It is `None` if all keys come from files.
     published: Option<Arc<KeySet>>,
 }
 
@@ -74,7 +76,8 @@ impl OAuth2 {
         })
     }
 
-    /// The one server that `aud` names, or else the one that accepts any audience.
+    /// Selects the resource server that the token's `aud` names, or else the one that accepts any
+    /// audience. Fails unless exactly one qualifies.
     fn server_for(&self, token: &SignedToken<'_>) -> Result<&ResourceServer, LoginRefused> {
         if let [only] = self.servers.as_slice() {
             return Ok(only);
@@ -166,6 +169,7 @@ impl ResourceServer {
         let id = kid.as_ref().or(self.default_key.as_ref());
         let is_selected = |key: &Key| key.id.as_ref() == id;
         let added = id.and_then(|id| self.added_keys.read().get(id).cloned());
+        // Added keys take precedence over configured keys, and those over published keys.
         let keys = match (added, &self.published) {
             (Some(added), _) => added,
             (None, Some(published)) if !self.configured_keys.iter().any(is_selected) => {
@@ -196,6 +200,8 @@ impl Backend for OAuth2 {
             let Proof::Password(password) = claim.proof else {
                 return Err(Credentials);
             };
+            // A password that is no token gets the generic refusal `Credentials`. An invalid token
+            // gets `Unproved`, with the reason.
             let token = SignedToken::read(password.reveal()).ok_or(Credentials)?;
             let server = self.server_for(&token)?;
             server.verify(&token).await?;
@@ -205,6 +211,7 @@ impl Backend for OAuth2 {
                 .expectations
                 .identity(&claims, menzil_base::clock::system_ms())
                 .map_err(Unproved)?;
+            // The token uses system time, whereas an identity expires by the node's clock.
             identity.expires_at_ms = identity
                 .expires_at_ms
                 .map(|at_ms| clock.at_system_ms(at_ms));

@@ -16,8 +16,9 @@ use crate::auth::users::{Account, PasswordFingerprint, Users};
 
 /// Passwords that wait to be hashed again. No login waits for that.
 pub(crate) struct Rehashes {
-    /// `None` unless `password_rehash` is set.
+    /// The algorithm for the new hashes. It is `None` unless `password_rehash` is set.
     hashing: Option<Hashing>,
+    /// Each user's password, with the fingerprint of the stored hash at login.
     pub(crate) waiting: Mutex<BTreeMap<Name, (Secret, Option<PasswordFingerprint>)>>,
     pub(crate) added: Notify,
 }

@@ -38,6 +38,7 @@ pub(super) fn restore(kind: AuthorityKind, encoded: &[u8]) -> Option<Arc<dyn Aut
 
 /// Validates a scope given in a setting.
 pub(super) fn check(setting: &str, scope: &str) -> Result<(), String> {
+    // Only the syntax is checked, so every variable resolves to an empty string.
     if scope.starts_with("tag:") || Grant::read(scope, &|_| Some(String::new())).is_some() {
         return Ok(());
     }
@@ -48,11 +49,13 @@ pub(super) fn check(setting: &str, scope: &str) -> Result<(), String> {
 
 /// Whether `text` matches a pattern without variables.
 pub(super) fn matches(pattern: &str, text: &str) -> bool {
+    // No variable resolves, and the name of the virtual host is empty.
     Pattern::read(pattern, &|_| None).is_some_and(|pattern| pattern.matches(text.as_bytes(), b""))
 }
 
 struct Grants(Vec<Grant>);
 
+/// A parsed scope, which grants one right on everything that its three patterns match.
 struct Grant {
     right: Right,
     vhost: Pattern,
@@ -65,7 +68,8 @@ struct Pattern {
     pieces: Vec<Piece>,
 }
 
-/// Literal fragments, to be joined with the name of the virtual host.
+/// The text between two `*` characters, split into literal fragments at each `{vhost}`. The name of
+/// the virtual host must appear between the fragments.
 struct Piece {
     fragments: Vec<Vec<u8>>,
 }
@@ -171,7 +175,8 @@ impl Grant {
 }
 
 impl Pattern {
-    /// The pieces are encoded, not the text, so that a substituted value stays a literal.
+    /// Encodes the pattern. It writes the pieces instead of the text, so that a substituted value
+    /// stays a literal.
     fn encode(&self, out: &mut Vec<u8>) {
         put_list(&self.pieces, Piece::encode, out);
     }
@@ -194,11 +199,14 @@ impl Pattern {
         self.pieces.len() > 1 && self.pieces.iter().all(|piece| piece.fragments == [b""])
     }
 
+    /// Whether a routing or binding key matches. A pattern with `{vhost}` matches no key if the
+    /// name of the virtual host contains a wildcard.
     fn matches_key(&self, key: &[u8], vhost: &[u8]) -> bool {
         let names_vhost = self.pieces.iter().any(|piece| piece.fragments.len() > 1);
         !(names_vhost && has_wildcard(vhost)) && self.matches(key, vhost)
     }
 
+    /// Whether `text` matches the pattern, with `vhost` as the value of `{vhost}`.
     fn matches(&self, text: &[u8], vhost: &[u8]) -> bool {
         let mut pieces = self.pieces.iter();
         let Some(mut rest) = pieces.next().and_then(|first| first.strip(text, vhost)) else {
@@ -216,6 +224,7 @@ impl Pattern {
                 None => return false,
             }
         }
+        // The last piece must match at the very end of the text.
         suffixes(rest)
             .rev()
             .any(|suffix| last.strip(suffix, vhost) == Some(&[]))

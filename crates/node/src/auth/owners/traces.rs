@@ -46,9 +46,10 @@ pub(crate) fn end_invalid(
     ended
 }
 
-/// Applies a change of rights to a shard at once. The catalog may be locked, so the ends are
-/// stored later.
+/// Stops the traces of a shard that are no longer permitted. The catalog may be locked, so their
+/// new end times are stored later.
 pub(super) fn stop_recording(node: &Node, shard: &ShardDriver) {
+    // A story is the recorded history of one traced message.
     if shard.has_stories() {
         let mut traces = stored(node, shard);
         if !end_invalid(node, shard, &mut traces).is_empty() {
@@ -73,11 +74,13 @@ fn reason_to_end(
     if let Err(denial) = check(&owner, shard.name.as_bytes(), trace.kind, name) {
         return Some(denial.to_string());
     }
+    // An object that was declared again has the same name, but another identifier.
     let has_object = object(shard, trace.kind, name)
         .is_some_and(|current| trace.object.is_none_or(|traced| traced == current));
     if !has_object && trace.kind != TraceKind::Topic {
         return Some("its queue or exchange was deleted".to_owned());
     }
+    // `stop_recording` may have ended the trace in the shard without updating the catalog.
     let is_stopped = |live: &Trace| trace.is_same_as(live) && live.ends_at <= now;
     let live = shard.inspect(Shard::story_summary).traces;
     live.iter()

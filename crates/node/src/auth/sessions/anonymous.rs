@@ -2,6 +2,10 @@
 //!
 //! Invariant: their sessions are separate from those of users. They have a user's permissions and
 //! limits only if `mqtt_anonymous_user` names that user.
+//!
+//! Each session stores its owner's name. A *mark* on that name says which kind of client it is,
+//! such as an anonymous client or a user. A *scope* is the name of a listener with its own access
+//! rules.
 
 use menzil_base::config::ANONYMOUS;
 use menzil_core::{SessionClient, SessionOwner, Shard};
@@ -21,6 +25,7 @@ pub fn identity(node: &Node, name: Name) -> Identity {
 /// room for both names.
 pub fn unverified(node: &Node, mut identity: Identity, given: &[u8]) -> Option<Identity> {
     identity.unverified_name = Some(Name::cut(given));
+    // Encode and decode the owner to find out whether the name would be truncated.
     let stored = SessionOwner::decode(&owner_of(node, &identity).encode());
     (stored.unverified_name()?.as_bytes() == given).then_some(identity)
 }
@@ -89,6 +94,7 @@ pub fn stored_owner(node: &Node, identity: &Identity) -> Option<Name> {
     let stored = owner_of(node, identity).encode_on(identity.scope.as_bytes())?;
     let is_internal =
         identity.stamp.is_some() || identity.authority.account().is_some() || identity.is_owner;
+    // Only users of external backends are marked, and only once every node can read the mark.
     if is_internal || !node.has_feature_level(feature_level::RELEASE_0_4) {
         return Some(stored);
     }

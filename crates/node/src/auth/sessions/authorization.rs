@@ -39,12 +39,13 @@ pub struct Authorization {
     pub identity: Arc<Identity>,
     /// `None` if there are no topic rules.
     pub topics: Option<Arc<TopicRights>>,
-    /// `None` where its user may do everything.
+    /// The user's permissions. It is `None` if the user has full access.
     pub permissions: Option<Box<Permissions>>,
 }
 
 impl Authorization {
-    /// A placeholder: no permission is checked before the login.
+    /// Returns a placeholder for a client that has not logged in. It allows everything, which is
+    /// safe because no permission is checked before the login.
     pub fn before_login() -> Self {
         Self {
             identity: Arc::new(Identity {
@@ -95,7 +96,7 @@ impl Authorization {
         }
     }
 
-    /// Why the login from that address is no longer valid, if it is not.
+    /// Returns the reason why the client's login is no longer valid, or `None` if it is valid.
     pub fn revocation(
         &self,
         node: &Node,
@@ -104,6 +105,7 @@ impl Authorization {
     ) -> Option<String> {
         let identity = &self.identity;
         let user = identity.name.as_bytes();
+        // `stamp` is the fingerprint of the password at login, which must still be current.
         if let Some(stamp) = identity.stamp
             && let Err(refused) = node.users.still_holds(user, stamp, from)
         {
@@ -138,6 +140,8 @@ impl Authorization {
 
     /// Applies the known permissions to a session's subscriptions and will. Its forbidden messages
     /// wait until a remote backend has answered for every filter and has confirmed its denials.
+    ///
+    /// If `only_suspends` is true, denials take effect, but no suspended subscription is resumed.
     pub fn review_session(
         &mut self,
         id: QueueId,
@@ -148,8 +152,9 @@ impl Authorization {
         let is_remote = self.permissions.is_some() && !self.identity.authority.answers_locally();
         let mut denied = Vec::new();
         let mut is_complete = true;
-        let mut may = |right: Right, text: &[u8]| {
+        let mut check_permission = |right: Right, text: &[u8]| {
             let answer = match self.is_permitted(right, text) {
+                // An unknown answer leaves the subscription as it is.
                 Some(true) if only_suspends => None,
                 answer => answer,
             };
@@ -161,8 +166,10 @@ impl Authorization {
             }
             answer
         };
+        // Keep forbidden messages during the review. This is switched off again below, once the
+        // denials are confirmed.
         batch.defer_discards(id, true, touched);
-        batch.review_permissions(id, &mut may, touched);
+        batch.review_permissions(id, &mut check_permission, touched);
         let has_permitted_filter = batch.shard().has_permitted_filter(id);
         if !is_complete {
             return;
@@ -189,6 +196,7 @@ impl Authorization {
 
     /// Asks the backend whatever [`Self::is_permitted`] needs for an answer.
     pub async fn look_up(&mut self, right: Right, text: &[u8]) -> Result<(), LoginRefused> {
+        // One operation can need several permissions, so several lookups may be needed.
         while self.is_permitted(right, text).is_none()
             && let Some(cache) = self.permission_cache()
         {
@@ -217,6 +225,7 @@ impl Authorization {
         {
             return permissions.missing_permission(right);
         }
+        // Only the dynamic security file produces ordered rules.
         let is_dynamic = self
             .topics
             .as_ref()
@@ -255,6 +264,7 @@ impl Authorization {
             return Permission::Denied(ReasonCode::NotAuthorized);
         }
         if let Some(cache) = self.permission_cache() {
+            // The messages of the new subscription wait until earlier denials are confirmed.
             cache.expedite_recheck();
         }
         let refusal = self
@@ -267,7 +277,8 @@ impl Authorization {
     }
 }
 
-/// `$SYS` and what is below it (MQTT 5.0 §4.7.2), except for the state topics of bridges.
+/// Whether only the server may publish to the topic. That applies to `$SYS` and the topics below it
+/// (MQTT 5.0 §4.7.2), except for the state topics of bridges.
 fn is_reserved(topic: &[u8]) -> bool {
     let rest = topic.strip_prefix(b"$SYS");
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/")) && !is_bridge_state(topic)

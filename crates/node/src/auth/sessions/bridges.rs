@@ -17,7 +17,8 @@ pub struct Bridges<'a> {
 
 struct Bridge {
     client_id: String,
-    /// `.NAME`, if the identifier contains the host name.
+    /// The end of the client identifier, `.NAME`, by which a session from an earlier host name is
+    /// recognized. It is `None` if the identifier is configured explicitly.
     suffix: Option<String>,
 }
 
@@ -58,7 +59,8 @@ impl<'a> Bridges<'a> {
         Self { shard, bridges }
     }
 
-    /// The session of the bridge whose settings give it this local client identifier.
+    /// Returns the client identifier under which a bridge opens its session. That is the identifier
+    /// of its stored session if it has one, and otherwise the configured `client_id`.
     pub fn session_of(&self, client_id: &str) -> String {
         let stored = self.stored();
         match self.find(&stored, client_id) {
@@ -67,7 +69,7 @@ impl<'a> Bridges<'a> {
         }
     }
 
-    /// The sessions of bridges that no bridge of the settings uses.
+    /// Returns the stored bridge sessions that no configured bridge uses.
     pub fn unused(&self) -> Vec<SessionSummary> {
         let stored = self.stored();
         let used: Vec<_> = self
@@ -95,6 +97,7 @@ impl<'a> Bridges<'a> {
             .is_some_and(|bridge| self.find(&self.stored(), &bridge.client_id).is_some())
     }
 
+    /// Returns all stored sessions of the virtual host that belong to bridges.
     fn stored(&self) -> Vec<SessionSummary> {
         let owner = SessionOwner::bridge().encode();
         self.shard.inspect(|shard: &Shard| {

@@ -1,7 +1,9 @@
 //! Puts the queues and sessions of a user whose password is cleared on hold.
 //!
-//! Such a client has no valid credential, so its refusals renew nothing. A review cannot find it
-//! either, because a user who logs in with a certificate also has no password.
+//! A *hold* keeps a queue or a session from expiring while its client is locked out. A refused
+//! client normally restarts the expiry, but only if it has valid credentials. A later review of
+//! permissions cannot detect a cleared password either, because a user who logs in with a
+//! certificate also has none. A login from before the password was cleared is *outdated*.
 
 use std::collections::BTreeSet;
 
@@ -20,16 +22,19 @@ use crate::metadata::catalog::Catalog;
 /// Begins the holds for the users whose passwords a change clears. Call it while the previous
 /// passwords still apply. It blocks until the holds are on disk.
 pub(super) fn before_change(node: &Node, changed: &Catalog) {
-    let restored = changed_users(node, changed, false);
+    // The logins of users who get a password again are no longer outdated.
+    let is_cleared = false;
+    let restored = changed_users(node, changed, is_cleared);
     if !restored.is_empty() {
         for shard in node.shards.all() {
             shard
                 .batch(node)
-                .set_logins_outdated(|name| restored.contains(name), false);
+                .set_logins_outdated(|name| restored.contains(name), is_cleared);
         }
     }
 
-    let users = changed_users(node, changed, true);
+    let is_cleared = true;
+    let users = changed_users(node, changed, is_cleared);
     if users.is_empty() {
         return;
     }
@@ -38,7 +43,7 @@ pub(super) fn before_change(node: &Node, changed: &Catalog) {
     for shard in node.shards.all() {
         shard
             .batch(node)
-            .set_logins_outdated(|name| users.contains(name), true);
+            .set_logins_outdated(|name| users.contains(name), is_cleared);
         hold_queues(node, &shard, |name| users.contains(name));
         shard.change_sessions(node, is_selected, |client, batch, touched| {
             batch.hold_queue_by_id(client.session, touched);
@@ -51,6 +56,7 @@ pub(super) fn before_change(node: &Node, changed: &Catalog) {
 /// Returns the users who lose their password if `is_cleared`, and otherwise those who had none and
 /// get one.
 fn changed_users<'a>(node: &Node, changed: &'a Catalog, is_cleared: bool) -> BTreeSet<&'a Name> {
+    // The first filter tests the new catalog, and `has_password` still sees the old one.
     changed
         .users
         .changes()
@@ -108,6 +114,8 @@ fn has_password(node: &Node, user: &Name) -> Option<bool> {
         })
 }
 
+/// Puts the queues that the selected users have read on hold, unless another user has replaced them
+/// as the queue's reader.
 fn hold_queues(node: &Node, shard: &ShardDriver, is_selected: impl Fn(&Name) -> bool) {
     for (queue, user) in shard.inspect(|shard| shard.queue_users(is_selected)) {
         if user.is_reader && !shard.inspect(|shard| shard.is_user_replaced(&queue, &user.name)) {

@@ -38,11 +38,13 @@ pub struct Outcome {
     pub sessions: u64,
     pub subscriptions: u64,
     pub messages: u64,
-    /// The number with which a later request continues the last session, if that has `more`.
+    /// The identifier of the last session, if the request announced more messages for it. The next
+    /// request passes it as `continues`.
     pub unfinished: Option<u64>,
     left_out: Vec<LeftOut>,
 }
 
+/// Items that were not imported, with the reason.
 #[derive(Serialize)]
 struct LeftOut {
     reason: Reason,
@@ -79,7 +81,7 @@ pub enum ImportError {
     Unavailable(String),
 }
 
-/// Why one item was not imported.
+/// Why one item was not imported. `LeftOut` skips the item, and `Stop` ends the request.
 enum Failure {
     LeftOut(Reason),
     Stop(ImportError),
@@ -131,6 +133,7 @@ pub fn import(
 }
 
 impl Import<'_> {
+    /// Validates and stores one retained message.
     fn retain(&self, message: &Message) -> Result<(), Failure> {
         let content = message.check(&self.node.settings)?;
         require(!message.payload.is_empty(), Reason::Invalid)?;
@@ -143,6 +146,7 @@ impl Import<'_> {
         self.step(Step::Retain(content.publish())).map(drop)
     }
 
+    /// Imports a session, or the part of it that this request contains.
     fn session(&mut self, session: &Session) -> Result<(), Failure> {
         let node = self.node;
         let name = &session.client.client_id;
@@ -159,6 +163,8 @@ impl Import<'_> {
             None => self.begin(name)?,
         };
 
+        // Subscriptions are checked first, because they decide which messages are readable. They
+        // are added only with the last part of the session.
         let check = |requested: &request::Subscription| {
             let subscription = requested.check(&node.settings)?;
             require(access.may_subscribe(&subscription.filter), Reason::Denied)?;
@@ -193,8 +199,10 @@ impl Import<'_> {
         Ok(())
     }
 
+    /// Creates the session, and returns the identifier of its queue.
     fn begin(&self, client_id: &str) -> Result<QueueId, Failure> {
         let sessions_max = self.node.settings.mqtt_sessions_max;
+        // A limit of 0 means no limit, and an existing session does not add to the count.
         let has_room = self.shard.inspect(|shard| {
             sessions_max == 0
                 || shard.session_count() < sessions_max
@@ -239,6 +247,7 @@ impl Import<'_> {
         });
     }
 
+    /// Checks that the user who runs the import may publish to the topic.
     fn check_caller(&self, topic: &str) -> Result<(), Failure> {
         let settings = &self.node.settings;
         let mut key = Vec::new();
@@ -256,7 +265,7 @@ impl Import<'_> {
     }
 
     /// Waits until the journal can take more. Fails if publishers are blocked.
-    fn wait_for_room(&self) -> Result<(), Failure> {
+    fn wait_for_journal(&self) -> Result<(), Failure> {
         let node = self.node;
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -273,9 +282,10 @@ impl Import<'_> {
         }
     }
 
-    /// Executes one step of the import on the shard.
+    /// Executes one step of the import on the shard. For `Step::Begin`, it returns the new
+    /// session's identifier.
     fn step(&self, step: Step<'_>) -> Result<Option<QueueId>, Failure> {
-        self.wait_for_room()?;
+        self.wait_for_journal()?;
         let result = self
             .shard
             .with_batch(self.node, |batch, touched| batch.import_mqtt(step, touched));
@@ -290,7 +300,8 @@ impl Import<'_> {
         })
     }
 
-    /// Returns 1 for an item that was imported, and records one that was left out.
+    /// Records the result of one item, and returns the number of imported items: 1 or 0. It fails
+    /// if the result ends the whole request.
     fn count(
         &mut self,
         result: Result<(), Failure>,

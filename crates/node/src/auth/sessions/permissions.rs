@@ -34,9 +34,11 @@ impl Permissions {
         }
     }
 
-    /// Whether the client may write to a topic or read a filter; `None` until the backend has been
-    /// asked.
+    /// Whether the client may write to a topic or read a filter, which `text` holds. Returns `None`
+    /// if the backend must be asked first.
     pub fn may(&mut self, right: Right, mut text: &[u8]) -> Option<bool> {
+        // A subscription also needs permissions on a queue. A publish needs no further check if the
+        // exchange is open, which means that every routing key is allowed.
         if right == Right::Read {
             text = plain_filter(text);
             if !self.may_have_queue()? {
@@ -88,7 +90,8 @@ impl Permissions {
         Self::are_needed_to_resume(shard, client_id) && self.may_consume_now() == Some(false)
     }
 
-    /// Whether the session has messages or subscriptions.
+    /// Whether resuming the session requires the read permission, which is so if it has messages or
+    /// subscriptions.
     pub fn are_needed_to_resume(shard: &Shard, client_id: &[u8]) -> bool {
         let session = shard.view_session(client_id);
         session.is_some_and(|session| session.subscriptions + session.ready + session.in_flight > 0)

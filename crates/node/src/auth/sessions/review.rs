@@ -2,6 +2,11 @@
 //!
 //! A connection also reviews its own session, with the permissions of its login. These functions
 //! block, so async tasks must not call them.
+//!
+//! A *review* checks stored state against the current permissions. A *hold* keeps a session or a
+//! queue from expiring while its user is locked out. For that purpose, an expiring queue records
+//! the users who have declared or read it. *Internal* users and rights are those that the node
+//! stores itself, as opposed to those of an external backend.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,8 +23,9 @@ use crate::driver::Node;
 use crate::driver::shard_driver::{Batch, FlushList};
 use crate::metadata::catalog::Catalog;
 
-/// Makes queues forget the affected users who have only declared them and may not read them, because
-/// those have no right to lose. Call it while the previous permissions still apply.
+/// Prepares for a change of the catalog, while the previous permissions still apply. Queues forget
+/// the affected users who have only declared them and may not read them. Those users lose no
+/// access, so they must not cause a hold.
 pub(crate) fn before_change(node: &Node, changed: &Catalog) {
     super::cleared_passwords::before_change(node, changed);
     for (vhost, users) in affected_users(node, changed) {
@@ -36,7 +42,7 @@ pub(crate) fn before_change(node: &Node, changed: &Catalog) {
 
 /// The users whose permissions a change affects, by virtual host.
 fn affected_users<'a>(node: &Node, changed: &'a Catalog) -> BTreeMap<Name, BTreeSet<&'a Name>> {
-    let plain = changed
+    let resources = changed
         .permissions
         .changes()
         .map(|([user, vhost], _)| (user, vhost));
@@ -45,7 +51,7 @@ fn affected_users<'a>(node: &Node, changed: &'a Catalog) -> BTreeMap<Name, BTree
         .changes()
         .map(|([user, vhost, _], _)| (user, vhost));
     let mut by_vhost: BTreeMap<Name, BTreeSet<&Name>> = BTreeMap::new();
-    for (user, vhost) in plain.chain(topics) {
+    for (user, vhost) in resources.chain(topics) {
         by_vhost.entry(vhost.clone()).or_default().insert(user);
     }
 
@@ -74,6 +80,7 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
             users.contains(SessionOwner::decode(stored).name()) && !is_of_backend(node, stored)
         };
         let has_sessions = shard.change_sessions(node, is_selected, |client, batch, touched| {
+            // A connected client whose permissions may be external reviews its own session.
             if client.connection.is_none() || has_internal_rights(node, client) {
                 if let Some(connection) = client.connection
                     && may_resume(node, &vhost, client, batch.shard())
@@ -100,6 +107,7 @@ fn hold_unreadable_queues(node: &Node, shard: &ShardDriver, used: &[(Name, Queue
         if may_read(node, shard, queue, &user.name) {
             continue;
         }
+        // A queue that another user has taken over needs no hold.
         if shard.inspect(|shard| shard.is_user_replaced(queue, &user.name)) {
             shard.forget_user(node, queue, &user.name);
         } else {
@@ -132,7 +140,8 @@ fn review_queue_users(node: &Node, shard: &ShardDriver) {
     hold_unreadable_queues(node, shard, &used);
 }
 
-/// Whether the settings and the catalog tell if this user may read a queue.
+/// Whether a queue's user is or was an internal user, so that the settings and the catalog
+/// determine the permissions.
 fn is_internal_user(node: &Node, user: &QueueUser) -> bool {
     let name = user.name.as_bytes();
     node.users.look(|directory| {
@@ -168,8 +177,9 @@ pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
     }
 }
 
-/// Puts the sessions of the users that a reload has removed on hold. This includes the sessions
-/// without the mark of a file's user, which a later review would take for an external backend's.
+/// Puts the sessions of the users that a reload has removed on hold. A later review could not do so
+/// for a session that is not marked as belonging to a user from a file, because it would take the
+/// missing user for an external one.
 pub fn hold_sessions_of_removed(node: &Node, previous: &UserTable) {
     let current = node.users.table();
     let is_removed = |stored: &Name| {
@@ -203,7 +213,8 @@ pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
     crate::auth::owners::review(node, shard);
 }
 
-/// In a cluster, applies the deletions of users that are new to the shard. True if sessions ended.
+/// Ends the sessions of users whose deletion the shard has not applied yet. A cluster numbers these
+/// deletions for that purpose. Returns whether any session ended.
 pub(crate) fn end_sessions_of_deleted(node: &Node, shard: &ShardDriver, catalog: &Catalog) -> bool {
     let applied = shard.inspect(Shard::users_deleted_through);
     let new_deletions = || {
@@ -255,13 +266,15 @@ pub(super) fn review_session(
         return;
     }
     if is_internal_user_locked_out(node, vhost, client, batch.shard()) {
-        // Earlier releases did not mark an external backend's users, so nothing is suspended.
+        // The owner may be an external user with the same name, because earlier releases did not
+        // mark those. The session is therefore only held, and nothing is suspended.
         batch.hold_queue_by_id(client.session, touched);
     } else if let SessionOwner::Unmarked(name) = &client.owner
         && !anonymous::is_anonymous_name(node, name)
         && anonymous::marks_file_user(node, name, &client.listener)
         && let Some(marked) = SessionOwner::User(name.clone()).encode_on(client.listener.as_bytes())
     {
+        // Mark the owner as a user from a file, so that its removal can be recognized.
         batch.set_session_user(client.session, marked, touched);
     }
 }

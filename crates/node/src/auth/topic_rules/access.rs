@@ -37,6 +37,7 @@ impl TopicAccess {
     /// What the common topic rules allow a user; `None` if there are none.
     pub fn rights_of(&self, user: &[u8]) -> Option<TopicRights> {
         let rules = self.rules.lock().clone()?;
+        // The empty scope selects the common rules, and the user is not anonymous.
         rules.rights_of(&[], NO_CLIENT_ID, user, false)
     }
 

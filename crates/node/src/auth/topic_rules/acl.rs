@@ -136,7 +136,7 @@ fn check_overlap(denying: &Pattern, rules: &RuleSet, place: Place<'_>) {
 
 /// The filter with `+` for each level that depends on the client identifier.
 fn for_any_client(pattern: &Pattern, user: Option<&[u8]>) -> Option<Vec<u8>> {
-    // No filter contains NUL.
+    // NUL stands in for the client identifier, because no filter contains it.
     let (Substitution::Exact(filter) | Substitution::Widened(filter)) = pattern.fill(b"\0", user)
     else {
         return None;

@@ -5,17 +5,20 @@ use menzil_base::dynamic_security::{DynamicSecurity, Operation, Rule, SHARED, To
 use menzil_base::topic_pattern::{Pattern, Substitution};
 use menzil_core::ordered_rules::{OrderedRule, OrderedRules, Target};
 
-/// The plugin's commands contain passwords. Nothing executes them, so nobody may publish them.
+/// The command topics of Mosquitto's dynamic security plugin. Commands contain passwords, and
+/// Menzil does not execute them, so nobody may publish to these topics.
 const CONTROL: Bytes = Bytes::from_static(b"$CONTROL/#");
 
 /// Returns the rules for one client, in the order in which they apply. `user` is `None` for an
-/// anonymous client. With `has_others`, an ACL file or `mqtt_topics` decides on the topics for
-/// which the file has no rule; those never refuse a filter.
+/// anonymous client.
+///
+/// `has_other_rules` says whether there is also an ACL file or `mqtt_topics`. Those rules restrict
+/// topics instead of filters, so any filter without a rule here is then allowed.
 pub(super) fn rules_of(
     file: &DynamicSecurity,
     client_id: &[u8],
     user: Option<&[u8]>,
-    has_others: bool,
+    has_other_rules: bool,
 ) -> OrderedRules {
     let mut rules = OrderedRules::default();
     let mut add = |operation, target, allows| {
@@ -43,7 +46,7 @@ pub(super) fn rules_of(
             add(*operation, Target::All, true);
         }
     }
-    if has_others {
+    if has_other_rules {
         add(Operation::Subscribe, Target::All, true);
         add(Operation::Unsubscribe, Target::All, true);
     }
@@ -53,6 +56,7 @@ pub(super) fn rules_of(
 fn target_of(rule: &Rule, client_id: &[u8], user: Option<&[u8]>) -> Option<Target> {
     let fill = |pattern: &Pattern| match pattern.fill(client_id, user) {
         Substitution::Exact(filter) => Some(filter),
+        // A widened filter matches more than intended, so it may deny but not allow.
         Substitution::Widened(filter) => (!rule.allows).then_some(filter),
         Substitution::NoUser => None,
     };

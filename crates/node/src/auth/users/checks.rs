@@ -1,14 +1,15 @@
-//! Password checks: a bounded number run at once, and the others wait their turn.
+//! The queue of password checks, of which a bounded number run at once.
 //!
-//! Protocols take turns, within a protocol the peer addresses, and within an address the users.
-//! So a fleet that reconnects over MQTT delays a login over AMQP or HTTP by one check. Identical
-//! logins share one check.
+//! Checks are served round robin by protocol, then by peer address, and then by user. Any number of
+//! reconnecting MQTT clients therefore delay an AMQP or HTTP login by one check. Identical logins
+//! share one check.
 //!
-//! Every waiting login belongs to a connection, so the connection limits bound their number.
-//! Checks that nobody waits for any more are skipped, and removed whenever the queue has doubled.
+//! Every waiting login belongs to a connection, so the connection limits bound their number. A
+//! check that nobody waits for is *abandoned*. It is skipped, or removed by a *sweep*, which runs
+//! whenever the queue has doubled.
 //!
-//! A worker is one blocking task with one block of memory, which the next worker takes over:
-//! however many threads the runtime has, no more blocks exist than checks may run at once.
+//! A worker is a blocking task with one block of working memory for the hash function. Blocks are
+//! reused, so there are never more of them than checks that may run at once.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -45,9 +46,9 @@ struct State {
     memories: Vec<Memory>,
     running: HashMap<LoginDigest, Waiters>,
     waiting: HashMap<LoginDigest, Check>,
-    turns: FairQueue<Step>,
+    order: FairQueue<Step>,
     /// The number of waiting checks after the last sweep.
-    swept: usize,
+    waiting_after_sweep: usize,
 }
 
 /// The channels on which waiting logins receive the result of a check.
@@ -125,7 +126,7 @@ impl Checks {
             return false;
         }
         state.sweep();
-        state.turns.push(&[
+        state.order.push(&[
             Step::Protocol(attempt.protocol),
             Step::Peer(address_group(attempt.from)),
             Step::User(Name::cut(attempt.user)),
@@ -160,7 +161,7 @@ impl Checks {
     /// Takes the next check. If there is none, returns the worker's memory to the pool.
     fn next(&self, memory: &mut Memory) -> Option<RunningCheck> {
         let mut state = self.state.lock();
-        while let Some(Step::Login(digest)) = state.turns.pop() {
+        while let Some(Step::Login(digest)) = state.order.pop() {
             if let Some(check) = state.waiting.remove(&digest).filter(Check::is_wanted) {
                 state.running.insert(digest, check.waiters);
                 return Some(RunningCheck {
@@ -171,7 +172,7 @@ impl Checks {
             }
         }
         state.waiting.shrink_to(SWEEP_LENGTH_MIN);
-        state.swept = 0;
+        state.waiting_after_sweep = 0;
         state.workers -= 1;
         state.memories.push(std::mem::take(memory));
         None
@@ -187,14 +188,14 @@ impl State {
 
     /// Removes abandoned checks if the queue has doubled since the last time.
     fn sweep(&mut self) {
-        if self.waiting.len() < SWEEP_LENGTH_MIN.max(2 * self.swept) {
+        if self.waiting.len() < SWEEP_LENGTH_MIN.max(2 * self.waiting_after_sweep) {
             return;
         }
         self.waiting.retain(|_, check| check.is_wanted());
-        self.turns.retain(
+        self.order.retain(
             &|step| matches!(step, Step::Login(digest) if self.waiting.contains_key(digest)),
         );
-        self.swept = self.waiting.len();
+        self.waiting_after_sweep = self.waiting.len();
     }
 }
 

@@ -54,8 +54,10 @@ impl<'a> Directory<'a> {
 
     /// A user's permissions in a virtual host; `None` if the user has no access to it.
     pub fn permission(self, user: &[u8], vhost: &[u8]) -> Option<&'a Permission> {
+        // An unknown user has no permissions.
         self.account(user)?;
         match self.catalog.permissions.get([user, vhost]) {
+            // An entry of `None` records that the permissions were cleared.
             Some(permission) => permission.as_ref(),
             None if self.is_of_settings(user) => self.implicit_permission(vhost),
             None => None,
@@ -75,11 +77,15 @@ impl<'a> Directory<'a> {
         self.table.decides(user) || self.is_default_guest(user)
     }
 
+    /// Returns full permissions for a virtual host from the settings, and `None` for one that was
+    /// added at run time.
     fn implicit_permission(self, vhost: &[u8]) -> Option<&'a Permission> {
         static EVERYTHING: LazyLock<Permission> = LazyLock::new(Permission::everything);
         (!self.catalog.vhost(vhost).is_added).then_some(&EVERYTHING)
     }
 
+    /// Whether this is the built-in `guest`. The catalog lists it as `retired` once it has been
+    /// replaced or deleted.
     fn is_default_guest(self, user: &[u8]) -> bool {
         user == GUEST.as_bytes() && self.catalog.retired.get([user]).is_none()
     }
@@ -92,6 +98,7 @@ impl<'a> Directory<'a> {
         password: &Secret,
         memory: &mut Memory,
     ) -> bool {
+        // `was_slow` says whether the check is known to have computed an Argon2id hash.
         let (is_correct, was_slow) = match self.account(user) {
             None => (false, false),
             Some(Account::PasswordFile(_)) => {

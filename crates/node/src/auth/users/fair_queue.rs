@@ -41,6 +41,7 @@ impl<K: Clone + Eq + Hash> FairQueue<K> {
         } else {
             self.order.push_back(key.clone());
         }
+        // A child without items of its own is itself the leaf.
         Some(leaf.unwrap_or(key))
     }
 

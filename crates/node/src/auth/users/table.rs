@@ -19,15 +19,16 @@ use super::{Account, GUEST};
 /// The users that the settings and their files define.
 pub struct UserTable {
     entries: BTreeMap<Vec<u8>, Entry>,
-    /// The number of each scope's set of files. That of the top-level settings is 0.
+    /// For each scope, the number of its set of files: a password file and a dynamic security file.
+    /// The set of the top-level settings has the number 0.
     files: BTreeMap<Vec<u8>, usize>,
     has_guest: bool,
     configured_names: Arc<BTreeSet<Name>>,
     pub(super) loopback_only: HashSet<Vec<u8>>,
     /// The hash checked for an unknown user, so that the check takes as long as for a real one.
     pub(super) unknown_user_hash: PasswordHash,
-    /// Any user's SCRAM keys, from which those of unknown users are derived, so that they stay the
-    /// same after a restart.
+    /// The SCRAM keys of an arbitrary user. Fake credentials for unknown users are derived from
+    /// them, so that the fakes stay the same after a restart.
     any_scram: Option<ScramKeys>,
 }
 
@@ -96,7 +97,8 @@ impl UserTable {
         })
     }
 
-    /// The users of the settings themselves. Those of other files cannot use queues.
+    /// Returns the names of the users in the settings themselves. Users from Mosquitto's files are
+    /// left out, because they cannot use queues.
     pub(crate) fn configured_names(&self) -> Arc<BTreeSet<Name>> {
         Arc::clone(&self.configured_names)
     }
@@ -106,7 +108,8 @@ impl UserTable {
         self.entries.contains_key(user)
     }
 
-    /// Whether the settings define this user, or rule out that it exists.
+    /// Whether the settings override the catalog for this user: either they define the user, or the
+    /// user is `guest` and they disable it.
     pub(crate) fn decides(&self, user: &[u8]) -> bool {
         self.defines(user) || (!self.has_guest && user == GUEST.as_bytes())
     }
@@ -128,7 +131,8 @@ impl UserTable {
         self.is_of_files(user) && self.login(user, scope).is_none()
     }
 
-    /// Whether the name stands for different users in the two scopes.
+    /// Whether the name stands for different users in the two scopes. Users count as different if
+    /// their password hashes differ.
     pub fn has_namesake(&self, user: &[u8], scopes: [&[u8]; 2]) -> bool {
         match scopes.map(|scope| self.login(user, scope)) {
             [Some(first), Some(second)] => first.hash() != second.hash(),

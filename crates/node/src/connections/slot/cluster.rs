@@ -66,6 +66,7 @@ async fn ask(node: &Node, users: &[Name]) -> HashMap<Name, Usage> {
     };
 
     let view = cluster.view();
+    // A claim is a node's announcement that it leads a Raft group.
     let mut leaders: Vec<_> = view
         .claims
         .values()

@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 /// The most groups that a search for one user's nested memberships visits.
 pub(super) const GROUPS_MAX: u16 = 1000;
 
+/// The attribute selector that requests no attributes (RFC 4511 §4.5.1.8).
 const NO_ATTRIBUTES: &str = "1.1";
 const SUCCESS: u32 = 0;
 const SIZE_LIMIT_EXCEEDED: u32 = 4;
@@ -66,6 +67,7 @@ impl Connection {
         scope: Scope,
         filter: &str,
     ) -> Result<Option<String>, Failure> {
+        // A limit of two entries is enough to detect an ambiguous match.
         let (mut found, result) = self.search(base, scope, filter, 2).await?;
         match result.rc {
             SUCCESS if found.len() == 1 => Ok(found.pop()),
@@ -74,7 +76,8 @@ impl Connection {
         }
     }
 
-    /// The DNs of the groups that match. Groups only grant, so an incomplete result is safe.
+    /// Returns the DNs of the groups that match. A membership can only add permissions, so an
+    /// incomplete result is safe.
     pub(super) async fn find_groups(
         &mut self,
         base: &str,
@@ -103,6 +106,7 @@ impl Connection {
     }
 }
 
+/// Extracts the DN, which is the first element of a search result entry.
 fn dn_of(entry: ResultEntry) -> Option<String> {
     let name = entry.0.expect_constructed()?.into_iter().next()?;
     String::from_utf8(name.expect_primitive()?).ok()

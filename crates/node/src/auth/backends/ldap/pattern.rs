@@ -19,7 +19,8 @@ pub(super) fn is_dn(pattern: &str) -> bool {
     pattern.contains('=')
 }
 
-/// A DN or another bind name. Outside a DN, the backslash after a domain is kept.
+/// Fills a pattern for a DN or another bind name. Outside a DN, the backslash in `DOMAIN\USER` is
+/// not escaped, because it is the separator.
 pub(super) fn name(pattern: &str, user: &str) -> String {
     fill(pattern, |variable| match split_domain(user) {
         Some((domain, rest)) if variable == "username" && !is_dn(pattern) => {

@@ -9,7 +9,7 @@ use super::connection::{Connection, GROUPS_MAX};
 use super::pattern::{self, USERNAME};
 use crate::auth::backends::{Proof, scopes, secret};
 
-/// The most groups between a user and a group in the settings.
+/// The maximum depth to which nested group memberships are followed.
 const NESTING_MAX: usize = 8;
 
 /// The LDAP queries of a login, as the settings define them.
@@ -64,7 +64,8 @@ impl Queries {
         Ok(queries)
     }
 
-    /// The user's scopes; `None` if the login is refused.
+    /// Authenticates the user, and returns the scopes that grant the user's permissions and tags.
+    /// Returns `None` if the login is refused.
     pub(super) async fn scopes(
         &self,
         server: &mut Connection,
@@ -95,6 +96,7 @@ impl Queries {
         user: &str,
         password: &Secret,
     ) -> Result<Option<String>, Failure> {
+        // Either search for the DN and bind with it, or, below, bind with a name from a pattern.
         if self.settings.dn_lookup_base.is_some() && !self.looks_up_as_user {
             let Some(dn) = self.find(server, user).await? else {
                 return Ok(None);
@@ -129,6 +131,7 @@ impl Queries {
         server.find_user(&dn, Scope::Base, "(objectClass=*)").await
     }
 
+    /// Searches under `base` for the DN of the user's entry.
     async fn look_up(
         &self,
         server: &mut Connection,
@@ -141,7 +144,8 @@ impl Queries {
         server.find_user(base, Scope::Subtree, &filter).await
     }
 
-    /// `dn`, and the groups under `group_lookup_base` that contain it directly or indirectly.
+    /// Returns `dn` and the groups under `group_lookup_base` that contain it directly or
+    /// indirectly. Each search finds the next level of parent groups.
     async fn with_ancestors(
         &self,
         server: &mut Connection,
@@ -157,6 +161,7 @@ impl Queries {
             let filter = pattern::group_filter(self.group_pattern(), user, &level);
             level = server.find_groups(base, Scope::Subtree, &filter).await?;
             level.retain(|group| !members.contains(group));
+            // `members` also holds the user's DN, which does not count as a group.
             level.truncate(usize::from(GROUPS_MAX) + 1 - members.len());
             if level.is_empty() {
                 break;
@@ -166,6 +171,8 @@ impl Queries {
         Ok(members)
     }
 
+    /// Binds as the service account `bind_dn`, if there is one. This must be repeated after a
+    /// user's bind, which changes the identity of the connection.
     async fn bind_for_searches(&self, server: &mut Connection) -> Result<(), Failure> {
         let Some(dn) = &self.settings.bind_dn else {
             return Ok(());

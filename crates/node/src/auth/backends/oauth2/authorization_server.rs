@@ -105,6 +105,7 @@ impl AuthorizationServer {
         let mut endpoints = None;
         let mut discovery = None;
         if config.authorization_endpoint.is_some() && config.token_endpoint.is_some() {
+            // Both endpoints are configured, so there is no discovery document.
             endpoints = Some(Endpoints::new(&config, &Value::Null)?);
         } else if let Some(url) = &config.login_discovery_url {
             discovery = Some(safe_url("oauth2.login_discovery_url", url)?);
@@ -131,7 +132,8 @@ impl AuthorizationServer {
         })
     }
 
-    /// Where a browser goes to log in. `challenge` is the S256 hash of the code verifier.
+    /// Returns the URL at which a browser logs in. `challenge` is the S256 hash of the code
+    /// verifier.
     pub async fn authorization_url(
         &self,
         redirect_uri: &str,
@@ -153,7 +155,7 @@ impl AuthorizationServer {
         Ok(with_query(url, &query))
     }
 
-    /// Where a browser goes to end the session that `tokens` belong to, if that is configured.
+    /// Returns the URL at which a browser ends the session of `tokens`, if that is configured.
     pub fn logout_url(&self, tokens: &Tokens) -> Option<String> {
         let url = self.endpoints.get()?.end_session.as_ref()?;
         let mut fields = vec![("client_id", self.client_id.as_str())];
@@ -170,6 +172,7 @@ impl AuthorizationServer {
             Ok(Err(refusal)) => refusal,
             Err(_) => return Err(TokenError::Unavailable),
         };
+        // `Name::cut` limits the length of text from the server before it is logged.
         let error = Name::cut(refusal.error.as_bytes());
         let description = Name::cut(refusal.error_description.unwrap_or_default().as_bytes());
         if self.log_limiter.take(clock::system_ms()) {
@@ -206,6 +209,7 @@ impl AuthorizationServer {
                     Name::cut(format!("{} {description}", refusal.error).trim().as_bytes());
                 return Err(format!("the server responded with {status} {details}").into());
             }
+            // If the client's authentication failed, try the next way to send the secret.
             let blames_client =
                 status == StatusCode::UNAUTHORIZED || refusal.error == "invalid_client";
             if !blames_client || self.client_secret.is_none() {
@@ -270,6 +274,8 @@ impl Endpoints {
             safe_url(&format!("oauth2.{name}"), text.unwrap_or_default())
         };
 
+        // `end_session = true` uses the discovered logout endpoint, if there is one. A configured
+        // endpoint is used unless `end_session` is false.
         let end_session = match (config.end_session, config.end_session_endpoint.as_deref()) {
             (Some(false), _) | (None, None) => None,
             (Some(true), None) => url("end_session_endpoint", None).ok(),

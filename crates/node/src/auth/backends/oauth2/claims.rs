@@ -17,6 +17,7 @@ use crate::auth::backends::scopes;
 pub(super) struct Expectations {
     settings: OAuth2Settings,
     audience: String,
+    /// The prefix that marks a scope as meant for this broker.
     prefix: String,
     log_limiter: RateLimiter,
 }
@@ -92,6 +93,7 @@ impl Expectations {
             .ok_or("the token has no sub or client_id of at most 255 bytes")?;
         let scopes = self.scopes(claims);
         let scopes: Vec<&str> = scopes.iter().map(String::as_str).collect();
+        // A `{variable}` in a scope stands for the claim with that name.
         let mut identity = scopes::identity(name, &scopes, &|claim| {
             text_claim(claims, claim).map(str::to_owned)
         });
@@ -136,7 +138,8 @@ impl Expectations {
             .chain(["scope", KEYCLOAK_SCOPES]);
         let mut claimed = Vec::new();
         for value in paths.flat_map(|path| values_at(claims, path)) {
-            // An object has scopes for each resource server, whose name is their implied prefix.
+            // A JSON object lists scopes under the name of each resource server. They may omit that
+            // name as their prefix, so both spellings are considered.
             if let Some(listed) = value.get(&self.audience) {
                 claimed.extend(texts(listed).map(str::to_owned));
                 claimed.extend(texts(listed).map(|scope| format!("{}.{scope}", self.audience)));
@@ -145,6 +148,7 @@ impl Expectations {
             }
         }
         if let Some(kind) = &self.settings.resource_server_type {
+            // Add the scopes from `authorization_details` (RFC 9396).
             let unprefixed = super::details::scopes(claims, kind, &self.audience);
             claimed.extend(
                 unprefixed
@@ -195,7 +199,7 @@ fn values_at<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
 
 /// The words of a string, or the strings of an array. Array items are not split: a group named "not
 /// admin" must not match the alias "admin".
-fn texts(value: &Value) -> impl Iterator<Item = &str> {
+fn string_items(value: &Value) -> impl Iterator<Item = &str> {
     let listed = value
         .as_array()
         .into_iter()

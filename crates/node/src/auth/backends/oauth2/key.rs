@@ -66,6 +66,7 @@ impl Key {
         )
     }
 
+    /// Parses a key in the JSON format of Cloud Foundry's UAA server.
     fn from_uaa(key: &Value) -> Option<Self> {
         let value = text_member(key, "value")?;
         let kind = match text_member(key, "kty")? {
@@ -97,7 +98,8 @@ impl Key {
 
     fn from_pem(text: &str) -> Option<Self> {
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
-        // The PEM reader skips the label of PKCS#1.
+        // The PEM reader ignores sections with the PKCS#1 label, so they are relabelled. The
+        // content is then tried first as PKCS#1 and then as `SubjectPublicKeyInfo`.
         let text = lines.join("\n").replace("RSA PUBLIC KEY", "PUBLIC KEY");
         let text = text.as_bytes();
         let info = if let Ok(der) = SubjectPublicKeyInfoDer::from_pem_slice(text) {
@@ -178,6 +180,7 @@ impl Key {
 }
 
 impl Kind {
+    /// Parses a PKCS#1 RSA public key, which is a sequence of the modulus and the exponent.
     fn pkcs_1(der: &[u8]) -> Option<Self> {
         let numbers = Vec::<UintRef<'_>>::from_der(der).ok()?;
         Self::rsa(numbers.first()?.as_bytes(), numbers.get(1)?.as_bytes())

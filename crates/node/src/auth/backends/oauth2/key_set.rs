@@ -25,12 +25,15 @@ pub(super) struct KeySet {
     refresh: Duration,
     fetches: watch::Sender<Fetches>,
     fetch_requested: Notify,
+    /// Ensures that the fetching task is started only once.
     started: Once,
 }
 
 #[derive(Default)]
 struct Fetches {
+    /// The number of fetches that have begun.
     begun: u64,
+    /// The number of fetches that have ended, with or without success.
     ended: u64,
     has_last_failed: bool,
     /// The latest keys; `None` until a fetch has succeeded.
@@ -44,7 +47,7 @@ enum Source {
 }
 
 impl KeySet {
-    /// Returns `None` if all keys come from files.
+    /// Creates an empty cache. Returns `None` if all keys come from files.
     pub(super) fn new(
         settings: &Settings,
         config: &OAuth2Settings,
@@ -81,7 +84,8 @@ impl KeySet {
         };
 
         let mut fetches = self.fetches.subscribe();
-        // A fetch in progress may have been answered before the key was published.
+        // A fetch in progress may have been answered before the key was published, so wait for the
+        // one after it.
         let next = fetches.borrow().begun + 1;
         if !is_known(&fetches.borrow()) {
             self.started.call_once(|| {
@@ -133,6 +137,7 @@ impl KeySet {
             .get("keys")
             .and_then(Value::as_array)
             .ok_or("the JWKS response has no keys")?;
+        // A shared secret is ignored, because anyone who reads the key set could sign with it.
         Ok(keys
             .iter()
             .filter_map(Key::from_jwk)

@@ -1,4 +1,7 @@
-//! Finds the owner that an imported session's client will have when it logs in, and its access.
+//! Determines the owner of an imported MQTT session, and what that owner may read.
+//!
+//! The client is not connected during the import, so this module predicts which listener it will
+//! use and which identity it will get there.
 
 use menzil_base::config::{ANONYMOUS, Anonymous, Listener, Protocol};
 use menzil_core::{SessionOwner, TopicRights};
@@ -17,11 +20,13 @@ pub(super) struct SessionAccess {
     pub(super) owner: Name,
     pub(super) exchange: Option<Name>,
     rights: Option<TopicRights>,
-    /// `None` if there is no restriction, or only the client's next login can tell.
+    /// The owner's permissions. It is `None` if the owner has full access, or if an external
+    /// backend provides them, which can be asked only at the client's next login.
     permissions: Option<Permissions>,
 }
 
-/// How a listener would identify a client. If several would, the first of these is assumed.
+/// How a listener would identify a client. Earlier variants are preferred when several listeners
+/// would admit it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Login {
     User,
@@ -38,7 +43,8 @@ struct Admission<'a> {
 }
 
 impl Admission<'_> {
-    /// The order of preference. Listeners whose mount point contains all subscriptions come first.
+    /// Returns a sort key in which lower values are preferred. Listeners whose mount point is a
+    /// prefix of all subscriptions come first.
     fn rank(&self, session: &Session) -> (bool, Login) {
         let is_outside = session
             .subscriptions
@@ -65,6 +71,7 @@ impl SessionAccess {
         session: &Session,
     ) -> Result<Self, Failure> {
         let client = &session.client;
+        // If the client's port leaves the listener ambiguous, try the import's default port.
         let chosen = match choose(node, at_port(listeners, client.port), session) {
             Err(Reason::Listener) => choose(node, at_port(listeners, client.default_port), session)
                 .map_err(|_| Reason::Listener),
@@ -77,12 +84,15 @@ impl SessionAccess {
             identity,
         } = chosen.map_err(Failure::LeftOut)?;
 
+        // The last name in an entry such as `ldap+internal` is the backend that provides
+        // permissions. Only internal permissions can be checked without a login.
         let mut steps = node.settings.auth_backends.iter();
         let is_internal = matches!(login, Login::Certificate | Login::Anonymous)
             || steps.all(|step| step.rsplit('+').next() == Some("internal"));
         let may_enter = identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes()));
         require(may_enter || !is_internal, Reason::Denied)?;
         let client_id = client.client_id.as_bytes();
+        // The cache is never trimmed, so 0 serves as the current time.
         let cache = PermissionCache::of(
             &node.users,
             &identity,
@@ -136,7 +146,8 @@ pub(super) fn listeners_of(node: &Node, vhost: &Name) -> Vec<Listener> {
         matches!(listener.protocol, Protocol::Mqtt | Protocol::MqttWs)
             && (listener_vhost.is_empty() || listener_vhost == vhost.as_bytes())
     });
-    // In a cluster, the leader may serve only clients that other nodes have accepted.
+    // Disabled listeners are kept if there are no others, because the leader in a cluster may serve
+    // only clients that other nodes have accepted.
     let is_on = |listener: &Listener| listener.address.to_string() != "off";
     if listeners.iter().any(is_on) {
         listeners.retain(is_on);
@@ -176,8 +187,9 @@ fn at_port(listeners: &[Listener], port: u16) -> impl Iterator<Item = &Listener>
         .filter(move |listener| !is_known || has_port(listener))
 }
 
-/// Finds the listener of a session. Mosquitto does not store that of an offline client, and a guess
-/// could give the session to another listener's user with the same name.
+/// Chooses the listener of a session, which Mosquitto does not store for an offline client. It
+/// fails if equally ranked listeners have different users or rules, because a guess could give the
+/// session to another user with the same name.
 fn choose<'a>(
     node: &Node,
     listeners: impl Iterator<Item = &'a Listener>,
@@ -233,6 +245,8 @@ fn identify(node: &Node, listener: &Listener, user: &[u8]) -> Option<(Login, Ide
     let name = Name::new(user)?;
     let takes_any_name = settings.mqtt_certificate_login && settings.mqtt_certificate_any_user;
     let is_foreign = users.table().is_foreign(user, listener.scope.as_bytes());
+    // A user exists if it has a password fingerprint. It is foreign if only the files of other
+    // listeners define it.
     if users.stamp(user).is_some() && (takes_any_name || !is_foreign) {
         return Some((Login::User, access::absent(users, &name)));
     }

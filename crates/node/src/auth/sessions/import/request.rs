@@ -45,11 +45,12 @@ pub(super) struct Session {
     expiry_seconds: u32,
     pub(super) expires_at: Option<u64>,
     pub(super) subscriptions: Vec<Subscription>,
+    /// The packet identifiers of QoS 2 messages from the client that await PUBREL.
     pub(super) received: Vec<u16>,
     pub(super) messages: Vec<Message>,
-    /// A later request has further messages.
+    /// Whether a later request has further messages for this session.
     pub(super) more: bool,
-    /// The `unfinished` of the request with the earlier messages.
+    /// The session to continue: the value of `unfinished` in the previous response.
     pub(super) continues: Option<u64>,
 }
 
@@ -57,6 +58,7 @@ pub(super) struct Session {
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Subscription {
     pub(super) filter: String,
+    /// The subscription options, encoded as in an MQTT 5 SUBSCRIBE packet.
     options: u8,
     id: u32,
 }
@@ -72,7 +74,7 @@ pub(super) struct Message {
     qos: u8,
     retain: bool,
     expires_at: Option<u64>,
-    /// Not 0 if the message has been sent.
+    /// The packet identifier if the message has been sent to the client, and otherwise 0.
     packet_id: u16,
     /// The client has sent PUBREC.
     released: bool,
@@ -87,6 +89,7 @@ pub(super) struct Content<'a> {
 }
 
 impl Session {
+    /// Returns the session expiry interval in seconds. A bridge's session never expires.
     pub(super) fn expiry(&self) -> u32 {
         if self.client.bridge {
             u32::MAX
@@ -114,8 +117,11 @@ impl Subscription {
         let text = self.filter.as_bytes();
         let levels_max = settings.mqtt_topic_levels_max;
         let filter = TopicFilter::parse(text, policy(settings), levels_max);
-        let is_plain = filter.is_ok_and(|filter| filter.group().is_none());
-        require(is_plain && self.id <= REMAINING_BYTES_MAX, Reason::Invalid)?;
+        let is_valid_unshared = filter.is_ok_and(|filter| filter.group().is_none());
+        require(
+            is_valid_unshared && self.id <= REMAINING_BYTES_MAX,
+            Reason::Invalid,
+        )?;
         let options = Options(self.options);
         Ok(fact::Subscription {
             filter: Bytes::copy_from_slice(text),
@@ -134,8 +140,8 @@ impl Message {
         }
     }
 
-    /// Validates the message. One that was sent does not expire, because its packet identifier is
-    /// in use.
+    /// Validates the message. A message that was already sent does not expire, because its packet
+    /// identifier is in use.
     pub(super) fn check(&self, settings: &Settings) -> Result<Content<'_>, Failure> {
         let text = policy(settings);
         let topic = self.topic.as_bytes();
