@@ -69,7 +69,7 @@ impl<'a> Series<'a> {
     /// Unlike [`Series::state`], this also works while a lost file is being fetched from other
     /// nodes.
     pub fn open(self) -> Result<Option<State>, Error> {
-        self.free(|tables, _| {
+        self.write_even_if_full(|tables, _| {
             let Some(before) = tables.state()? else {
                 return Ok(None);
             };
@@ -121,7 +121,7 @@ impl<'a> Series<'a> {
 
     /// Creates the series if they are missing. The settings apply to the documents not yet counted.
     pub fn configure(self, settings: &Settings) -> Result<State, Error> {
-        self.free(|tables, _| {
+        self.write_even_if_full(|tables, _| {
             let before = tables.state_or_create()?;
             let mut state = before.clone();
             state.configure(settings);
@@ -132,7 +132,7 @@ impl<'a> Series<'a> {
     /// Stores rows like [`crate::sink::Sink::append`]. It counts them in the same transaction,
     /// unless earlier documents are still to be counted.
     pub fn append(self, rows: &[Row], from: Cursor, to: Cursor) -> Result<(State, Skipped), Error> {
-        self.add(|tables| {
+        self.write(|tables| {
             tables.db.append(self.name, rows, from, to)?;
             let before = tables.existing_state()?;
             let mut fold = Fold::new(before.clone());
@@ -151,7 +151,7 @@ impl<'a> Series<'a> {
     /// Counts a bounded number of the stored documents up to the id `until`. Returns the new state,
     /// and the readings that a limit excluded.
     pub fn fill(self, until: u64) -> Result<(State, Skipped), Error> {
-        self.free(|tables, rows_max| {
+        self.write_even_if_full(|tables, rows_max| {
             let before = tables.existing_state()?;
             let until = until.min(tables.db.cursor(self.name)?.last_id);
             let mut fold = Fold::new(before.clone());
@@ -178,13 +178,15 @@ impl<'a> Series<'a> {
     /// Deletes a bounded number of documents up to the id `id_max`, and returns that number.
     pub fn trim_documents(self, retention: Retention, id_max: u64) -> Result<u64, Error> {
         let id_max = i64::try_from(id_max).unwrap_or(i64::MAX);
-        self.free(|tables, rows_max| tables.db.trim(self.name, retention, rows_max, id_max))
+        self.write_even_if_full(|tables, rows_max| {
+            tables.db.trim(self.name, retention, rows_max, id_max)
+        })
     }
 
     /// Deletes a bounded number of the rollups that begin before the time given for their
     /// resolution, and returns that number.
     pub fn trim(self, starts: [i64; 3]) -> Result<u64, Error> {
-        self.free(|tables, rows_max| {
+        self.write_even_if_full(|tables, rows_max| {
             let before = tables.existing_state()?;
             let mut state = before.clone();
             state.details.starts = starts;
@@ -208,7 +210,10 @@ impl<'a> Series<'a> {
     }
 
     /// Runs a transaction that stores documents or rollups.
-    fn add<T>(self, mut work: impl FnMut(&mut Tables<'_>) -> Result<T, Error>) -> Result<T, Error> {
+    fn write<T>(
+        self,
+        mut work: impl FnMut(&mut Tables<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let mut result = None;
         self.database.run_write(&mut |db| {
             result = Some(work(&mut Tables::new(db, self.name))?);
@@ -219,7 +224,7 @@ impl<'a> Series<'a> {
 
     /// Runs a transaction that must also work on a full disk. `work` gets the number of rows that
     /// it may change.
-    fn free<T>(
+    fn write_even_if_full<T>(
         self,
         mut work: impl FnMut(&mut Tables<'_>, u64) -> Result<T, Error>,
     ) -> Result<T, Error> {

@@ -2,6 +2,9 @@
 //!
 //! Each collection is a table of its name with the columns `id`, `topic`, `received_at` and `doc`.
 //! Invariant: rows and their collection's cursor change in one durable transaction.
+//!
+//! A sink is the storage of one virtual host: a SQLite file or a PostgreSQL schema. A cursor
+//! records the last message that a collection has stored.
 
 mod errors;
 pub(crate) mod names;
@@ -36,6 +39,7 @@ pub use self::{errors::is_foreign, sqlite::damage::CollectionFile};
 /// The collections of all virtual hosts.
 pub struct Store {
     database: Database,
+    /// The list of the SQLite files that must exist, with which a lost file is detected.
     inventory: Arc<sqlite::Inventory>,
     /// A virtual host has one sink, and so one writer, however often it is asked for.
     sinks: Mutex<HashMap<String, Arc<dyn Removable>>>,
@@ -52,7 +56,8 @@ enum Database {
 pub struct Identity {
     /// The unique ID of the broker's data directory.
     pub id: String,
-    /// Whether the broker was restored. It must then take over even a schema that records no owner.
+    /// Whether the broker was restored from a backup. It then needs `menzil documents take-over`
+    /// even for a schema that records no owner.
     pub is_restored: bool,
 }
 
@@ -90,11 +95,11 @@ struct State {
 /// How much a collection keeps. The oldest documents are deleted first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
-    /// The lowest `_received_at`.
+    /// Documents with an earlier `_received_at` are deleted.
     pub received_at_min: Option<u64>,
-    /// The number of documents.
+    /// The most documents to keep.
     pub documents_max: Option<u64>,
-    /// Their size as JSON.
+    /// The limit on the total size of the documents as JSON.
     pub bytes_max: Option<u64>,
 }
 
@@ -201,6 +206,7 @@ pub trait Sink: Send + Sync {
     }
 }
 
+/// A sink with the additional operations that only the store uses.
 trait Removable: Sink {
     /// Deletes all collections. The sink is then empty and can be used again.
     fn remove(&self) -> Result<(), Error>;
@@ -241,6 +247,7 @@ impl Store {
     pub fn drop_vhost(&self, vhost: &str) -> Result<(), Error> {
         self.removable(vhost).remove()?;
         let mut sinks = self.sinks.lock();
+        // Keep a sink that is still in use, so that the virtual host never has two writers.
         if sinks.get(vhost).map(Arc::strong_count) == Some(1) {
             sinks.remove(vhost);
         }
@@ -260,6 +267,7 @@ impl Store {
         }
     }
 
+    /// Returns the sink of a virtual host, and creates it at the first use.
     fn removable(&self, vhost: &str) -> Arc<dyn Removable> {
         let mut sinks = self.sinks.lock();
         let sink = sinks
@@ -268,6 +276,7 @@ impl Store {
                 Database::Postgres(server) => Arc::new(postgres::Postgres::new(
                     Arc::clone(server),
                     names::of_vhost(vhost),
+                    // There is no leadership to check. A cluster uses `Store::fenced_sink` instead.
                     None,
                 )),
                 Database::Sqlite(directory) => Arc::new(sqlite::Sqlite::new(

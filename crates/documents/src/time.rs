@@ -28,7 +28,8 @@ const PLAUSIBLE_MIN: i64 = 946_684_800_000;
 /// How far a device's clock may be ahead. It allows for local time that is sent as UTC.
 const LEAD_MAX: i64 = 86_400_000;
 
-/// Reads a number of seconds, milliseconds, microseconds or nanoseconds since 1970, by its size.
+/// Converts a number of seconds, milliseconds, microseconds or nanoseconds since 1970 to a time.
+/// The unit is inferred from the number's magnitude.
 pub fn from_epoch(number: f64) -> Option<i64> {
     time::from_epoch(number).ok()
 }

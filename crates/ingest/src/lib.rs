@@ -10,6 +10,10 @@
 //!   never stored if the sink's cursor is past it.
 //! - While series are enabled, retention deletes no document that they have not counted. In a
 //!   cluster, they must have counted it on a majority.
+//!
+//! A backlog is the queue in which a collection's messages wait, and settling an entry removes it.
+//! The sink is the database of a virtual host, and its cursor names the last stored entry. A feeder
+//! is the thread that writes to one sink.
 
 pub mod backup;
 mod batch;
@@ -70,7 +74,7 @@ pub struct Backlog {
     pub collection: CollectionName,
     /// Messages that are not in the sink yet.
     pub messages: u64,
-    /// Their limit; `None` if no rule names the collection.
+    /// The limit on waiting messages, or `None` if no rule names the collection.
     pub messages_max: Option<u64>,
     /// Messages that were stored.
     pub stored: u64,
@@ -132,7 +136,7 @@ impl Ingest {
     fn start_feeders(self: &Arc<Self>) {
         if self.node.cluster.is_some() {
             for shard in self.node.shards.all() {
-                self.lead(shard);
+                self.start_leader_feeder(shard);
             }
             return;
         }
@@ -150,8 +154,9 @@ impl Ingest {
         }
     }
 
-    /// Starts the feeder of a leadership, in place of that of an earlier one.
-    fn lead(self: &Arc<Self>, shard: Arc<ShardDriver>) {
+    /// Starts a feeder for a shard that this node leads, replacing any feeder from an earlier
+    /// period of leadership.
+    fn start_leader_feeder(self: &Arc<Self>, shard: Arc<ShardDriver>) {
         cluster::approve_if_empty(&self.node, &shard);
         let is_over = shard.marks.is_over() || *self.node.stopping.borrow();
         if !is_over && self.feeder(&shard).is_none() && self.has_collections(&shard) {
@@ -291,11 +296,13 @@ impl Ingest {
     /// Deletes a collection with its documents and its backlog. Blocks the thread.
     pub fn drop_collection(&self, shard: &ShardDriver, name: &CollectionName) -> Result<(), Error> {
         let feeder = self.feeder(shard);
+        // Holding this lock keeps the feeder from writing during the deletion.
         let mut writers = feeder.as_ref().map(|feeder| feeder.writers.lock());
         let backlog = shard
             .inspect(Shard::backlogs)
             .into_iter()
             .find(|backlog| backlog.collection == *name);
+        // A backlog has a limit only while a rule names its collection.
         if backlog
             .as_ref()
             .is_some_and(|backlog| backlog.messages_max.is_some())
@@ -305,8 +312,9 @@ impl Ingest {
             )));
         }
 
-        // The table goes first, so that no crash leaves one that the journal does not know. Copies
-        // go last, because every leader deletes those without a backlog.
+        // Delete the table before the backlog, so that a crash leaves no table that the journal
+        // does not know. With SQLite in a cluster the order is reversed, because every new leader
+        // deletes the copies that have no backlog.
         let sink = self.sink(shard)?;
         let leader = self.leader(shard)?.filter(|leader| leader.has_copies());
         if writers.is_some() && self.is_last_in_file(shard, sink.as_ref(), name) {

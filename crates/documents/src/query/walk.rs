@@ -292,7 +292,12 @@ impl<'a> Walk<'a> {
     }
 
     /// Reads the documents of one band. `has_equal_values` says that they all have equal values.
-    fn read_band(&mut self, keys: Keys, has_equal_values: bool, offer: &mut Offer<'_>) -> Result<(), Error> {
+    fn read_band(
+        &mut self,
+        keys: Keys,
+        has_equal_values: bool,
+        offer: &mut Offer<'_>,
+    ) -> Result<(), Error> {
         if self.goal.size() == 0 {
             return Ok(());
         }

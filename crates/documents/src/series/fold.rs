@@ -1,4 +1,8 @@
 //! Adds up the readings of many documents in memory, so that each rollup is written once.
+//!
+//! A reading is one number in a document, and a series has the readings of one topic and field. A
+//! rollup is the stored summary of a series in one period. A replay counts documents that some
+//! rollups already include, for example because the rollups were copied from another node.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -10,7 +14,7 @@ use crate::Error;
 use crate::document::Row;
 use crate::sink::Dialect;
 
-/// The series and summaries that are in memory at once.
+/// The number of series and summaries in memory at which they are written to the database.
 const HELD_MAX: usize = 60_000;
 
 /// Readings beyond these limits belong to no series.
@@ -25,7 +29,7 @@ const EXAMPLE_CHARS_MAX: usize = 200;
 /// Readings that belong to no series, because of a limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Skipped {
-    /// Their number.
+    /// The number of skipped readings.
     pub readings: u64,
     /// Some of their topics.
     pub topics: BTreeSet<String>,
@@ -40,7 +44,8 @@ pub(super) struct Fold {
     series: Vec<Pending>,
     /// The number of series and summaries in memory, for [`HELD_MAX`].
     held: usize,
-    /// Whether readings stay apart, because a rollup may have some of them already.
+    /// Whether this is a replay. Readings are then not merged in memory, so that each rollup can
+    /// skip those that it already has.
     is_replay: bool,
     skipped: Skipped,
     /// The earliest time of the readings in `series`.
@@ -51,11 +56,13 @@ pub(super) struct Fold {
     values: Vec<(usize, f64)>,
 }
 
+/// The unwritten readings of one series.
 struct Pending {
     topic: String,
     field: String,
     /// The summaries of the series' quarter hours.
     summaries: Vec<Summary>,
+    /// The id of the last document that contributed a reading.
     last_id: u64,
 }
 
@@ -100,6 +107,8 @@ impl Fold {
         }
     }
 
+    /// Adds the readings of one document. They are first collected in `values`, because their time
+    /// is known only after the whole document has been visited.
     pub(super) fn add(&mut self, row: &Row) {
         let series = &mut self.series;
         let values = &mut self.values;
@@ -139,7 +148,8 @@ impl Fold {
             }
         });
 
-        // The search above is linear, so a topic with ever new fields ends the fold early.
+        // The search above is linear in the topic's fields. Give new series a higher weight if the
+        // topic has many, so that a flush comes before the search gets slow.
         self.held += (series.len() - before) * (1 + positions.len() / 32);
         self.skipped.add(topic, skipped);
         if !values.is_empty() && self.first_time.is_none_or(|first| time < first) {
@@ -147,7 +157,7 @@ impl Fold {
         }
 
         for (position, value) in values.drain(..) {
-            // A key with a dot can repeat the path of a nested field.
+            // `{"a.b": 1}` and `{"a": {"b": 2}}` have the same path. Count it once per document.
             if let Some(pending) = series
                 .get_mut(position)
                 .filter(|pending| pending.last_id != row.id)
@@ -189,6 +199,7 @@ impl Fold {
         self.held = 0;
         let entries: Vec<_> = series.iter().filter_map(Pending::entry).collect();
         let series_max = self.state.details.series_max;
+        // Get the number of each series, which is `None` if `series_max` prevents its creation.
         let numbers = tables.register(&mut self.state, &entries, series_max)?;
 
         // Rollups after this time cannot exist yet. PostgreSQL inserts them much faster if it need
@@ -247,17 +258,19 @@ impl Fold {
             let old_count = rollups.partition_point(|rollup| rollup.time <= newest);
             let (old, new) = rollups.split_at(old_count);
             tables.add_rollups(resolution, old)?;
+            // New rollups need no ON CONFLICT clause.
             tables.insert_rollups(resolution, new, "")?;
         }
         Ok(())
     }
 }
 
-/// Adds sorted readings in rounds, because a statement of PostgreSQL can change a row only once.
+/// Adds sorted single readings to their rollups. One PostgreSQL statement can change a row only
+/// once, so round n adds the nth reading of each rollup.
 fn replay(tables: &mut Tables<'_>, resolution: Resolution, rows: &[Rollup]) -> Result<(), Error> {
-    let runs = rows.chunk_by(|a, b| a.time == b.time && a.series == b.series);
+    let rows_by_rollup = rows.chunk_by(|a, b| a.time == b.time && a.series == b.series);
     let mut rounds: Vec<Vec<Rollup>> = Vec::new();
-    for (round, row) in runs.flat_map(|run| run.iter().enumerate()) {
+    for (round, row) in rows_by_rollup.flat_map(|rollup_rows| rollup_rows.iter().enumerate()) {
         match rounds.get_mut(round) {
             Some(rows) => rows.push(*row),
             None => rounds.push(vec![*row]),

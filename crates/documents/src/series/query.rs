@@ -2,6 +2,11 @@
 //!
 //! A query reads the coarsest rollups that make up its buckets. If none do, the rollups tell it
 //! which documents to read.
+//!
+//! A rollup is the stored summary of one series for a quarter hour, hour or day. A query divides
+//! time into buckets, whose length is its step, and combines series into groups. A cell is the
+//! result for one bucket and one group. `bounds` lists the start of each bucket and the end of the
+//! last.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
@@ -19,11 +24,12 @@ use super::{Series, readings};
 use crate::Error;
 use crate::control::{Control, Memory};
 
-/// The buckets of one query: along the time axis, and for all groups together.
+/// The most buckets along the time axis of one query.
 const BUCKETS_MAX: i64 = 50_000;
+/// The most cells of one query.
 const CELLS_MAX: i64 = 1_000_000;
 
-/// The buckets that are in memory at once, unless one period has more.
+/// The most cells in memory at once, unless a single bucket has more groups.
 const HELD_MAX: usize = 32_768;
 
 /// The periods that one statement names.
@@ -52,6 +58,7 @@ pub struct Latest {
     pub time: i64,
     /// The value.
     pub value: f64,
+    /// The number that identifies the series in the rollup tables.
     number: i64,
 }
 
@@ -111,11 +118,13 @@ struct Reader<'a> {
 }
 
 impl<'a> Series<'a> {
-    /// The series of one field or of all, by topic and field.
+    /// Returns the latest reading of each series, sorted by topic and field. `field` restricts the
+    /// result to one field.
     pub fn latest(self, field: Option<&str>, deadline: Instant) -> Result<Vec<Latest>, Error> {
         let mut series = Vec::new();
         let mut memory = Memory::new();
         self.read(deadline, |tables| {
+            // `select` completes this condition by comparing the column with `keys`.
             let condition = if field.is_some() { "WHERE field" } else { "" };
             let select = format!(
                 "SELECT {LATEST}, series, topic, field FROM {} {condition}",
@@ -232,7 +241,7 @@ fn too_many_buckets(buckets_max: i64, groups: usize, suggestion: Option<Step>) -
 }
 
 impl Latest {
-    /// As the HTTP API returns it.
+    /// Formats the latest reading as the HTTP API returns it.
     pub fn to_json(&self) -> String {
         let topic = Value::from(&*self.topic);
         let time = self.time;
@@ -242,7 +251,8 @@ impl Latest {
 }
 
 impl Bucket {
-    /// Appends it as a JSON object, with the member that names its group.
+    /// Appends the bucket as a JSON object. `label` is a complete `"name":value` pair that
+    /// identifies its group.
     pub fn write(&self, label: Option<&str>, json: &mut String) {
         let [min, max, avg, last] = [self.min, self.max, self.avg, self.last].map(Value::from);
         let time = self.time;
@@ -327,7 +337,9 @@ impl Plan<'_> {
 }
 
 impl Reader<'_> {
-    /// The coarsest resolution that makes up the buckets, preferably one that has all of them.
+    /// Chooses the rollups to read. Among the resolutions whose periods align with the buckets, it
+    /// takes the one that reaches back furthest, and the coarsest in a tie. Returns `None` if none
+    /// aligns.
     fn source(&self, bounds: &[i64]) -> Option<Resolution> {
         let fits =
             |resolution: &Resolution| bounds.iter().all(|time| resolution.start(*time) == *time);
@@ -344,6 +356,7 @@ impl Reader<'_> {
         wanted.max(resolution.select(self.state.details.deleted_before))
     }
 
+    /// Whether retention has deleted rollups or documents that the buckets need.
     fn is_truncated(&self, source: Option<Resolution>, bounds: &[i64]) -> Result<bool, Error> {
         let resolution = source.unwrap_or_else(|| self.resolution_for_ids(bounds));
         let first = self
@@ -438,6 +451,7 @@ impl Reader<'_> {
         Ok(())
     }
 
+    /// Reads the buckets' readings from the documents, and passes each to `each` with its group.
     fn documents(
         &self,
         bounds: &[i64],

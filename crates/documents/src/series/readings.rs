@@ -1,11 +1,12 @@
-//! Finds the readings of a document.
+//! Finds the readings of a document, which are the numbers outside arrays that time series record.
 
 use super::state::State;
 use crate::document::Row;
 use crate::document::leaves::{self, Leaf};
 use crate::time;
 
-/// Larger values could make a sum overflow, which PostgreSQL refuses.
+/// The largest magnitude of a reading. Larger values could make a sum overflow, which is an error
+/// in PostgreSQL.
 const MAGNITUDE_MAX: f64 = 1e100;
 
 /// The fields of the broker that can have numbers.
@@ -18,7 +19,8 @@ const BROKER_FIELDS: [&str; 6] = [
     "_properties",
 ];
 
-/// Calls `each` with the path and value of every reading, and returns their time.
+/// Calls `each` with the path and value of every reading, and returns their time. That time is
+/// `_time`, or else a configured time field, or else the arrival time.
 pub(super) fn visit(
     row: &Row,
     state: &State,
@@ -37,7 +39,8 @@ pub(super) fn visit(
         if path == "_time" {
             document_time = plausible(leaf);
         } else if let Some(rank) = time_fields.iter().position(|field| field == path) {
-            // The sinks return keys in different orders, so the order of the fields decides.
+            // SQLite and PostgreSQL return keys in different orders, so the order of `time_fields`
+            // decides between several times.
             if document_time.is_none()
                 && field_time.is_none_or(|(best_rank, _)| rank < best_rank)
                 && let Some(time) = plausible(leaf)

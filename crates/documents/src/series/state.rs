@@ -1,9 +1,12 @@
 //! The progress and the settings of a collection's series, which are stored with them.
+//!
+//! A rollup summarizes one series for one period, and a resolution is a length of that period. A
+//! document is counted once its readings are in the rollups.
 
 use serde::{Deserialize, Serialize};
 
-/// The number of earlier settings that are kept. They matter only for steps that are computed from
-/// documents.
+/// The number of earlier values of `time_fields` that are kept. Queries need them when they compute
+/// their result from old documents instead of rollups.
 const HISTORY_MAX: usize = 16;
 
 /// What the rules of a collection say about its series.
@@ -22,7 +25,8 @@ pub struct State {
     pub counted_id: u64,
     /// Some rollups may already have the documents up to this id, because they were copied.
     pub(super) replay_id: u64,
-    /// Whether this copy may lack documents that it has yet to count.
+    /// Whether this node may lack documents that it has not counted. It must then get the rollups
+    /// from another node.
     pub has_gap: bool,
     pub(super) details: Details,
 }
@@ -40,8 +44,8 @@ pub(super) struct Details {
     pub(super) times: Option<(i64, i64)>,
     /// For each resolution, the time before which retention deletes rollups.
     pub(super) starts: [i64; 3],
-    /// For each resolution, the time before which rollups have been deleted. It stays if the
-    /// retention is lengthened.
+    /// For each resolution, the time before which rollups have been deleted. Unlike `starts`, it
+    /// does not move back when the retention is lengthened.
     pub(super) deleted_before: [i64; 3],
 }
 
@@ -66,6 +70,7 @@ impl State {
     pub(super) fn configure(&mut self, settings: &Settings) {
         let Details { time_fields, .. } = &mut self.details;
         if time_fields.last().map(|(_, fields)| fields) != Some(&settings.time_fields) {
+            // Drop the settings under which no document was counted.
             time_fields.retain(|(after, _)| *after < self.counted_id);
             time_fields.drain(..time_fields.len().saturating_sub(HISTORY_MAX));
             time_fields.push((self.counted_id, settings.time_fields.clone()));

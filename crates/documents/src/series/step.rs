@@ -27,7 +27,7 @@ const MONTH: i64 = 2_629_746_000;
 /// The longest step, which is 100 years.
 const LENGTH_MAX: i64 = 1200 * MONTH;
 
-/// The steps that are chosen or suggested.
+/// The steps from which a query's default, or the suggestion in an error, is chosen.
 const USUAL: &str = "1s 5s 10s 30s 1m 2m 5m 15m 30m 1h 3h 6h 12h 1d 1w 1mo 1y 10y";
 
 /// The length of a bucket on the local clock. Buckets are counted from 1970, and weeks begin on
@@ -83,11 +83,13 @@ impl Step {
         self.count * self.unit_ms
     }
 
-    /// The start of each bucket that overlaps `from..to`, and the end of the last.
+    /// Returns the start of each bucket that overlaps `from..to`, and the end of the last. Returns
+    /// `None` if a time is outside the calendar's range.
     pub(super) fn bounds(self, zone: &TimeZone, from: i64, to: i64) -> Option<Vec<i64>> {
         let mut bounds = vec![self.earlier_start(zone, from)?];
         while let Some(&last) = bounds.last().filter(|last| **last < to) {
             let next = self.next(zone, last).filter(|next| *next > last)?;
+            // The search can begin several buckets early. Discard those that end by `from`.
             if next <= from {
                 bounds.clear();
             }
@@ -131,7 +133,7 @@ impl Step {
 
     fn next_by_length(self, zone: &TimeZone, time: i64) -> Option<i64> {
         let length = self.milliseconds();
-        // 1 January 1970 was a Thursday.
+        // 1 January 1970 was a Thursday, so the first Monday was four days later.
         let origin = if self.unit == "w" { 4 * DAY } else { 0 };
         let time_in_bucket = |time: i64, offset: i64| (time + offset - origin).rem_euclid(length);
         let offset_before = offset_ms(zone, time)?;
@@ -140,6 +142,8 @@ impl Step {
         // If the zone's offset changes during the bucket, its end moves with the local clock.
         let offset_after = offset_ms(zone, end)?;
         let moved_end = end + offset_before - offset_after;
+        // Keep the end if it is still a boundary on the new clock, or if the moved end would fall
+        // before `time` or before the change of offset.
         let is_moved = time_in_bucket(end, offset_after) != 0
             && moved_end > time
             && offset_ms(zone, moved_end)? == offset_after;

@@ -68,7 +68,7 @@ impl Reading {
     }
 }
 
-/// One or more readings.
+/// The statistics of one or more readings.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(from = "Compact", into = "Compact")]
 pub(super) struct Summary {

@@ -1,6 +1,12 @@
 //! The tables of a collection's series, within one transaction. They are part of the stored format.
 //!
 //! The key of a rollup begins with its time, so a batch of documents changes neighbouring rows.
+//!
+//! A series has the readings of one topic and field, and is identified by a number. A rollup
+//! summarizes one series for one period. Counting a document adds its readings to the rollups.
+//!
+//! A query that ends with `WHERE column` is completed by `Transaction::select`, which compares the
+//! column with the given keys. In an `ON CONFLICT` clause, `own` is the existing row.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -41,7 +47,9 @@ pub(super) struct Rollup {
 pub(super) struct Tables<'a> {
     pub(super) db: &'a mut dyn Transaction,
     name: &'a CollectionName,
+    /// The SQL name of the table that lists the series with their latest readings.
     pub(super) series: String,
+    /// The SQL names of the rollup tables, from the finest resolution to the coarsest.
     rollups: [String; 3],
 }
 
@@ -105,8 +113,8 @@ impl<'a> Tables<'a> {
         self.state()?.ok_or_else(|| no_series(self.name))
     }
 
-    /// Reads the state, or creates the series. New series have a gap until they are configured or
-    /// copied.
+    /// Reads the state, or creates the series. New series are marked with `has_gap`, which means
+    /// that they may lack documents, until they are configured or copied from another node.
     pub(super) fn state_or_create(&mut self) -> Result<State, Error> {
         if let Some(state) = self.state()? {
             return Ok(state);
@@ -208,6 +216,7 @@ impl<'a> Tables<'a> {
         Ok(())
     }
 
+    /// Stores `state` if it differs from `before`, and returns it.
     pub(super) fn save_change(&mut self, before: &State, state: State) -> Result<State, Error> {
         if state != *before {
             self.save(&state)?;
@@ -230,7 +239,8 @@ impl<'a> Tables<'a> {
     }
 
     /// Creates missing series while there are fewer than `series_max`, and keeps the latest
-    /// readings. Returns the number of each entry's series.
+    /// readings. Returns the number of each entry's series. The number is `None` if the limit
+    /// prevented the series' creation.
     pub(super) fn register(
         &mut self,
         state: &mut State,
@@ -394,6 +404,7 @@ impl<'a> Tables<'a> {
         }
 
         let start = starts.into_iter().min().unwrap_or(0);
+        // Fewer deletions than the limit mean that no expired rollup remains.
         if start > 0 && (1..rows_max).contains(&deleted) {
             let delete = format!("DELETE FROM {} WHERE latest_time < {start}", self.series);
             let count = &mut state.details.series_count;
@@ -414,7 +425,7 @@ impl<'a> Tables<'a> {
         let table = self.db.table(self.name.as_str());
         let (text, size) = match self.db.dialect() {
             Dialect::Sqlite => ("json(doc)", "octet_length(doc)"),
-            // A compressed value can be much larger than it is stored.
+            // A large value may be stored compressed, so estimate 20 times its stored size.
             Dialect::Postgres => (
                 "doc::text",
                 "pg_column_size(doc)::bigint * CASE WHEN pg_column_size(doc) > 1000 THEN 20 ELSE 1 END",

@@ -3,6 +3,9 @@
 //! The pages of one transfer cover every document that the source had counted at its first page,
 //! and some rollups also cover later ones. The receiver counts the later documents again, and each
 //! rollup skips those that it already has.
+//!
+//! A rollup summarizes one series for one period. Counting a document adds its readings to the
+//! rollups. A copy has a gap if documents were deleted before it counted them.
 
 use std::time::Instant;
 
@@ -25,7 +28,7 @@ const PAGE_ROWS: usize = 4000;
 pub struct Position {
     /// The receiver has counted the documents up to this id.
     since: u64,
-    /// What the source had counted at the first page.
+    /// The last id that the source had counted at the first page, or `None` before that page.
     counted_id: Option<u64>,
     /// The table that is being read: 0 for the latest values, and 1 to 3 for the resolutions.
     table: usize,
@@ -172,6 +175,7 @@ impl Series<'_> {
                 };
                 count += 1;
                 after = Some((row.integer(time_column)?, row.integer(time_column + 1)?));
+                // Omit the rows whose documents the receiver has already counted.
                 if summary.max_id.cast_unsigned() > position.since {
                     let topic = row.text(time_column + 2)?;
                     let field = row.text(time_column + 3)?;
@@ -195,9 +199,9 @@ impl Series<'_> {
         })
     }
 
-    /// Stores the pages of one transfer in order.
+    /// Stores one page and returns the new state. Call it with the pages of a transfer in order.
     pub fn put(self, page: &Page) -> Result<State, Error> {
-        self.add(|tables| {
+        self.write(|tables| {
             let before = tables.state_or_create()?;
             let mut state = before.clone();
             let entries = page.rows.iter().map(|(topic, field, summary)| Entry {
@@ -205,6 +209,7 @@ impl Series<'_> {
                 field,
                 latest: summary.last,
             });
+            // The source has already applied the limit on the number of series.
             let numbers = tables.register(&mut state, &entries.collect::<Vec<_>>(), u64::MAX)?;
             if let Some(resolution) = page.position.resolution() {
                 let mut rollups = Vec::new();
@@ -222,7 +227,8 @@ impl Series<'_> {
             if !page.rows.is_empty() {
                 state.replay_id = state.replay_id.max(page.last_id());
             }
-            // Earlier pages may have gone to a file that has been replaced since.
+            // The last page completes the transfer, unless the receiver has lost the progress with
+            // which it began. That happens if its file was replaced meanwhile.
             if page.next.is_none() && before.counted_id >= page.position.since {
                 state.follow(&page.source);
                 let counted_id = page.position.counted_id.unwrap_or(0);
@@ -239,7 +245,7 @@ impl Series<'_> {
     /// Brings a copy a bounded step closer to the state of its leader, from its own documents.
     /// Returns its state, which has a gap if it needs a transfer, and whether more is to be done.
     pub fn follow(self, source: &State) -> Result<(State, bool), Error> {
-        let (state, deleted) = self.free(|tables, rows_max| {
+        let (state, deleted) = self.write_even_if_full(|tables, rows_max| {
             let before = tables.state_or_create()?;
             let mut state = before.clone();
             state.follow(source);

@@ -1,11 +1,13 @@
-//! The errors that both sinks report.
+//! The errors of the SQLite and PostgreSQL sinks.
 
 use menzil_model::CollectionName;
 
 use super::SERIES_SCHEMA_VERSION;
 use crate::Error;
 
+/// The phrase by which [`is_foreign`] recognizes its error.
 const FOREIGN: &str = "belongs to another broker";
+/// The prefix by which [`as_damage`] recognizes its error.
 const DAMAGE_PREFIX: &str = "the SQLite file ";
 
 pub(super) fn no_collection(name: &CollectionName) -> Error {

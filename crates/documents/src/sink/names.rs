@@ -65,7 +65,8 @@ pub(super) fn path_index(name: &CollectionName, path: &str) -> String {
     format!("_path_{:032x}", hash(&format!("{name}/{path}")))
 }
 
-/// An index's key in SQL, where it cannot have parameters.
+/// Renders an index's expression as SQL with its values inline, because `CREATE INDEX` takes no
+/// parameters. The expression is rendered as a `SELECT`, whose keyword is then removed.
 pub(super) fn key(key: &SimpleExpr, builder: impl QueryBuilder) -> String {
     let select = Query::select().expr(key.clone()).to_string(builder);
     select.trim_start_matches("SELECT ").to_owned()

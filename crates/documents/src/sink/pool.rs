@@ -31,7 +31,7 @@ struct Slots<T> {
     free: Vec<Option<T>>,
     /// The user of each slot that is in use.
     holders: Vec<User>,
-    /// The waiting users, in the order of their tickets.
+    /// The waiting users, each with a ticket number that records the order of arrival.
     waiting: Vec<(u64, User)>,
     last_ticket: u64,
 }
@@ -56,6 +56,8 @@ impl<T> Pool<T> {
         }
     }
 
+    /// Waits for a slot for the query on this thread. Fails at the deadline, or if the query is
+    /// stopped.
     pub(super) fn lease(&self, deadline: Instant) -> Result<Lease<'_, T>, Error> {
         let control = Control::current();
         let user = control.user();
@@ -73,6 +75,7 @@ impl<T> Pool<T> {
 
         let is_next = slots.next_ticket() == Some(ticket);
         slots.waiting.retain(|(other, _)| *other != ticket);
+        // With this ticket gone, another waiter may be next.
         self.changed.notify_all();
         control.check()?;
 
@@ -115,6 +118,7 @@ impl<T> Slots<T> {
 impl<T> Drop for Lease<'_, T> {
     fn drop(&mut self) {
         let mut connection = self.connection.take();
+        // A panic may have left the connection in the middle of a statement.
         if std::thread::panicking() {
             connection = None;
         }

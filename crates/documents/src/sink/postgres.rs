@@ -1,4 +1,8 @@
-//! The PostgreSQL sink: one schema, one writer and a pool of readers.
+//! Stores the collections of one virtual host in a PostgreSQL schema, with one connection that
+//! writes and a pool of connections that read.
+//!
+//! The schema records its current writer in a claim, which every write transaction checks (see the
+//! module `owner`).
 
 mod cancel;
 mod connection;
@@ -59,6 +63,8 @@ enum Role {
 }
 
 impl Postgres {
+    /// Creates the sink without connecting. In a cluster, `fence` checks that this node still
+    /// leads.
     pub(super) fn new(server: Arc<Server>, schema: String, fence: Option<Fence>) -> Self {
         Self {
             owner: Owner::new(server.identity.clone(), fence),
@@ -97,6 +103,7 @@ impl Postgres {
             |connection| {
                 let status =
                     connection.run(WRITE_TIMEOUT, async |db| owner.begin(db, intent).await)?;
+                // Only the current leader may replace another writer's claim.
                 if !matches!(status, ClaimStatus::Claimed) {
                     owner.check_leadership()?;
                 }
@@ -118,6 +125,7 @@ impl Postgres {
         change: impl AsyncFnOnce(&mut Session) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let _indexing = self.indexing.lock();
+        // The empty slot opens a new connection, which is closed afterwards.
         self.run(&mut None, Role::Indexer, index::TIMEOUT, change)
     }
 
@@ -135,7 +143,8 @@ impl Postgres {
         )
     }
 
-    /// Uses the connection in `slot` or opens one. It closes the connection after a failure.
+    /// Runs `work` on the connection in `slot`, and opens one if necessary. The connection is
+    /// closed if the database has failed. After any other error, it is rolled back and kept.
     fn with_connection<T>(
         slot: &mut Option<Connection>,
         connect: impl FnOnce() -> Result<Connection, Error>,
@@ -169,6 +178,7 @@ impl Postgres {
             Role::Reader => return Ok(connection),
             Role::Indexer => connection.run(WRITE_TIMEOUT, async |db| index::prepare(db).await)?,
             Role::Writer(_) => {
+                // A former leader must not evict its successor's session.
                 owner.check_leadership()?;
                 connection.run(WRITE_TIMEOUT, async |db| {
                     owner.evict(db).await?;
@@ -176,6 +186,7 @@ impl Postgres {
                 })?;
             }
         }
+        // The leadership may have ended while the connection was being set up.
         owner.check_leadership()?;
         Ok(connection)
     }
@@ -209,6 +220,7 @@ impl Sink for Postgres {
 
     fn trim(&self, name: &CollectionName, retention: Retention) -> Result<u64, Error> {
         self.write(Intent::Use, WRITE_TIMEOUT, async |client| {
+            // `i64::MAX` allows the deletion of any id.
             write::trim(client, name, retention, i64::MAX).await
         })
     }
@@ -286,6 +298,7 @@ impl Sink for Postgres {
     }
 
     fn take_over(&self) -> Result<(), Error> {
+        // The transaction itself records the new owner, so there is nothing else to do.
         self.write(Intent::TakeOver, WRITE_TIMEOUT, async |_| Ok(()))
     }
 }
@@ -294,6 +307,7 @@ impl Removable for Postgres {
     /// Deletes the schema step by step. A schema of another broker is left alone, without an error.
     fn remove(&self) -> Result<(), Error> {
         loop {
+            // Each step returns whether it was the last.
             match self.write(Intent::Use, WRITE_TIMEOUT, schema::remove_some) {
                 Ok(false) => {}
                 Err(error) if !errors::is_foreign(&error.to_string()) => return Err(error),

@@ -34,7 +34,8 @@ impl Store {
         self.fenced(vhost, fence)
     }
 
-    /// [`Store::drop_vhost`] in a cluster.
+    /// Deletes all collections of a virtual host, like [`Store::drop_vhost`]. With PostgreSQL, it
+    /// fails unless `fence` confirms the leadership.
     pub fn drop_vhost_fenced(&self, vhost: &str, fence: Fence) -> Result<(), Error> {
         self.fenced(vhost, fence).remove()
     }
@@ -96,6 +97,7 @@ impl Store {
             }
             sinks.remove(&vhost);
         }
+        // `sinks` stays locked, so that no other thread can open the file meanwhile.
         sqlite::Sqlite::new(directory, file, &self.inventory).remove_if(is_unwanted)
     }
 }

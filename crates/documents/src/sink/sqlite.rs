@@ -1,4 +1,9 @@
-//! The SQLite sink: one file, one writer and a pool of readers.
+//! Stores the collections of one virtual host in a SQLite file, with one connection that writes and
+//! a pool of connections that read.
+//!
+//! The inventory is a separate list of the files and their commit counts, which reveals a lost or
+//! outdated file. The reserve is disk space that is set aside so that deletions work on a full
+//! disk. It must be allocated before anything is added to a collection.
 
 mod checksums;
 pub(super) mod copies;
@@ -44,9 +49,9 @@ pub(super) struct Sqlite {
     /// The last part of `path`.
     name: String,
     inventory: Arc<Inventory>,
-    /// Whether all unused space is to be returned.
+    /// Whether the file's unused pages are being returned to the file system.
     is_shrinking: AtomicBool,
-    /// A check of the file ends when this changes.
+    /// A counter that is incremented to interrupt a background check of the file.
     interruptions: Arc<AtomicU64>,
     /// Shared while a reader is in use, and exclusive while the files are deleted.
     files: RwLock<()>,
@@ -109,7 +114,7 @@ impl Sqlite {
     ) -> Result<T, Error> {
         let mut slot = self.writer.lock();
         self.check_writable()?;
-        self.noting_damage(|| {
+        self.recording_damage(|| {
             let writer = match &mut *slot {
                 Some(writer) => writer,
                 None => slot.insert(self.open_writer()?),
@@ -129,6 +134,7 @@ impl Sqlite {
 
     fn open_writer(&self) -> Result<Writer, Error> {
         let writer = match Writer::open(&self.path) {
+            // Opening needs some space, so give up the reserve and try once more.
             Err(error) if error == errors::full() => {
                 self.inventory.reserve.release();
                 Writer::open(&self.path)?
@@ -161,7 +167,7 @@ impl Sqlite {
         self.check_complete()?;
         let mut lease = self.readers.lease(deadline)?;
         if lease.connection.is_none() {
-            lease.connection = self.noting_damage(|| file::open_reader(&self.path))?;
+            lease.connection = self.recording_damage(|| file::open_reader(&self.path))?;
         }
         let Some(connection) = &mut lease.connection else {
             return Ok(None);
@@ -169,7 +175,7 @@ impl Sqlite {
         let control = Control::current();
         let should_interrupt = move || control.is_stopped() || Instant::now() >= deadline;
         connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(should_interrupt))?;
-        self.noting_damage(|| read(connection)).map(Some)
+        self.recording_damage(|| read(connection)).map(Some)
     }
 }
 
@@ -191,7 +197,7 @@ impl Sink for Sqlite {
     ) -> Result<(), Error> {
         self.change(name, |transaction| {
             if !rows.is_empty() {
-                self.inventory.reserve.keep()?;
+                self.inventory.reserve.ensure_allocated()?;
             }
             write::append(transaction, name, rows, from, to)
         })
@@ -201,7 +207,8 @@ impl Sink for Sqlite {
         if !self.exists()? {
             return Err(errors::no_collection(name));
         }
-        self.free(|transaction, rows_max| {
+        self.write_even_if_full(|transaction, rows_max| {
+            // `i64::MAX` allows the deletion of any id.
             write::trim(transaction, name, retention, rows_max, i64::MAX)
         })
     }
@@ -216,6 +223,7 @@ impl Sink for Sqlite {
         if !self.exists()? {
             return Ok(());
         }
+        // The deletion is unconditional.
         self.drop_if(name, |_| Ok(true))
     }
 
@@ -226,7 +234,7 @@ impl Sink for Sqlite {
         key: &SimpleExpr,
     ) -> Result<bool, Error> {
         self.change(name, |transaction| {
-            self.inventory.reserve.keep()?;
+            self.inventory.reserve.ensure_allocated()?;
             index::create(transaction, name, path, key)
         })
     }
@@ -235,7 +243,7 @@ impl Sink for Sqlite {
         if !self.exists()? {
             return Err(errors::no_collection(name));
         }
-        self.free(|transaction, _| index::remove(transaction, name, path))
+        self.write_even_if_full(|transaction, _| index::remove(transaction, name, path))
     }
 
     fn select(

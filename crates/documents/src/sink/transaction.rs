@@ -1,5 +1,5 @@
-//! A common interface to the transactions of both sinks, so that series need only one
-//! implementation.
+//! A common interface to the transactions of SQLite and PostgreSQL, so that time series need only
+//! one implementation.
 
 use std::time::Instant;
 
@@ -25,7 +25,7 @@ pub trait Database {
 /// The statements of a transaction.
 pub type Work<'a> = dyn FnMut(&mut dyn Transaction) -> Result<(), Error> + 'a;
 
-/// The statements of a transaction that are also given the number of rows that they may change.
+/// The body of [`Database::run_deletion`]. Its second argument is the most rows that it may change.
 pub type Freeing<'a> = dyn FnMut(&mut dyn Transaction, u64) -> Result<(), Error> + 'a;
 
 /// Receives the rows of a statement.
@@ -33,10 +33,10 @@ pub type EachRecord<'a> = dyn FnMut(&dyn Record) -> Result<(), Error> + 'a;
 
 /// An open transaction.
 pub trait Transaction {
-    /// Which database it is in.
+    /// Returns the kind of database in which the transaction runs.
     fn dialect(&self) -> Dialect;
 
-    /// A table's name in SQL. It must contain no quotes.
+    /// Returns a table's name quoted for use in SQL. `name` must contain no quotes.
     fn table(&self, name: &str) -> String;
 
     /// Whether a table exists.
@@ -73,7 +73,8 @@ pub trait Transaction {
         to: Cursor,
     ) -> Result<(), Error>;
 
-    /// [`super::Sink::trim`] for at most `rows_max` documents, whose ids are at most `id_max`.
+    /// Applies retention like [`super::Sink::trim`], but deletes at most `rows_max` documents, and
+    /// none with an id above `id_max`.
     fn trim(
         &mut self,
         name: &CollectionName,

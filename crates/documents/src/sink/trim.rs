@@ -4,10 +4,13 @@ use std::ops::ControlFlow;
 
 use super::{Retention, State};
 
-/// What one call deletes at most, so that it delays the next append only briefly.
+/// The most documents and bytes that one call deletes, so that it delays the next append only
+/// briefly.
 pub(super) const DOCUMENTS_MAX: u64 = 5000;
 const BYTES_MAX: u64 = 16 << 20;
 
+/// A selection in progress. The caller queries the candidates, passes each to [`Trim::add`], and
+/// then deletes `ids`.
 pub(super) struct Trim {
     /// The clauses after `FROM` that select the candidates, oldest first.
     pub(super) candidates: String,
@@ -40,8 +43,8 @@ impl Trim {
         let candidates = if estimate > 0 {
             format!("ORDER BY id LIMIT {}", estimate.min(batch))
         } else {
-            // Only the age is left to check. The order is not that of `id`, because after a clock
-            // error a document from the future would keep all later ones.
+            // Only the age is left to check. Order by time and not by id, because after a clock
+            // error a document with a future time would block the deletion of all later ones.
             let min = i64::try_from(retention.received_at_min?).unwrap_or(i64::MAX);
             documents_wanted = batch;
             format!("WHERE received_at < {min} ORDER BY received_at LIMIT {batch}")

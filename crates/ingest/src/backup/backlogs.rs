@@ -91,7 +91,9 @@ impl Backlog {
     /// Whether an entry of the record at `index` belongs to this backlog. Obsolete records that are
     /// still on disk can name an earlier backlog with the same id.
     pub(super) fn owns(&self, index: u64, entry: &Entry) -> bool {
-        let was_held = |checkpoint_sequences: &RangeInclusive<u64>| checkpoint_sequences.contains(&entry.sequence.0);
+        let was_held = |checkpoint_sequences: &RangeInclusive<u64>| {
+            checkpoint_sequences.contains(&entry.sequence.0)
+        };
         index > self.since_index || self.checkpoint_sequences.as_ref().is_some_and(was_held)
     }
 

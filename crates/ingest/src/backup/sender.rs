@@ -265,7 +265,11 @@ impl<'a> Sender<'a> {
     /// Replaces the error of a damaged file on a single node by an empty result, so that everything
     /// else is still backed up. In a cluster the error remains, because another node has the
     /// documents.
-    fn default_if_damaged<T: Default>(&self, vhost: &Vhost, read: Result<T, Error>) -> io::Result<T> {
+    fn default_if_damaged<T: Default>(
+        &self,
+        vhost: &Vhost,
+        read: Result<T, Error>,
+    ) -> io::Result<T> {
         match read {
             Err(_) if self.ingest.node.cluster.is_none() && self.damage(vhost).is_some() => {
                 Ok(T::default())
@@ -306,7 +310,8 @@ impl<'a> Sender<'a> {
     ) -> io::Result<bool> {
         let Ingest { node, store, .. } = self.ingest;
         let key = Key::new(vhost.id, &vhost.name, name);
-        let read_page = |after| self.default_if_damaged(vhost, store.export(&key.vhost, name, after));
+        let read_page =
+            |after| self.default_if_damaged(vhost, store.export(&key.vhost, name, after));
         let began = node.journal.appended(vhost.id);
         if self.ingest.is_being_deleted(&vhost.name) {
             return Ok(false);

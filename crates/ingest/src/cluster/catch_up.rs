@@ -79,7 +79,12 @@ impl Leader {
         if let Some((from, best)) = best {
             local = self.pull(copies, local, *from, best)?;
         }
-        self.pull_series(copies, &local.name, generation, Instant::now() + COPY_TIME_MAX)?;
+        self.pull_series(
+            copies,
+            &local.name,
+            generation,
+            Instant::now() + COPY_TIME_MAX,
+        )?;
         copies.truncate(&local)?;
 
         let latest = others

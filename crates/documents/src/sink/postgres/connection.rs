@@ -16,7 +16,8 @@ pub(super) struct Connection {
     driver: Driver,
 }
 
-/// The runtime that owns the socket. It runs only during a call, on the caller's thread.
+/// The runtime that owns the socket. It runs only during a call, on the caller's thread. The option
+/// is `None` only during the drop.
 struct Driver(Option<Runtime>);
 
 impl Connection {
@@ -54,10 +55,12 @@ impl Connection {
         &self.client
     }
 
-    /// Whether the server has not closed the connection since the last call. It sends nothing.
+    /// Whether the connection is still open. This processes pending input to notice a close by the
+    /// server, and sends nothing.
     pub(super) fn is_open(&self) -> bool {
         self.driver.run(Duration::from_secs(1), async {
-            // The first turn polls the socket, and the others let its task read to the end.
+            // The first yield lets the runtime poll the socket, and the others let the connection's
+            // task read to the end.
             for _ in 0..3 {
                 tokio::task::yield_now().await;
             }

@@ -17,7 +17,8 @@ use crate::sink::{errors, names};
 /// How long creating or deleting an index may take.
 pub(super) const TIMEOUT: Duration = Duration::from_hours(1);
 
-/// The fields that repeat the column `topic`. While one has an index, the column has one too.
+/// The document fields that have the same value as the column `topic`. While either field has an
+/// index, the column gets an index too.
 const TOPIC_PATHS: [&str; 2] = ["_topic", "_routing_key"];
 
 /// Lifts the server's time limits, except behind a pooler, where that would affect other clients.
@@ -57,7 +58,7 @@ pub(super) async fn create(
     // With `id`, the documents of one key are in arrival order, as they are in SQLite.
     build(client, &index, &format!("{table} (({key}), id)")).await?;
     let insert = format!("INSERT INTO {schema}._indexes VALUES ($1, $2)");
-    touches_row(client, &insert, name, path).await?;
+    execute_for_path(client, &insert, name, path).await?;
     // Give the planner statistics of the new key.
     client.batch_execute(&format!("ANALYZE {table}")).await?;
     Ok(true)
@@ -68,10 +69,12 @@ pub(super) async fn remove(
     name: &CollectionName,
     path: &str,
 ) -> Result<(), Error> {
+    // This fails if the collection does not exist.
     read::state(client, name).await?;
     let schema = &client.schema;
     let delete = format!("DELETE FROM {schema}._indexes WHERE collection = $1 AND path = $2");
-    let was_listed = !path.contains('\0') && touches_row(client, &delete, name, path).await?;
+    // PostgreSQL refuses a NUL in a parameter, and no listed path has one.
+    let was_listed = !path.contains('\0') && execute_for_path(client, &delete, name, path).await?;
     drop_index(client, &names::path_index(name, path)).await?;
 
     let [topic, routing_key] = TOPIC_PATHS;
@@ -119,7 +122,7 @@ async fn build(client: &Session, index: &str, definition: &str) -> Result<(), Er
 async fn is_listed(client: &Session, name: &CollectionName, path: &str) -> Result<bool, Error> {
     let schema = &client.schema;
     let select = format!("SELECT FROM {schema}._indexes WHERE collection = $1 AND path = $2");
-    touches_row(client, &select, name, path).await
+    execute_for_path(client, &select, name, path).await
 }
 
 async fn drop_index(client: &Session, index: &str) -> Result<(), Error> {
@@ -130,8 +133,9 @@ async fn drop_index(client: &Session, index: &str) -> Result<(), Error> {
     Ok(client.batch_execute(&drop).await?)
 }
 
-/// Runs a statement on the row of `_indexes`, and returns whether there is one.
-async fn touches_row(
+/// Runs a statement whose parameters are a collection and a path. Returns whether it selected or
+/// changed a row.
+async fn execute_for_path(
     client: &Session,
     sql: &str,
     name: &CollectionName,

@@ -3,6 +3,9 @@
 //! Invariant: every transaction that writes holds the schema's advisory lock, and has found this
 //! broker as the schema's owner and this writer's epoch. So a new writer sees every commit of the
 //! previous one, which then writes nothing more.
+//!
+//! A schema stores a claim, which consists of its owner's ID and an epoch. The epoch is a number
+//! that increases whenever another process or cluster leader starts to write.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -16,9 +19,9 @@ use crate::sink::{Fence, Identity, errors, names};
 
 /// One process or leadership that uses a schema.
 pub(super) struct Owner {
-    /// `None` outside a broker.
+    /// The broker's identity, or `None` if another program uses this library.
     identity: Option<Identity>,
-    /// `None` on a single node.
+    /// The check that this node still leads, or `None` on a single node.
     fence: Option<Fence>,
     /// The epoch that this writer has recorded in the schema, or 0 before its first write.
     epoch: AtomicI64,
@@ -27,8 +30,11 @@ pub(super) struct Owner {
 /// What a transaction may do with a schema that is not this broker's yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Intent {
+    /// Uses the schema only if it exists and belongs to this broker.
     Use,
+    /// Also creates the schema if it is missing.
     Create,
+    /// Claims the schema even if another broker owns it.
     TakeOver,
 }
 
@@ -56,8 +62,9 @@ impl Owner {
         self.fence.as_ref().map_or(Ok(()), |fence| (fence.check)())
     }
 
-    /// Names the session after its cluster, and ends the session of that cluster that has the
-    /// schema's lock. A former leader that is suspended would keep it.
+    /// Terminates any session of this cluster that holds the schema's lock, because a suspended
+    /// former leader would never release it. Sessions are recognized by their `application_name`,
+    /// which this call also sets.
     pub(super) async fn evict(&self, db: &Session) -> Result<(), Error> {
         let Some(fence) = &self.fence else {
             return Ok(());
@@ -70,14 +77,16 @@ impl Owner {
              WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND classid::bigint = {}
              AND objid::bigint = {} AND datname = current_database()
              AND application_name = '{name}'",
+            // `pg_locks` shows the two halves of the key as `classid` and `objid`.
             db.lock_key() >> 32,
             db.lock_key() & 0xffff_ffff
         );
         Ok(db.batch_execute(&evict).await?)
     }
 
-    /// Keeps the schema's lock between transactions, so that a broker that is running cannot be
-    /// displaced. A pooler would keep the lock after the broker has gone.
+    /// Holds the schema's lock between transactions, so that a running broker cannot be displaced.
+    /// This is skipped behind a connection pooler, which would keep the lock after the broker has
+    /// gone.
     pub(super) async fn keep_lock(db: &Session) -> Result<(), Error> {
         if !db.is_direct {
             return Ok(());
@@ -108,7 +117,8 @@ impl Owner {
             if found.epoch == Some(epoch) {
                 return Ok(ClaimStatus::Claimed);
             }
-            // A clone of this node's disk has the same identity.
+            // A later epoch on a single node comes from a clone of its disk, which has the same
+            // identity. Treat that clone as another broker.
             if self.fence.is_none() && epoch > 0 && found.epoch > Some(epoch) {
                 return Err(errors::foreign_schema(&db.schema));
             }
@@ -160,6 +170,7 @@ impl Owner {
     fn owns(&self, claim: &Claim) -> bool {
         match &claim.owner {
             Some(owner) => self.ids().any(|id| id == owner),
+            // A schema without an owner belongs to any broker, except one restored from a backup.
             None => !self
                 .identity
                 .as_ref()

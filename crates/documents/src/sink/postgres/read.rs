@@ -39,6 +39,7 @@ pub(super) async fn state(client: &Session, name: &CollectionName) -> Result<Sta
 pub(super) async fn collections(client: &Session) -> Result<Vec<CollectionInfo>, Error> {
     client.begin_read(Instant::now() + READ_TIMEOUT).await?;
     let collections = list(client).await?;
+    // The transaction is read-only, and exists only to apply the time limits.
     client.batch_execute("ROLLBACK").await?;
     Ok(collections)
 }
@@ -89,7 +90,8 @@ pub(super) async fn select(
         .map_err(query_error)?;
     let mut rows = pin!(stream);
 
-    // Polling the rollback once sends it now, so that the transaction does not wait for `each`.
+    // Polling the rollback once queues it behind the query. The server can then end the transaction
+    // as soon as it has sent the rows, even if `each` is slow.
     let mut rollback = pin!(client.batch_execute("ROLLBACK"));
     let early_result = (&mut rollback).now_or_never();
     while let Some(row) = rows.try_next().await.map_err(query_error)? {
@@ -117,6 +119,7 @@ fn is_missing(error: &tokio_postgres::Error) -> bool {
     error.code().is_some_and(|code| missing.contains(code))
 }
 
+/// Reads a `bigint` or `integer` column.
 fn unsigned(row: &Row, column: usize) -> Result<u64, Error> {
     let value = row
         .try_get::<_, i64>(column)

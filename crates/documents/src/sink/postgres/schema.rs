@@ -29,7 +29,8 @@ pub(super) async fn claim(db: &Session) -> Result<Option<Claim>, Error> {
         db.schema
     );
     let row = match db.query_typed_one(&select, &[]).await {
-        // Only a reader can see the schema disappear.
+        // The schema was deleted after the check above. That can happen to a reader, which does not
+        // hold the schema's lock.
         Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => return Ok(None),
         row => row?,
     };
@@ -131,6 +132,8 @@ pub(super) async fn remove_some(db: &Session) -> Result<bool, Error> {
                 .code()
                 .is_some_and(|code| reasons_to_keep.contains(code)) =>
         {
+            // Keep the schema, and recover from the error so that the dropped tables can be
+            // committed.
             db.batch_execute("ROLLBACK TO emptied").await?;
         }
         dropped => dropped?,

@@ -13,7 +13,7 @@ use crate::sink::Identity;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// With these, the kernel notices a lost host within about half a minute.
+/// The TCP keepalive settings, with which the kernel notices a lost host in about 30 seconds.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_RETRIES: u32 = 2;
 
@@ -23,7 +23,8 @@ pub(in crate::sink) struct Server {
     /// The second attempt, if `pg_hba.conf` rejects the first one's choice of encryption.
     pub(super) fallback: Option<Config>,
     pub(super) tls: Tls,
-    /// `None` outside a broker.
+    /// The broker's identity as an owner of schemas, or `None` if another program uses this
+    /// library.
     pub(in crate::sink) identity: Option<Identity>,
 }
 
@@ -170,7 +171,8 @@ fn check_usable(config: &Config) -> Result<(), Error> {
     }
 }
 
-/// libpq's meaning of `sslmode` and `sslrootcert`.
+/// Interprets `sslmode` and `sslrootcert` as libpq does. Returns the mode of the first attempt to
+/// connect, and the checks of the certificate.
 fn tls_mode(mode: Option<&str>, roots: Option<&str>) -> Result<(SslMode, Verification), Error> {
     let verification = if roots.is_some() {
         Verification::Issuer

@@ -23,6 +23,7 @@ const SETTINGS: &str = "
     SET LOCAL jit = off;
     SET LOCAL idle_in_transaction_session_timeout = '60s'";
 
+/// Makes commits durable whatever the server's default, but keeps the stricter `remote_apply`.
 const WRITE_SETTINGS: &str = "
     SET LOCAL statement_timeout = '5min';
     SELECT set_config('synchronous_commit', 'on', true)
@@ -83,7 +84,8 @@ impl Session {
         let left = deadline.saturating_duration_since(Instant::now());
         // 0 would mean no limit.
         let left_ms = i32::try_from(left.as_millis()).unwrap_or(i32::MAX).max(1);
-        // Under a small `LIMIT`, a wrong estimate would make a lookup read the whole table.
+        // Disable sequential scans. With a small `LIMIT`, a wrong estimate could make the planner
+        // read the whole table instead of an index.
         let settings = format!(
             "SET LOCAL enable_seqscan = off; SET LOCAL lock_timeout = {};
              SET LOCAL statement_timeout = {left_ms}",
@@ -92,8 +94,9 @@ impl Session {
         self.begin("READ ONLY", &settings).await
     }
 
-    /// Begins a transaction that holds the schema's lock. It then waits only briefly for a table,
-    /// because all collections of the schema share the writer.
+    /// Begins a transaction that holds the schema's advisory lock. Later statements wait only 50 ms
+    /// for locks, so that one locked table does not delay the other collections, which share this
+    /// connection.
     pub(super) async fn begin_write(&self) -> Result<(), tokio_postgres::Error> {
         let settings = format!(
             "{WRITE_SETTINGS}; SET LOCAL lock_timeout = '3s'; SELECT pg_advisory_xact_lock({});
@@ -121,7 +124,7 @@ impl Session {
     /// a cancel request, so this writes one to memory.
     async fn announced_process_id(&self) -> Option<i32> {
         let (stream, mut peer) = tokio::io::duplex(1024);
-        // The answer to a request for TLS.
+        // The client may ask for TLS first. `S` is the server's acceptance.
         peer.write_all(b"S").await.ok()?;
         let token = self.cancel_token();
         token.cancel_query_raw(stream, Unencrypted).await.ok()?;

@@ -28,12 +28,14 @@ pub(super) enum Verification {
 #[derive(Clone)]
 pub(super) struct Tls {
     connector: TlsConnector,
+    /// The server's name. It is empty until `make_tls_connect` sets it for a connection.
     host: String,
 }
 
+/// Wraps a stream so that it can implement tokio-postgres's `TlsStream`.
 pub(super) struct Stream<S = tokio_rustls::client::TlsStream<Socket>>(S);
 
-/// Takes the place of TLS on a stream in memory.
+/// A connector that does not encrypt. `Session` uses it to capture a cancel request in memory.
 pub(super) struct Unencrypted;
 
 impl Tls {

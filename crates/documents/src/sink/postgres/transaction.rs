@@ -47,6 +47,7 @@ impl Database for Postgres {
     }
 
     fn run_deletion(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
+        // Unlike with SQLite, a deletion is not retried with fewer rows.
         self.run_write(&mut |db| work(db, DOCUMENTS_MAX))
     }
 }
@@ -77,6 +78,7 @@ impl Transaction for OpenTransaction<'_> {
         keys: Option<&[&str]>,
         each: &mut EachRecord<'_>,
     ) -> Result<(), Error> {
+        // With keys, the caller's statement ends with `WHERE column`.
         let comparison = if keys.is_some() { " = ANY ($1)" } else { "" };
         let sql = format!("{sql}{comparison}");
         let parameters = keys.map(|keys| (keys, Type::TEXT_ARRAY));
@@ -94,6 +96,8 @@ impl Transaction for OpenTransaction<'_> {
     }
 
     fn insert(&mut self, table: &str, columns: &[Column<'_>], conflict: &str) -> Result<(), Error> {
+        // Each column is sent as one array, and `unnest` turns the arrays into rows. The `conflict`
+        // clause refers to the existing row as `own`.
         let arrays = (1..=columns.len())
             .map(|number| format!("unnest(${number})"))
             .collect::<Vec<_>>()

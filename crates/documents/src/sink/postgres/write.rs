@@ -24,6 +24,7 @@ const COPY_TRAILER: i16 = -1;
 /// Rows are sent in messages of about this size, so that the server parses while the rest is sent.
 const COPY_MESSAGE_BYTES: usize = 64 << 10;
 
+/// Returns a collection's cursor (how far it has been written), and creates its table if necessary.
 pub(super) async fn open_collection(
     client: &Session,
     name: &CollectionName,
@@ -59,6 +60,7 @@ pub(super) async fn open_collection(
     }
 }
 
+/// Inserts rows and moves the cursor to `to`. Fails unless the cursor is at `from`.
 pub(super) async fn append(
     client: &Session,
     name: &CollectionName,
@@ -92,6 +94,8 @@ pub(super) async fn append(
     Ok(())
 }
 
+/// Deletes one batch of the documents that exceed `retention` and whose ids are at most `id_max`.
+/// Returns their number.
 pub(super) async fn trim(
     client: &Session,
     name: &CollectionName,
@@ -106,6 +110,7 @@ pub(super) async fn trim(
     let table = client.table(name);
     let select = format!("SELECT id, doc::text FROM {table} {}", trim.candidates);
     {
+        // The statement has no parameters, but the empty list still needs a type.
         let mut rows = pin!(
             client
                 .query_typed_raw(&select, [] as [(i64, Type); 0])
@@ -191,6 +196,8 @@ async fn copy(client: &Session, name: &CollectionName, rows: &[Row]) -> Result<(
     Ok(())
 }
 
+/// Appends one field of binary `COPY`: its length, then `prefix`, then `value`. Only `jsonb` has a
+/// prefix.
 fn put_field(buffer: &mut BytesMut, prefix: &[u8], value: &[u8]) {
     buffer.put_i32(i32::try_from(prefix.len() + value.len()).unwrap_or(i32::MAX));
     buffer.put_slice(prefix);

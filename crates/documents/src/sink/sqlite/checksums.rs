@@ -34,7 +34,8 @@ const CHUNK_BYTES: usize = 64 * ENTRY_BYTES;
 pub(super) struct Checker<'a> {
     db: &'a Connection,
     name: &'a CollectionName,
-    /// The entries that were read last.
+    /// The entries of the row of `_checksums` that was read last. They usually cover the next row
+    /// too.
     chunk: Vec<u8>,
 }
 
@@ -62,7 +63,7 @@ impl<'a> Checker<'a> {
             .db
             .prepare_cached(select)
             .and_then(|mut select| select.query_one(key, |row| row.get(0)));
-        // Damage to this table is no reason to give up a document.
+        // If the checksums cannot be read, treat the document as having none, so that it is kept.
         self.chunk = chunk.unwrap_or_default();
         let stored = self
             .entries()
@@ -131,6 +132,7 @@ fn entry(row: &Row<'_>) -> rusqlite::Result<[u8; ENTRY_BYTES]> {
     let received_at: i64 = row.get(2)?;
     let doc = row.get_ref(3)?.as_bytes()?;
     let topic = row.get_ref(1)?.as_bytes()?;
+    // The rotations keep equal checksums of two columns from cancelling out.
     let checksum = crc32_iscsi(doc)
         ^ crc32_iscsi(topic).rotate_left(11)
         ^ crc32_iscsi(&received_at.to_le_bytes()).rotate_left(22);

@@ -2,6 +2,10 @@
 //!
 //! Invariant: a copy has every row up to its cursor that retention has not deleted. While it
 //! catches up it also has later rows, without gaps.
+//!
+//! A copy is one node's table of a collection. Its cursor names the last message that it has
+//! completely. Rows are sent in batches, called pages. The reserve is disk space that is set aside
+//! for deletions, and must be allocated before rows are added.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -36,8 +40,8 @@ const SCHEMA: &str = "
     CREATE TRIGGER IF NOT EXISTS _copies_drop AFTER DELETE ON _collections
     BEGIN DELETE FROM _copies WHERE name = old.name; END";
 
-/// Distinguishes the collections that have had one name. A later one is greater. The default stands
-/// for a collection of a single node or of another cluster.
+/// Distinguishes a collection from deleted collections of the same name. A later generation is
+/// greater. The default stands for a collection of a single node or of another cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Generation {
     /// The replication group of its virtual host.
@@ -53,9 +57,9 @@ pub struct CopyState {
     pub name: CollectionName,
     /// Which collection of that name it is.
     pub generation: Generation,
-    /// How far it is complete.
+    /// The point up to which the copy is complete.
     pub cursor: Cursor,
-    /// The id after which it needs rows.
+    /// The id after which the copy needs rows. It is past the cursor while the copy catches up.
     pub position: u64,
     /// Retention has deleted all rows with a lower id.
     pub first_id: u64,
@@ -76,7 +80,7 @@ impl CopyState {
 
 /// Consecutive rows of a copy.
 pub struct Page {
-    /// The copy.
+    /// The state of the copy from which the rows were read.
     pub source: CopyState,
     /// The id that the rows follow.
     pub after: u64,
@@ -148,6 +152,7 @@ impl Copies {
     #[doc(hidden)]
     pub fn fetch_attempt(&self) -> Option<u64> {
         let sqlite = self.sqlite().ok().filter(|sqlite| sqlite.is_fetching())?;
+        // Replacing the file increments this counter.
         Some(sqlite.interruptions.load(Ordering::Relaxed))
     }
 
@@ -187,7 +192,7 @@ impl Copies {
                     local.cursor
                 };
                 if !page.rows.is_empty() || is_complete {
-                    sqlite.inventory.reserve.keep()?;
+                    sqlite.inventory.reserve.ensure_allocated()?;
                     write::append(db, name, &page.rows, local.cursor, to)?;
                 }
                 delete_expired(db, source, DELETIONS_MAX)?;
@@ -196,7 +201,8 @@ impl Copies {
         });
 
         if stored == Err(errors::full()) {
-            // The page is sent again. By then, retention may have made room for it.
+            // The disk is full. Apply the source's deletions now, so that there may be space when
+            // the page is sent again.
             let step = |db: &Transaction<'_>, rows_max| {
                 db.execute_batch(SCHEMA)?;
                 match self.state(db, name)? {
@@ -206,12 +212,13 @@ impl Copies {
                     Some(_) | None => Ok(0),
                 }
             };
-            while sqlite.free(step)? > 0 {}
+            while sqlite.write_even_if_full(step)? > 0 {}
         }
 
         let state = stored?;
         let is_same =
             state.index_version == source.index_version && state.indexes == source.indexes;
+        // Indexes are updated only after the last page, and never to an older version.
         if is_same || !page.is_last || state.index_version > source.index_version {
             return Ok(state);
         }
@@ -374,8 +381,8 @@ impl Database for CopyDatabase<'_> {
     }
 
     fn run_write(&self, work: &mut Work<'_>) -> Result<(), Error> {
-        self.copies.sqlite()?.inventory.reserve.keep()?;
-        // `reading` also uses the connection that writes, and ignores the deadline.
+        self.copies.sqlite()?.inventory.reserve.ensure_allocated()?;
+        // `run_read` also uses the connection that writes, and ignores the deadline.
         self.run_read(Instant::now(), work)
     }
 
@@ -385,7 +392,7 @@ impl Database for CopyDatabase<'_> {
         if !sqlite.exists()? {
             return Err(errors::no_table());
         }
-        sqlite.free(|db, rows_max| work.borrow_mut()(&mut self.check(db)?, rows_max))
+        sqlite.write_even_if_full(|db, rows_max| work.borrow_mut()(&mut self.check(db)?, rows_max))
     }
 }
 
@@ -414,7 +421,8 @@ fn delete_expired(db: &Connection, source: &CopyState, rows_max: u64) -> Result<
     let time = source.first_received_at;
     let last_id = source.cursor.last_id;
     if write::has_table(db, SERIES_STATE)? {
-        // The series of this copy may need documents that it will never get.
+        // If the source has deleted documents that this copy's series have not counted, mark the
+        // series as having a gap, so that they are copied instead.
         db.execute(
             &format!(
                 "UPDATE {SERIES_STATE} SET has_gap = 1 WHERE collection = ?1 AND has_gap = 0 \
@@ -424,6 +432,7 @@ fn delete_expired(db: &Connection, source: &CopyState, rows_max: u64) -> Result<
         )?;
     }
     let is_older = format!("id < {}", source.first_id);
+    // The unary plus makes SQLite use the index of `received_at` instead of the primary key.
     let is_expired = format!("received_at < {time} AND +id <= {last_id}");
     Ok(delete(db, &source.name, &is_older, rows_max)?
         + delete(db, &source.name, &is_expired, rows_max)?)

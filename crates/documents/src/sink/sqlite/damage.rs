@@ -2,6 +2,10 @@
 //!
 //! Invariant: once damage is known, the file answers no query and takes no document, so new
 //! messages stay in the journal.
+//!
+//! The inventory lists the files that must exist, each with its number of commits. A damaged file
+//! is quarantined, which means that it is renamed with a number. Number 0 is for the file of a
+//! cluster member that is fetching a replacement from other nodes.
 
 use std::fs;
 use std::sync::Arc;
@@ -14,8 +18,8 @@ use super::{INSTRUCTIONS_PER_CHECK, Sqlite, export, file, read, salvage};
 use crate::Error;
 use crate::sink::{Database, Removable, Store, errors};
 
-/// Checking the structure is one read transaction, during which the write-ahead log grows. A
-/// running broker does it only up to this size.
+/// The largest file on which a running broker performs SQLite's integrity check. That check is one
+/// read transaction, during which the write-ahead log keeps growing.
 const STRUCTURE_BYTES_MAX: u64 = 1 << 30;
 
 const MISSING: &str = "is missing";
@@ -45,7 +49,7 @@ impl Store {
         self.inventory.store()
     }
 
-    /// Whether the inventory lists a file.
+    /// Whether the inventory lists any file.
     pub fn has_listed_files(&self) -> bool {
         !self.inventory.names().is_empty()
     }
@@ -87,6 +91,7 @@ impl CollectionFile {
     /// detects a deleted file.
     pub fn shrink(&self, is_disk_low: bool) -> Result<bool, Error> {
         let sqlite = self.sqlite()?;
+        // Skip the check while the file is being removed or replaced on purpose.
         if let Some(_files) = sqlite.files.try_read() {
             sqlite.check_writable()?;
         }
@@ -98,7 +103,7 @@ impl CollectionFile {
         let sqlite = self.sqlite()?;
         let _files = sqlite.files.read();
         sqlite.check_writable()?;
-        sqlite.noting_damage(|| {
+        sqlite.recording_damage(|| {
             let Some(mut db) = file::open_reader(&sqlite.path)? else {
                 return Ok(());
             };
@@ -153,7 +158,8 @@ impl CollectionFile {
         let sqlite = self.sqlite()?;
         sqlite.while_closed(&|| true, || {
             let quarantined = file::quarantined(&sqlite.path, 0);
-            // The file that was lost first has more documents than its unfinished replacement.
+            // If a fetch was already under way, keep the file that was quarantined first. It has
+            // more documents than its unfinished replacement.
             if !(sqlite.is_fetching() && file::exists(&quarantined)?) {
                 file::remove(&quarantined)?;
                 file::rename(&sqlite.path, &quarantined)?;
@@ -176,7 +182,8 @@ impl CollectionFile {
             let Some(mut db) = file::open_closed(path)? else {
                 return Ok(0);
             };
-            check(&mut db, true)?;
+            let includes_structure = true;
+            check(&mut db, includes_structure)?;
             Ok::<u64, Error>(
                 read::collections(&db)?
                     .iter()
@@ -185,6 +192,7 @@ impl CollectionFile {
             )
         };
         let report = match count_documents() {
+            // Nothing was fetched, so recover what is left in the quarantined original.
             Ok(0) if sqlite.is_fetching() && file::exists(&quarantined)? => {
                 salvage::run(&quarantined, path)?
             }
@@ -204,8 +212,9 @@ impl CollectionFile {
 }
 
 impl Sqlite {
-    /// Records the damage that `work` finds.
-    pub(super) fn noting_damage<T>(
+    /// Runs `work`. If its error reports damage, records that in the inventory and adds the file's
+    /// name to the error.
+    pub(super) fn recording_damage<T>(
         &self,
         work: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
@@ -220,7 +229,7 @@ impl Sqlite {
 
     /// Fails if the file is missing. The caller keeps it from being removed meanwhile.
     pub(super) fn check_present(&self) -> Result<(), Error> {
-        self.noting_damage(|| {
+        self.recording_damage(|| {
             if self.inventory.entry(&self.name).commits > 0 && !file::exists(&self.path)? {
                 return Err(errors::damage(MISSING));
             }
@@ -286,12 +295,14 @@ impl Sqlite {
             return Err(errors::damage(MISSING));
         }
         let Some(mut db) = file::open_closed(&self.path)? else {
+            // A file without tables has no commits, which is damage if the inventory expects some.
             return self.check_commits(0);
         };
         self.check_commits(file::commits(&db)?)?;
         read::collections(&db)?;
         if is_thorough || entry.is_suspect {
-            check(&mut db, true)?;
+            let includes_structure = true;
+            check(&mut db, includes_structure)?;
         }
         Ok(())
     }
@@ -322,7 +333,8 @@ fn offline_damage(error: &Error) -> Option<String> {
     }
 }
 
-/// Reads every document, each page in a transaction of its own, and then the structure.
+/// Verifies every document, in one short transaction for each batch. With `includes_structure`, it
+/// then runs SQLite's integrity check.
 fn check(db: &mut Connection, includes_structure: bool) -> Result<(), Error> {
     for collection in read::collections(db)? {
         let mut after = 0;

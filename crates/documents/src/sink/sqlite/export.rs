@@ -55,6 +55,8 @@ impl Store {
     }
 }
 
+/// Reads a collection's cursor and the next batch of rows after the id `after`, in one transaction.
+/// Returns `None` if the collection does not exist.
 pub(super) fn page(
     connection: &mut Connection,
     name: &CollectionName,

@@ -20,7 +20,8 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The size of the write-ahead log at which the writer waits for readers to leave it.
 const WAL_BYTES_MAX: u64 = 64 << 20;
 
-/// The heap limits are those of the whole process. At the soft one, page caches stop growing.
+/// The settings of every connection. The heap limits apply to the whole process, and page caches
+/// stop growing at the soft limit.
 ///
 /// On macOS, only `fullfsync` flushes the drive's cache. It also applies to checkpoints.
 const SETTINGS: &str = "
@@ -53,7 +54,8 @@ const SCHEMA: &str = "
         PRIMARY KEY (collection, path)
     ) WITHOUT ROWID;";
 
-/// The count of commits. It is also added to the files of release 0.2.0, which ignores it.
+/// The table that counts commits, so that an outdated file can be detected. It is also added to the
+/// files of release 0.2.0, which ignores it.
 const COMMITS_SCHEMA: &str = "
     CREATE TABLE _commits (count INTEGER NOT NULL);
     INSERT INTO _commits VALUES (1);";
@@ -61,7 +63,8 @@ const COMMITS_SCHEMA: &str = "
 /// The only connection that writes.
 pub(super) struct Writer {
     connection: Connection,
-    /// Declared after the connection, because closing it releases this process's locks on the file.
+    /// A second handle on the database, for allocating space. It must be dropped after the
+    /// connection, because closing any handle releases this process's locks on the file.
     file: File,
     path: PathBuf,
     wal: PathBuf,
@@ -170,7 +173,7 @@ impl Writer {
 
     /// Tries to make the next transaction begin at the start of a log of at least that size.
     pub(super) fn restart_wal(&self, bytes: u64) {
-        // The next transaction reports what is wrong.
+        // Errors are ignored here, because the next transaction reports them.
         let _ = File::options()
             .write(true)
             .open(&self.wal)
@@ -185,7 +188,7 @@ impl Writer {
         let page_bytes = read_pragma(&self.connection, "page_size")?;
         let used = usage.pages.saturating_sub(usage.unused_pages) * page_bytes;
         let disk = rustix::fs::fstatvfs(&self.file);
-        // One copy is in a temporary file, and one in the log.
+        // `VACUUM` needs twice the used size: once in a temporary file, and once in the log.
         if disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) / 2 > used) {
             self.connection
                 .execute_batch("PRAGMA auto_vacuum = INCREMENTAL; VACUUM")?;
@@ -212,7 +215,7 @@ impl Writer {
         }
     }
 
-    /// Empties a log that has grown too large, and waits for readers to do so. Automatic
+    /// Empties a log that has grown too large, after waiting for its readers to finish. Automatic
     /// checkpoints never restart the log while reads overlap.
     fn limit_wal(&mut self) {
         let size = || fs::metadata(&self.wal).map_or(0, |metadata| metadata.len());
@@ -251,6 +254,7 @@ pub(super) fn open_closed(path: &Path) -> Result<Option<Connection>, Error> {
 pub(super) fn open_damaged(path: &Path) -> Result<Option<Connection>, Error> {
     let db = open_unlocked(path)?;
     if let Some(db) = &db {
+        // With this option, SQLite reads a file that is shorter than its header says.
         db.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true)?;
     }
     Ok(db)
@@ -263,7 +267,8 @@ fn open_unlocked(path: &Path) -> Result<Option<Connection>, Error> {
         return Ok(None);
     }
 
-    // An immutable file gets no log. In exclusive mode, the index of a log is in memory.
+    // Avoid creating files. With `immutable`, SQLite creates no log. An existing log must be read,
+    // so use no locks and exclusive mode, which keeps the log's index in memory.
     let has_wal = exists(&with_suffix(path, "-wal"))?;
     let mode = if has_wal {
         "vfs=unix-none"
@@ -286,6 +291,7 @@ fn open_unlocked(path: &Path) -> Result<Option<Connection>, Error> {
 /// The number that [`Writer::commits`] has reached in a file.
 pub(super) fn commits(db: &Connection) -> Result<u64, Error> {
     if !has_commits(db)? {
+        // This is the count with which the table will be created.
         return Ok(1);
     }
     Ok(db.query_one("SELECT count FROM _commits", [], |row| row.get(0))?)
@@ -307,6 +313,7 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), Error> {
             return Err(failed("rename", &from, &error));
         }
     }
+    // Delete the `-shm` file that remains under the old name.
     remove(from)
 }
 

@@ -15,6 +15,7 @@ pub(super) fn create(
     path: &str,
     key: &SimpleExpr,
 ) -> Result<bool, Error> {
+    // This fails if the collection does not exist.
     existing(db, name)?;
     let insert = "INSERT OR IGNORE INTO _indexes VALUES (?1, ?2)";
     let is_new = db.execute(insert, [name.as_str(), path])? > 0;
@@ -46,8 +47,8 @@ pub(super) fn remove(db: &Connection, name: &CollectionName, path: &str) -> Resu
     Ok(())
 }
 
-/// Gives the column `topic` an index for users' SQL if a field that repeats it has one, and
-/// otherwise deletes it. The broker's queries do not need it, and release 0.2.0 did not create it.
+/// Creates the index of the column `topic` if `_topic` or `_routing_key` has an index, and
+/// otherwise drops it. Only users' SQL needs that index, and release 0.2.0 did not create it.
 pub(super) fn update_topic_index(db: &Connection, name: &CollectionName) -> Result<(), Error> {
     let table = names::table(name);
     let index = names::column_index(name, "topic");

@@ -30,9 +30,10 @@ const FLAG_FETCHING: u8 = 2;
 
 #[derive(Default)]
 pub(in crate::sink) struct Inventory {
-    /// `None` if the list is only in memory.
+    /// The inventory's file, or `None` if the list is only in memory.
     path: Option<PathBuf>,
     state: Mutex<State>,
+    /// The disk space that all files share for deletions on a full disk.
     pub(super) reserve: Reserve,
 }
 
@@ -50,6 +51,7 @@ pub(super) struct Entry {
 struct State {
     /// The slot number and the entry of each file, by name.
     entries: BTreeMap<String, (usize, Entry)>,
+    /// The number of slots, including free ones.
     slots: usize,
     /// Whether the stored list matches this state.
     is_stored: bool,
@@ -72,6 +74,7 @@ impl Inventory {
         };
         for (number, slot) in bytes.chunks(SLOT_BYTES).enumerate() {
             match decode(slot) {
+                // An empty name marks a free slot.
                 Some(("", _)) => {}
                 Some((name, entry)) => {
                     state.entries.insert(name.to_owned(), (number, entry));
@@ -160,12 +163,14 @@ impl Inventory {
         Ok(())
     }
 
-    /// Writes one slot, or all slots if the stored list is not as expected. Returns the file to
-    /// sync.
+    /// Writes `slot`, which is a slot's number and bytes. If the stored list is outdated or has the
+    /// wrong size, writes all slots instead. Returns the file to sync, or `None` for a list in
+    /// memory.
     fn write(&self, state: &mut State, slot: Option<(usize, &[u8])>) -> io::Result<Option<File>> {
         let Some(path) = &self.path else {
             return Ok(None);
         };
+        // The flag stays cleared if this write fails, so that the next one rewrites everything.
         let was_stored = std::mem::take(&mut state.is_stored);
         state.slots = state.slots.max(1).next_multiple_of(SLOTS_PER_PAGE);
         let mut options = File::options();
@@ -186,6 +191,7 @@ impl Inventory {
         Ok(Some(file))
     }
 
+    /// Syncs the result of [`Inventory::write`]. After an error, the next write rewrites all slots.
     fn sync(&self, written: io::Result<Option<File>>) -> Result<(), Error> {
         written
             .and_then(|file| file.map_or(Ok(()), |file| file.sync_data()))

@@ -1,6 +1,7 @@
-//! Disk space that is set aside so that documents can be deleted on a full disk (ADR 0003).
+//! Disk space that is set aside so that documents can be deleted on a full disk (ADR 0003). The
+//! reserve is a file, which is deleted when its space is needed.
 //!
-//! Invariant: nothing is added to a collection while the reserve is in use.
+//! Invariant: nothing is added to a collection until a released reserve has been allocated again.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,23 +17,23 @@ pub(super) const RESERVE_BYTES: u64 = 2 << 20;
 
 #[derive(Default)]
 pub(super) struct Reserve {
-    /// `None` if no space is set aside.
+    /// The reserve's file, or `None` for a store without a reserve.
     path: Option<PathBuf>,
-    is_kept: Mutex<bool>,
+    is_allocated: Mutex<bool>,
 }
 
 impl Reserve {
     pub(super) fn new(path: PathBuf) -> Self {
         Self {
             path: Some(path),
-            is_kept: Mutex::new(false),
+            is_allocated: Mutex::new(false),
         }
     }
 
     /// Sets the space aside, unless that has been done.
-    pub(super) fn keep(&self) -> Result<(), Error> {
-        let mut is_kept = self.is_kept.lock();
-        if !*is_kept && let Some(path) = &self.path {
+    pub(super) fn ensure_allocated(&self) -> Result<(), Error> {
+        let mut is_allocated = self.is_allocated.lock();
+        if !*is_allocated && let Some(path) = &self.path {
             let file = File::options()
                 .append(true)
                 .create(true)
@@ -43,17 +44,17 @@ impl Reserve {
                 return Err(failed("create", path, &error));
             }
         }
-        *is_kept = true;
+        *is_allocated = true;
         Ok(())
     }
 
     pub(super) fn release(&self) {
-        let mut is_kept = self.is_kept.lock();
+        let mut is_allocated = self.is_allocated.lock();
         if let Some(path) = &self.path {
             // If it cannot be deleted, the write that needs its space reports a full disk.
             let _ = fs::remove_file(path);
         }
-        *is_kept = false;
+        *is_allocated = false;
     }
 }
 

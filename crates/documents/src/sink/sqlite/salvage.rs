@@ -21,8 +21,8 @@ const BATCH_ROWS: usize = 4096;
 /// The size of the documents that are in memory at once.
 const MEMORY_BYTES: usize = 4 << 20;
 
-/// Copies what is intact in `source` to a new file at `target`, and returns a report. The previous
-/// `target`, which may be `source`, is quarantined.
+/// Copies the intact data of `source` to a new file at `target`, and returns a report. The previous
+/// `target`, which may be `source`, is kept under a name that ends with `.damaged-N`.
 pub(super) fn run(source: &Path, target: &Path) -> Result<Vec<String>, Error> {
     let temporary = target.with_extension("tmp");
     let mut report = Vec::new();
@@ -40,6 +40,7 @@ pub(super) fn run(source: &Path, target: &Path) -> Result<Vec<String>, Error> {
         report.push("no collection could be read".to_owned());
     }
 
+    // Number 0 is for a file that a cluster member is fetching again.
     let mut number = 1;
     while file::exists(&file::quarantined(target, number))? {
         number += 1;
@@ -75,11 +76,13 @@ fn copy_collection(
     let start = writer.transaction(|new| write::open_collection(new, name))?;
     let ids = ids(damaged, name);
     let mut kept = 0;
+    // The cursor stays at `start` until all rows are copied.
     for batch in ids.chunks(BATCH_ROWS) {
         writer.transaction(|new| {
             let mut rows = Vec::new();
             let mut bytes = 0;
             for id in batch {
+                // Read each row separately, so that damage loses only that row.
                 let (found, _) = match export::rows(damaged, name, id - 1, *id, usize::MAX) {
                     Err(error) if errors::as_damage(&error).is_some() => continue,
                     result => result?,
@@ -103,6 +106,7 @@ fn copy_collection(
     };
     let cursor = state.as_ref().map_or(estimate, |state| state.cursor);
     writer.transaction(|new| {
+        // An append of no rows only sets the cursor.
         write::append(new, name, &[], start, cursor)?;
         copy_indexes(damaged, new, name)?;
         super::index::update_topic_index(new, name)?;
@@ -162,6 +166,7 @@ fn copy_series(
         return Ok(Some(format!("collection {name}: its series were kept")));
     }
 
+    // Make the series count all documents again. The rollups that were saved skip those they have.
     new.execute_batch(&format!(
         "UPDATE {SERIES_STATE} SET replay_id = max(replay_id, counted_id), counted_id = 0 {condition}"
     ))?;

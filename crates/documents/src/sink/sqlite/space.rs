@@ -2,6 +2,8 @@
 //!
 //! Invariant: the database file has room for every committed page, so a checkpoint needs no free
 //! space. After one, a deletion needs only a write-ahead log that is as large as one of its steps.
+//!
+//! The reserve is a file that holds disk space for that log, and is released when the disk is full.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,7 +17,8 @@ use crate::Error;
 use crate::sink::trim::DOCUMENTS_MAX;
 use crate::sink::{Retention, errors};
 
-/// Up to this many unused pages, and up to a quarter of the file, are kept for new documents.
+/// A file is normally shrunk only if it has at least this many unused pages, and they exceed a
+/// quarter of it. Smaller amounts are kept for new documents.
 const UNUSED_PAGES_MIN: u64 = 2048;
 
 /// How long shrinking waits for the writer. A longer transaction, such as a new index, must not
@@ -23,16 +26,17 @@ const UNUSED_PAGES_MIN: u64 = 2048;
 const WRITER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Sqlite {
-    /// Runs a transaction that deletes at most a number of rows. While the disk is full, it is
-    /// repeated with the reserve and with smaller numbers.
-    pub(super) fn free<T>(
+    /// Runs a transaction that must also work on a full disk. `change` receives the most rows that
+    /// it may delete. While the disk is full, the reserve is released and the transaction is
+    /// retried with fewer rows.
+    pub(super) fn write_even_if_full<T>(
         &self,
         change: impl Fn(&Transaction<'_>, u64) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let mut rows_max = DOCUMENTS_MAX;
         loop {
             match self.write(|transaction| change(transaction, rows_max)) {
-                Err(error) if error == errors::full() && rows_max > 1 => self.make_room(),
+                Err(error) if error == errors::full() && rows_max > 1 => self.give_reserve_to_wal(),
                 outcome => return outcome,
             }
             rows_max /= 4;
@@ -62,7 +66,7 @@ impl Sqlite {
             write::drop_collection(db, name)?;
             Ok(true)
         };
-        while !self.free(step)? {}
+        while !self.write_even_if_full(step)? {}
         self.is_shrinking.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -70,11 +74,14 @@ impl Sqlite {
     /// Releases some unused space, and returns whether more can be released at once.
     pub(super) fn shrink(&self, is_disk_low: bool) -> Result<bool, Error> {
         let usage = match self.writer.try_lock_for(WRITER_TIMEOUT).as_deref() {
-            Some(Some(writer)) => self.noting_damage(|| writer.usage())?,
+            Some(Some(writer)) => self.recording_damage(|| writer.usage())?,
+            // The file is not open, or its writer is busy.
             Some(None) | None => return Ok(false),
         };
 
-        let is_urgent = is_disk_low || self.inventory.reserve.keep().is_err();
+        let is_urgent = is_disk_low || self.inventory.reserve.ensure_allocated().is_err();
+        // A file without incremental vacuum must be rebuilt as a whole, so wait until half is
+        // unused.
         let sparse_divisor = if usage.is_incremental { 4 } else { 2 };
         let is_sparse = usage.unused_pages > usage.pages / sparse_divisor;
         let is_due = is_sparse && usage.unused_pages >= UNUSED_PAGES_MIN;
@@ -85,15 +92,16 @@ impl Sqlite {
 
         if usage.is_incremental && usage.unused_pages > 0 {
             self.is_shrinking.store(true, Ordering::Relaxed);
-            self.free(|db, rows_max| {
+            self.write_even_if_full(|db, rows_max| {
                 let pages = rows_max / 4 + 1;
                 let mut vacuum = db.prepare(&format!("PRAGMA incremental_vacuum({pages})"))?;
                 let mut steps = vacuum.query([])?;
+                // The pragma frees pages only as its result is read.
                 while steps.next()?.is_some() {}
                 Ok(true)
             })
         } else if let Some(writer) = &mut *self.writer.lock() {
-            self.noting_damage(|| {
+            self.recording_damage(|| {
                 writer.empty_wal()?;
                 if is_sparse {
                     writer.rebuild(&usage)
@@ -101,7 +109,8 @@ impl Sqlite {
                     Ok(())
                 }
             })?;
-            let _ = self.inventory.reserve.keep();
+            // Try to restore the reserve. If that fails, the next append reports it.
+            let _ = self.inventory.reserve.ensure_allocated();
             Ok(false)
         } else {
             Ok(false)
@@ -109,7 +118,7 @@ impl Sqlite {
     }
 
     /// Lets the next transaction use all of the write-ahead log, and gives the reserve to that log.
-    fn make_room(&self) {
+    fn give_reserve_to_wal(&self) {
         self.interrupt_check();
         self.is_shrinking.store(true, Ordering::Relaxed);
         let writer = self.writer.lock();

@@ -32,8 +32,8 @@ const RESULT_BYTES_MAX: u64 = 32 << 20;
 /// By how much a string or blob may exceed the largest document that the user can read.
 const VALUE_BYTES_MAX: i32 = 1 << 20;
 
-/// SQLite checks the time only at the end of a loop. This limits the function calls in between,
-/// multiplied by the size of the largest value.
+/// The limit on a statement's function calls times the size of the largest value. SQLite checks the
+/// time only at the end of a loop, so the work between two checks must be bounded.
 const CALL_BYTES_MAX: i64 = 1 << 31;
 
 const INSTRUCTIONS_PER_CHECK: i32 = 20;
@@ -62,6 +62,8 @@ const ADVICE: [(&str, &str); 5] = [
     ),
 ];
 
+/// Runs one `SELECT`. If `db` is `None`, the virtual host has no file, and an empty database is
+/// used.
 pub(super) fn run(
     db: Option<Connection>,
     query: &str,
@@ -75,6 +77,8 @@ pub(super) fn run(
     let (readable_bytes, largest_bytes) = readable_sizes(&db, &access)?;
     let value_bytes_max = VALUE_BYTES_MAX.saturating_add(largest_bytes);
 
+    // `costly` wraps SQLite's slow functions in size checks, and runs the originals on this
+    // connection.
     let originals = Connection::open_in_memory()?;
     for connection in [&db, &originals] {
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, value_bytes_max)?;
@@ -91,6 +95,8 @@ pub(super) fn run(
     access.enforce(&mut db)?;
     let calls_max = CALL_BYTES_MAX / i64::from(value_bytes_max);
     execute(&db, query, &access, calls_max).map_err(|error| {
+        // SQLite's errors for a denial or an interruption are generic, so prefer the recorded
+        // reason.
         let refusal = access.refusal().or_else(|| interruption.get().cloned());
         refusal
             .or_else(|| hide_absence(&error, may_read))
@@ -113,7 +119,8 @@ fn readable_sizes(db: &Connection, access: &Access) -> Result<(u64, i32), Error>
     Ok((total_bytes, largest_bytes))
 }
 
-/// Interrupts the statement at a limit, or when it is stopped. The result then holds the reason.
+/// Installs a handler that interrupts the statement at a limit, or when the query is stopped. The
+/// returned cell then holds the reason.
 fn supervise(
     db: &mut Connection,
     deadline: Instant,
@@ -226,7 +233,8 @@ fn cell(db: &Connection, value: ValueRef<'_>, memory: &mut Memory) -> Result<Val
             let json = from_jsonb(db, blob)
                 .map_err(statement_error)?
                 .unwrap_or_default();
-            // In the parsed form, an element takes one value and an object at least one tree node.
+            // Estimate the parsed size: one value for each element, and 20 for each object's tree
+            // node.
             let values = json.matches([',', '[']).count() + 20 * json.matches('{').count();
             reserve(memory, values * size_of::<Value>())?;
             serde_json::from_str(&json).unwrap_or_else(|_| Base64::encode_string(blob).into())
@@ -234,6 +242,8 @@ fn cell(db: &Connection, value: ValueRef<'_>, memory: &mut Memory) -> Result<Val
     })
 }
 
+/// Converts a JSONB blob to text, or returns `None` for any other blob. The flag 8 makes
+/// `json_valid` check strictly for JSONB.
 fn from_jsonb(db: &Connection, blob: &[u8]) -> rusqlite::Result<Option<String>> {
     db.prepare_cached("SELECT CASE WHEN json_valid(?1, 8) THEN json(?1) END")?
         .query_one([blob], |row| row.get(0))

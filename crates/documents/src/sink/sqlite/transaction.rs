@@ -28,7 +28,8 @@ impl Database for Sqlite {
             return Err(errors::no_table());
         }
         self.write(|db| {
-            self.inventory.reserve.keep()?;
+            // Nothing may be added unless space is set aside for deletions on a full disk.
+            self.inventory.reserve.ensure_allocated()?;
             work(&mut OpenTransaction(db))
         })
     }
@@ -37,8 +38,11 @@ impl Database for Sqlite {
         if !self.exists()? {
             return Err(errors::no_table());
         }
+        // The retry loop takes an `Fn`, but `work` is an `FnMut`.
         let work = RefCell::new(work);
-        self.free(|db, rows_max| work.borrow_mut()(&mut OpenTransaction(db), rows_max))
+        self.write_even_if_full(|db, rows_max| {
+            work.borrow_mut()(&mut OpenTransaction(db), rows_max)
+        })
     }
 }
 
@@ -65,18 +69,19 @@ impl Transaction for OpenTransaction<'_> {
         keys: Option<&[&str]>,
         each: &mut EachRecord<'_>,
     ) -> Result<(), Error> {
+        // With keys, the caller's statement ends with `WHERE column`.
         let comparison = if keys.is_some() { " = ?1" } else { "" };
         let mut select = self
             .0
             .prepare(&format!("{sql}{comparison}"))
-            .map_err(failed)?;
+            .map_err(query_error)?;
         // The statement runs once for each key, or once if there are no keys to compare.
         for key in keys.unwrap_or(&[""]) {
             if keys.is_some() {
                 select.raw_bind_parameter(1, key)?;
             }
             let mut rows = select.raw_query();
-            while let Some(row) = rows.next().map_err(failed)? {
+            while let Some(row) = rows.next().map_err(query_error)? {
                 each(row)?;
             }
         }
@@ -85,7 +90,8 @@ impl Transaction for OpenTransaction<'_> {
 
     fn insert(&mut self, table: &str, columns: &[Column<'_>], conflict: &str) -> Result<(), Error> {
         let values = vec!["?"; columns.len()].join(", ");
-        // With `OR FAIL`, SQLite keeps no journal to undo a single row.
+        // `OR FAIL` saves the cost of a statement journal; an error rolls back the whole
+        // transaction anyway. The `conflict` clause refers to the existing row as `own`.
         let insert = format!("INSERT OR FAIL INTO {table} AS own VALUES ({values}) {conflict}");
         let mut insert = self.0.prepare(&insert)?;
         let count = match columns.first() {
@@ -153,7 +159,7 @@ impl Record for rusqlite::Row<'_> {
     }
 }
 
-fn failed(error: rusqlite::Error) -> Error {
+fn query_error(error: rusqlite::Error) -> Error {
     if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) {
         return errors::timeout();
     }

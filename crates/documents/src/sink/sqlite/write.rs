@@ -10,6 +10,7 @@ use crate::sink::names::SERIES_STATE;
 use crate::sink::trim::Trim;
 use crate::sink::{Cursor, Retention, State, errors, names};
 
+/// Returns a collection's cursor (how far it has been written), and creates its table if necessary.
 pub(super) fn open_collection(db: &Connection, name: &CollectionName) -> Result<Cursor, Error> {
     if let Some(state) = state(db, name)? {
         return Ok(state.cursor);
@@ -29,6 +30,7 @@ pub(super) fn open_collection(db: &Connection, name: &CollectionName) -> Result<
     Ok(Cursor::default())
 }
 
+/// Inserts rows and moves the cursor to `to`. Fails unless the cursor is at `from`.
 pub(super) fn append(
     db: &Connection,
     name: &CollectionName,
@@ -41,7 +43,8 @@ pub(super) fn append(
     }
 
     let table = names::table(name);
-    // With `OR FAIL`, SQLite keeps no journal to undo a single row. An error undoes the batch.
+    // `OR FAIL` saves the cost of a statement journal. An error rolls back the whole transaction
+    // anyway.
     let mut insert = db.prepare_cached(&format!(
         "INSERT OR FAIL INTO {table} VALUES (?1, ?2, ?3, jsonb(?4))"
     ))?;
@@ -70,6 +73,8 @@ pub(super) fn append(
     Ok(())
 }
 
+/// Deletes up to `documents_max` documents that exceed `retention` and whose ids are at most
+/// `id_max`. Returns their number.
 pub(super) fn trim(
     db: &Connection,
     name: &CollectionName,
@@ -107,7 +112,7 @@ pub(super) fn trim(
     Ok(trim.count())
 }
 
-/// Accounts for rows that were deleted.
+/// Subtracts deleted rows from the collection's totals, and removes obsolete checksums.
 pub(super) fn subtract(
     db: &Connection,
     name: &CollectionName,
@@ -166,6 +171,7 @@ pub(super) fn existing(db: &Connection, name: &CollectionName) -> Result<State, 
     state(db, name)?.ok_or_else(|| errors::no_collection(name))
 }
 
+/// Fails if a table or index already has this name, ignoring case.
 fn check_unused(db: &Connection, name: &CollectionName) -> Result<(), Error> {
     let select = "SELECT name FROM sqlite_schema WHERE name = ?1 COLLATE NOCASE";
     let other = db.query_row(select, [name.as_str()], |row| row.get::<_, String>(0));

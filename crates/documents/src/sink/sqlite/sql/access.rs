@@ -17,7 +17,7 @@ use crate::sink::sqlite::read;
 
 const TABLE_FUNCTIONS: [&str; 4] = ["json_each", "json_tree", "jsonb_each", "jsonb_tree"];
 
-/// Functions that reach beyond their arguments.
+/// Functions that can load code, or access memory or tables other than their arguments.
 const FORBIDDEN_FUNCTIONS: [&str; 3] = ["load_extension", "fts3_tokenizer", "rtreecheck"];
 
 /// One statement's permissions. Names are in lower case, since SQL ignores case.
@@ -69,6 +69,7 @@ impl Access {
         })
     }
 
+    /// Installs these permissions as the connection's authorizer.
     pub(super) fn enforce(&self, db: &mut Connection) -> Result<(), Error> {
         let access = self.clone();
         let authorize = move |context: AuthContext<'_>| match access.check(&context.action) {
@@ -145,6 +146,7 @@ impl Access {
     fn check_table(&self, table: &str) -> Result<(), Error> {
         if self.can_read(table) {
             Ok(())
+        // `dbstat` is a valid collection name, but is SQLite's own virtual table.
         } else if table != "dbstat" && table.parse::<CollectionName>().is_ok() {
             Err(denied(table))
         } else {

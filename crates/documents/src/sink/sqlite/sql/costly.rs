@@ -10,23 +10,26 @@ use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{Assign, Value, ValueRef};
 use rusqlite::{Connection, ToSql, params_from_iter};
 
-/// The largest products of the lengths, in bytes. One call then takes about a second at most.
-const BY_CHARACTER: u64 = 1 << 29;
-const BY_BLOCK: u64 = 1 << 34;
+/// The largest product of the two lengths, in bytes, for functions that compare character by
+/// character. One call then takes about a second at most.
+const CHARACTER_PRODUCT_MAX: u64 = 1 << 29;
+/// The same limit for the faster functions, which compare blocks of memory.
+const BLOCK_PRODUCT_MAX: u64 = 1 << 34;
 
-/// The name, the number of arguments, and the largest product of the first two.
+/// Each function's name, its number of arguments, and the largest product of the lengths of its
+/// first two arguments.
 const FUNCTIONS: [(&str, i32, u64); 11] = [
-    ("trim", 2, BY_CHARACTER),
-    ("ltrim", 2, BY_CHARACTER),
-    ("rtrim", 2, BY_CHARACTER),
-    ("unhex", 2, BY_CHARACTER),
-    ("like", 2, BY_CHARACTER),
-    ("like", 3, BY_CHARACTER),
-    ("glob", 2, BY_CHARACTER),
-    ("instr", 2, BY_BLOCK),
-    ("replace", 3, BY_BLOCK),
-    ("json_patch", 2, BY_BLOCK),
-    ("jsonb_patch", 2, BY_BLOCK),
+    ("trim", 2, CHARACTER_PRODUCT_MAX),
+    ("ltrim", 2, CHARACTER_PRODUCT_MAX),
+    ("rtrim", 2, CHARACTER_PRODUCT_MAX),
+    ("unhex", 2, CHARACTER_PRODUCT_MAX),
+    ("like", 2, CHARACTER_PRODUCT_MAX),
+    ("like", 3, CHARACTER_PRODUCT_MAX),
+    ("glob", 2, CHARACTER_PRODUCT_MAX),
+    ("instr", 2, BLOCK_PRODUCT_MAX),
+    ("replace", 3, BLOCK_PRODUCT_MAX),
+    ("json_patch", 2, BLOCK_PRODUCT_MAX),
+    ("jsonb_patch", 2, BLOCK_PRODUCT_MAX),
 ];
 
 /// Marks a text as JSON for SQLite's other JSON functions.

@@ -30,6 +30,8 @@ impl TemporaryFiles {
         })
     }
 
+    /// Whether the temporary files exceed the limit. They are measured only after the thread has
+    /// written enough, and a failed measurement counts as too large.
     pub(super) fn are_too_large(&mut self) -> bool {
         let Some(written) = written_bytes().filter(|written| *written > self.listing_due) else {
             return false;
@@ -47,14 +49,14 @@ fn written_bytes() -> Option<u64> {
     written.trim().parse().ok()
 }
 
-/// The size of the open files of this process that are in one of SQLite's temporary directories,
-/// and have no name there.
+/// Returns the size of this process's open but unlinked files in SQLite's temporary directories.
+/// SQLite unlinks a temporary file as soon as it has opened it.
 fn open_bytes() -> Option<u64> {
     let configured = ["SQLITE_TMPDIR", "TMPDIR"].map(env::var_os).into_iter();
-    let fixed = ["/var/tmp", "/usr/tmp", "/tmp", "."].map(Into::into);
+    let defaults = ["/var/tmp", "/usr/tmp", "/tmp", "."].map(Into::into);
     let directories: Vec<_> = configured
         .flatten()
-        .chain(fixed)
+        .chain(defaults)
         .filter_map(|directory| fs::canonicalize(directory).ok())
         .collect();
     let sizes = fs::read_dir("/proc/self/fd").ok()?.filter_map(|entry| {
