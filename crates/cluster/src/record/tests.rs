@@ -56,7 +56,7 @@ fn every_record_is_read_back() {
     for record in samples() {
         let bytes = encoded(&record);
         assert!(is_replica_record(&bytes));
-        assert_eq!(Record::decode(&bytes), Ok(Some(record)));
+        assert_eq!(Record::decode(&bytes).unwrap(), Some(record));
     }
 }
 
@@ -67,6 +67,7 @@ fn a_truncated_record_is_an_error() {
             assert!(
                 Record::decode(&bytes[..length])
                     .unwrap_err()
+                    .to_string()
                     .contains("truncated")
             );
         }
@@ -78,6 +79,7 @@ fn an_unknown_record_asks_for_a_newer_version() {
     assert!(
         Record::decode(&[MARKER, 99])
             .unwrap_err()
+            .to_string()
             .contains("newer Menzil")
     );
 }
@@ -87,7 +89,7 @@ fn a_fact_is_no_record() {
     let mut bytes = Vec::new();
     Fact::VirtualHostDeleted.encode(&mut bytes);
     assert!(!is_replica_record(&bytes));
-    assert_eq!(Record::decode(&bytes), Ok(None));
+    assert_eq!(Record::decode(&bytes).unwrap(), None);
 }
 
 #[test]
@@ -98,8 +100,8 @@ fn a_changed_byte_gives_another_record_or_an_error() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
             assert_ne!(
-                Record::decode(&changed),
-                Ok(Some(record.clone())),
+                Record::decode(&changed).ok().flatten(),
+                Some(record.clone()),
                 "byte {at}"
             );
         }

@@ -109,13 +109,17 @@ impl Expectations {
         claims
             .get("aud")
             .into_iter()
-            .flat_map(texts)
+            .flat_map(string_items)
             .any(|audience| audience == self.audience)
     }
 
     fn log_mismatch(&self, claims: &Value, claim: &str, expected: &str, now_ms: u64) {
         if self.log_limiter.take(now_ms) {
-            let found: Vec<&str> = claims.get(claim).into_iter().flat_map(texts).collect();
+            let found: Vec<&str> = claims
+                .get(claim)
+                .into_iter()
+                .flat_map(string_items)
+                .collect();
             let found = Name::cut(found.join(" ").as_bytes());
             log::warn(
                 "a token's claim does not match the settings",
@@ -141,10 +145,11 @@ impl Expectations {
             // A JSON object lists scopes under the name of each resource server. They may omit that
             // name as their prefix, so both spellings are considered.
             if let Some(listed) = value.get(&self.audience) {
-                claimed.extend(texts(listed).map(str::to_owned));
-                claimed.extend(texts(listed).map(|scope| format!("{}.{scope}", self.audience)));
+                claimed.extend(string_items(listed).map(str::to_owned));
+                claimed
+                    .extend(string_items(listed).map(|scope| format!("{}.{scope}", self.audience)));
             } else {
-                claimed.extend(texts(value).map(str::to_owned));
+                claimed.extend(string_items(value).map(str::to_owned));
             }
         }
         if let Some(kind) = &self.settings.resource_server_type {
