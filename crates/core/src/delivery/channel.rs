@@ -76,6 +76,7 @@ pub(crate) struct Amqp1LinkState {
     pub(crate) message_bytes_max: Option<u64>,
     /// The queue that the link is attached to.
     pub(crate) queue: Option<(QueueId, Name)>,
+    /// Whether the queue was created for this link, and is deleted with it.
     pub(crate) is_temporary: bool,
     /// The client is detaching the link, so its unsettled messages do not count as failed
     /// deliveries.

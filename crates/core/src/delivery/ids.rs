@@ -104,7 +104,9 @@ impl MessageIdGenerator {
 /// publishes.
 #[derive(Debug)]
 pub(crate) struct AnnouncedMessageIds {
+    /// Identifies the shovel or federation link.
     pub(crate) link: u64,
+    /// How many of the link's latest identifiers are remembered.
     pub(crate) keep: u32,
     pub(crate) ids: VecDeque<u64>,
 }
@@ -113,6 +115,7 @@ pub(crate) struct AnnouncedMessageIds {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ForwardedMessageId {
     pub(crate) link: u64,
+    /// How many of the link's latest identifiers are remembered.
     pub(crate) keep: u32,
     pub(crate) number: u64,
     pub(crate) is_resent: bool,

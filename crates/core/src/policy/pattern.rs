@@ -65,7 +65,8 @@ impl Pattern {
     /// Compiles a stored pattern that this or an earlier version has accepted. If it does not
     /// compile, it matches no name.
     pub fn stored(pattern: &[u8]) -> Self {
-        // Compilation with the syntax of Menzil 0.1.0, matching case, is the fallback.
+        // A pattern that is refused today may be valid in the syntax of Menzil 0.1.0. Stored
+        // patterns are case-sensitive.
         let compiled = Self::new(pattern)
             .ok()
             .or_else(|| legacy::compile_legacy_pattern(pattern, false));

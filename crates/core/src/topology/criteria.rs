@@ -118,11 +118,14 @@ pub fn check_binding(
 ) -> Result<(), Refusal> {
     check_binding_key(exchange, destination, key)?;
     // With `all-with-x` or `any-with-x`, `x-` arguments are header names and can be anything.
+    // `x-empty-matches-any` does not affect this test, so it is passed as false.
     if exchange.routes_as() != ExchangeKind::Headers
         || !HeaderCriteria::from_arguments(arguments, false).with_x
     {
         check_binding_extensions(exchange, arguments)?;
     }
+    // Only the syntax of `x-replay-from` is checked here, so the call assumes that the exchange
+    // retains messages and passes 0 as the time.
     ReplayStart::from_arguments(arguments, exchange, true, 0)?;
     if exchange.routes_as() == ExchangeKind::Headers {
         check_x_match(arguments)?;

@@ -47,7 +47,7 @@ impl<T: Copy> DenseList<T> {
         self.0.len()
     }
 
-    /// The number of items that fit into its memory. Removals do not reduce it.
+    /// Returns the number of items that fit into the list's allocation. Removals do not reduce it.
     pub(crate) fn capacity(&self) -> usize {
         self.0.capacity()
     }

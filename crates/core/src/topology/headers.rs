@@ -96,6 +96,7 @@ impl HeadersIndex {
         }
         match criteria.mode {
             MatchMode::All => self.match_all.insert(&set, entry),
+            // An `any` binding is removed by its slot, so its position is unused.
             MatchMode::Any => 0,
         }
     }
@@ -143,6 +144,7 @@ impl HeadersIndex {
         let conditions = &mut self.conditions;
         let mut new_condition = || conditions.insert(Condition::default());
         match (self.names.get_mut(name), required_value(value)) {
+            // The name was inserted above, so this arm is never reached.
             (None, _) => new_condition(),
             (Some(header), None) => *header.present.get_or_insert_with(new_condition),
             (Some(header), Some(value)) => {
@@ -254,6 +256,7 @@ impl HeadersIndex {
             });
         }
 
+        // Keep only the last occurrence of each header.
         fields.sort_unstable_by_key(|field| (field.header, std::cmp::Reverse(field.position)));
         fields.dedup_by_key(|field| field.header);
         for field in fields {

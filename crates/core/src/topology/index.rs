@@ -119,7 +119,7 @@ impl BindingIndex {
     }
 
     /// Adds a binding, given its destination's name and its creation order. Returns its position in
-    /// the index, which is needed to remove it.
+    /// the index, which is needed to remove it. Indexes that do not use positions return 0.
     pub(crate) fn insert(
         &mut self,
         binding: &Binding,

@@ -4,6 +4,8 @@
 //! A rule refers to its exchange by name, so it applies whenever an exchange of that name exists.
 //! It is not a binding: it does not keep a message from an alternate exchange, or an exchange from
 //! being deleted.
+//!
+//! The code also calls an ingest queue a *backlog*.
 
 use menzil_model::{Map, Name, QueueId};
 

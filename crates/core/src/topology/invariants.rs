@@ -1,4 +1,7 @@
 //! Checks that the topology's lists, name maps and indexes agree with its bindings.
+//!
+//! A *dead* binding has a deleted source or destination, and has not been freed yet. Each assertion
+//! message states the condition that must hold, or describes its violation.
 
 use menzil_model::Set;
 use menzil_model::fact::{Binding, Destination};

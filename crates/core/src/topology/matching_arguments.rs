@@ -1,4 +1,6 @@
 //! Exchange arguments that change how bindings match, and that a policy can also set.
+//!
+//! These *matching arguments* are `x-empty-matches-any` and `x-max-weight`.
 
 use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{ExchangeId, Name, Table, TableBuilder, Value};
@@ -26,8 +28,8 @@ impl Exchange {
 
 impl Topology {
     /// Sets the matching arguments that policies give an exchange, and indexes its bindings again
-    /// if they changed. Other arguments in `given` are ignored, and the exchange's own take
-    /// precedence. Returns `None` if nothing changed.
+    /// if the arguments changed. Other arguments in `given` are ignored, and the exchange's own
+    /// arguments take precedence. Returns `None` if nothing changed or the exchange does not exist.
     pub(crate) fn set_matching_arguments<'a>(
         &mut self,
         id: ExchangeId,
@@ -81,7 +83,7 @@ impl Topology {
         Some(())
     }
 
-    /// See [`Exchange::definition_with_policies`].
+    /// Returns an exchange's definition, with the matching arguments from policies added to it.
     pub(crate) fn exchange_with_policies(&self, id: ExchangeId) -> Option<ExchangeDefinition> {
         let exchange = self.find_node(Destination::Exchange(id))?.exchange()?;
         Some(exchange.definition_with_policies())

@@ -279,6 +279,9 @@ impl Topology {
     /// [`check_binding`] to validate it first.
     pub fn bind(&mut self, binding: Binding) -> bool {
         let binding = sort_arguments(binding);
+        // A dead binding has a deleted source or destination and awaits cleanup. An identical one
+        // is replaced. Otherwise one step of that cleanup runs, so that dead bindings do not pile
+        // up.
         match self.binding_slots.find(&self.bindings, &binding) {
             Some(slot) if self.is_binding_dead(slot) => self.remove_binding(slot),
             Some(_) => return false,
@@ -289,18 +292,19 @@ impl Topology {
 
         let source = self.node_slot_or_insert(Destination::Exchange(binding.source));
         let target = self.node_slot_or_insert(binding.destination);
-        let hashed = binding.clone();
+        let lookup_key = binding.clone();
         let slot = self.bindings.insert(BindingRecord {
             binding,
             source,
             target,
+            // The list positions are set below, once the binding has a slot.
             outgoing: 0,
             incoming: 0,
             index: None,
             creation_order: self.bindings_created,
         });
         self.bindings_created += 1;
-        self.binding_slots.insert(&hashed, slot);
+        self.binding_slots.insert(&lookup_key, slot);
 
         if let (Some(node), Some(record)) =
             (self.nodes.get_mut(source), self.bindings.get_mut(slot))

@@ -18,8 +18,8 @@ pub(crate) struct TopologyNode {
     pub(crate) outgoing: DenseList<usize>,
     /// The slots of the incoming bindings.
     pub(crate) incoming: DenseList<usize>,
-    /// The number of incoming bindings by the slot of their source, once there are many. A deletion
-    /// then visits each source instead of each binding.
+    /// The number of incoming bindings from each source, kept only once the node has many bindings.
+    /// Deleting the node then visits each source instead of each binding.
     pub(crate) sources: Option<Box<SourceCounts>>,
     /// Whether the queue or exchange is deleted, but its bindings are not freed yet.
     pub(crate) is_deleted: bool,
@@ -144,6 +144,7 @@ impl Exchange {
             store,
             delays,
         };
+        // No policy applies yet, so this reads only the `alternate-exchange` argument.
         exchange.set_alternate_exchange(None);
         exchange
     }

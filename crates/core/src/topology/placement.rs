@@ -150,6 +150,7 @@ impl RendezvousScore {
         if !self.has_other_weights {
             return true;
         }
+        // Cross-multiply to compare the two quotients without a division.
         let left = u128::from(negative_log2(self.draw)) * u128::from(other.weight);
         let right = u128::from(negative_log2(other.draw)) * u128::from(self.weight);
         left.cmp(&right)

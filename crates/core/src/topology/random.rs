@@ -16,6 +16,7 @@ impl SplitMix {
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         let mixed = mixed ^ (mixed >> 31);
+        // Scale the 64-bit number to `0..count` by taking the high half of the product.
         let scaled = (u128::from(mixed) * count as u128) >> 64;
         usize::try_from(scaled).unwrap_or_default()
     }

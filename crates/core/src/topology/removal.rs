@@ -20,8 +20,8 @@ use super::{BindingRecord, Topology};
 /// so that they exercise partly finished cleanups.
 const CLEANUP_STEP_BUDGET: usize = if cfg!(test) { 3 } else { 250 };
 
-/// The time between two cleanup steps. Nobody waits for them, and without a pause they would take
-/// the shard and a processor from clients.
+/// The time between two cleanup steps. No request waits for the cleanup, and without a pause it
+/// would compete with clients for the shard and the processor.
 const CLEANUP_PAUSE_MS: u64 = 1;
 
 /// Returns the cost of freeing a binding, in units of up to a microsecond. Long patterns and
@@ -36,7 +36,7 @@ fn binding_cleanup_cost(binding: &Binding) -> usize {
 /// [`binding_cleanup_cost`].
 const DELETE_BUDGET: usize = if cfg!(test) { 2 } else { 16 };
 
-/// How much a new binding frees. It is enough for one dead binding of any size.
+/// The cleanup budget that each new binding spends. It frees one dead binding of any size.
 const BIND_BUDGET: usize = 1;
 
 /// The number of bindings from which a node's index and lists go to the [`Disposer`].
@@ -122,6 +122,7 @@ impl Topology {
     /// Frees a bounded number of deleted nodes and bindings.
     pub fn run_cleanup(&mut self) {
         if let Some(slot) = self.cleanup_with_budget(CLEANUP_STEP_BUDGET) {
+            // Have the allocator merge the freed memory now, instead of in one long pause later.
             self.bindings.merge_free_memory_near(slot);
         }
     }
@@ -151,6 +152,7 @@ impl Topology {
             }
         }
         if self.removal.deleted_nodes.is_empty() {
+            // Release the capacity of the empty list.
             self.removal.deleted_nodes = VecDeque::new();
         }
         last
@@ -203,8 +205,9 @@ impl Topology {
         if let NodeRole::Exchange(exchange) = &mut node.role {
             self.definitions.remove(exchange.definition_slot);
             if let (Some(dispose), BindingIndex::Single(_)) = (disposer, &exchange.index) {
-                // Each removal from this index shifts a sorted list. The default exchange's index
-                // is empty and ignores removals.
+                // Each removal from the index of a hash or random exchange shifts a sorted list, so
+                // a large one is dropped whole. `BindingIndex::Default` takes its place because it
+                // is empty and ignores the later removals.
                 let index = std::mem::replace(&mut exchange.index, BindingIndex::Default);
                 dispose(Box::new(index));
             }
@@ -212,8 +215,8 @@ impl Topology {
 
         self.count_incoming_dead_bindings(slot);
         self.removal.deleted_nodes.push_back(slot);
-        // The budget is small, because one command may delete any number of queues and exchanges.
-        // One with few bindings is still freed at once.
+        // The budget is small, because one command may delete any number of queues and exchanges. A
+        // node with few bindings is still freed at once.
         self.cleanup_with_budget(DELETE_BUDGET);
     }
 

@@ -3,6 +3,9 @@
 //! Each destination counts once, however many bindings lead to it. Destinations are ordered by
 //! name, so the order survives a restart and the redeclaration of a queue. In a consistent hash
 //! exchange, the oldest binding to a destination sets its weight.
+//!
+//! A *member* is a bound queue or exchange. It is *live* unless it has been deleted and awaits
+//! cleanup.
 
 use std::cmp::Ordering;
 
@@ -80,7 +83,9 @@ pub(crate) struct SelectionState {
     pub(crate) used_random: bool,
     /// Whether the route depended on a header or property.
     pub(crate) used_properties: bool,
+    /// A buffer for the encoding of a hashed header.
     value: Vec<u8>,
+    /// A buffer for the slots of the members that may be selected.
     candidates: Vec<usize>,
 }
 
@@ -239,6 +244,8 @@ impl SingleDestinationIndex {
         }
 
         let hash = hash_of_destination(member.kind, member.name.as_bytes());
+        // Removal from the old weight's list moves another member into the gap, so that member's
+        // position must be updated.
         if let Some((weight, position)) = member.placed_at.take()
             && let Some(moved) = self.placement.remove(weight, position)
             && let Some(moved) = self.members.get_mut(moved.member)
@@ -382,6 +389,7 @@ impl SingleDestinationIndex {
             return self.order.get(position).copied();
         }
 
+        // The buffer is taken out for the call, because `choose` borrows all of `scratch`.
         let mut candidates = std::mem::take(&mut scratch.candidates);
         candidates.clear();
         candidates.extend(

@@ -1,7 +1,8 @@
 //! The exchanges from which a queue or exchange has bindings.
 //!
-//! A deletion must update each of them at once. A node with many incoming bindings therefore counts
-//! them by source, so that its deletion does not visit every binding.
+//! When a queue or exchange (a *node*) is deleted, the binding count of each of these *sources*
+//! must be updated at once. A node with many incoming bindings therefore counts them by source, so
+//! that its deletion does not visit every binding.
 
 use menzil_model::fact::Destination;
 use menzil_model::{ExchangeId, Map};
@@ -32,8 +33,8 @@ impl SourceCounts {
 }
 
 impl Topology {
-    /// Returns the auto-delete exchanges that have bindings to `destination`, each with a number of
-    /// those bindings. The numbers of an exchange that appears more than once add up.
+    /// Returns the auto-delete exchanges that have bindings to `destination`, each with a count of
+    /// bindings. An exchange may appear more than once, and the caller must then add up its counts.
     pub(crate) fn auto_delete_sources(
         &self,
         destination: Destination,
@@ -47,7 +48,8 @@ impl Topology {
             })
     }
 
-    /// As [`Topology::auto_delete_sources`], with the slots of all sources, even deleted ones.
+    /// Returns the slots of a node's sources, including deleted ones, each with a count of
+    /// bindings. A source may appear more than once.
     pub(super) fn sources_of<'a>(
         &'a self,
         node: &'a TopologyNode,
@@ -79,6 +81,7 @@ impl Topology {
         if let Some(counts) = &mut node.sources {
             counts.add(source);
         } else if node.incoming.len() >= COUNTED_BINDINGS_MIN {
+            // The node has reached the threshold, so count all its bindings for the first time.
             let counts = self.nodes.get(target).map(|node| self.count_sources(node));
             if let Some(node) = self.nodes.get_mut(target) {
                 node.sources = counts.map(Box::new);

@@ -17,6 +17,7 @@ pub(crate) struct SubsetIndex<T: Copy> {
 
 #[derive(Clone, Debug)]
 struct Node<T: Copy> {
+    /// The slot of the child node for each number that can come next in a set.
     children: Map<usize, usize>,
     values: DenseList<T>,
 }

@@ -56,7 +56,8 @@ pub(crate) struct Trie<V> {
 struct Node<V> {
     value: Option<V>,
     /// Whether this node is a multi-word wildcard.
-    repeats: bool,
+    is_multi_wildcard: bool,
+    /// The children for literal words.
     words: Map<Box<[u8]>, usize>,
     /// The child for the wildcard that matches exactly one word.
     one: Option<usize>,
@@ -65,10 +66,10 @@ struct Node<V> {
 }
 
 impl<V> Node<V> {
-    fn new(repeats: bool) -> Self {
+    fn new(is_multi_wildcard: bool) -> Self {
         Self {
             value: None,
-            repeats,
+            is_multi_wildcard,
             words: Map::default(),
             one: None,
             many: None,
@@ -97,6 +98,7 @@ pub(crate) struct TrieMatchBuffers {
 impl<V: Default> Trie<V> {
     pub(crate) fn new(syntax: TopicSyntax) -> Self {
         let mut nodes = Slab::default();
+        // The root stands for the empty pattern, so it is not a wildcard.
         let root = nodes.insert(Node::new(false));
         Self {
             syntax,
@@ -105,7 +107,8 @@ impl<V: Default> Trie<V> {
         }
     }
 
-    /// Returns the value of a pattern, inserting a default if needed.
+    /// Returns the value of a pattern, inserting a default if needed. The result is `None` only if
+    /// the trie is inconsistent.
     pub(crate) fn get_or_insert_default(&mut self, pattern: &[u8]) -> Option<&mut V> {
         let syntax = self.syntax;
         let mut current = self.root;
@@ -259,7 +262,8 @@ impl<V: Default> Trie<V> {
             let Some(node) = self.nodes.get(current) else {
                 continue;
             };
-            if node.repeats {
+            // A multi-word wildcard consumes the word and stays reachable.
+            if node.is_multi_wildcard {
                 self.add_reachable_node(current, scratch);
             }
             if let Some(child) = node.one {
@@ -278,7 +282,7 @@ impl<V: Default> Trie<V> {
         while let Some(current) = next
             && let Some(node) = self.nodes.get(current)
         {
-            if node.repeats && !scratch.added_wildcards.insert(current) {
+            if node.is_multi_wildcard && !scratch.added_wildcards.insert(current) {
                 break;
             }
             scratch.next.push(current);

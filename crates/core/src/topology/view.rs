@@ -103,13 +103,15 @@ impl Topology {
         self.exchange_view(*self.exchange_names.get(name)?)
     }
 
-    /// Returns a page of exchanges. Paging works as in [`crate::Shard::view_queues`].
+    /// Returns the exchanges in the [`VIEW_PAGE_SLOTS`] slots that start at `from`, or `None` past
+    /// the last slot. A page may be empty even if more pages follow.
     pub fn view_exchanges(&self, from: usize) -> Option<Vec<ExchangeView>> {
         let views = (from..from + VIEW_PAGE_SLOTS).filter_map(|slot| self.exchange_view(slot));
         (from < self.nodes.slot_upper_bound()).then(|| views.collect())
     }
 
-    /// Returns a page of bindings. Paging works as in [`crate::Shard::view_queues`].
+    /// Returns the selected bindings at the [`VIEW_PAGE_SLOTS`] positions that start at `from`.
+    /// Returns `None` past the last position, or if the selected queue or exchange does not exist.
     pub fn view_bindings(&self, selection: &Bindings, from: usize) -> Option<Vec<BindingView>> {
         let positions = from..from + VIEW_PAGE_SLOTS;
         if matches!(selection, Bindings::All) {

@@ -52,6 +52,7 @@ pub struct Targets {
 /// The kind of message that is routed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RouteMode {
+    /// An ordinary message, which passes through delayed exchanges without waiting.
     Plain,
     /// A message with a delay, which stops at a delayed exchange.
     Delayed,
@@ -229,6 +230,8 @@ impl Topology {
         self.route_with_mode(from, keys, properties, targets, mode, is_local)
     }
 
+    /// Visits the exchanges breadth first, and stores the result in `targets`. If `is_local` is
+    /// `None`, `x-local-random` exchanges choose among all their queues.
     fn route_with_mode(
         &self,
         from: ExchangeId,
@@ -254,6 +257,7 @@ impl Topology {
                 continue;
             };
             // An event or trace exchange routes only what the broker publishes directly to it.
+            // `next > 1` means that the message came through another exchange.
             if exchange.is_broker_only && (mode != RouteMode::BrokerEvent || next > 1) {
                 continue;
             }
@@ -286,6 +290,8 @@ impl Topology {
         scratch: &mut BindingMatchBuffers,
     ) {
         let definition = &exchange.definition;
+        // Besides headers exchanges, federation reads `x-received-from`, and a recent-history
+        // exchange reads `x-recent-history-no-store`.
         reached.used_headers |= matches!(exchange.index, BindingIndex::Headers(_))
             || definition.kind == ExchangeKind::FederationUpstream
             || (exchange.store.is_some() && exchange.is_recent_history_exchange());
@@ -300,6 +306,7 @@ impl Topology {
         {
             reached.stores.push(store);
         }
+        // An ingest rule is not a binding, so it does not count as a match below.
         if !self.ingest_rules.is_empty() {
             self.ingest_rules.collect_matching_ingest_queues(
                 exchange,

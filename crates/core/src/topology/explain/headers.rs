@@ -20,6 +20,7 @@ pub(super) fn find_near_miss(
     let mut met = 0;
     let mut missed = Vec::new();
     for (name, wanted) in criteria.conditions() {
+        // Each condition scans all headers, so their encoded size is charged to the work budget.
         if !budget.spend(1 + headers.rest().len()) {
             return None;
         }

@@ -12,8 +12,11 @@ use crate::api::story::{Binding, Bindings};
 const BINDINGS_MAX: usize = 16;
 
 impl Topology {
-    /// Returns the bindings that a message matches. Of those that are chosen at random, only the
-    /// ones to exchanges and to queues that `is_reached` accepts are included.
+    /// Returns the bindings that a traced message matches.
+    ///
+    /// A random exchange's choice cannot be repeated, so `is_reached` tells which queues the
+    /// message actually reached. Of such an exchange's bindings to queues, only those to the
+    /// reached queues are included.
     pub(crate) fn bindings_of_story(
         &self,
         exchange: &Name,
@@ -43,6 +46,7 @@ impl Topology {
                 .into_iter()
                 .filter(|taken| !is_random || was_chosen(taken))
                 .map(|taken| (Some((taken.key, taken.arguments)), taken.to));
+            // An alternate exchange is listed like a binding without a key or arguments.
             let alternate = visit
                 .alternate
                 .filter(|alternate| alternate.is_taken)

@@ -1,11 +1,12 @@
 //! Explains where a message would be routed and why, without publishing it.
 //!
-//! Matches come from the indexes that do the real routing, so the two cannot disagree. The other
-//! bindings are searched for near misses, within a work budget. Lists may be truncated, but counts
-//! are exact.
+//! Matches come from the indexes that do the real routing, so the explanation cannot disagree with
+//! it. The other bindings are searched, within a work budget, for *near misses*: bindings that
+//! almost match. Lists may be truncated, but counts are exact.
 //!
-//! The route is traced in one read of the topology, which costs about as much as routing the
-//! message. Everything else is copied in slices and compared or sorted between the reads.
+//! The topology may be behind a lock, so it is accessed in short *reads*. The route is traced in
+//! one read, which costs about as much as routing the message. Bindings and queue names are copied
+//! in small batches, called *slices*, and are compared or sorted between the reads.
 
 mod headers;
 mod matches;
@@ -236,8 +237,8 @@ impl Topology {
     }
 }
 
-/// As [`Topology::explain`], in many short reads. The route is that of one moment. Queues and near
-/// misses that are deleted after it may be left out.
+/// Explains a route like [`Topology::explain`], but in many short reads of the topology. The route
+/// reflects the first read. Queues and bindings that are deleted after that read may be left out.
 #[doc(hidden)]
 pub fn explain_in_slices(
     reader: &impl TopologyReader,
@@ -302,7 +303,8 @@ fn similar_exchanges(reader: &impl TopologyReader, name: &Name) -> Vec<Name> {
         .collect()
 }
 
-/// Looks up the names of queues, given with their [`Reach::by_chance`], and sorts them.
+/// Returns the reached queues with their names, sorted by name. The flag beside each ID in
+/// `reached` is its [`Reach::by_chance`].
 fn name_queues(reader: &impl TopologyReader, reached: &[(QueueId, bool)]) -> Vec<Reach> {
     let mut queues = Vec::with_capacity(reached.len());
     for slice in reached.chunks(SLICE_ITEMS) {

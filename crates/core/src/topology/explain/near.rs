@@ -1,5 +1,8 @@
-//! Searches an exchange's bindings for near misses. The bindings are copied in slices, and compared
-//! with the message between the reads.
+//! Searches an exchange for near misses: bindings that almost match a message.
+//!
+//! The topology may be behind a lock, so the bindings are copied in small batches (slices) and
+//! compared with the message between the reads. The default exchange has an *implicit binding* for
+//! each queue, whose key is the queue's name.
 
 use menzil_model::fact::Destination;
 use menzil_model::{ExchangeId, Name, Properties, Table};
@@ -20,7 +23,8 @@ pub(super) struct NearMissSearch {
     /// The length of the exchange's list of bindings or, for the default exchange, of the table of
     /// nodes.
     positions: usize,
-    /// A binding with this or a later creation order is newer than the trace, and might match.
+    /// The number of bindings that had been created when the route was traced. Later bindings are
+    /// skipped, because the trace cannot tell whether they match.
     bindings_created: u64,
 }
 
@@ -87,6 +91,7 @@ impl NearMissSearch {
                 break;
             }
             for candidate in reader.read(|topology| self.copy_slice(topology, from)) {
+                // A binding that matched is not a near miss.
                 let position = matched.binary_search_by_key(&candidate.slot, |entry| entry.binding);
                 if position.is_err()
                     && let Some((cost, misses)) = self.compare(&candidate, keys, properties, budget)
@@ -142,7 +147,7 @@ impl NearMissSearch {
         slots
             .filter_map(|slot| {
                 let binding = topology.binding_at_slot(slot)?;
-                self.was_traced(topology, slot).then(|| Candidate {
+                self.existed_at_trace(topology, slot).then(|| Candidate {
                     slot,
                     key: binding.key.clone(),
                     arguments: binding.arguments.clone(),
@@ -152,7 +157,7 @@ impl NearMissSearch {
     }
 
     /// Whether the slot has an active binding that existed when the route was traced.
-    fn was_traced(&self, topology: &Topology, slot: usize) -> bool {
+    fn existed_at_trace(&self, topology: &Topology, slot: usize) -> bool {
         topology.bindings.get(slot).is_some_and(|record| {
             record.index.is_some() && record.creation_order < self.bindings_created
         })
@@ -190,6 +195,7 @@ impl NearMissSearch {
             return Some(implicit_binding(candidate.key));
         }
         let taken = topology.describe_binding(candidate.slot)?;
-        self.was_traced(topology, candidate.slot).then_some(taken)
+        self.existed_at_trace(topology, candidate.slot)
+            .then_some(taken)
     }
 }

@@ -25,7 +25,7 @@ pub struct Probe {
 
 impl Topology {
     /// Simulates routing a message with this routing key. The result leaves out queues and
-    /// exchanges whose names start with `ignored`.
+    /// exchanges whose names start with `ignored`. Returns `None` if the exchange does not exist.
     pub fn probe(&self, exchange: &Name, key: &Name, ignored: Option<&str>) -> Option<Probe> {
         let mut targets = Targets::new();
         let from = self.exchange(exchange.as_bytes())?.id;
@@ -37,6 +37,7 @@ impl Topology {
         };
         let is_routed = targets.queues().iter().any(|id| {
             let node = self.find_node(menzil_model::fact::Destination::Queue(*id));
+            // The ingest queue of a database collection has no name, but counts as a destination.
             id.is_backlog() || node.and_then(TopologyNode::name).is_some_and(is_included)
         });
 
@@ -69,6 +70,7 @@ impl Topology {
         let mut targets = Targets::new();
         let mut scratch = BindingMatchBuffers::default();
         let mut found = Vec::new();
+        // The message is routed only to learn which exchanges it visits.
         if let Some(from) = self.exchange(exchange.as_bytes()) {
             let _routed = self.route(from.id, &keys, &properties, &mut targets);
         }

@@ -1,4 +1,8 @@
 //! Traces the route of a message through one state of the topology.
+//!
+//! A *slot* is the index of a queue, an exchange or a binding in the topology's tables. Every
+//! exchange on the route is followed, but only the first `LISTED_MAX` are *listed*, that is,
+//! described in the result. A *near miss* is a binding that almost matches.
 
 use menzil_model::fact::{Destination, ExchangeKind};
 use menzil_model::{Map, Name, Properties, QueueId, Set, Table};
@@ -28,7 +32,7 @@ pub(super) struct Step {
     node: usize,
     /// The matching bindings, in ascending order of their slots.
     pub(super) matched: Vec<IndexedBinding>,
-    /// Whether only a random one of them is followed.
+    /// Whether the exchange follows only one of the matching bindings, chosen at random.
     by_chance: bool,
     /// The slot of the alternate exchange, if the message goes there.
     alternate: Option<usize>,
@@ -57,7 +61,7 @@ struct PendingVisit {
     slot: usize,
     from: Arrival,
     /// Whether an earlier exchange has delayed the message.
-    has_waited: bool,
+    was_delayed: bool,
 }
 
 impl Trace {
@@ -76,7 +80,7 @@ impl Trace {
                     }),
             );
         }
-        // Of several routes to a queue, a certain one sorts first.
+        // A route without a random choice sorts first, so it is the one that is kept for its queue.
         queues.sort_unstable();
         queues.dedup_by_key(|(id, _)| *id);
         queues
@@ -125,7 +129,7 @@ impl Topology {
             to_visit: vec![PendingVisit {
                 slot: start,
                 from: Arrival::Publisher,
-                has_waited: false,
+                was_delayed: false,
             }],
             seen: Set::from_iter([start]),
             delay: message_delay_ms(properties),
@@ -172,12 +176,15 @@ pub(super) fn implicit_binding(queue: Name) -> Taken {
 }
 
 impl Traversal<'_, '_, '_> {
+    /// Records the step for one exchange, and schedules visits to the exchanges that it routes to.
     fn visit_exchange(&mut self, exchange: &Exchange, pending: PendingVisit) {
         let topology = self.topology;
         let definition = &exchange.definition;
-        let wait = self.wait_at(exchange, pending.has_waited);
-        let has_waited = pending.has_waited || matches!(wait, Some(Wait::For(_)));
+        let wait = self.wait_at(exchange, pending.was_delayed);
+        let was_delayed = pending.was_delayed || matches!(wait, Some(Wait::For(_)));
 
+        // As in real routing, a message stops at an exchange that is reserved for the broker, and
+        // at a federation exchange whose hop limit or loop check refuses it.
         let is_stopped = exchange.is_broker_only
             || (definition.kind == ExchangeKind::FederationUpstream
                 && !may_forward_message(&definition.arguments, self.properties));
@@ -200,7 +207,7 @@ impl Traversal<'_, '_, '_> {
                 self.schedule_visit(
                     entry.node,
                     Arrival::Exchange(definition.name.clone()),
-                    has_waited,
+                    was_delayed,
                 );
             }
         }
@@ -208,7 +215,7 @@ impl Traversal<'_, '_, '_> {
             self.schedule_visit(
                 slot,
                 Arrival::AlternateOf(definition.name.clone()),
-                has_waited,
+                was_delayed,
             );
         }
 
@@ -240,29 +247,30 @@ impl Traversal<'_, '_, '_> {
     }
 
     /// Returns whether the exchange delays the message, or `None` if it is not a delayed exchange.
-    fn wait_at(&self, exchange: &Exchange, has_waited: bool) -> Option<Wait> {
+    fn wait_at(&self, exchange: &Exchange, was_delayed: bool) -> Option<Wait> {
         if !exchange.definition.delays() {
             return None;
         }
         Some(match self.delay {
             None => Wait::NotAsked,
-            Some(_) if has_waited => Wait::Before,
+            Some(_) if was_delayed => Wait::Before,
             Some(delay) => Wait::For(delay),
         })
     }
 
     /// Adds an exchange to `to_visit`, unless the message has already reached it.
-    fn schedule_visit(&mut self, slot: usize, from: Arrival, has_waited: bool) {
+    fn schedule_visit(&mut self, slot: usize, from: Arrival, was_delayed: bool) {
         if self.seen.insert(slot) {
             self.to_visit.push(PendingVisit {
                 slot,
                 from,
-                has_waited,
+                was_delayed,
             });
         }
     }
 
-    /// Returns the matching bindings by slot, each once, and how one of them is chosen.
+    /// Returns the matching bindings, sorted by slot and without duplicates. For a hash or random
+    /// exchange, it also returns how the destination is chosen.
     fn find_matches(&mut self, index: &BindingIndex) -> (Vec<IndexedBinding>, Option<Choice>) {
         let filter = self.topology.destination_filter();
         let mut entries = Vec::new();
@@ -271,6 +279,7 @@ impl Traversal<'_, '_, '_> {
             BindingIndex::Default => entries.extend(self.default_exchange_matches()),
             BindingIndex::Single(single) => {
                 let described = single.describe_destination_choice(self.properties);
+                // A random exchange may choose any destination, so all of them are reported.
                 if described.by == ChosenBy::Chance {
                     entries.extend(single.live_destinations(filter));
                 }
@@ -282,6 +291,7 @@ impl Traversal<'_, '_, '_> {
             | BindingIndex::Headers(_) => {}
         }
 
+        // In the other cases, ask the index as real routing does.
         if entries.is_empty() {
             let found = |entry| entries.push(entry);
             index.for_each_match(self.keys, self.properties, filter, &mut self.scratch, found);

@@ -1,5 +1,8 @@
 //! Near-miss detection for routing keys. A key almost matches a pattern if one word is misspelled,
 //! different, extra or missing. A key that needs two such changes is not a near miss.
+//!
+//! The *pattern* is the binding key. In the code, `wanted` is a word of the pattern and `given` is
+//! a word of the routing key.
 
 use std::cmp::Reverse;
 
@@ -73,7 +76,7 @@ struct Cell {
 
 impl Cell {
     /// Keeps the edit if it is the cheapest so far.
-    fn offer(&mut self, edit: WordEdit) {
+    fn keep_if_cheaper(&mut self, edit: WordEdit) {
         if self.edit.is_none_or(|best| edit < best) {
             self.edit = Some(edit);
         }
@@ -83,7 +86,7 @@ impl Cell {
     fn merge(&mut self, other: Self) {
         self.is_exact |= other.is_exact;
         if let Some(edit) = other.edit {
-            self.offer(edit);
+            self.keep_if_cheaper(edit);
         }
     }
 }
@@ -117,7 +120,7 @@ impl<'a> EditTable<'a> {
             if self.row.get(in_key).is_some_and(|cell| cell.is_exact)
                 && let Some(next) = self.row.get_mut(in_key + 1)
             {
-                next.offer(WordEdit {
+                next.keep_if_cheaper(WordEdit {
                     cost: COST_EXTRA_WORD,
                     kind: WordEditKind::ExtraWord,
                     place: Reverse((in_pattern, in_key)),
@@ -158,7 +161,7 @@ impl<'a> EditTable<'a> {
                 && other_literals > 0
                 && let Some(next) = next_row.get_mut(in_key)
             {
-                next.offer(WordEdit {
+                next.keep_if_cheaper(WordEdit {
                     cost: missing_cost,
                     kind: WordEditKind::MissingWord,
                     place,
@@ -176,7 +179,7 @@ impl<'a> EditTable<'a> {
                 && let Some((cost, kind)) =
                     word_substitution_cost(word, given, other_literals > 0, budget)
             {
-                next.offer(WordEdit { cost, kind, place });
+                next.keep_if_cheaper(WordEdit { cost, kind, place });
             }
         }
         self.row = next_row;
@@ -301,6 +304,7 @@ pub(super) fn typo_distance(
     budget: &mut ComparisonBudget,
 ) -> Option<u32> {
     let longer = left.len().max(right.len());
+    // A difference only in case counts as a single typo.
     if left.eq_ignore_ascii_case(right) {
         return Some(1);
     }
@@ -319,6 +323,7 @@ pub(super) fn typo_distance(
 /// Returns the optimal string alignment distance: the Levenshtein distance, with a swap of two
 /// adjacent letters counted as one edit.
 fn edit_distance(left: &[u8], right: &[u8]) -> u32 {
+    // A cell outside the table gets a cost that is never the lowest, and cannot overflow.
     let cost_at = |row: &[u32], column: usize| row.get(column).copied().unwrap_or(u32::MAX / 2);
     let mut previous_row: Vec<u32> = Vec::new();
     let mut row: Vec<u32> = (0..).take(right.len() + 1).collect();
