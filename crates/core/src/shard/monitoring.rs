@@ -1,6 +1,10 @@
 //! Data for monitoring a shard: backlog growth, routing costs, traces, events, and discarded and
 //! unroutable messages.
 //!
+//! There are two kinds of tracing. The *firehose* republishes every publish and delivery, as in
+//! RabbitMQ. A *message trace* selects some messages, and the *recorder* keeps the steps of each as
+//! its *story*.
+//!
 //! Nothing here is durable or affects what happens to a message. When monitoring is off, a publish
 //! and a delivery each cost one branch.
 
@@ -76,6 +80,7 @@ pub(crate) struct Monitoring {
     routing_additions: u64,
     /// The number of exchanges and bindings removed explicitly.
     routing_removals: u64,
+    /// The events and firehose messages that wait to be published.
     notices: Vec<Notice>,
     warnings: Warnings,
     /// Discarded messages by source and reason, since the last call of [`Shard::take_discards`].
@@ -87,6 +92,7 @@ impl Monitoring {
     /// Whether every publish must be observed, for tracing or to measure the growth of backlogs.
     #[inline]
     pub(crate) fn must_observe_publishes(&self) -> bool {
+        // The `|` does not short-circuit, so the check takes only one branch.
         self.observes_publishes | self.is_near_watermark
     }
 
@@ -224,6 +230,7 @@ impl Shard {
         }
         if self.monitoring.is_tracing {
             let message = message_with_amqp_fields(&self.queues, &self.settings, session, publish);
+            // MQTT has no channels, so the channel number is 0.
             self.monitoring
                 .trace_publish(&self.queues, connection, 0, &message, targets);
         }

@@ -212,7 +212,7 @@ impl Monitoring {
         self.record_discard_from(source, reason, count);
     }
 
-    /// As [`Self::record_discard`], for everything in a queue that is about to be deleted.
+    /// Records the discard of all messages in a queue that is about to be deleted.
     pub(crate) fn record_backlog_discard(
         &mut self,
         queues: &Queues,
@@ -223,8 +223,9 @@ impl Monitoring {
         self.record_discard(queues, id, reason, count);
     }
 
-    /// As [`Self::record_discard`], for a session or shared subscription at one of its limits.
-    /// `pending` counts entries that it has accepted but not yet enqueued.
+    /// Records that a session or shared subscription discarded `count` messages, and determines
+    /// which limit caused that. `pending` is the number of entries that it has accepted but not yet
+    /// enqueued.
     pub(crate) fn record_session_limit_discard(
         &mut self,
         queues: &mut Queues,

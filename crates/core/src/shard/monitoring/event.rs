@@ -24,6 +24,7 @@ impl Monitoring {
     pub(crate) fn emit_fact_events(&mut self, queues: &Queues, topology: &Topology, fact: &Fact) {
         for part in fact.parts() {
             if let Some(mut notice) = broker_event_for_change(queues, topology, part) {
+                // The event is attributed to the connection whose command is being executed.
                 notice.connection = self.actor;
                 self.notices.push(notice);
             }
@@ -89,6 +90,7 @@ fn broker_event_for_change(queues: &Queues, topology: &Topology, fact: &Fact) ->
         Fact::ExchangeDeleted { id } => {
             event_with_name("exchange.deleted", name_of_exchange(topology, *id)?)
         }
+        // The internal queues that feed the database produce no events.
         Fact::QueueDeclared(queue) if !queue.id.is_backlog() => {
             event_with_name("queue.created", queue.name.as_bytes())
                 .with("durable", Value::Bool(queue.durable))

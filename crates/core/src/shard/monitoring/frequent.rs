@@ -37,12 +37,14 @@ pub struct UnroutableKey {
 #[derive(Debug, Default)]
 pub(super) struct FrequentUnroutableKeys {
     entries: Vec<RoutingKeyCounter>,
+    /// The number of messages counted since the weights were last halved.
     since_decay: u32,
 }
 
 #[derive(Debug, Default)]
 struct RoutingKeyCounter {
     hash: u64,
+    /// The key's rank for replacement. Unlike `counts`, it is inherited and decays.
     weight: u32,
     key: Vec<u8>,
     counts: UnroutableCounts,
@@ -52,6 +54,8 @@ struct RoutingKeyCounter {
 
 impl FrequentUnroutableKeys {
     pub(super) fn count_key(&mut self, key: &[u8], fate: UnroutableFate, at: u64) {
+        // The empty set only supplies the standard hasher. Comparing hashes first makes the search
+        // cheaper.
         let hash = Set::<()>::default().hasher().hash_one(key);
         let known = self
             .entries
@@ -90,6 +94,8 @@ impl FrequentUnroutableKeys {
             self.entries.push(RoutingKeyCounter::default());
             return self.entries.len() - 1;
         }
+        // The entries are sorted by count from time to time, so the protected keys are at the
+        // front.
         let lightest = self
             .entries
             .iter()

@@ -21,6 +21,7 @@ impl Shard {
         self.queues
             .content
             .check_invariants(self.queues.by_id.values().map(|queue| queue.memory));
+        // Each kind of state below is checked against the queues that it refers to.
         self.clients
             .check_deliveries(&self.queues, self.queues.assigned_shared_entry_count());
         self.dead_letter_state
@@ -85,6 +86,8 @@ impl Clients {
             }
         }
 
+        // Pending dead letters and deferred requeues count as unacknowledged, but belong to no
+        // channel.
         let unsettled: u64 = queues
             .by_id
             .values()
@@ -128,10 +131,12 @@ impl Clients {
             });
         }
 
+        // The last check holds only when no queue is waiting to be dispatched.
         if !queues.scheduled_queues.is_empty() {
             return;
         }
         for queue in queues.by_id.values() {
+            // A queue with message groups may hold back a ready entry, so it is not checked.
             let is_stuck = queue.groups.is_none()
                 && matches!(
                     queue.index.head_with_load_state(),

@@ -29,7 +29,8 @@ pub struct Notice {
     pub connection: Option<ConnectionId>,
     /// The body of the traced message.
     pub body: Vec<Bytes>,
-    /// The content type of a log line. It is published like a trace, but to `amq.rabbitmq.log`.
+    /// The content type if the notice is a log line, and otherwise `None`. A log line has the kind
+    /// `Trace`, but is published to `amq.rabbitmq.log`.
     #[doc(hidden)]
     pub log_type: Option<&'static str>,
 }
@@ -131,6 +132,7 @@ impl Shard {
         let _routed =
             self.topology
                 .route_broker_event(exchange.id, &keys, &properties, &mut self.targets);
+        // The stores are the internal queues in which exchanges keep delayed or retained messages.
         let targets = [self.targets.queues(), self.targets.stores()].concat();
         if targets.is_empty() {
             return true;
@@ -173,6 +175,8 @@ impl Shard {
     /// Enqueues a routed event or trace. Returns false if a target queue refused it.
     fn enqueue_notice(&mut self, cx: &mut Context<'_>, publish: RoutedPublish) -> bool {
         let mut pending = PendingEntries::default();
+        // Admission is not atomic (`false`): a queue that refuses the message does not keep it from
+        // the others.
         let admission = self
             .admission_checker()
             .check_admission(cx, &publish, false, &mut pending);

@@ -37,6 +37,7 @@ impl Shard {
         let id = channel.consumers.get(&view.tag)?;
         let consumer = self.clients.consumers.get(id)?;
         let consumed = channel.delivery_counts();
+        // These two counters cover the deliveries that need an acknowledgement.
         let to_settle = consumed.deliver + consumed.get;
         Some(ConsumerProgress {
             id: id.0,

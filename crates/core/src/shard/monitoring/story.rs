@@ -1,5 +1,7 @@
 //! Records the stories of the messages that traces select (ADR 0039). A *story* is the list of
-//! steps that one message takes, such as its publish, its deliveries and its acknowledgement.
+//! steps that one message takes, such as its publish, its deliveries and its acknowledgement. A
+//! *trace* is an operator's request to record the messages of an exchange, a queue or a topic. The
+//! *driver* is the code outside this crate that performs the shard's I/O.
 //!
 //! A shard has a [`Recorder`] only from the start of a trace until its stories are discarded, so
 //! each hook otherwise costs one branch. A selected message takes the general publish path, and is
@@ -38,18 +40,21 @@ const CLIENT_BYTES: usize = 512;
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
     selection: Selection,
+    /// The stories that are kept.
     record: Record,
     /// The message that is being published.
     current: Option<publish::Publishing>,
-    /// The stories in each open transaction, with their positions among its publishes.
+    /// For each open transaction, the position of each traced publish and the number of its story.
     uncommitted: Map<ChannelKey, Vec<(usize, u64)>>,
     /// Refused messages that wait to be dead-lettered, with their stories.
     refused: VecDeque<(Weak<Message>, u64)>,
     /// The bindings of the last traced route.
     last_bindings: Option<CachedBindings>,
     clients: Map<ConnectionId, Arc<Client>>,
+    /// The details that only the driver can add to the recorded steps: the peers of connections,
+    /// and the commit that confirms wait for.
     unfinished: Unfinished,
-    /// See [`crate::ShardSettings::clock_lead_ms`].
+    /// How far the shard's clock is ahead of the wall clock.
     clock_lead_ms: u64,
 }
 
@@ -84,7 +89,9 @@ impl Recorder {
 
 #[doc(hidden)]
 impl Shard {
-    /// Replaces the traces. Those that were known before keep their counters.
+    /// Replaces the traces. A trace that continues keeps its counters. With `exports_steps`, the
+    /// steps of messages that have a `traceparent` header are also collected for
+    /// [`Shard::take_exported_steps`].
     pub fn set_traces(&mut self, traces: Vec<Trace>, exports_steps: bool) {
         if !traces.is_empty() || self.monitoring.has_recorder() {
             let recorder = self.monitoring.recorder.get_or_insert_default();
@@ -134,8 +141,8 @@ impl Shard {
         }
     }
 
-    /// Sets the size limit of the stories, and removes a slice of those that exceed it or whose
-    /// retention has ended. Returns true if more must be removed.
+    /// Sets the size limit of the stories, and removes a bounded number of stories that exceed the
+    /// limit or whose retention has ended. Returns true if more must be removed.
     pub fn trim_stories(&mut self, now: u64, bytes_max: usize) -> bool {
         self.advance_traces(now);
         let Some(recorder) = self.monitoring.recorder_mut() else {

@@ -79,6 +79,7 @@ impl Shard {
     pub fn summary(&self) -> Summary {
         let mut summary = self.summary_of_objects();
         let mut from = 0;
+        // Only the totals are needed, so the summaries of single queues are discarded.
         while self.summarize_queues(from, &mut summary, &mut Vec::new()) {
             from += QUEUES_COUNTED;
         }
@@ -114,6 +115,7 @@ impl Shard {
         let Some(page) = self.queues.by_id.values_in_slots(from, QUEUES_COUNTED) else {
             return false;
         };
+        // Dormant MQTT sessions are idle, have no messages, and are stored apart in a compact form.
         for session in self.queues.by_id.dormant_in_slots(from, QUEUES_COUNTED) {
             summary.sessions += 1;
             if session.connection.is_some() {

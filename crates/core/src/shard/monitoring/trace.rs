@@ -42,7 +42,8 @@ impl Monitoring {
         self.notices.push(notice);
     }
 
-    /// Passes a delivery from a queue to the firehose and to the message's story.
+    /// Passes a delivery from a queue to the firehose. If an operator's message trace has selected
+    /// the message, also adds the delivery to its recorded steps.
     #[inline(never)]
     pub(crate) fn observe_delivery(
         &mut self,

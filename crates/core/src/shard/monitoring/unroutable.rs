@@ -243,6 +243,8 @@ impl Shard {
         from: Option<ConnectionId>,
         publish: &RoutedPublish,
     ) {
+        // An exchange's internal queues of delayed or retained messages do not count as recipients.
+        // A publish to the default exchange addresses the queue by name, so it is not a capture.
         let mut queues = publish.targets.iter().filter(|id| !id.is_store());
         if let Some(id) = queues.next()
             && queues.next().is_none()
@@ -282,6 +284,7 @@ impl Monitoring {
         publish: &PublishRef<'_>,
     ) {
         let from = key.connection;
+        // Only shovels and federation links attach identifiers to their publishes.
         let is_link = clients
             .channels
             .get(&key)
@@ -295,7 +298,9 @@ impl Monitoring {
                 Body::Parts(parts) => parts.first().map(|part| &**part).unwrap_or_default(),
             },
             body_bytes: publish.body_bytes(),
-            // An HTTP publish only reports `routed: false`, and discards the returned message.
+            // An HTTP publish uses an in-process connection. It only reports `routed: false` and
+            // discards the returned message, so the message counts as dropped. A link can be
+            // in-process too, but does receive returns.
             fate: if publish.mandatory && (is_link || !from.is_in_process()) {
                 UnroutableFate::Returned
             } else {

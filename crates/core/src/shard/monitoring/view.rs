@@ -1,4 +1,5 @@
-//! Snapshots of queues, channels and consumers for operators, copied in batches.
+//! Snapshots of queues, channels and consumers for operators, copied in batches. A batch covers a
+//! range of *slots*, which are positions in the shard's table of those objects.
 
 use std::sync::Arc;
 
@@ -39,10 +40,11 @@ pub struct QueueView {
     pub counters: QueueCounters,
     /// Counters of deliveries, gets and acknowledgements.
     pub consumed: Consumed,
-    /// `Some` for a stream.
+    /// The offsets, size and lag of a stream, or `None` for any other queue.
     pub stream: Option<StreamSummary>,
     /// Whether the queue is kept from expiring and from being auto-deleted.
     pub is_on_hold: bool,
+    /// Measures how much of the time entries have waited for a consumer.
     lag: Option<ConsumerLag>,
     oldest: OldestView,
     settings: Arc<Settings>,
@@ -85,6 +87,7 @@ impl QueueView {
         let lag = self
             .lag
             .map_or(0.0, |lag| lag.waiting_time_fraction_at(now));
+        // The result is rounded to three decimal places.
         ((1.0 - lag) * 1000.0).round() / 1000.0
     }
 }

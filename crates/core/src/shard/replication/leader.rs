@@ -11,9 +11,10 @@ use crate::topology::{HasLocalConsumer, Routed, RoutingKeys, Targets};
 impl Shard {
     /// Makes the shard the leader of a replicated group. Call it before [`Shard::start`].
     ///
-    /// Deliveries then wait until their messages' records are committed, because a new leader may
-    /// discard records that are not. New records refer only to records that followers keep too, and
-    /// `x-local-random` prefers queues with a consumer on the publisher's node.
+    /// This has three effects. Deliveries wait until their messages are committed, because a new
+    /// leader may discard uncommitted records. New journal records refer only to records that
+    /// followers keep too. An `x-local-random` exchange prefers queues with a consumer on the
+    /// publisher's node.
     pub fn set_replicated(&mut self) {
         self.queues.is_replicated = true;
         let ids: Vec<_> = self.queues.by_id.keys().copied().collect();

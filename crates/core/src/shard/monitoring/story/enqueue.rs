@@ -1,4 +1,9 @@
-//! The steps by which a traced message enters queues, also when it comes from another queue.
+//! Records how a traced message enters queues, either from a publish or from another queue.
+//!
+//! A *story* is the list of steps of one traced message, and is identified by a number. A story
+//! *follows* the message's queue entries, so that their later steps are added to it. A [`Place`]
+//! describes the queue in which a step happens. `charge` adds to a story's memory use, and `omit`
+//! counts steps that are left out.
 
 use std::sync::Arc;
 
@@ -43,6 +48,7 @@ impl Shard {
         let (story, place) = if let Some(followed) = recorder.record.unfollow(source) {
             (followed.story, Some(followed.place))
         } else {
+            // The message was not traced in its source queue, but a trace may select it now.
             let moved = Candidate::of_message(message);
             let reaches = |id| admission.entries.iter().any(|entry| entry.queue == id);
             if !recorder.select(&self.topology, Some(moved.exchange), moved.topic, reaches) {
@@ -150,6 +156,8 @@ impl Recorder {
             return self.record.omit(story, 1);
         };
         let (kind, detail) = if place.kind == PlaceKind::Delay {
+            // The sequence of a delayed entry encodes its due time on the shard's clock, which is
+            // converted to wall-clock time.
             let due_at = time_of_sequence(entry.sequence).saturating_sub(self.clock_lead_ms);
             (StepKind::Delayed, Detail::DueAt(due_at))
         } else {
@@ -201,8 +209,8 @@ impl Recorder {
         }
     }
 
-    /// Continues the story of a refused message, if it is traced, with its dead letter. The caller
-    /// enqueues that, and then calls [`Recorder::end_publish`].
+    /// Continues the story of a traced message that a queue refused and now dead-letters. The
+    /// caller must enqueue the dead letter, and then call [`Recorder::end_publish`].
     #[cold]
     pub(crate) fn begin_refused_dead_letter(
         &mut self,

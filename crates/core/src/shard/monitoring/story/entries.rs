@@ -1,4 +1,8 @@
-//! The steps of a followed queue entry: its deliveries, settlements and removal.
+//! Records the deliveries, settlements and removal of the queue entries of traced messages.
+//!
+//! A *story* is the list of steps of one traced message. An entry is *followed* while it is linked
+//! to a story. Its *place* describes its queue, and its *holder* is the client that has received it
+//! and not yet settled it.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -23,7 +27,7 @@ pub(crate) struct Recipient<'a> {
     /// The consumer tag, or how the message was asked for.
     pub(crate) detail: Detail,
     pub(crate) no_ack: bool,
-    /// Whether it is a shovel, a federation link or an MQTT bridge.
+    /// Whether the recipient is a shovel, a federation link or an MQTT bridge.
     pub(crate) is_link: bool,
 }
 
@@ -39,6 +43,7 @@ impl<'a> Recipient<'a> {
         }
     }
 
+    /// Describes the recipient of a `basic.get`.
     pub(crate) fn of_get(channel: ChannelKey, user: &'a Name, no_ack: bool) -> Self {
         Self {
             connection: channel.connection,
@@ -98,6 +103,7 @@ impl Recorder {
             return;
         };
         self.add_delivery(&mut followed, recipient, is_redelivered);
+        // An automatic acknowledgement removes the entry, except from a stream.
         if recipient.no_ack && followed.place.kind != PlaceKind::Stream {
             self.record.unfollow(key);
         } else if let Some(entry) = self.record.entries.get_mut(&key) {
@@ -113,7 +119,8 @@ impl Recorder {
         offsets: std::ops::Range<u64>,
         find_recipient: impl Fn() -> Option<Recipient<'a>>,
     ) {
-        // An entry's sequence is the offset after it.
+        // The sequence of a stream entry is the offset after its message. Stream deliveries are
+        // never recorded as redeliveries.
         let keys: Vec<_> = self
             .followed_in(stream, offsets.start + 1..=offsets.end)
             .collect();
@@ -245,6 +252,7 @@ impl Recorder {
 
         let is_dead_letter =
             verdict == Settlement::Reject && queues.has_dead_letter_exchange(delivery.queue_ref());
+        // A stream keeps its entry, and a dead letter continues the story, so both stay followed.
         if !is_stream && !is_dead_letter {
             self.record.unfollow(key);
         }
@@ -315,6 +323,7 @@ impl Recorder {
                 }
                 (_, Why::Acknowledged) => (StepKind::Moved, Detail::None),
                 (_, Why::Purged) => (StepKind::Purged, Detail::None),
+                // If the dead letter had reached a queue, the entry would no longer be followed.
                 (_, Why::Expired) if dead_letters => (StepKind::Expired, Detail::Reason(NO_ROUTE)),
                 _ if dead_letters => dropped(NO_ROUTE),
                 (_, Why::Expired) => (StepKind::Expired, Detail::None),

@@ -1,4 +1,5 @@
-//! Copies the parts of a message that identify it, within a size limit.
+//! Builds the *envelope* of a traced message: a size-limited copy of the parts that identify it.
+//! The envelope is kept with the message's *story*, which is the list of its recorded steps.
 
 use bytes::Bytes;
 use menzil_model::table::Fields;
@@ -13,7 +14,7 @@ const HEADERS_BYTES_MAX: usize = 1024;
 const HEADER_BYTES_MAX: usize = 320;
 const TRACEPARENT: &[u8] = b"traceparent";
 
-/// A message that is about to be followed.
+/// A borrowed description of a message that is about to be traced.
 #[derive(Clone, Copy)]
 pub(crate) struct Candidate<'a> {
     pub(crate) exchange: &'a [u8],
@@ -35,6 +36,8 @@ impl<'a> Candidate<'a> {
         }
     }
 
+    /// Builds the envelope for the story `id`. A valid `traceparent` header is kept even if the
+    /// other headers have used up the size limit.
     pub(super) fn to_envelope(self, id: u64) -> Envelope {
         let original = Properties::of_stored(self.properties);
         let mut headers = Vec::new();

@@ -1,4 +1,8 @@
 //! The steps of a traced message from its publish to its confirm.
+//!
+//! A *story* is the list of steps of one traced message, and is identified by a number. The publish
+//! path calls a `begin` function before it enqueues the message and an `end` function afterwards.
+//! In between, the recorder's `current` field names the story.
 
 use std::sync::Arc;
 
@@ -18,7 +22,7 @@ use crate::topology::{RoutingKeys, Topology};
 /// The CPU time of starting a story, in steps of [`crate::budget`].
 pub(crate) const RECORDING_STEPS: u64 = 4000;
 
-/// The state of a publish between its first and its last hook.
+/// The state of a traced publish that is in progress.
 #[derive(Debug)]
 pub(super) struct Publishing {
     pub(super) story: u64,
@@ -34,7 +38,8 @@ struct BeforePublish {
     counters: Counters,
     /// The number of publishes in the channel's transaction.
     uncommitted: Option<usize>,
-    /// The route's flags for the fast path, which a traced message does not take.
+    /// The saved values of the route's two fast path flags. They are cleared during the publish,
+    /// because the fast path records no steps.
     is_fast_path: bool,
     allows_fast_path: bool,
 }
@@ -186,6 +191,8 @@ impl Clients {
 }
 
 impl AdmissionResult {
+    /// Whether the confirm waits for a commit, either of this message or of the original that it
+    /// duplicates.
     pub(super) fn awaits_commit(&self) -> bool {
         self.needs_journal_record() || self.duplicates.after > 0
     }
@@ -295,6 +302,8 @@ impl Recorder {
 
     fn record_confirm(&mut self, story: u64, awaits_commit: bool) {
         let detail = if awaits_commit {
+            // The commit has not happened yet. All confirms of this batch share one cell, which the
+            // node fills in later.
             Detail::Commit(Arc::clone(self.unfinished.commit.get_or_insert_default()))
         } else {
             Detail::None
@@ -302,6 +311,7 @@ impl Recorder {
         self.add_plain_step(story, StepKind::Confirmed, detail);
     }
 
+    /// Adds a step that has neither a queue nor a client.
     fn add_plain_step(&mut self, story: u64, kind: StepKind, detail: Detail) {
         self.record.add_step(story, kind, detail, None, None);
     }

@@ -1,4 +1,6 @@
-//! The stories of a shard, oldest first, and the queue entries that they follow.
+//! Keeps the stories of a shard in memory, oldest first. A *story* is the list of steps of one
+//! traced message, and its *envelope* identifies that message. A story *follows* the message's
+//! queue entries, so that their later steps are added to it.
 //!
 //! Invariant: stories have consecutive numbers, and each followed entry belongs to a kept story.
 
@@ -35,9 +37,11 @@ pub(super) struct Record {
     pub(super) now: u64,
     pub(super) bytes_max: usize,
     pub(super) entries: BTreeMap<EntryKey, Followed>,
+    /// Whether steps of messages with a `traceparent` header are also collected in `exported`.
     pub(super) exports_steps: bool,
     pub(super) exported: Exported,
     stories: VecDeque<KeptStory>,
+    /// The number of the oldest story in `stories`.
     first_id: u64,
     bytes: usize,
     evicted: u64,
@@ -57,7 +61,7 @@ struct KeptStory {
 pub(super) struct Followed {
     pub(super) story: u64,
     pub(super) place: Arc<Place>,
-    /// Set while the entry is delivered and not settled.
+    /// The client that has received the entry and not yet settled it.
     pub(super) holder: Option<Holder>,
 }
 
@@ -66,6 +70,7 @@ pub(super) struct Followed {
 pub(super) struct Holder {
     pub(super) client: Arc<Client>,
     pub(super) channel: Option<ChannelKey>,
+    /// Whether the recipient is a shovel, a federation link or an MQTT bridge.
     pub(super) is_link: bool,
 }
 
@@ -90,6 +95,7 @@ impl Record {
     pub(super) fn begin(&mut self, message: Candidate<'_>) -> u64 {
         if self.stories.is_empty() {
             // A number from before a restart or a change of leader must not name another message.
+            // Numbering therefore starts from the current time in microseconds.
             self.first_id = self.first_id.max(self.now * 1000);
         }
         let id = self.first_id + self.stories.len() as u64;
@@ -112,7 +118,7 @@ impl Record {
         id
     }
 
-    /// Adds a step to a story, unless that has been evicted.
+    /// Adds a step to the story `id`, unless the story has been evicted.
     pub(super) fn add_step(
         &mut self,
         id: u64,
@@ -151,7 +157,7 @@ impl Record {
         self.charge(id, added);
     }
 
-    /// Counts steps that a story lacks.
+    /// Records that `count` steps were left out of a story.
     pub(super) fn omit(&mut self, id: u64, count: usize) {
         if let Some(story) = self.kept_mut(id) {
             story.omitted_steps += count as u64;
@@ -244,6 +250,8 @@ impl Record {
             envelope: Arc::clone(&story.envelope),
             steps: story.steps.clone(),
             omitted_steps: story.omitted_steps,
+            // Streams and retention stores keep a message after its delivery, so it does not count
+            // as waiting there.
             is_waiting: followed
                 .any(|entry| !matches!(entry.place.kind, PlaceKind::Stream | PlaceKind::Retention)),
         })

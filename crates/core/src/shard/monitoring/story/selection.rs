@@ -1,4 +1,5 @@
-//! Decides which messages are followed, within the rate limit of each trace.
+//! Decides which messages are traced. A *trace* is an operator's request to record the messages of
+//! an exchange, a queue or a topic filter, and each trace has a rate limit.
 
 use menzil_model::QueueId;
 
@@ -80,7 +81,8 @@ impl Selection {
             .any(|selector| selector.queue == Some(id))
     }
 
-    /// Whether to follow a message. It is counted by each trace that selects it.
+    /// Whether to trace a message. `reaches` tells whether the message is routed to a given queue.
+    /// Each matching trace counts the message as traced or, above its rate limit, as skipped.
     pub(super) fn select(
         &mut self,
         topology: &Topology,

@@ -1,4 +1,6 @@
-//! The messages of a handoff. Each is sent once, however many entries refer to it.
+//! The messages of a *handoff*, which is the state that a leader sends to its successor. Each
+//! message is sent once, however many queue entries refer to it, and entries refer to it by its
+//! *position* in the list.
 //!
 //! ```text
 //! messages := count message*
@@ -27,9 +29,10 @@ const MESSAGE_OVERHEAD_BYTES: u64 = 16;
 /// The messages that an export has collected.
 #[derive(Debug, Default)]
 pub(super) struct MessageTable {
-    /// `None` for a message that must be read from disk.
+    /// The messages by position. An item is `None` if its message must be read from disk.
     messages: Vec<Option<Arc<Message>>>,
-    /// The disk reads. The sequence of each is the position of its message.
+    /// The requests for the missing messages. Their `sequence` field carries the message's position
+    /// instead of a queue sequence, so that each result can be matched to its message.
     disk_reads: Vec<FetchRequest>,
     positions: Map<Location, usize>,
     /// The approximate size of the encoding.
@@ -39,6 +42,7 @@ pub(super) struct MessageTable {
 /// Identifies a message that several entries may share.
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum Location {
+    /// The address of a message in memory.
     Memory(usize),
     Disk(Origin),
 }
@@ -76,6 +80,7 @@ impl MessageTable {
         let location = Location::Disk(item.origin);
         let next_position = self.messages.len();
         let position = self.add_at(location, content.as_ref(), item.extent.total_bytes);
+        // Only the first entry that refers to a message requests its read.
         if position == next_position && content.is_none() {
             self.disk_reads.push(FetchRequest {
                 sequence: Sequence(position as u64),
@@ -142,6 +147,7 @@ fn write_unless_repeated(
         }
         Entry::Occupied(known) => {
             let (earlier, range) = known.get();
+            // Equal hashes can be a collision, so the bytes are compared too.
             if out.get(range.clone()) == Some(encoded) {
                 out.truncate(start);
                 (earlier + 1).write(out);
@@ -151,6 +157,7 @@ fn write_unless_repeated(
 }
 
 fn write_message(message: &Message, out: &mut Vec<u8>) {
+    // The tag 0 announces a whole message, as opposed to a reference to an earlier one.
     out.put_u8(0);
     out.put_short_string(message.exchange());
     out.put_short_string(message.routing_key());

@@ -1,5 +1,6 @@
 //! The handoff: the state that a planned change of leader sends to the successor, because the
 //! journal lacks it (ADR 0037). Exchanges, queues, bindings and subscriptions are in the journal.
+//! The *driver* is the code outside this crate that performs the shard's I/O.
 //!
 //! ```text
 //! handoff := version:u8 state messages
@@ -82,7 +83,8 @@ impl Export {
         self.messages.disk_reads()
     }
 
-    /// Encodes the handoff. `read` answers [`Export::unread`], as in [`crate::Command::Fetched`].
+    /// Encodes the handoff. `read` holds the results of the requests from [`Export::unread`]: the
+    /// sequence of each request, with its message or `None` if the read failed.
     pub fn encode(self, read: Vec<(Sequence, Option<Arc<Message>>)>) -> Result<Vec<u8>, String> {
         let mut out = vec![VERSION];
         self.state.write(&mut out);
@@ -113,7 +115,8 @@ impl Shard {
     /// id of each connection that moves. None has delivery credit until it gets a
     /// [`crate::Command::Drained`] with [`crate::shard::ShardSettings::credit_bytes`].
     ///
-    /// The shard starts even if this fails, and is then as after a crash.
+    /// If the handoff is invalid, this returns an error, and the shard starts without the handoff,
+    /// as it would after a crash.
     #[doc(hidden)]
     pub fn start_after_move(
         &mut self,

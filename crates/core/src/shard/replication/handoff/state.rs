@@ -1,4 +1,7 @@
-//! The content of a handoff, apart from its messages. A `usize` is the position of a message.
+//! The content of a *handoff*, which is the state that a leader sends to its successor. Each
+//! `Moved` type is the exported form of an object of the shard, and its fields mean the same as
+//! that object's. Messages are sent in a separate list, and a `message` field is a position in that
+//! list.
 //!
 //! Slots, sizes and counts that follow from other values are left out; the import computes them.
 
@@ -39,7 +42,7 @@ pub(super) struct State {
 pub(super) struct MovedConnection {
     pub(super) id: ConnectionId,
     pub(super) client: ClientId,
-    /// As in [`crate::resume::ClientState`].
+    /// The number of times that the client has opened a channel.
     pub(super) openings: u64,
     /// The counts of the open channels, which may be ahead of those in the client's record.
     pub(super) progress: Progress,
@@ -53,8 +56,11 @@ pub(super) struct MovedConnection {
 #[derive(Debug)]
 pub(super) struct MovedChannel {
     pub(super) last_tag: u64,
+    /// The prefetch limit for each new consumer.
     pub(super) prefetch_next: u64,
+    /// The prefetch limit that the channel's consumers share.
     pub(super) prefetch_channel: u64,
+    /// The number of the last publish in confirm mode, or `None` outside that mode.
     pub(super) last_confirm: Option<u64>,
     pub(super) transaction: Option<MovedTransaction>,
     pub(super) reads_streams: bool,
@@ -62,6 +68,7 @@ pub(super) struct MovedChannel {
     /// The consumer tag and the address of the direct reply-to consumer.
     pub(super) replies: Option<(Name, Name)>,
     pub(super) deliveries: Vec<MovedDelivery>,
+    /// The acknowledgement timeouts of `basic.get` deliveries, by queue.
     pub(super) get_timeouts: BTreeMap<QueueId, AckTimeout>,
 }
 
@@ -117,6 +124,7 @@ pub(super) struct MovedConsumer {
 pub(super) struct MovedReader {
     pub(super) stream: QueueId,
     pub(super) consumer: ConsumerId,
+    /// The next offset to deliver.
     pub(super) next: u64,
     pub(super) delivered: u64,
     pub(super) progress: Option<ConsumerOffsetTracker>,
@@ -130,16 +138,18 @@ pub(super) struct MovedQueue {
     /// The connection that owns the queue or is attached to the session, if it moves.
     pub(super) owner: Option<ConnectionId>,
     pub(super) next_sequence: u64,
-    /// `None` if the queue has consumers.
+    /// The time since which the queue has been unused, for `x-expires`. It is `None` while the
+    /// queue has consumers or clients cannot use it.
     pub(super) unused_since: Option<u64>,
+    /// Identifies the entries that may have been delivered before an earlier crash.
     pub(super) recovered: RecoveredMarks,
-    /// In the order of their sequences.
+    /// The exported entries, in the order of their sequences.
     pub(super) entries: Vec<MovedEntry>,
     /// The encoded arrival times of all entries.
     pub(super) arrivals: Vec<Bytes>,
     /// The pending dead letters that the journal records, in order.
     pub(super) journaled_letters: Vec<(Sequence, DeadLetterReason)>,
-    /// The pending dead letters that follow those.
+    /// The pending dead letters that are not in the journal. They follow `journaled_letters`.
     pub(super) other_letters: Vec<(Sequence, DeadLetterReason)>,
     /// The deduplication keys of transient messages, oldest first.
     pub(super) keys: Vec<SeenKey>,
@@ -158,6 +168,7 @@ pub(crate) struct MovedSession {
     pub(crate) retained_ids: Vec<(Range<Sequence>, u32)>,
     /// The entries in flight, each with whether its PUBREL was sent.
     pub(crate) in_flight: BTreeMap<Sequence, bool>,
+    /// The offsets that are added to packet identifiers.
     pub(crate) shifts: Vec<Shift>,
     /// The identifiers that await PUBREL, each with whether its message is in the journal.
     pub(crate) received: BTreeMap<u16, bool>,

@@ -1,4 +1,10 @@
 //! Checks a handoff against itself and against the successor's state, before anything is changed.
+//!
+//! A *handoff* is the state that the old leader sends in a planned change of leader. A client's
+//! *record* is its state in the replicated log, and the client is *pending* until a connection
+//! takes that record over. A *store* is an exchange's internal queue of delayed or retained
+//! messages. The *holder* of an unacknowledged entry is the delivery, session or dead letter that
+//! will settle it.
 
 use menzil_model::{ConnectionId, Map, QueueId, Sequence, Set};
 
@@ -88,8 +94,9 @@ impl Validator<'_> {
     fn is_expected(&self, queue: &Queue) -> bool {
         let id = queue.definition.id;
         let is_listed = self.state.queue(id).is_some();
-        // A follower keeps a clean session that had a will until it is promoted, if a leader
-        // without that session never ended it.
+        // A clean MQTT session with a will is in the journal. If a leader that did not have the
+        // session never ended it, the session remains on a follower until that follower is
+        // promoted.
         let is_leftover = queue.role.session().is_some()
             && !queue.is_durable()
             && self.shard.resumption.pending_owner_of(id).is_none();
@@ -186,7 +193,8 @@ impl Validator<'_> {
                 .get(&moved.queue)
                 .filter(|queue| queue.role.is_visible_to_clients())
                 .ok_or("a consumer has no queue")?;
-            // The start may delete such a queue, and could not tell its consumers.
+            // Starting the shard may delete the queue of a shared subscription without members, and
+            // its consumers could not be notified at that point.
             let is_abandoned = queue.role.shared_subscription_filter().is_some()
                 && !sessions.shared_queue_has_members(queues, moved.queue);
             ensure(
@@ -203,6 +211,7 @@ impl Validator<'_> {
             ensure_counters([moved.delivered])?;
             let has_consumer = match queue_of.get(&moved.consumer) {
                 Some(queue) => *queue == moved.stream,
+                // A cancelled consumer keeps its reader only if it stores its offset under a name.
                 None => moved.progress.is_some(),
             };
             let is_valid = has_consumer && self.shard.is_stream(moved.stream);
@@ -220,7 +229,8 @@ impl Validator<'_> {
 
     fn check_queue(&mut self, moved: &MovedQueue) -> CheckResult {
         let Some(queue) = self.shard.queues.by_id.get(&moved.id) else {
-            // An owner without a record has ended, possibly with an auto-delete exchange.
+            // A queue may be missing if it was deleted with an owner that does not move. A store
+            // may be missing because its auto-delete exchange was deleted as a result.
             let has_ended = moved.ends_with_owner && moved.owner.is_none() || moved.id.is_store();
             return ensure(has_ended, "a queue is missing");
         };
@@ -249,6 +259,8 @@ impl Validator<'_> {
             .index
             .contains_each(entries.iter().map(|entry| entry.sequence));
         for (entry, is_found) in entries.iter().zip(found) {
+            // The handoff carries the messages of transient entries only. The successor must
+            // already have every other entry from the log.
             let is_durable = entry.message.is_none();
             ensure(
                 is_found == is_durable,

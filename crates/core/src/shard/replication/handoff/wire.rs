@@ -1,4 +1,5 @@
-//! The encoding of the values in a handoff.
+//! The encoding of the values in a handoff, which is the state that a leader sends to its
+//! successor.
 //!
 //! ```text
 //! number := varint        struct := its fields, in the order of its `wire_struct!`
@@ -30,7 +31,7 @@ use crate::stream::ConsumerOffsetTracker;
 pub(super) trait Wire: Sized {
     fn write(&self, out: &mut Vec<u8>);
 
-    /// The inverse of [`Wire::write`].
+    /// Decodes a value that [`Wire::write`] encoded. Returns `None` if the input is malformed.
     fn read(reader: &mut Reader<'_>) -> Option<Self>;
 }
 
@@ -317,6 +318,7 @@ impl Wire for Placement {
         match self {
             Self::Ready => out.put_u8(0),
             Self::Unacked => out.put_u8(1),
+            // The tag 2 is one byte as a varint too, so it is read like the other tags.
             Self::Delayed(at) => put_numbers([2, *at], out),
         }
     }

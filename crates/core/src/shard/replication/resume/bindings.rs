@@ -1,4 +1,5 @@
-//! The bindings that have a transient exchange or queue at either end.
+//! The bindings that have a transient exchange or queue at either end. The *ends* of a binding are
+//! its source exchange and its destination, and both are represented as a [`Destination`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +21,7 @@ pub(super) struct TransientBindings {
 
 impl TransientBindings {
     pub(super) fn add(&mut self, binding: Binding) {
+        // Sorting makes two bindings equal if they differ only in the order of their arguments.
         let binding = sort_arguments(binding);
         if self.numbers.contains_key(&binding) {
             return;

@@ -1,4 +1,6 @@
-//! The facts that change the table of resumable clients and transient objects.
+//! The changes of the resumption table, and their encoding as journal facts. The table is
+//! replicated, and holds the transient objects and one *record* for each client whose connection
+//! can continue on the next leader.
 //!
 //! ```text
 //! value  := version:u8 kind:u8 fields       of a `Catalogued` fact in the section "resume"
@@ -44,9 +46,10 @@ pub(super) enum Change {
     Opened(ClientId),
     /// A client's record is removed.
     Closed(ClientId),
-    /// New counts of some channels. Recorded outcomes that precede the listed ones are kept.
+    /// Sets the counts of executed input for some of a client's channels. The outcomes of earlier
+    /// publishes, such as nacks, are kept.
     Progress(ClientId, Progress),
-    /// New state of a channel that its client does not know.
+    /// Sets channel state that only the broker knows, such as the direct reply-to address.
     Extras(ClientId, ChannelExtras),
     /// The client owns an exclusive queue.
     Owned(ClientId, QueueId),
@@ -135,7 +138,8 @@ impl Change {
         })
     }
 
-    /// Whether the change needs disk space beyond the reserve for deletions.
+    /// Whether the change makes checkpoints larger. Such a change must not use the disk space that
+    /// is reserved for deletions.
     pub(super) fn grows_checkpoints(&self) -> bool {
         match self {
             Self::Started
@@ -169,8 +173,9 @@ pub fn is_resume_fact(fact: &Fact) -> bool {
     matches!(fact, Fact::Catalogued { section, .. } if section.as_bytes() == SECTION.as_bytes())
 }
 
-/// The fact that ends an entry in the middle of a batch (`true`), or ends such a batch (`false`). A
-/// leader whose log ends between the two resumes no client.
+/// Returns the fact that marks a batch of commands as split across Raft entries. With `true`, it
+/// ends an entry in the middle of the batch, and with `false`, it ends the batch. A new leader
+/// whose log ends between the two facts resumes no client.
 pub fn batch_split_fact(is_split: bool) -> Fact {
     let (fact, _) = Change::Split(is_split).to_fact();
     fact

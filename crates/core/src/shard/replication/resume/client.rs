@@ -1,4 +1,9 @@
 //! Creates, describes and removes the records of a leader's connections.
+//!
+//! A connection is *resumable* if it can continue on the next leader. Its *record* in the
+//! replicated resumption table holds its exclusive queues, its MQTT session and its *progress*,
+//! which counts the executed input of each channel. An *opening* is the serial number of a channel
+//! among all that the connection has opened. *Extras* are channel state that only the broker knows.
 
 use menzil_model::fact::Subscription;
 use menzil_model::{ChannelId, ConnectionId, Name, QueueId, Table};
@@ -15,8 +20,10 @@ use crate::shard::Shard;
 use crate::shard::clients::Connection;
 
 impl Shard {
-    /// Makes an open connection resumable, with the channels, queues and session that it has.
-    /// Returns the index of its record. `None` means that its progress will not be reported.
+    /// Makes an open connection resumable, with its current channels, queues and session. Returns
+    /// the journal index that must be committed for the record to be replicated. Returns `None` if
+    /// resumption is off, the connection is not open, or the connection or client is already
+    /// registered otherwise.
     #[doc(hidden)]
     pub fn register_client(
         &mut self,
@@ -65,6 +72,7 @@ impl Shard {
     ) -> TrackedClient {
         let mut tracked = TrackedClient::new(client, open.channels.len() as u64);
         if open.session.is_some() {
+            // An MQTT connection is counted as channel 0, starting with no publishes.
             tracked.set_counts(Counts::new(ChannelProgress::default(), 0));
         }
         for (opening, channel) in (1..).zip(&open.channels) {
@@ -224,6 +232,8 @@ impl Shard {
             let index = self
                 .resumption
                 .record_change(log, Change::Extras(tracked.id, extras));
+            // Replies wait for `topology_index`, so the client gets none before this change is
+            // committed.
             self.topology_index = self.topology_index.max(index);
         }
     }

@@ -2,7 +2,8 @@
 //!
 //! The replicated [`Table`] has a record of each resumable client, and the transient objects
 //! without their messages. The leader writes each [`Change`] of the table in the same batch of
-//! commands as its cause.
+//! commands as its cause. A client's *progress* counts its executed input, and its *entry node* is
+//! the node that has its socket.
 //!
 //! # States of the table
 //!
@@ -61,24 +62,27 @@ pub(crate) use table::TableSnapshot;
 #[derive(Debug, Default)]
 pub(crate) struct Resumption {
     table: Table,
-    /// See [`Shard::set_resumable`].
+    /// Whether resumption is turned on; see [`Shard::set_resumable`].
     is_wanted: bool,
-    /// See [`Shard::keep_transient_state`].
+    /// Whether a new leader may use the previous leader's table; see
+    /// [`Shard::keep_transient_state`].
     keeps_table: bool,
     /// Whether the shard has started as the leader.
     is_started: bool,
-    /// See [`Shard::may_have_lost_transient_messages`].
+    /// Whether transient messages may have been lost with the previous leader.
     may_have_lost_messages: bool,
     /// The records of an earlier leader's clients that have neither resumed nor been abandoned.
     pending: BTreeMap<ClientId, Arc<Record>>,
     /// The owners of the MQTT sessions in `pending`.
     pending_sessions: Map<QueueId, ClientId>,
-    /// The restored auto-delete queues that have had a consumer, while any client is pending.
+    /// The restored auto-delete queues that had a consumer under an earlier leader. Once no client
+    /// is pending, those that still have no consumer are deleted.
     unclaimed: BTreeSet<QueueId>,
     /// The index of the last change that all reports of progress wait for.
     report_after: u64,
-    /// See [`Resumption::closed_index`].
+    /// The journal index at which the last removal of a client's record takes effect.
     closed_index: u64,
+    /// Schedules the next attempt to write a table that did not fit on the disk.
     retry: snapshot::Retry,
 }
 
@@ -144,6 +148,8 @@ impl Resumption {
             return 0;
         }
         let (fact, bytes) = change.to_fact();
+        // Progress mostly replaces earlier counts, so only the space for its journal record is
+        // checked.
         let has_room = if matches!(change, Change::Progress(..)) {
             log.has_room(bytes)
         } else {
@@ -169,6 +175,7 @@ impl Resumption {
             "replicas would ignore a change of an inactive table"
         );
         self.table.apply(change);
+        // No queue entry refers to this record, so its reference count is 0.
         log.append(fact, 0)
     }
 
@@ -207,6 +214,7 @@ impl Shard {
         if !self.resumption.is_started {
             return;
         }
+        // This is read first, so that it shows only what the batch's commands have written.
         let has_appended = log.has_appended();
         if self.queues.has_transient_messages {
             self.resumption.record_transient_messages(log);
@@ -221,7 +229,7 @@ impl Shard {
 
     /// Applies the value of a fact for which [`is_resume_fact`] holds.
     pub(crate) fn apply_resume_fact(&mut self, value: &[u8]) {
-        // A table that lacks a change would be wrong.
+        // A change that cannot be decoded stops the table, which would be wrong without it.
         let change = Change::decode(value).unwrap_or(Change::Stopped);
         if let Change::Transient(fact) = &change {
             self.reserve_ids_of(fact);

@@ -1,4 +1,7 @@
-//! Counts the input that a leader has executed for each resumable client.
+//! Counts the input that a leader has executed for each resumable client. Such a client can
+//! continue on the next leader. The counts are its *progress*, which is written to the log as a
+//! *fact* and sent as a *report* to its *entry node*, the node that has its socket. An *outcome* is
+//! a result other than plain success, such as a nack, for a range of consecutive publishes.
 //!
 //! Publishes are not counted one by one, because each channel already has a counter. Instead, the
 //! tracker notes which channels a batch of commands uses, and reads their counters when it ends.
@@ -18,7 +21,7 @@ use crate::shard::{Clients, Shard};
 pub(crate) struct Tracker {
     pub(super) clients: Map<ConnectionId, TrackedClient>,
     /// The channels that this batch may have changed, with repetitions.
-    touched: Vec<(ConnectionId, u16)>,
+    used_channels: Vec<(ConnectionId, u16)>,
     /// How many of a channel's next publishes the previous leader may have executed.
     pub(super) resent: Map<ChannelKey, u64>,
     /// The result of the next [`Shard::take_progress`].
@@ -41,7 +44,8 @@ pub(super) struct TrackedClient {
 #[derive(Debug)]
 pub(super) struct Counts {
     pub(super) progress: ChannelProgress,
-    /// `progress.publishes` minus the open channel's own counter, modulo 2⁶⁴.
+    /// The offset that converts the open channel's own publish counter into `progress.publishes`.
+    /// They differ because the counter restarts on each leader. The arithmetic wraps around.
     base: u64,
     /// `progress.publishes` at the last report.
     reported: u64,
@@ -71,7 +75,8 @@ impl Counts {
         }
     }
 
-    /// The counts for a channel whose own counter is at `published`.
+    /// Returns the progress of a channel whose own publish counter is `published`. With `None`,
+    /// which stands for a closed channel or an MQTT connection, the stored count is used.
     pub(super) fn progress_at(&self, published: Option<u64>) -> ChannelProgress {
         let counted = published.map(|published| self.base.wrapping_add(published));
         ChannelProgress {
@@ -86,19 +91,19 @@ impl Counts {
         let number = self.progress.publishes;
         let outcomes = &mut self.progress.outcomes;
 
-        // If the publish already has an outcome, take it out of that run.
-        if let Some(run) = outcomes.last_mut()
-            && run.last == number
+        // If the publish already has an outcome, remove it from that outcome's range.
+        if let Some(range) = outcomes.last_mut()
+            && range.last == number
         {
-            if run.first < number {
-                run.last -= 1;
+            if range.first < number {
+                range.last -= 1;
             } else {
                 outcomes.pop();
             }
         }
 
         match outcomes.last_mut() {
-            Some(run) if run.code == code && run.last + 1 == number => run.last = number,
+            Some(range) if range.code == code && range.last + 1 == number => range.last = number,
             Some(_) | None => outcomes.push(Outcome {
                 first: number,
                 last: number,
@@ -143,8 +148,8 @@ impl Tracker {
     /// Notes that the channel's counts may change in this batch.
     #[inline(never)]
     pub(crate) fn touch(&mut self, connection: ConnectionId, channel: u16) {
-        if self.touched.last() != Some(&(connection, channel)) {
-            self.touched.push((connection, channel));
+        if self.used_channels.last() != Some(&(connection, channel)) {
+            self.used_channels.push((connection, channel));
         }
     }
 
@@ -158,6 +163,8 @@ impl Tracker {
         match self.resent.get_mut(&key) {
             None => false,
             Some(0) => {
+                // The entry outlives the last resent publish, so that `take_resent_commit` still
+                // finds it.
                 self.resent.remove(&key);
                 false
             }
@@ -200,6 +207,7 @@ impl Clients {
 
     /// Takes the final counts of a channel that is about to be removed.
     pub(crate) fn count_channel_closing(&mut self, key: ChannelKey) {
+        // The call copies the channel's publish counter into the counts.
         self.current_counts(key);
         if let Some(tracker) = &mut self.tracker {
             tracker.resent.remove(&key);
@@ -261,7 +269,7 @@ impl Clients {
         }
     }
 
-    /// Counts another packet of an MQTT client.
+    /// Counts a SUBSCRIBE or UNSUBSCRIBE packet of an MQTT client.
     #[inline]
     pub(crate) fn count_session_request(&mut self, connection: ConnectionId) {
         if let Some(counts) = self.session_counts(connection) {
@@ -275,10 +283,10 @@ impl Clients {
         self.tracker.as_mut()?.counts_mut(connection, 0)
     }
 
-    /// Takes the progress of the `touched` channels, which all belong to one connection.
-    fn take_changes(&mut self, touched: &[(ConnectionId, u16)]) -> BatchProgress {
+    /// Takes the progress of `used_channels`, which all belong to one connection.
+    fn take_changes(&mut self, used_channels: &[(ConnectionId, u16)]) -> BatchProgress {
         let mut batch = BatchProgress::default();
-        for &(connection, number) in touched {
+        for &(connection, number) in used_channels {
             let tracker = self.tracker.as_mut();
             let client = tracker.and_then(|tracker| tracker.clients.get_mut(&connection));
             let Some(counts) = client.and_then(|client| client.counts_mut(number)) else {
@@ -325,7 +333,8 @@ impl Clients {
 }
 
 impl Shard {
-    /// Counts a request that has succeeded, unless it has parked or closed its channel.
+    /// Counts a request that has succeeded, unless its channel is now closed or still waits for the
+    /// request to finish. Publishes and acknowledgements do not count as requests.
     #[inline(never)]
     pub(crate) fn count_request(&mut self, log: &mut dyn Log, key: ChannelKey, method: MethodId) {
         if matches!(method, PUBLISH | ACK | REJECT | NACK)
@@ -346,17 +355,19 @@ impl Shard {
         }
     }
 
-    /// Writes the progress of this batch, and prepares its reports.
+    /// Writes the progress of this batch, and prepares its reports. `has_appended` says whether the
+    /// batch has written anything else to the log.
     pub(super) fn record_progress(&mut self, log: &mut dyn Log, has_appended: bool) {
-        // The next batch must note its first channel.
+        // Clear the cached channel, so that the next batch reports its first channel to the
+        // tracker.
         self.clients.last_channel = None;
         let Some(tracker) = &mut self.clients.tracker else {
             return;
         };
-        let mut touched = std::mem::take(&mut tracker.touched);
-        touched.sort_unstable();
-        touched.dedup();
-        for channels in touched.chunk_by(|(a, _), (b, _)| a == b) {
+        let mut used_channels = std::mem::take(&mut tracker.used_channels);
+        used_channels.sort_unstable();
+        used_channels.dedup();
+        for channels in used_channels.chunk_by(|(a, _), (b, _)| a == b) {
             let Some(&(connection, _)) = channels.first() else {
                 continue;
             };
@@ -384,14 +395,16 @@ impl Shard {
         }
 
         if let Some(tracker) = &mut self.clients.tracker {
-            touched.clear();
-            tracker.touched = touched;
+            // The list is put back to reuse its allocation.
+            used_channels.clear();
+            tracker.used_channels = used_channels;
         }
     }
 
-    /// Takes the progress since the last call. Call it after each [`Shard::finish`]. A report may
-    /// go to its entry node once its index is committed: the next leader then has this progress,
-    /// except for transient publishes without confirms, or resumes no client.
+    /// Takes the reports since the last call, each with its connection and a journal index. Call it
+    /// after each [`Shard::finish`]. A report may be sent to the entry node once its index is
+    /// committed. The next leader then either has this progress, except for transient publishes
+    /// without confirms, or resumes no client.
     #[doc(hidden)]
     #[inline]
     pub fn take_progress(&mut self) -> Vec<(ConnectionId, u64, Progress)> {

@@ -1,5 +1,9 @@
-//! What a new leader does with the table: it creates the transient objects, and keeps those of
-//! pending clients until each has resumed or is abandoned.
+//! Restores the resumption table on a new leader. The table is replicated, and holds the transient
+//! exchanges, queues and bindings, and a *record* of each client that can continue its connection.
+//!
+//! A client of the previous leader is *pending* until it resumes or is *abandoned*, and keeps its
+//! exclusive queues and its MQTT session meanwhile. An auto-delete queue is *unclaimed* while it
+//! waits for its consumers to return.
 
 use std::sync::Arc;
 
@@ -20,8 +24,9 @@ const PENDING_OWNER: ConnectionId = ConnectionId(0);
 const UNCLAIMED_PER_CALL: usize = 64;
 
 impl Resumption {
-    /// Notes a possible loss if an MQTT client is pending. Its resent QoS 0 publishes are dropped,
-    /// and the previous leader may not have received them, or not have recorded that it had any.
+    /// Records that messages may have been lost if any MQTT client is pending. The QoS 0 publishes
+    /// that are resent for such a client are dropped, although the previous leader may never have
+    /// received them.
     pub(crate) fn note_pending_sessions(&mut self) {
         self.may_have_lost_messages |= !self.pending_sessions.is_empty();
     }
@@ -69,7 +74,8 @@ impl Resumption {
         };
     }
 
-    /// Whether clients can resume from the previous leader's table.
+    /// Whether clients can resume from the previous leader's table. They cannot if the log ends in
+    /// the middle of a batch of commands (`is_split`), because the records may then be out of date.
     fn can_keep_table(&self) -> bool {
         self.is_active() && !self.table.is_split && self.is_wanted && self.keeps_table
     }
@@ -84,7 +90,9 @@ impl Shard {
         self.resumption.keeps_table = true;
     }
 
-    /// Creates the transient objects of the table, or drops it.
+    /// Creates the transient objects of the table and makes its clients pending. If the table
+    /// cannot be used, drops the table instead. `is_new` says whether the shard has just been
+    /// created.
     pub(crate) fn restore_transient_state(&mut self, cx: &mut Context<'_>, is_new: bool) {
         self.resumption.start_leading(is_new);
         if !self.resumption.can_keep_table() || self.has_name_conflict() {
@@ -94,6 +102,7 @@ impl Shard {
         self.resumption
             .record_change(cx.log, Change::TransientMessages(false));
         for fact in self.resumption.table.topology_facts().collect::<Vec<_>>() {
+            // The journal index 0 marks a fact that is applied without being written.
             self.apply(0, fact);
         }
 

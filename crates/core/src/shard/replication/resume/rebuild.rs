@@ -1,4 +1,8 @@
 //! Rebuilds the connection of a pending client, with its channels and consumers.
+//!
+//! A client of the previous leader is *pending* until it resumes here. Its state has two sources:
+//! its *record* in the replicated log, and the [`ClientState`] from its *entry node*, which is the
+//! node that has its socket.
 
 use std::sync::Arc;
 
@@ -19,7 +23,8 @@ use crate::shard::Shard;
 use crate::shard::clients::lifecycle::{NACK_ON_CLOSE, has_nack_on_close};
 use crate::shard::clients::method_ids::NO_METHOD;
 
-/// No real counter gets this high, and adding to it cannot overflow.
+/// The limit for the counts that an entry node reports. No real count gets this high, and adding to
+/// a lower one cannot overflow.
 const COUNT_MAX: u64 = 1 << 62;
 
 const STATE_LOST: &str = "its state was lost when the virtual host's leader changed";
@@ -46,6 +51,7 @@ impl Shard {
             cancel_notify,
             state,
         } = resumed;
+        // A record with a session belongs to an MQTT client.
         let record = self
             .resumption
             .pending
@@ -108,6 +114,8 @@ impl Shard {
             .collect();
         channels.iter_mut().for_each(limit_outcomes);
         let mut tracked = TrackedClient::new(client, state.openings);
+        // The counts from `state` come last, so they replace the recorded counts of the same
+        // channel.
         for progress in record.progress.channels.iter().chain(&channels) {
             let open = self.open_channel_of(connection, progress.channel);
             let published = open.map_or(0, |open| open.publishes.published);
@@ -154,6 +162,7 @@ impl Shard {
             connection.channels.insert(key.channel);
         }
         self.queues.counters.channels_opened += 1;
+        // Invalidate the cache of the last channel lookup.
         self.clients.last_channel = None;
         self.clients.channels.insert(key, channel);
         self.monitoring
@@ -170,6 +179,8 @@ impl Shard {
         cancel_notify: bool,
     ) {
         let extras = record.extras_of(&state.progress);
+        // The message identifiers of `confirm.identify` are not replicated, so such a channel
+        // cannot continue.
         if extras.is_some_and(|extras| extras.announces_ids) {
             let refusal = state_lost_refusal(Object::Exchange(Name::empty()), "confirm.identify");
             return self.refuse_request(cx, key, refusal, NO_METHOD);
@@ -202,7 +213,9 @@ impl Shard {
         }
     }
 
-    /// Refuses a consumer that depends on what it was sent before the crash.
+    /// Refuses a consumer that depends on what it was sent before the crash. That applies to stream
+    /// consumers, shovels, federation links and some consumers with the `NACK_ON_CLOSE` argument.
+    /// The refusal names the argument concerned.
     fn check_consumer_position(&self, consumer: &ConsumerState) -> Result<(), Refusal> {
         let queue = self
             .queue_id(consumer.queue.as_bytes())

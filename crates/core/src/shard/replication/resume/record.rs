@@ -1,4 +1,9 @@
-//! The replicated record of one resumable client.
+//! The replicated record of one resumable client. A new leader uses it to continue the client's
+//! connection.
+//!
+//! A channel's *progress* counts its executed input. An *outcome* is a result other than plain
+//! success, such as a nack, for a range of publishes. An *opening* distinguishes successive
+//! channels with the same number.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +31,7 @@ const SUBSCRIPTION_BYTES: usize = 64;
 pub(super) struct Record {
     /// The counts, sorted by channel number. A closed channel stays until it is opened again.
     pub(super) progress: Progress,
-    /// The extras, sorted by channel number.
+    /// The channel state that only the broker knows, sorted by channel number.
     extras: Vec<ChannelExtras>,
     /// The exclusive queues.
     pub(super) queues: BTreeSet<QueueId>,
@@ -44,7 +49,8 @@ pub(super) struct Record {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ChannelExtras {
     pub(super) channel: u16,
-    /// As in [`ChannelProgress`]. The extras do not apply to a later opening.
+    /// The opening to which this state belongs. It does not apply to a later channel with the same
+    /// number.
     pub(super) opening: u64,
     /// The channel has used `confirm.identify`, whose identifiers are not replicated.
     pub(super) announces_ids: bool,
@@ -58,7 +64,7 @@ pub(super) struct CleanSession {
     pub(super) client_id: Bytes,
     pub(super) user: Name,
     pub(super) state: SessionState,
-    /// In the order of their filters.
+    /// The subscriptions, sorted by filter.
     pub(super) subscriptions: Vec<Subscription>,
 }
 
@@ -78,6 +84,7 @@ impl Record {
                 .first()
                 .map_or(u64::MAX, |outcome| outcome.first);
             let mut outcomes = std::mem::take(&mut old.outcomes);
+            // `forgotten` is the last publish whose outcome was dropped because of the limit.
             outcomes.retain(|outcome| {
                 new.forgotten < outcome.last
                     && outcome.last <= new.publishes
@@ -185,6 +192,7 @@ impl Record {
 }
 
 impl CleanSession {
+    /// Applies a change, and keeps `filter_bytes` equal to the total length of the filters.
     fn apply(&mut self, change: &SessionChange, filter_bytes: &mut usize) {
         let find = |filter: &Bytes| {
             self.subscriptions
@@ -228,7 +236,7 @@ pub(super) fn limit_outcomes(progress: &mut ChannelProgress) {
     }
 }
 
-/// Whether a [`CleanSession`] keeps what the change sets.
+/// Whether the change affects the part of a session that a [`CleanSession`] stores.
 pub(super) fn describes_clean_session(change: &SessionChange) -> bool {
     matches!(
         change,

@@ -1,5 +1,8 @@
-//! Writes a new table from the leader's state: at a promotion that keeps none, when the shard
-//! becomes resumable, and when a full disk has room again.
+//! Writes a new resumption table from the leader's state. The table is replicated, and holds the
+//! transient objects and the records that let clients continue on the next leader.
+//!
+//! A new table is needed when a new leader cannot keep the old one, when resumption is turned on,
+//! and when a full disk has space again. Retries are timed in *batches* of commands.
 
 use menzil_model::Fact;
 use menzil_model::fact::{Binding, Destination};
@@ -27,8 +30,8 @@ pub(super) struct Retry {
 }
 
 impl Retry {
-    /// Counts a batch, and returns whether to build the table now. Building it takes long, so this
-    /// first reserves the size that it had at the last attempt.
+    /// Counts one batch, and returns whether to build the table now. Building the table is
+    /// expensive, so this first asks the log to reserve the space that the last attempt needed.
     fn begin_attempt(&mut self, log: &dyn Log) -> bool {
         if self.batches_left > 0 {
             self.batches_left -= 1;
@@ -49,7 +52,8 @@ impl Retry {
 
 impl Resumption {
     fn can_start_table(&self) -> bool {
-        // A new table would lack the pending clients, although their queues and sessions exist.
+        // A new table would lack the clients of the previous leader that have yet to resume,
+        // although their queues and sessions exist.
         !self.is_active() && self.is_started && self.pending.is_empty()
     }
 
@@ -60,6 +64,7 @@ impl Resumption {
 
         let facts: Vec<(Fact, u64)> = changes.iter().map(Change::to_fact).collect();
         let bytes: u64 = facts.iter().map(|(_, bytes)| 2 * bytes).sum();
+        // `begin_attempt` has already reserved this much space.
         let reserved = self.retry.bytes;
         if bytes > reserved && !log.may_grow(bytes - reserved) {
             self.retry = Retry {
@@ -79,6 +84,7 @@ impl Resumption {
 }
 
 impl Shard {
+    /// Writes a new table if none is active, the disk is not full, and an attempt is due.
     pub(super) fn start_table_if_possible(&mut self, log: &mut dyn Log) {
         if !self.resumption.can_start_table() || !log.has_room(0) {
             return;
@@ -114,6 +120,8 @@ impl Shard {
             let definition = &queue.definition;
             changes.push(Change::Transient(Fact::QueueDeclared(definition.clone())));
             if definition.auto_delete && !queue.consumers.has_no_consumers() {
+                // This change records that the queue has had a consumer, so that it can be
+                // auto-deleted.
                 changes.push(Change::Consumed(definition.id));
             }
         }
@@ -124,6 +132,7 @@ impl Shard {
                 .ranked_bindings_from(source.id)
                 .filter(|(_, binding)| !source.durable || self.has_transient_destination(binding))
                 .collect();
+            // The order of the bindings is preserved, because it matters to hash exchanges.
             bindings.sort_by_key(|(rank, _)| *rank);
             for (_, binding) in bindings {
                 changes.push(Change::Transient(Fact::Bound(binding.clone())));

@@ -1,4 +1,6 @@
-//! The table of resumable clients and transient objects, which is the same on all replicas.
+//! The table of resumable clients and transient objects, which is the same on all replicas. A
+//! client is *resumable* if its connection can continue on the next leader, which uses the client's
+//! [`Record`] for that.
 //!
 //! A follower keeps transient objects only here, so that one change can drop them all.
 //! Invariant: an inactive table is empty.
@@ -20,8 +22,10 @@ const OBJECT_BYTES: usize = 384;
 #[derive(Debug, Default)]
 pub(super) struct Table {
     pub(super) state: TableState,
-    /// The log ends in the middle of a batch, so the records may lack its progress.
+    /// Whether the log ends in the middle of a batch of commands. The records may then not count
+    /// all the input that was executed.
     pub(super) is_split: bool,
+    /// Whether the leader has queued transient messages, which are not replicated.
     pub(super) has_transient_messages: bool,
     pub(super) records: BTreeMap<ClientId, Arc<Record>>,
     /// The clients of the MQTT sessions in `records`.
@@ -38,9 +42,12 @@ pub(super) struct Table {
 /// The state of a table. The parent module describes the transitions.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum TableState {
+    /// The log has no table.
     #[default]
     Absent,
+    /// Every change is recorded.
     Active,
+    /// The table was dropped, and changes are ignored until a new one is started.
     Stopped,
 }
 
@@ -56,7 +63,7 @@ pub(super) struct TransientQueue {
     pub(super) definition: QueueDefinition,
     /// The owner of an exclusive queue, if it has a record.
     pub(super) owner: Option<ClientId>,
-    /// Set only for an auto-delete queue.
+    /// Whether the queue has had a consumer. This is tracked only for auto-delete queues.
     pub(super) has_had_consumer: bool,
 }
 
@@ -149,6 +156,8 @@ impl Table {
         }
     }
 
+    /// Changes a client's record, and updates `record_bytes`. The record is copied first if it is
+    /// shared, for example with a snapshot.
     fn change_record(&mut self, client: ClientId, change: impl FnOnce(&mut Record)) {
         if let Some(record) = self.records.get_mut(&client) {
             self.record_bytes -= record.checkpoint_bytes();

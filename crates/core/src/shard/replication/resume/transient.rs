@@ -1,4 +1,6 @@
-//! Replicates transient objects, and notes transient messages, which are not replicated.
+//! Records transient exchanges, queues, bindings and MQTT sessions in the replicated resumption
+//! table, so that they survive a change of leader. Transient messages are not replicated. The table
+//! only records that some exist, so that the next leader knows of their loss.
 
 use menzil_model::fact::SessionChange;
 use menzil_model::{ConnectionId, Fact, QueueId};
@@ -69,7 +71,8 @@ impl Shard {
     /// delivered the message already.
     #[inline(never)]
     pub(crate) fn begin_replicated_publish(&mut self, key: ChannelKey, route: &Route) -> bool {
-        // The fast path notes only the messages that no queue stores.
+        // The fast publish path sets this flag only if no queue stores the message, so a route with
+        // both durable and transient queues must be detected here.
         if !self.queues.has_transient_messages {
             self.queues.has_transient_messages = route.target_queues().any(|id| {
                 self.queues
@@ -85,8 +88,9 @@ impl Shard {
     }
 
     /// Whether the previous leader may have held transient messages or `no-ack` deliveries, which
-    /// only a handoff keeps. It is known after [`Shard::start`], and true if that leader was
-    /// not resumable, or if an MQTT client was pending at the start.
+    /// survive only a planned change of leader. The result is valid after [`Shard::start`]. It is
+    /// also true if that leader did not support resumption, or if an MQTT client was waiting to
+    /// resume at the start.
     #[doc(hidden)]
     pub fn may_have_lost_transient_messages(&self) -> bool {
         self.resumption.may_have_lost_messages
