@@ -21,7 +21,6 @@ impl Shard {
         self.queues
             .content
             .check_invariants(self.queues.by_id.values().map(|queue| queue.memory));
-        // Each kind of state below is checked against the queues that it refers to.
         self.clients
             .check_deliveries(&self.queues, self.queues.assigned_shared_entry_count());
         self.dead_letter_state

@@ -102,7 +102,7 @@ impl Shard {
                 break;
             };
             if head.has_expired(cx.now) {
-                // Try the new head, unless expiry has to continue in a later call.
+                // If any entry was removed, the new head may be assignable.
                 if self.expire_due_entries(cx, id) {
                     continue;
                 }
@@ -235,7 +235,8 @@ impl Shard {
                     queue: group,
                     below,
                 };
-                self.journal_and_apply(cx, fact, true)
+                let write_to_journal = true;
+                self.journal_and_apply(cx, fact, write_to_journal)
             }
             Some(_) | None => 0,
         };
@@ -257,7 +258,8 @@ impl Shard {
             self.queues.has_transient_messages |= !may_be_redelivered;
         }
 
-        if is_droppable_qos0(&item, false) {
+        let is_qos0_group = false;
+        if is_droppable_qos0(&item, is_qos0_group) {
             self.sessions
                 .qos0
                 .add(queue, item.sequence, item.extent.total_bytes);
@@ -316,7 +318,8 @@ impl Shard {
             facts.extend(self.queues.delivery_record_for_assignment(queue, batch));
         }
 
-        self.journal_and_apply(cx, Fact::Group(facts), true);
+        let write_to_journal = true;
+        self.journal_and_apply(cx, Fact::Group(facts), write_to_journal);
         for (session, batch) in assignments {
             if let Some(queue) = self.queues.by_id.get_mut(&session) {
                 for assignment in batch {

@@ -96,7 +96,12 @@ impl Shard {
                     );
                 }
                 Some(SessionStopReason::RecordDelivering(below)) => {
-                    self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, true);
+                    let write_to_journal = true;
+                    self.journal_and_apply(
+                        cx,
+                        Fact::Delivering { queue: id, below },
+                        write_to_journal,
+                    );
                 }
                 Some(SessionStopReason::Renumber(head)) => {
                     self.skip_packet_ids_in_use(cx, session_ref, head);
@@ -355,7 +360,8 @@ impl Sessions {
 
     /// Settles an entry that needs no acknowledgement, such as one sent with QoS 0.
     fn settle_without_ack(&mut self, queues: &mut Queues, session_ref: QueueRef, item: &QueueItem) {
-        if is_droppable_qos0(item, false) {
+        let is_qos0_group = false;
+        if is_droppable_qos0(item, is_qos0_group) {
             self.qos0.remove(session_ref.id, item);
         }
         let sequence = item.sequence;

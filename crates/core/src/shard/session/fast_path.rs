@@ -308,7 +308,7 @@ impl Queues {
             return false;
         }
 
-        // Pending settlements are written first, to keep the journal in the order of events.
+        // The reply also guarantees that earlier acknowledgements are on disk, so they go first.
         rules::write_settles(&mut self.settle_batch, cx.log, true);
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         incoming.origin.index = cx.log.append_published(&published, references);

@@ -164,7 +164,8 @@ impl Shard {
         let connection = owner?;
         let client = moved.client?;
         let session_ref = QueueRef { id, slot };
-        self.set_session_topic_rules(cx, session_ref, client.rights.map(Arc::new), true);
+        let may_resume = true;
+        self.set_session_topic_rules(cx, session_ref, client.rights.map(Arc::new), may_resume);
         self.attach_connection(
             session_ref,
             connection,

@@ -200,7 +200,8 @@ impl Shard {
         }
 
         let below = Sequence(sequence.0 + 1);
-        self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, true);
+        let write_to_journal = true;
+        self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, write_to_journal);
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
             queue.watermarks.record_delivery(sequence);
             queue.index.set_delivered_before_crash(vec![below.0], 0, 0);
@@ -294,7 +295,8 @@ impl Shard {
         let facts = changes
             .into_iter()
             .map(|change| Fact::Session { session, change });
-        self.journal_and_apply(cx, Fact::Group(facts.collect()), true);
+        let write_to_journal = true;
+        self.journal_and_apply(cx, Fact::Group(facts.collect()), write_to_journal);
     }
 }
 

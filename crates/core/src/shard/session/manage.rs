@@ -164,7 +164,8 @@ impl Shard {
             // connection.
             self.disconnect_session(&mut cx, client.connection, true, Some(0));
         } else {
-            self.end_session(&mut cx, id, true);
+            let with_will = true;
+            self.end_session(&mut cx, id, with_will);
         }
         self.process_pending_work(&mut cx);
     }
@@ -228,7 +229,8 @@ impl Shard {
             let topics = slice.found.iter().map(|retained| retained.topic.clone());
             let facts = topics.map(|topic| Fact::Retained { topic, kept: None });
             let mut cx = Context { now, log, effects };
-            self.journal_and_apply(&mut cx, Fact::Group(facts.collect()), true);
+            let write_to_journal = true;
+            self.journal_and_apply(&mut cx, Fact::Group(facts.collect()), write_to_journal);
         }
         slice
     }

@@ -177,7 +177,8 @@ impl Shard {
             // This request was handled above.
             SessionRequest::Open(_) => {}
             SessionRequest::Restrict(rights) => {
-                self.set_session_topic_rules(cx, session_ref, Some(rights), false);
+                let may_resume = false;
+                self.set_session_topic_rules(cx, session_ref, Some(rights), may_resume);
             }
             SessionRequest::Leave { with_will, expiry } => {
                 // Compacting the previously changed session limits the memory in use when many

@@ -53,8 +53,9 @@ impl Shard {
             return;
         }
 
+        let cancel_notify = false;
         self.clients
-            .open_connection(&self.settings, connection, open.user.clone(), false);
+            .open_connection(&self.settings, connection, open.user.clone(), cancel_notify);
         if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
             // Another user must not get messages that were queued under the owner's permissions.
             let session = self.queues.session_by_id(id);
@@ -81,9 +82,11 @@ impl Shard {
             return;
         };
 
+        // The client has returned, so its session no longer needs protection from expiry.
         self.end_hold(connection, session_ref.id, cx.log);
         self.compact_previous_session(session_ref.slot);
-        self.set_session_topic_rules(cx, session_ref, open.rights.clone(), true);
+        let may_resume = true;
+        self.set_session_topic_rules(cx, session_ref, open.rights.clone(), may_resume);
         self.attach_connection(
             session_ref,
             connection,
@@ -143,10 +146,12 @@ impl Shard {
         if let Some(client) = client {
             let output = SessionOutput::Ended(EndReason::TakenOver);
             cx.send_to_mqtt_client(client.connection, 0, output);
-            self.disconnect_session(cx, client.connection, true, None);
+            let with_will = true;
+            self.disconnect_session(cx, client.connection, with_will, None);
         }
         if ends_session && self.queues.by_id.contains_key(&id) {
-            self.end_session(cx, id, true);
+            let with_will = true;
+            self.end_session(cx, id, with_will);
         }
     }
 
@@ -305,7 +310,8 @@ impl Shard {
         let will = session.and_then(|session| session.state.will.clone());
         let had_will = session.is_some_and(|session| session.had_will);
         if with_will && let Some(will) = will {
-            self.publish_will(cx, id, &will, false);
+            let force_persistent = false;
+            self.publish_will(cx, id, &will, force_persistent);
         }
 
         // No other member may get an entry that was sent with QoS 2 (MQTT-4.8.2-5).
@@ -343,12 +349,13 @@ impl Shard {
             && due_at <= cx.now
         {
             if state.expiry > 0 && self.lockout.prevents_expiry(id, due_at) {
-                // The client could not have reconnected in time, so the session is kept and its
+                // A lockout or a hold protects the session, so the session is kept and its
                 // timers are stopped.
                 if self.lockout.pauses_sessions() {
                     self.lockout.sessions.insert(id);
                 } else if let Some(will) = state.will.take() {
-                    self.publish_will(cx, id, &will, false);
+                    let force_persistent = false;
+                    self.publish_will(cx, id, &will, force_persistent);
                     self.journal_session_state(cx, session_ref, state.clone());
                 }
                 return self.set_disconnect_time(cx, id, state, None);
@@ -362,14 +369,16 @@ impl Shard {
                     DiscardReason::SessionExpiry,
                 );
             }
-            self.end_session(cx, id, true);
+            let with_will = true;
+            self.end_session(cx, id, with_will);
             return;
         }
 
         if will_due_at(&state).is_some_and(|due| due <= cx.now)
             && let Some(will) = &state.will
         {
-            self.publish_will(cx, id, will, false);
+            let force_persistent = false;
+            self.publish_will(cx, id, will, force_persistent);
             let without_will = SessionState {
                 will: None,
                 ..state.clone()

@@ -156,7 +156,8 @@ impl Shard {
         {
             let output = SessionOutput::Ended(EndReason::TooManyAtOnce);
             cx.send_to_mqtt_client(connection, 0, output);
-            self.disconnect_session(cx, connection, true, None);
+            let with_will = true;
+            self.disconnect_session(cx, connection, with_will, None);
             return false;
         }
         true
@@ -403,7 +404,8 @@ impl Shard {
             if self.clients.session_of(connection).is_some() {
                 let output = SessionOutput::Ended(EndReason::LimitReached);
                 cx.send_to_mqtt_client(connection, 0, output);
-                self.disconnect_session(cx, connection, true, None);
+                let with_will = true;
+                self.disconnect_session(cx, connection, with_will, None);
             }
         }
     }

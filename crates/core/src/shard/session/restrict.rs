@@ -216,7 +216,8 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         if let Some(session_ref) = self.queues.by_id.ref_of(id) {
-            self.set_session_topic_rules(&mut cx, session_ref, rights, true);
+            let may_resume = true;
+            self.set_session_topic_rules(&mut cx, session_ref, rights, may_resume);
             self.process_pending_work(&mut cx);
         }
     }

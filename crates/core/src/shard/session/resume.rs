@@ -71,8 +71,9 @@ impl Shard {
         if in_flight.publishes.max(in_flight.requests) >= COUNT_MAX {
             return Err("the connection's state is invalid");
         }
+        let cancel_notify = false;
         self.clients
-            .open_connection(&self.settings, connection, resumed.user, false);
+            .open_connection(&self.settings, connection, resumed.user, cancel_notify);
         if let Some(open) = self.clients.connections.get_mut(&connection) {
             open.credit = 0;
         }
@@ -96,7 +97,8 @@ impl Shard {
             in_flight.receive_max,
             in_flight.repeats_refused,
         );
-        self.set_session_topic_rules(cx, session_ref, resumed.rights, true);
+        let may_resume = true;
+        self.set_session_topic_rules(cx, session_ref, resumed.rights, may_resume);
         self.start_session_deliveries(session_ref.id);
         self.delete_unclaimed_queues(cx);
         self.process_pending_work(cx);

@@ -225,7 +225,8 @@ impl Shard {
             if expires_at > cx.now {
                 return;
             }
-            self.journal_and_apply(cx, Fact::Retained { topic, kept: None }, true);
+            let write_to_journal = true;
+            self.journal_and_apply(cx, Fact::Retained { topic, kept: None }, write_to_journal);
         }
     }
 }

@@ -46,7 +46,8 @@ impl Shard {
         let output = SessionOutput::Ended(EndReason::WrongAck);
         cx.send_to_mqtt_client(connection, 0, output);
         // The will is published, and the session keeps its expiry interval.
-        self.disconnect_session(cx, connection, true, None);
+        let with_will = true;
+        self.disconnect_session(cx, connection, with_will, None);
     }
 
     /// Handles PUBREC, which accepts or refuses a QoS 2 message. PUBREL is sent once the receipt is

@@ -89,7 +89,8 @@ impl Shard {
         if declarations.is_empty() {
             return 0;
         }
-        self.journal_and_apply(cx, Fact::Group(declarations), true)
+        let write_to_journal = true;
+        self.journal_and_apply(cx, Fact::Group(declarations), write_to_journal)
     }
 
     /// Removes a QoS 0 or 2 message from its shared subscription's queue before it is sent, if its
@@ -134,7 +135,8 @@ impl Shard {
                 .collect(),
             why: Why::Acknowledged,
         };
-        self.journal_and_apply(cx, fact, true)
+        let write_to_journal = true;
+        self.journal_and_apply(cx, fact, write_to_journal)
     }
 
     /// Returns assigned entries from a session to their shared subscriptions. `should_return` gets

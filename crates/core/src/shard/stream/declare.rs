@@ -42,6 +42,7 @@ impl Shard {
             check_equivalent_settings(&queue.definition, &declare)?;
             return Err(StreamError::StreamExists);
         }
+        // The first argument counts the other queues that the same request creates.
         self.check_room_for_queue(0, &declare.queue)?;
         self.settings.rules.check_queue(&declare)?;
         self.new_queue(cx, &declare)?;
@@ -111,7 +112,8 @@ impl Shard {
         if !cx.log.may_grow(bytes) || !cx.log.has_room_for_record(bytes) {
             return Err(StreamError::NoRoom);
         }
-        self.journal_and_apply(cx, Fact::Group(facts), true);
+        let write_to_journal = true;
+        self.journal_and_apply(cx, Fact::Group(facts), write_to_journal);
         self.queues.counters.queues_created += partitions.len() as u64;
         Ok(())
     }
@@ -190,6 +192,7 @@ impl Queues {
         let exchange = topology.exchange(exchange)?.id;
         let mut targets = Targets::default();
         let keys = RoutingKeys::one(routing_key);
+        // Only the queues that routing adds to `targets` are needed here.
         let _routed = topology.route(exchange, &keys, &Properties::default(), &mut targets);
         let queues = targets.queues().iter().copied();
         Some(queues.filter(|id| self.stream(*id).is_some()).collect())
@@ -220,6 +223,7 @@ fn stream_queue_declaration(
         auto_delete: false,
         nowait: false,
         arguments: to_queue_arguments(arguments)?,
+        // Randomness is needed only to generate a name, and a stream always has one.
         entropy: 0,
     };
     check_new_queue(&declare)?;

@@ -226,7 +226,8 @@ impl Shard {
             Fact::Group([published].into_iter().chain(changes).collect())
         };
         self.queues.schedule_queue(id);
-        let index = self.journal_and_apply(cx, fact, true);
+        let write_to_journal = true;
+        let index = self.journal_and_apply(cx, fact, write_to_journal);
         Ok(rules::confirm_waits_for(index, 0))
     }
 }

@@ -32,8 +32,9 @@ impl Shard {
     /// Opens a stream protocol connection, whose delivered chunks are limited to `chunk_bytes`. It
     /// is closed like any other connection.
     pub fn open_stream_client(&mut self, connection: ConnectionId, user: Name, chunk_bytes: u64) {
+        let cancel_notify = false;
         self.clients
-            .open_connection(&self.settings, connection, user, false);
+            .open_connection(&self.settings, connection, user, cancel_notify);
         let client = StreamClient {
             chunk_bytes,
             ..StreamClient::default()
