@@ -105,6 +105,7 @@ pub fn split(input: &[u8], frame_bytes_max: u32) -> Split<'_> {
 /// Appends a frame whose payload `write` appends.
 #[inline]
 pub fn write_frame(out: &mut Vec<u8>, kind: u8, channel: u16, write: impl FnOnce(&mut Vec<u8>)) {
+    // The size is a placeholder, which is overwritten once the payload has been written.
     write_frame_start(out, kind, channel, 0);
     let start = out.len();
     write(out);

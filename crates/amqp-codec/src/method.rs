@@ -125,6 +125,7 @@ pub(crate) fn text<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], MethodError>
 /// Reads and validates the content of a field table.
 pub(crate) fn table<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], MethodError> {
     let content = reader.long_string()?;
+    // The table is at the top level, so its nesting depth is 0.
     check_table(content, 0).map_err(MethodError::Table)?;
     Ok(content)
 }

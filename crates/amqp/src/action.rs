@@ -1,4 +1,8 @@
 //! Actions that the inbound half asks the driver to perform.
+//!
+//! The *inbound half*, [`crate::Inbound`], parses a client's bytes and performs no I/O. The
+//! *driver* is the caller that owns the socket, and that executes commands in the *core*, the state
+//! machine of exchanges and queues.
 
 use bytes::Bytes;
 
@@ -30,7 +34,8 @@ pub trait Sink {
         }
     }
 
-    /// Whether the sink currently benefits from [`Sink::foresee`].
+    /// Whether the sink currently benefits from the cache prefetch hints of [`Sink::foresee`]. If
+    /// it does not, the parser skips the work of reading ahead.
     fn has_foresight(&self) -> bool {
         false
     }
@@ -156,7 +161,8 @@ pub enum CloseReason {
     CoreRefused,
     /// The broker closed the connection before the handshake was complete.
     Forced,
-    /// The client sent too much data while input processing was paused.
+    /// The client sent more data than can be buffered while the driver was checking its credentials
+    /// or its access to the virtual host.
     Ahead,
 }
 

@@ -18,6 +18,7 @@ impl<T> Default for ChannelMap<T> {
 }
 
 impl<T> ChannelMap<T> {
+    /// Returns `Ok` with the channel's index, or `Err` with the index at which to insert it.
     #[inline]
     fn find(&self, channel: ChannelId) -> Result<usize, usize> {
         let likely = usize::from(channel.number()) - 1;

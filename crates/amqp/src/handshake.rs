@@ -43,7 +43,8 @@ impl Capabilities {
     }
 }
 
-/// Encodes the `connection.start` frame.
+/// Encodes the `connection.start` frame. With `offers_import`, it also announces Menzil's extension
+/// for importing messages.
 pub(crate) fn start(config: &SessionConfig, offers_import: bool) -> Vec<u8> {
     let mut builder = TableBuilder::new();
     for name in CAPABILITIES {
@@ -116,6 +117,8 @@ pub(crate) fn check_tune(config: &SessionConfig, tune: ConnectionTuneOk) -> Resu
     )
 }
 
+/// Checks that the negotiated `value` is from `min` to `max`. Zero means unlimited, so it is
+/// reported as too high, with `zero_note` after it in the error text.
 fn check_limit(
     name: &str,
     value: u32,

@@ -11,6 +11,10 @@
 //!                                                              Closed <─┘ connection.close
 //!  * paused: input waits until the driver has answered
 //! ```
+//!
+//! The *driver* is the caller that owns the socket and performs the actions. The *core* is the
+//! state machine of exchanges and queues. Input is *paused* while the driver checks access, and
+//! *blocked* while a publish waits for a resource alarm to clear.
 
 mod assembly;
 mod channel;
@@ -54,10 +58,12 @@ pub struct Inbound {
     channels: ChannelMap<ChannelState>,
     /// The total size of all partially received messages.
     assembling: u64,
-    /// The number of publishes until the next prefetch hint.
+    /// The number of publishes until the sink next gets routing keys to prefetch into the CPU
+    /// cache.
     publishes_until_hint: usize,
     now_ms: u64,
     last_received_ms: u64,
+    /// Whether the driver has stopped reading the socket, so that heartbeats cannot arrive.
     is_read_paused: bool,
     /// Whether a resource alarm prevents new publishes from starting.
     has_alarm: bool,
@@ -69,6 +75,7 @@ pub struct Inbound {
     is_registered: bool,
     /// Whether another node already sent the handshake frames; see [`Inbound::set_replayed`].
     is_replayed: bool,
+    /// Whether `connection.start` announces Menzil's extension for importing messages.
     offers_import: bool,
 }
 
@@ -161,7 +168,8 @@ impl Inbound {
 
     /// Processes bytes read from the socket, which may be split anywhere. After answering
     /// [`Action::Authenticate`] or [`Action::Open`], call this again, with an empty slice if
-    /// necessary, to process the buffered input.
+    /// necessary, to process the buffered input. `entropy` supplies random numbers for generated
+    /// queue names and consumer tags.
     pub fn receive(
         &mut self,
         now_ms: u64,
@@ -193,12 +201,14 @@ impl Inbound {
             rest = left;
         }
 
+        // The remaining bytes start at a frame boundary, so they are parsed without being copied.
         if buffered.is_empty() && !rest.is_empty() {
             let used = self.consume(rest, entropy, out);
             rest = rest.get(used..).unwrap_or_default();
         }
         buffered.extend_from_slice(rest);
         if self.is_blocked {
+            // An alarm can last a long time, so release the buffer's spare memory.
             buffered.shrink_to_fit();
         }
 
@@ -223,7 +233,7 @@ impl Inbound {
             }
             let length = match self.phase {
                 Phase::Discarding(_) | Phase::Ended => return input.len(),
-                Phase::Header => self.protocol_header(rest, out),
+                Phase::Header => self.handle_protocol_header(rest, out),
                 Phase::Start
                 | Phase::Authenticating(_)
                 | Phase::Tune
@@ -232,7 +242,7 @@ impl Inbound {
                 | Phase::Running
                 | Phase::UpdatingSecret
                 | Phase::Closing(_)
-                | Phase::Closed => self.first_frame(rest, entropy, out),
+                | Phase::Closed => self.handle_first_frame(rest, entropy, out),
             };
             if length == 0 {
                 break;
@@ -254,7 +264,9 @@ impl Inbound {
         }
     }
 
-    fn protocol_header(&mut self, input: &[u8], out: &mut dyn Sink) -> usize {
+    /// Checks the protocol header and answers it. Returns the bytes consumed, or 0 if the header is
+    /// incomplete.
+    fn handle_protocol_header(&mut self, input: &[u8], out: &mut dyn Sink) -> usize {
         let Some(header) = input.first_chunk::<8>() else {
             return 0;
         };
@@ -269,7 +281,7 @@ impl Inbound {
 
     /// Handles the frame at the start of the input. Returns the bytes consumed, or 0 if the frame
     /// must wait.
-    fn first_frame(
+    fn handle_first_frame(
         &mut self,
         input: &[u8],
         entropy: &mut dyn FnMut() -> u128,
@@ -287,6 +299,9 @@ impl Inbound {
                 length
             }
             Split::TooLarge { kind, size, .. } => {
+                // The error texts imitate RabbitMQ's, which contain Erlang terms. This one gives
+                // the maximum payload, which excludes the 8 bytes of the frame's header and end
+                // marker.
                 let max = self.frame_bytes_max.saturating_sub(8);
                 let text = format!(
                     "type {kind}, {}: {{frame_too_large,{size},{max}}}",
@@ -305,6 +320,7 @@ impl Inbound {
         }
     }
 
+    /// Dispatches a frame to the connection if it is on channel 0, and otherwise to its channel.
     fn frame(
         &mut self,
         frame: Frame<'_>,
@@ -445,12 +461,12 @@ impl Inbound {
         )
     }
 
-    /// The virtual host; empty before one is open.
+    /// Returns the name of the virtual host, which is empty before `connection.open`.
     pub fn vhost(&self) -> &Name {
         &self.vhost
     }
 
-    /// The user; empty before the login.
+    /// Returns the user name, which is empty before the login.
     pub fn user(&self) -> &Name {
         &self.user
     }

@@ -4,6 +4,11 @@
 //! no state with [`crate::Inbound`]. It uses no sockets or clocks. An output is sent only after its
 //! journal index is committed, and each channel's outputs keep the order in which the core produced
 //! them.
+//!
+//! An *effect* is a result of the core, the state machine of exchanges and queues. Its `after`
+//! value is the journal index that must be committed before it is sent; 0 needs no commit. The
+//! *driver* is the caller that owns the socket. *Credit* is the size charged for a delivery, which
+//! returns to the core when the delivery is sent or dropped, and allows further deliveries.
 
 mod channel_buffer;
 mod close;
@@ -39,14 +44,18 @@ use crate::violation::{Code, Violation};
 /// The outbound half of one connection.
 #[derive(Debug)]
 pub struct Outbound {
+    /// The encoded bytes that are ready for the socket.
     outbox: Outbox,
+    /// The output of each channel that is not encoded yet.
     buffers: ChannelMap<Box<ChannelBuffer>>,
     /// The channels that have pending output.
     pending_channels: Vec<ChannelId>,
+    /// The highest journal index that is known to be committed.
     committed: u64,
     frame_bytes_max: u32,
     heartbeat_ms: u64,
     last_sent_ms: u64,
+    /// Whether the client supports `connection.blocked`.
     blocked_notify: bool,
     /// Whether the last notice was `connection.blocked`.
     is_blocked: bool,
@@ -54,6 +63,7 @@ pub struct Outbound {
     close_state: CloseState,
     /// The flow-control credit of dropped deliveries, to be returned to the core.
     credit: u64,
+    /// The error from a message that could not be encoded for this connection.
     failure: Option<Violation>,
 }
 
@@ -121,13 +131,15 @@ impl Outbound {
                 #[inline(always)]
                 |out| template.write(delivery, content, out),
             );
+            // Attach the credit to these bytes, so that it is returned when they have been sent.
             self.outbox.mark(start, delivery.credit_bytes());
             return;
         }
         self.channel_output(delivery.to.channel, delivery.after, delivery.output());
     }
 
-    /// Like [`Outbound::deliver`] for each delivery of the run.
+    /// Like [`Outbound::deliver`] for each delivery of a *run*, which is a batch of consecutive
+    /// deliveries to one consumer.
     #[doc(hidden)]
     pub fn deliver_run(&mut self, run: &DeliveryRun<'_>) {
         let encoded = self.encode_start_of_run(run);
@@ -165,6 +177,7 @@ impl Outbound {
                     break;
                 }
                 let tag = DeliveryTag(run.first_tag.0 + count as u64);
+                // The `redelivered` flag is false for all deliveries of a run.
                 template.write_parts(run.to.channel, run.consumer_tag, tag, false, &content, out);
                 count += 1;
                 credit += credit_bytes(message);
@@ -199,8 +212,8 @@ impl Outbound {
         }
     }
 
-    /// Returns the largest frame, and the largest body that fits in one and is copied instead of
-    /// shared.
+    /// Returns the size limits of a delivery that is copied straight into the outbox. Its body must
+    /// fit in one frame, and be too small to be worth sharing by reference.
     #[inline]
     fn copy_limits(&self) -> CopyLimits {
         let frame_bytes_max = self.frame_bytes_max as usize;
@@ -210,6 +223,7 @@ impl Outbound {
         }
     }
 
+    /// Encodes or buffers an output of the core that is addressed to a channel.
     #[inline]
     fn channel_output(&mut self, channel: ChannelId, after: u64, output: Output) {
         if self.is_closed_or_failed() {
@@ -227,6 +241,8 @@ impl Outbound {
                 self.push_item(channel, after, Item::Close(violation));
             }
             Output::Reply(Reply::ChannelOpened | Reply::ChannelClosed) => {
+                // These replies never bypass the buffer, which tracks whether the channel is
+                // closing.
                 self.push_item(channel, after, Item::Output(output));
             }
             Output::Reply(_)
@@ -282,15 +298,15 @@ impl Outbound {
             }
             Outgoing::Blocked { reason } => {
                 let reason = reason.as_bytes();
-                self.notify(&Method::ConnectionBlocked(ConnectionBlocked { reason }));
+                self.send_blocked_notice(&Method::ConnectionBlocked(ConnectionBlocked { reason }));
             }
             Outgoing::Unblocked => {
-                self.notify(&Method::ConnectionUnblocked(ConnectionUnblocked {}));
+                self.send_blocked_notice(&Method::ConnectionUnblocked(ConnectionUnblocked {}));
             }
         }
     }
 
-    fn notify(&mut self, method: &Method<'_>) {
+    fn send_blocked_notice(&mut self, method: &Method<'_>) {
         if self.blocked_notify && !self.is_closed_or_failed() {
             self.is_blocked = matches!(method, Method::ConnectionBlocked(_));
             encode::method(&mut self.outbox, 0, method);
@@ -462,6 +478,7 @@ impl Outbound {
         }
     }
 
+    /// Encodes the channel's publisher confirms that are ready, combining them where possible.
     fn coalesce(&mut self, channel: ChannelId) {
         let Self {
             buffers,
@@ -496,6 +513,8 @@ impl Outbound {
                 encode::method(&mut self.outbox, channel.number(), &close_ok);
             }
             Item::Close(violation) if violation.code.is_hard() => {
+                // A hard error closes the connection. Its index is already committed, so it waits
+                // only for the output of other channels.
                 self.close_state = CloseState::AwaitingCommit(0, Some(violation.clone()));
             }
             Item::Close(violation) => self
@@ -621,7 +640,8 @@ impl Outbound {
     }
 }
 
-/// Returns the stored properties without the extension that precedes them.
+/// Returns the AMQP 0-9-1 property list in a message's stored properties, which may start with an
+/// extension that holds data of other protocols.
 #[inline]
 fn property_list(stored: &[u8]) -> &[u8] {
     let (_, list) = menzil_model::Properties::split(stored);

@@ -1,5 +1,7 @@
 //! Maps the core's refusals to AMQP reply codes and texts; no other module does. The texts match
 //! RabbitMQ 4.3 exactly wherever it has the same error.
+//!
+//! A *refusal* is the protocol-independent reason for which the broker rejected a request.
 
 use menzil_core::{ArgumentValue, Object, Refusal};
 use menzil_model::Name;
@@ -46,6 +48,8 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             ]);
             let refused_for = join(&[b" refused for user '", user.as_bytes(), b"'"]);
             let hint = match object {
+                // The hint explains a refusal that concerns the queue of an MQTT shared
+                // subscription.
                 Object::Queue(name) => menzil_core::shared_queue_hint(name.as_bytes()),
                 Object::Exchange(_) => "",
             };
@@ -118,8 +122,8 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             current,
         } => {
             let subject = argument_of(argument, object, vhost);
-            let received_text = format_given(received, current);
-            let current_text = format_given(current, received);
+            let received_text = format_argument_value(received, current);
+            let current_text = format_argument_value(current, received);
             (
                 Code::PreconditionFailed,
                 join(&[
@@ -396,8 +400,8 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
     Violation::new(code, text)
 }
 
-/// Returns the reply code that tells an importing client whether later lines must wait (405) or may
-/// continue (406).
+/// Returns the reply code for an imported message that its destination queue refused. Code 405
+/// tells the client that later messages must wait too, and 406 that it may continue with them.
 fn destination_code(error: menzil_core::TransferError) -> Code {
     if error.is_temporary() || error == menzil_core::TransferError::StreamFull {
         Code::ResourceLocked
@@ -435,7 +439,7 @@ fn kind_and_name(object: &Object) -> (&'static [u8], &[u8]) {
 
 /// Formats one value of an "inequivalent arg" error. RabbitMQ names the type only if the other
 /// value is absent.
-fn format_given(side: &ArgumentValue, other: &ArgumentValue) -> String {
+fn format_argument_value(side: &ArgumentValue, other: &ArgumentValue) -> String {
     match side {
         ArgumentValue::Flag(flag) => format!("'{flag}'"),
         ArgumentValue::Value { text, kind } if *other == ArgumentValue::Absent => {
@@ -452,7 +456,8 @@ fn join(parts: &[&[u8]]) -> Vec<u8> {
     parts.concat()
 }
 
-/// RabbitMQ prints the type as an Erlang term.
+/// The end of the error text for `basic.get` on a queue with a single active consumer. It shows the
+/// queue type as an Erlang term, as RabbitMQ does.
 const GET_UNSUPPORTED: &[u8] =
     b". basic.get operations are not supported by <<\"quorum\">> queues with \
 single active consumer";

@@ -10,6 +10,11 @@
 //! The relay never refuses input: it passes on what it does not understand, and the connection can
 //! then no longer be resumed. It relies on the leader to send a reply or a confirm only after the
 //! progress that covers it is committed.
+//!
+//! The *entry node* is the node that the client is connected to. Its relay *follows* the traffic by
+//! parsing it in passing, and *keeps* a copy of input that may have to be sent again. *Progress* is
+//! the leader's record of how much input it has executed. A *move* is a planned change of leader.
+//! An acknowledgement is *stale* if its delivery came from a leader that has crashed.
 
 mod answers;
 mod channel;
@@ -45,6 +50,7 @@ pub struct AmqpRelay {
     input: InputBuffer,
     output: OutputBuffer,
     channels: Channels,
+    /// The state of the heartbeats and blocked notices that the relay itself sends to the client.
     notices: Notices,
     frame_bytes_max: u32,
     /// The limit on the frames of all incomplete publishes. Beyond it, a message is not kept.
@@ -57,9 +63,13 @@ pub struct AmqpRelay {
     secrets: VecDeque<(u64, Secret)>,
     secret_bytes: usize,
     has_published: bool,
+    /// Whether the client has sent `connection.close`.
     has_client_closed: bool,
+    /// Whether the client has disconnected.
     is_client_gone: bool,
+    /// Whether the leader has sent `connection.open-ok`. This stays true after a close.
     is_open: bool,
+    /// Whether the leader has sent `connection.close`, `connection.close-ok` or an invalid frame.
     is_closed: bool,
     /// Why the connection cannot be resumed. Its input is then passed on without being parsed.
     unresumable_reason: Option<&'static str>,
@@ -157,7 +167,7 @@ impl AmqpRelay {
 
     /// Drops the executed publishes of open transactions if the kept input has reached its limit. A
     /// transaction may be larger than the limit, and must still reach its commit.
-    fn make_room(&mut self) {
+    fn trim_kept_input(&mut self) {
         if self.kept_bytes() >= KEPT_BYTES_MAX {
             self.channels.update_all(Channel::drop_executed_publishes);
         }
@@ -223,13 +233,14 @@ impl Relay for AmqpRelay {
             && now_ms >= self.last_to_leader_ms + HELD_INPUT_SILENCE_MS_MAX
             && self.can_add_heartbeat()
         {
+            // The input was incomplete or dropped, so show the leader that the client is alive.
             self.add_heartbeat(now_ms, out);
         }
         if let Some(wait) = &mut self.wait {
             wait.input_bytes += out.to_leader.len() - before;
         }
         self.shrink_at_ms.get_or_insert(now_ms + SHRINK_AFTER_MS);
-        self.make_room();
+        self.trim_kept_input();
         self.block_if_due(now_ms, out);
     }
 
@@ -250,7 +261,7 @@ impl Relay for AmqpRelay {
             self.channels
                 .update(reported.channel, reported.opening, record);
         }
-        self.make_room();
+        self.trim_kept_input();
     }
 
     fn set_waiting(&mut self, now_ms: u64, is_waiting: bool, out: &mut RelayOutput) {
@@ -345,9 +356,9 @@ impl Relay for AmqpRelay {
     }
 }
 
-/// No input is read while this much is kept, not counting incomplete messages.
+/// No input is read while this many bytes are kept, not counting incomplete messages.
 const KEPT_BYTES_MAX: usize = 4 << 20;
-/// No input is read after this much has arrived during one wait for a leader.
+/// No input is read after this many bytes have arrived during one wait for a leader.
 const WAITING_BYTES_MAX: usize = 1 << 20;
 /// How long a publisher waits for a leader before it gets `connection.blocked`.
 const BLOCK_AFTER_MS: u64 = 1000;

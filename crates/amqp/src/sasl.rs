@@ -89,6 +89,7 @@ fn plain(response: &[u8]) -> Option<(Vec<u8>, Secret)> {
     Some((user.to_vec(), Secret::new(password)))
 }
 
+/// Parses an AMQPLAIN response, which is a field table without its length prefix.
 fn amq_plain(response: &[u8]) -> Option<(Vec<u8>, Secret)> {
     check_table(response, 0).ok()?;
     let find = |name: &[u8]| {

@@ -76,6 +76,7 @@ impl AmqpSession {
     pub fn poll_transmit(&mut self, now_ms: u64) -> (Vec<u8>, u64) {
         self.outbound.flush();
         let mut bytes = Vec::new();
+        // Advancing by no bytes collects the flow-control credit of deliveries that were dropped.
         let mut credit = self.outbound.advance(now_ms, 0);
         while self.outbound.pending_bytes() > 0 {
             let mut slices: Vec<IoSlice<'_>> = Vec::new();

@@ -1,6 +1,8 @@
 //! The state of an open connection's session, from which another node restores it (ADR 0037).
 //!
-//! It holds no password or token. The encoding starts with a version.
+//! The state holds no password or token, and its encoding starts with a version number. After a
+//! *move*, a planned change of leader, the whole state is available. After a crash, only the result
+//! of the handshake is, and the node that the client is connected to reports the channels.
 
 use std::sync::Arc;
 
@@ -43,8 +45,8 @@ pub(crate) struct SentConfirms {
 }
 
 impl SuspendedSession {
-    /// Captures the result of the handshake, for a ticket. Returns `None` unless the connection is
-    /// open.
+    /// Captures only the result of the handshake, which is stored for resuming the connection after
+    /// a crash. Returns `None` unless the connection is open.
     pub fn without_channels(inbound: &Inbound) -> Option<Self> {
         inbound.is_open().then(|| Self {
             negotiated: inbound.negotiated(),
@@ -160,7 +162,8 @@ impl SuspendedSession {
         out
     }
 
-    /// The inverse of [`SuspendedSession::encode`]. `None` for another version.
+    /// Decodes the output of [`SuspendedSession::encode`]. Returns `None` if the bytes are
+    /// malformed or have another version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let reader = &mut Reader::new(bytes.strip_prefix(&[VERSION])?);
         let name = reader.short_string().ok()?;

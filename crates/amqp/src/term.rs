@@ -23,6 +23,7 @@ pub(crate) fn snippet(payload: &[u8]) -> String {
     }
 }
 
+/// Whether Erlang prints the byte as text: it is a Latin-1 character, or has an escape sequence.
 fn is_printable(byte: u8) -> bool {
     matches!(byte, 8..=13 | 27 | 32..=126 | 160..=255)
 }

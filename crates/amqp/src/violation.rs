@@ -175,6 +175,7 @@ fn truncate_text(mut text: Vec<u8>) -> Vec<u8> {
         return text;
     }
     let mut end = TEXT_BYTES_MAX - ELLIPSIS.len();
+    // Step back over UTF-8 continuation bytes, which have the form 10xxxxxx.
     while end > 0 && text.get(end).is_some_and(|byte| byte & 0xC0 == 0x80) {
         end -= 1;
     }

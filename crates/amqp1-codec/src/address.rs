@@ -44,6 +44,7 @@ impl<'a> Address<'a> {
         let mut parts = text
             .strip_prefix(b"/exchanges/")?
             .split(|byte| *byte == b'/');
+        // The default exchange cannot be addressed by name; clients use `/queues/QUEUE` instead.
         let exchange =
             unescape(parts.next()?).filter(|name| !name.is_empty() && **name != *b"amq.default")?;
         let key = unescape(parts.next().unwrap_or_default())?;

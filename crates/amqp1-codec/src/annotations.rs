@@ -4,6 +4,9 @@
 //! A queue keeps the annotations of `modified` as a field table. A value that a field table would
 //! change, such as an array or a timestamp, is kept there as a binary field with its AMQP 1.0
 //! encoding. No other value becomes a binary field.
+//!
+//! That table is called the *kept annotations*. The *extension* is a prefix of a message's stored
+//! properties that holds AMQP 1.0 data. A *death* is one dead-lettering of the message.
 
 use menzil_model::Table;
 use menzil_model::table::{self, Value as Field};
@@ -35,6 +38,7 @@ pub fn to_kept_annotations(map: Items<'_>) -> Table {
             | Value::U64(_)
             | Value::Uuid(_)
             | Value::Other(..) => table::write_value(&mut content, Field::Binary(encoded)),
+            // The field is at the top level of the table, so its nesting depth is 0.
             _ => write_field(&mut content, value, 0),
         }
     }
@@ -65,7 +69,7 @@ pub fn with_kept_annotations(stored: Vec<u8>, kept: &Table) -> Vec<u8> {
     with_annotations(stored, &entries)
 }
 
-/// The time before which a consumer has asked that the message is not delivered again.
+/// Returns the earliest time for redelivery that a consumer has requested, if any.
 pub fn delivery_time_ms(kept: &Table) -> Option<u64> {
     let field = kept.find(b"x-opt-delivery-time")?;
     let at_ms = match (embedded_value(field), field) {
@@ -82,6 +86,7 @@ pub fn with_last_death(stored: Vec<u8>, queue: &[u8], reason: &[u8], at_ms: u64)
     let queue = Value::Binary(queue);
     let reason = Value::Binary(reason);
     let time = Value::Timestamp(at_ms.try_into().unwrap_or(i64::MAX));
+    // The new entry replaces any earlier one for the same queue and reason.
     let others = last_deaths(annotations).filter(|death| !death.starts_with(&[queue, reason]));
     let deaths = std::iter::once([queue, reason, time]).chain(others);
 

@@ -1,4 +1,5 @@
-//! Converts between the header `x-death` and the annotation `x-opt-deaths`.
+//! Converts a message's dead-letter history between the AMQP 0-9-1 header `x-death` and the AMQP
+//! 1.0 annotation `x-opt-deaths`. Each has one entry for each queue and reason.
 
 use menzil_model::table::{self, Fields, Value as Field};
 use menzil_model::wire::Writer as _;
@@ -22,7 +23,7 @@ const FIELDS: [(&[u8], &[u8]); 6] = [
     (b"routing-keys", b"routing-keys"),
 ];
 
-/// The entries of an `x-opt-deaths` that has RabbitMQ's form.
+/// Returns the entries of `x-opt-deaths`, or `None` unless each is a map that names a queue.
 pub(crate) fn death_entries(value: Value<'_>) -> Option<Items<'_>> {
     let is_entry = |entry| matches!(entry, Value::Map(map) if map.get(b"queue").text().is_some());
     let (Value::Array(entries) | Value::List(entries)) = value else {
@@ -104,7 +105,8 @@ fn repeated_at_ms(entry: Fields<'_>, annotations: Items<'_>) -> Option<i64> {
     }
 }
 
-/// Converts one field of an `x-death` entry. Returns the number of map entries appended.
+/// Converts one field of an `x-death` entry. Returns the number of map entries appended. `last_ms`
+/// is the time of the latest dead-lettering, if there was more than one.
 fn write_death_field(
     name: &[u8],
     field: Field<'_>,
@@ -138,7 +140,8 @@ fn write_death_field(
                     None
                 }
             });
-            write_array(out, false, keys);
+            let is_symbol = false;
+            write_array(out, is_symbol, keys);
         }
         _ => return 0,
     }

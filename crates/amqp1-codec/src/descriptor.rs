@@ -53,7 +53,8 @@ descriptors! {
 }
 
 impl Value<'_> {
-    /// The number of this descriptor, unless it is of another domain or an unknown symbol.
+    /// Returns the numeric code of this descriptor, or `None` for an unknown symbol or a number
+    /// above 16 bits, such as a vendor's descriptor.
     #[inline]
     pub fn code(self) -> Option<u16> {
         if let Self::U64(code) = self {

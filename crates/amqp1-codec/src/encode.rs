@@ -1,4 +1,7 @@
 //! Encoding of the type system (AMQP 1.0 §1.6).
+//!
+//! Each value starts with a format code. A value of variable size has a *narrow* form, whose size
+//! and count take one byte each, and a *wide* form, in which they take four.
 
 use menzil_model::wire::Writer as _;
 
@@ -7,27 +10,29 @@ use crate::value::{Items, Value, WIDE};
 
 /// Appends a value.
 pub fn write_value(out: &mut Vec<u8>, value: Value<'_>) {
-    let mut fixed = |code: u8, bytes: &[u8]| {
+    let mut put_fixed_width = |code: u8, bytes: &[u8]| {
         out.put_u8(code);
         out.put(bytes);
     };
     match value {
-        Value::Null => fixed(format::NULL, &[]),
-        Value::Bool(flag) => fixed(if flag { format::TRUE } else { format::FALSE }, &[]),
-        Value::U8(number) => fixed(format::UBYTE, &[number]),
-        Value::U16(number) => fixed(format::USHORT, &number.to_be_bytes()),
-        Value::U32(number @ ..=0xFF) => fixed(format::SMALL_UINT, &[number.to_le_bytes()[0]]),
-        Value::U32(number) => fixed(format::UINT, &number.to_be_bytes()),
-        Value::U64(number) => fixed(format::ULONG, &number.to_be_bytes()),
-        Value::I8(number) => fixed(format::BYTE, &number.to_be_bytes()),
-        Value::I16(number) => fixed(format::SHORT, &number.to_be_bytes()),
-        Value::I32(number) => fixed(format::INT, &number.to_be_bytes()),
-        Value::I64(number) => fixed(format::LONG, &number.to_be_bytes()),
-        Value::F32(number) => fixed(format::FLOAT, &number.to_be_bytes()),
-        Value::F64(number) => fixed(format::DOUBLE, &number.to_be_bytes()),
-        Value::Timestamp(at_ms) => fixed(format::TIMESTAMP, &at_ms.to_be_bytes()),
-        Value::Uuid(uuid) => fixed(format::UUID, &uuid.to_be_bytes()),
-        Value::Other(code, bytes) => fixed(code, bytes),
+        Value::Null => put_fixed_width(format::NULL, &[]),
+        Value::Bool(flag) => put_fixed_width(if flag { format::TRUE } else { format::FALSE }, &[]),
+        Value::U8(number) => put_fixed_width(format::UBYTE, &[number]),
+        Value::U16(number) => put_fixed_width(format::USHORT, &number.to_be_bytes()),
+        Value::U32(number @ ..=0xFF) => {
+            put_fixed_width(format::SMALL_UINT, &[number.to_le_bytes()[0]]);
+        }
+        Value::U32(number) => put_fixed_width(format::UINT, &number.to_be_bytes()),
+        Value::U64(number) => put_fixed_width(format::ULONG, &number.to_be_bytes()),
+        Value::I8(number) => put_fixed_width(format::BYTE, &number.to_be_bytes()),
+        Value::I16(number) => put_fixed_width(format::SHORT, &number.to_be_bytes()),
+        Value::I32(number) => put_fixed_width(format::INT, &number.to_be_bytes()),
+        Value::I64(number) => put_fixed_width(format::LONG, &number.to_be_bytes()),
+        Value::F32(number) => put_fixed_width(format::FLOAT, &number.to_be_bytes()),
+        Value::F64(number) => put_fixed_width(format::DOUBLE, &number.to_be_bytes()),
+        Value::Timestamp(at_ms) => put_fixed_width(format::TIMESTAMP, &at_ms.to_be_bytes()),
+        Value::Uuid(uuid) => put_fixed_width(format::UUID, &uuid.to_be_bytes()),
+        Value::Other(code, bytes) => put_fixed_width(code, bytes),
         Value::Binary(bytes) => write_sized(out, format::BINARY8, bytes),
         Value::String(bytes) => write_sized(out, format::STRING8, bytes),
         Value::Symbol(bytes) => write_sized(out, format::SYMBOL8, bytes),
@@ -76,7 +81,7 @@ pub fn write_map<'a>(out: &mut Vec<u8>, pairs: impl IntoIterator<Item = (Value<'
     map.end(out, count);
 }
 
-/// Appends an array of symbols, or else of strings.
+/// Appends an array of symbols if `is_symbol` is true, and otherwise an array of strings.
 pub fn write_array(
     out: &mut Vec<u8>,
     is_symbol: bool,
@@ -101,7 +106,8 @@ fn write_sized(out: &mut Vec<u8>, code: u8, bytes: &[u8]) {
     out.put(bytes);
 }
 
-/// Appends the format code and the size of a binary, string or symbol, given its short code.
+/// Appends the format code and the size of a binary, string or symbol. `code` is the narrow format
+/// code, which is widened if the size needs it.
 pub(crate) fn write_size(out: &mut Vec<u8>, code: u8, size: usize) {
     if let Ok(size) = u8::try_from(size) {
         out.put(&[code, size]);
@@ -113,6 +119,7 @@ pub(crate) fn write_size(out: &mut Vec<u8>, code: u8, size: usize) {
 
 fn write_items(out: &mut Vec<u8>, code: u8, items: Items<'_>) {
     let compound = Compound::begin(out, code);
+    // Only an array has a format code that its elements share.
     out.extend(items.code);
     out.put(items.bytes);
     compound.end(out, items.count as usize);
@@ -165,6 +172,7 @@ impl Compound {
         // The encoded size includes the count field.
         if let (Ok(size), Ok(count)) = (u8::try_from(size + 1), u8::try_from(count)) {
             *code &= !WIDE;
+            // The narrow form uses two of the eight reserved bytes, and the rest are removed.
             head.copy_from_slice(&[size, count, 0, 0, 0, 0, 0, 0]);
             out.drain(self.start + NARROW_HEAD_BYTES..self.start + WIDE_HEAD_BYTES);
         } else {

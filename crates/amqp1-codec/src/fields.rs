@@ -25,6 +25,7 @@ pub fn read_composite(bytes: &[u8]) -> Result<(Option<u16>, Items<'_>, &[u8]), M
             count,
             rest @ ..,
         ] => {
+            // The size includes the count byte, which has already been read.
             let (bytes, rest) = rest
                 .split_at_checked(usize::from(size - 1))
                 .ok_or(Malformed)?;
@@ -39,6 +40,7 @@ pub fn read_composite(bytes: &[u8]) -> Result<(Option<u16>, Items<'_>, &[u8]), M
     }
 }
 
+/// Handles the encodings that [`read_composite`] does not match directly.
 #[inline(never)]
 fn read_any_composite(bytes: &[u8]) -> Result<(Option<u16>, Items<'_>, &[u8]), Malformed> {
     let mut reader = Reader::new(bytes);
@@ -111,7 +113,8 @@ impl<'a> Items<'a> {
         })
     }
 
-    /// Reads a described list: the number of its descriptor, and its fields.
+    /// Reads a described list: the number of its descriptor, and its fields. The outer `None` is a
+    /// null or missing field, and the inner one is an unknown descriptor.
     #[inline]
     pub fn next_composite(&mut self) -> Result<Option<(Option<u16>, Self)>, Malformed> {
         self.next_with(|bytes| {

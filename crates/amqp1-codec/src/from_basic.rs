@@ -13,7 +13,8 @@ use crate::value::Value;
 pub(crate) const REPLY_KEY_HEADER: &[u8] = b"x-reply-to-topic";
 pub(crate) const CORRELATION_HEADER: &[u8] = b"x-correlation-id";
 
-/// Appends the properties and the application properties of a message from that exchange.
+/// Appends the sections of the bare message that precede the body: the properties and the
+/// application properties. `exchange` is used to build the reply address of an MQTT message.
 pub(crate) fn write_bare(properties: &Properties<'_>, exchange: &[u8], out: &mut Vec<u8>) {
     write_properties(properties, exchange, out);
     write_application_properties(properties, out);
@@ -35,6 +36,7 @@ fn write_properties(properties: &Properties<'_>, exchange: &[u8], out: &mut Vec<
         properties.content_encoding.map(Value::Symbol),
         None, // absolute-expiry-time
         properties.timestamp.map(timestamp),
+        // The `app-id` becomes the `group-id`, which must be text.
         properties.app_id.map(text).filter(|id| id.text().is_some()),
     ];
     if fields.iter().any(Option::is_some) {
@@ -93,8 +95,8 @@ fn write_pairs<'a>(out: &mut Vec<u8>, pairs: impl Iterator<Item = (Value<'a>, Fi
     map.end(out, count);
 }
 
-/// Appends the value of a table field. The recursion is bounded, because properties are checked
-/// when they are parsed.
+/// Appends the value of a table field. The recursion is bounded, because the nesting depth of
+/// headers is checked when they are parsed.
 pub(crate) fn write_field(out: &mut Vec<u8>, field: Field<'_>) {
     let value = match field {
         Field::Table(fields) => {
@@ -148,6 +150,7 @@ fn identifier(bytes: &[u8]) -> Value<'_> {
 fn parse_urn(bytes: &[u8]) -> Option<u128> {
     let digits = str::from_utf8(bytes.strip_prefix(b"urn:uuid:")?).ok()?;
     let uuid = u128::from_str_radix(&digits.replace('-', ""), 16).ok()?;
+    // Formatting the UUID again verifies the number of digits and the positions of the hyphens.
     let is_canonical = urn(uuid).as_bytes().eq_ignore_ascii_case(bytes);
     is_canonical.then_some(uuid)
 }

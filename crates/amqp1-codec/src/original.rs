@@ -1,4 +1,6 @@
-//! The original sections of an AMQP 1.0 message, in the extension of its stored properties.
+//! Stores the original sections of an AMQP 1.0 message, so that consumers get the same bytes. Every
+//! message is stored with AMQP 0-9-1 properties, and the *extension* is a prefix of those
+//! properties that holds these sections.
 //!
 //! ```text
 //! extension := annotation count:varint  annotations:sized  [bare:sized  footer:sized  framing]
@@ -52,6 +54,7 @@ impl<'a> Original<'a> {
     #[inline]
     pub(crate) fn write(sections: &Sections<'_>, out: &mut Vec<u8>) {
         out.put(&Properties::EXTENSION);
+        // This is a placeholder for the size, which is filled in below.
         out.put_u32(0);
         let start = out.len();
         out.put_varint(sections.message_annotations.count.into());
@@ -67,7 +70,8 @@ impl<'a> Original<'a> {
     }
 }
 
-/// Appends the total size of two parts, and then their bytes.
+/// Appends a `sized` field whose content is the two parts together. A caller with only one part
+/// leaves the second empty.
 #[inline]
 fn write_sized(parts: [&[u8]; 2], out: &mut Vec<u8>) {
     let [first, second] = parts;
@@ -82,6 +86,7 @@ fn write_sized(parts: [&[u8]; 2], out: &mut Vec<u8>) {
 /// Appends the bytes before the content of each data section, without the size of the last.
 #[inline]
 fn write_framing(sections: &Sections<'_>, out: &mut Vec<u8>) {
+    // A body of value or sequence sections is stored encoded, and so has no framing.
     if let Some(content) = sections.only_data {
         let prefix_bytes = sections.body.len() - content.len();
         let prefix = sections.body.get(..prefix_bytes).unwrap_or_default();
@@ -123,9 +128,9 @@ pub(crate) fn with_annotations(stored: Vec<u8>, entries: &[(&[u8], &[u8])]) -> V
     if entries.is_empty() {
         return stored;
     }
-    let (before, rest) = split_annotations(&stored).unwrap_or_default();
+    let (existing, rest) = split_annotations(&stored).unwrap_or_default();
     let names: BTreeSet<_> = entries.iter().map(|(name, _)| *name).collect();
-    let others = before
+    let others = existing
         .encoded_pairs()
         .filter(|(key, _)| key.text().is_none_or(|name| !names.contains(name)));
     let mut pairs = Vec::new();

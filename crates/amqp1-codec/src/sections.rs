@@ -45,12 +45,14 @@ impl<'a> Sections<'a> {
     pub fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut sections = Self::default();
         let mut reader = Reader::new(bytes);
+        // `seen` has one bit for each kind of section, to detect repeats.
         let mut seen = 0_u16;
         let mut body = 0..0;
         while !reader.is_empty() {
             let start = bytes.len() - reader.rest().len();
             let (code, value) = read_section(&mut reader)?;
             let end = bytes.len() - reader.rest().len();
+            // This range of descriptors covers the body sections: data, sequence and value.
             if (DATA..FOOTER).contains(&code) {
                 sections.add_to_body(code, value, body.is_empty())?;
                 if body.is_empty() {
@@ -88,6 +90,7 @@ impl<'a> Sections<'a> {
         Ok(())
     }
 
+    /// Records a section that is not part of the body, after checking its type.
     #[inline]
     fn set(&mut self, code: u16, value: Value<'a>, encoded: &'a [u8]) -> Result<(), Malformed> {
         match (code, value) {
@@ -95,6 +98,8 @@ impl<'a> Sections<'a> {
             (MESSAGE_ANNOTATIONS, Value::Map(items)) => self.message_annotations = items,
             (PROPERTIES, Value::List(items)) => self.properties = items,
             (APPLICATION_PROPERTIES, Value::Map(items)) => self.application_properties = items,
+            // These sections are valid, but their content is not needed. Any section before the
+            // body may also be null.
             (DELIVERY_ANNOTATIONS | FOOTER, Value::Map(_)) | (HEADER..DATA, Value::Null) => {}
             _ => return Err(Malformed),
         }
@@ -170,7 +175,9 @@ impl<'a> Sections<'a> {
     }
 }
 
-/// The content of a message that consists of a [`Sections::head`], a size and that content.
+/// Returns the content of the data section, if `message` consists of exactly `head`, a size and
+/// that content. `head` comes from [`Sections::head`] of an earlier message, so the other sections
+/// need no parsing.
 #[inline]
 pub fn content_after<'a>(head: &[u8], message: &'a [u8]) -> Option<&'a [u8]> {
     let (size, content) = match (*head.last()?, message.strip_prefix(head)?) {

@@ -14,10 +14,10 @@ use crate::sections::Sections;
 use crate::value::{Items, Value};
 use expression::{Expression, Literal, Operator, PROPERTY_NAMES, Scalar, Subject, Wildcard};
 
-/// The most entries of one property filter.
+/// The maximum number of entries in one property filter.
 const ENTRIES_MAX: usize = 16;
 
-/// The most filter expressions of one link.
+/// The maximum number of conditions on one link.
 const CONDITIONS_MAX: usize = 4 * ENTRIES_MAX;
 
 /// The conditions that a message must meet to be delivered.
@@ -54,6 +54,8 @@ impl Selector {
         Ok(true)
     }
 
+    /// Adds one condition for each entry of a property filter. If `are_fields` is true, the keys
+    /// name fields of the properties section, and otherwise application properties.
     fn add_entries(&mut self, entries: Items<'_>, are_fields: bool) -> Result<(), String> {
         if !(1..=ENTRIES_MAX).contains(&entries.pairs().count()) {
             return Err(format!(
@@ -73,11 +75,13 @@ impl Selector {
         self.0.is_empty()
     }
 
-    /// Whether a message from that exchange with those stored properties meets all conditions.
-    /// Adds a measure of the effort to `work`.
+    /// Returns whether a message, given by its exchange and its stored properties, meets all
+    /// conditions. The evaluation steps and the size of the properties are added to `work`, so that
+    /// the caller can limit the time spent on filtering.
     pub fn matches(&self, (exchange, stored): (&[u8], &[u8]), now_ms: u64, work: &mut u64) -> bool {
         let properties = Properties::of_stored(stored);
         let mut converted = Vec::new();
+        // Filters apply to AMQP 1.0 sections, so a message of another protocol is converted first.
         let bare = if let Some(original) = Original::of(stored) {
             original.bare
         } else {
@@ -113,6 +117,7 @@ fn condition(key: Value<'_>, wanted: Value<'_>, is_field: bool) -> Result<Expres
 
     // `&p:` matches a prefix and `&s:` a suffix, and `&&` escapes a leading ampersand.
     let literal = match wanted {
+        // A null matches any value of a field, but requires an application property to exist.
         Value::Null if is_field => {
             return Ok(Expression::Literal(Literal::Scalar(Scalar::Bool(true))));
         }

@@ -1,4 +1,5 @@
-//! The properties of an AMQP 1.0 message in the form of AMQP 0-9-1. The core routes by them.
+//! Converts an AMQP 1.0 message into its stored form, which has the properties of AMQP 0-9-1's
+//! `basic` class. Routing uses those properties. The original sections are stored before them.
 
 use std::borrow::Cow;
 
@@ -16,13 +17,13 @@ use crate::value::{Items, Value};
 /// The limit of the sections other than the body, and also of their form in AMQP 0-9-1, whose
 /// properties must fit into one frame.
 pub const SECTIONS_BYTES_MAX: usize = 120 << 10;
-/// The size to which headers above that limit are shortened. It leaves room for the headers that
-/// links add.
+/// The size to which headers above [`SECTIONS_BYTES_MAX`] are shortened. It leaves space for the
+/// headers that shovels and federation add.
 const SHORTENED_BYTES_MAX: usize = 64 << 10;
 /// The time at which a broker received the message, as an annotation and as a header.
 pub(crate) const RECEIVED_TIME: &[u8] = b"x-opt-rabbitmq-received-time";
 pub(crate) const RECEIVED_TIME_HEADER: &[u8] = b"timestamp_in_ms";
-/// The header that counts the omitted ones.
+/// The header that says how many headers were omitted by shortening.
 pub(crate) const OMITTED_HEADER: &[u8] = b"x-omitted-headers";
 
 /// The type tags of an array and a table in a field table.
@@ -47,8 +48,9 @@ pub fn to_basic(bytes: &[u8], routing_key: &[u8]) -> Message {
     stored(&sections, exchange, routing_key)
 }
 
-/// As [`to_basic`], for a message that was published with the stream protocol. Its publisher needed
-/// no permission but that for the stream, so its annotations have no effect on its route.
+/// Like [`to_basic`], for a message that was published with the stream protocol. Its publisher was
+/// authorized only for that stream, so the annotations must not affect routing: `x-exchange` and
+/// `x-routing-key` are ignored, and `x-cc` is removed.
 pub fn from_stream(bytes: &[u8], stream: &[u8]) -> Message {
     let Ok(sections) = Sections::read(bytes) else {
         return Message::copied(b"", stream, NO_PROPERTIES, bytes);
@@ -161,6 +163,7 @@ impl<'a> Header<'a> {
         header.delivery_mode = match durable {
             Value::Bool(true) => Some(PERSISTENT),
             Value::Bool(false) => Some(TRANSIENT),
+            // In a header section, `durable` defaults to false.
             _ if sections.header.is_some() => header.delivery_mode.or(Some(TRANSIENT)),
             _ => header.delivery_mode,
         };
@@ -284,7 +287,8 @@ fn identifier<'a>(value: Value<'a>, name: &[u8], headers: &mut Vec<u8>) -> Optio
 }
 
 /// Appends a value as a table field. It becomes void if field tables lack its type, or if it nests
-/// too deeply.
+/// too deeply. `depth` is the number of enclosing arrays and maps, which is 0 for a top-level
+/// field.
 pub(crate) fn write_field(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
     let text;
     let field = match value {
@@ -328,6 +332,7 @@ pub(crate) fn write_field(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
 
 /// Appends an array or table field whose content `write` appends.
 pub(crate) fn write_nested(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
+    // The four zeros are a placeholder for the length.
     out.put(&[tag, 0, 0, 0, 0]);
     let start = out.len();
     write(out);

@@ -1,4 +1,7 @@
 //! Checks the original sections of a stored message that comes from outside the broker.
+//!
+//! The sections are in the *extension*, a prefix of the stored properties. Its *framing* is the
+//! bytes that preceded the content of each data section; see the `original` module.
 
 use menzil_model::wire::Reader;
 use menzil_model::{Message, Properties};
@@ -18,12 +21,14 @@ pub fn check_extension(message: &Message) -> Result<(), Malformed> {
 
     let (annotations, rest) = split_annotations(stored).ok_or(Malformed)?;
     annotations.check()?;
+    // A message of another protocol has only annotations in its extension.
     if rest.is_empty() {
         return Ok(());
     }
 
     let original = Original::of(stored).ok_or(Malformed)?;
     check_bare(original.bare, Properties::of_stored(stored).user_id)?;
+    // The footer bytes must hold nothing but a footer section.
     require(Sections::read(original.footer)?.footer.len() == original.footer.len())?;
     if !original.framing.is_empty() {
         return check_framing(original.framing, message.body_bytes());
@@ -63,6 +68,7 @@ fn check_framing(framing: &[u8], mut body_bytes: u64) -> Result<(), Malformed> {
         let no_size: &[u8] = if is_wide { &[0; 4] } else { &[0] };
         let empty_section = [constructor, no_size].concat();
         require(Sections::read(&empty_section)?.only_data.is_some())?;
+        // The last section has no stored size. It takes the rest of the body, which must fit.
         if reader.is_empty() {
             return require(is_wide || u8::try_from(body_bytes).is_ok());
         }

@@ -53,7 +53,8 @@ pub enum Value<'a> {
     Other(u8, &'a [u8]),
 }
 
-/// The elements of a list, map or array. They end early at one that is malformed.
+/// The elements of a list, map or array. Iteration stops silently at a malformed element; use
+/// [`Items::check`] to detect one.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Items<'a> {
     pub(crate) count: u32,
@@ -101,6 +102,7 @@ impl<'a> Items<'a> {
     #[inline]
     pub fn encoded_field(&mut self) -> Result<&'a [u8], Malformed> {
         let before = self.bytes;
+        // A missing field has no bytes, so it is returned as an encoded null.
         if self.field()? == Value::Null && before.first() != Some(&format::DESCRIBED) {
             return Ok(&[format::NULL]);
         }
@@ -124,14 +126,14 @@ impl<'a> Items<'a> {
         if self.bytes.is_empty() && self.is_empty() {
             return Ok(());
         }
-        self.check_to(DEPTH_MAX)
+        self.check_to_depth(DEPTH_MAX)
     }
 
-    fn check_to(mut self, depth: usize) -> Result<(), Malformed> {
+    fn check_to_depth(mut self, depth: usize) -> Result<(), Malformed> {
         let depth = depth.checked_sub(1).ok_or(Malformed)?;
         while !self.is_empty() {
             if let Value::List(items) | Value::Map(items) | Value::Array(items) = self.field()? {
-                items.check_to(depth)?;
+                items.check_to_depth(depth)?;
             }
         }
         if self.bytes.is_empty() {
@@ -150,7 +152,7 @@ impl<'a> Items<'a> {
         })
     }
 
-    /// The value of a map for a string or symbol; null if there is none.
+    /// Looks up a string or symbol key in a map. Returns null if the key is absent.
     pub fn get(self, key: &[u8]) -> Value<'a> {
         let found = self.pairs().find(|(item, _)| item.text() == Some(key));
         found.map_or(Value::Null, |(_, value)| value)
@@ -163,7 +165,8 @@ impl<'a> Items<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// A value that is written exactly as these bytes; null if there are none.
+    /// Wraps bytes that are already encoded, so that they are written unchanged. Empty bytes give
+    /// null.
     pub fn encoded(bytes: &'a [u8]) -> Self {
         bytes
             .split_first()
@@ -180,7 +183,7 @@ impl<'a> Value<'a> {
         Self::String(text.as_bytes())
     }
 
-    /// The number of an integer of any width, or of a timestamp.
+    /// Returns the value of an integer of any width, or of a timestamp.
     pub fn integer(self) -> Option<i128> {
         Some(match self {
             Self::U8(number) => number.into(),
@@ -296,6 +299,7 @@ fn read_data<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Value<'a>, Malform
 pub(crate) const WIDE: u8 = 0x10;
 
 fn read_sized<'a>(code: u8, reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
+    // These readers take a one-byte or four-byte length, followed by that many bytes.
     if code & WIDE == 0 {
         reader.short_string()
     } else {

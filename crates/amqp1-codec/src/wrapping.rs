@@ -2,6 +2,9 @@
 //!
 //! The header and the annotations are written for each delivery. The bare message and the footer
 //! are the publisher's bytes if it used this format, and are converted otherwise.
+//!
+//! A *wrapping* is the encoded bytes before the body, called the *head*, and those after it.
+//! *Headers* are the entries of the AMQP 0-9-1 header table, with which every message is stored.
 
 use std::collections::BTreeSet;
 
@@ -38,12 +41,12 @@ pub struct Envelope<'a> {
     pub is_redelivered: Option<bool>,
 }
 
-/// The encoded sections of an envelope. They fit every message with that envelope.
+/// The encoded sections of an envelope. They can be reused for every message with that envelope.
 #[derive(Clone, Debug, Default)]
 pub struct Wrapping {
     head: Vec<u8>,
     form: Form,
-    /// As in [`Original`], for [`Form::Sections`].
+    /// The bytes that precede the content of each data section, for [`Form::Sections`].
     framing: Vec<u8>,
     footer: Vec<u8>,
 }
@@ -54,9 +57,10 @@ enum Form {
     /// The body already consists of encoded sections.
     #[default]
     Encoded,
-    /// One data section.
+    /// The body becomes one new data section.
     Data,
-    /// One data section, whose head ends with its format code.
+    /// The body was one data section. The head ends with its original format code, and `is_wide`
+    /// says whether that code takes a four-byte size.
     Original { is_wide: bool },
     /// Several data sections.
     Sections,
@@ -71,10 +75,11 @@ impl Wrapping {
         self.fill_with_count(envelope, 0);
     }
 
-    /// As [`Wrapping::fill`], for a message with that many failed deliveries.
+    /// Like [`Wrapping::fill`], and sets the header's `delivery-count` to `failures`.
     #[doc(hidden)]
     pub fn fill_with_count(&mut self, envelope: &Envelope<'_>, failures: u32) {
         let properties = Properties::of_stored(envelope.properties);
+        // Only a message that was published in AMQP 1.0 format has original sections.
         let original = Original::of(envelope.properties);
         let annotations = if let Some(original) = original {
             original.annotations
@@ -126,7 +131,8 @@ impl Wrapping {
         };
     }
 
-    /// Whether a message is [`Wrapping::write_head`], the stored body and the footer.
+    /// Whether the message can be written as [`Wrapping::write_head`], the unchanged body and the
+    /// footer. Otherwise [`Wrapping::write`] must be given the whole body.
     #[inline]
     pub fn is_plain(&self) -> bool {
         !matches!(self.form, Form::Sections | Form::Claimed)
@@ -195,6 +201,7 @@ impl Wrapping {
                 out.put(content);
                 body = rest;
             } else {
+                // The last section has no stored size, and takes the rest of the body.
                 write_length(body.len(), is_wide, out);
             }
         }
@@ -244,10 +251,11 @@ fn added_headers<'a>(
         {
             false
         }
-        // Release 0.2.0 derived a header of this name, where later ones derive `x-death`.
+        // Messages stored by release 0.2.0 have a header that only copies this annotation.
         DEATHS => annotations.get(DEATHS) == Value::Null,
-        // Likewise for `timestamp_in_ms`.
+        // The same applies to the annotation for the time of receipt.
         RECEIVED_TIME => !matches!(annotations.get(RECEIVED_TIME), Value::Timestamp(_)),
+        // If the property is absent, these headers supply its value instead of an annotation.
         CORRELATION_HEADER => properties.correlation_id.is_some(),
         REPLY_KEY_HEADER => properties.reply_to.is_some(),
         _ => {

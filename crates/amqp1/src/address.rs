@@ -5,7 +5,8 @@ use menzil_model::{Name, text_of};
 
 use crate::envelope::bad_address;
 
-/// The broker's end of a link, other than the management node and an anonymous target.
+/// The queue or exchange that a link's address names; AMQP 1.0 calls it a *node*. The management
+/// node and an anonymous target, which has no address, are handled elsewhere.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Node {
     /// A queue that must exist, unless the link is dynamic.
@@ -45,11 +46,13 @@ impl Node {
 
     /// Parses an address of version 1, such as `/queue/NAME` or `/exchange/NAME/KEY`.
     fn parse_v1(text: &[u8], is_source: bool) -> Option<Self> {
+        // A valid address has at most four parts, so a fifth part fails every pattern below.
         let parts: Vec<_> = str::from_utf8(text).ok()?.splitn(5, '/').collect();
         let name = |part: &str| {
             Name::new(part.replace("%2F", "/").as_bytes()).filter(|name| !name.is_empty())
         };
         Some(match parts.as_slice() {
+            // This is the default exchange: the subject of each message names its queue.
             ["", "queue"] if !is_source => Self::Exchange(Name::empty(), None),
             [queue] | ["", "queue", queue] if !queue.contains(['\r', '\n']) => {
                 Self::DeclaredQueue(name(queue)?)

@@ -1,5 +1,9 @@
 //! Handles a client's `attach`: resolves its source or target, asks the shard to attach the link,
 //! and answers the client when the shard has done so.
+//!
+//! The *shard* is the state machine of the virtual host. A *terminus* is a source or a target, and
+//! a *node* is the queue or exchange that its address names. A *slot* holds the state of one link
+//! handle of a session.
 
 mod reply;
 
@@ -32,7 +36,7 @@ const SETTLE_FIRST: u8 = 0;
 
 const STREAM_CAPABILITIES: [&str; 2] = ["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"];
 
-/// The most filters of one link.
+/// The maximum number of filters on one link.
 const FILTERS_MAX: usize = 16;
 
 const BARE_FILTER_TEXT: &str = "the value has no descriptor: add one, or set amqp1_bare_filters = \
@@ -44,11 +48,12 @@ pub(crate) struct Attaching {
     pub(crate) location: LinkLocation,
     /// The body of the client's frame.
     body: Vec<u8>,
-    /// The encoded map of the filters that apply, or nothing.
+    /// The encoded map of the filters that the broker applies. It is empty if none was requested.
     filters: Vec<u8>,
 }
 
 impl Attaching {
+    /// Parses the stored `attach` again. The frame's channel is unused, so it is given as 0.
     fn read(&self) -> Option<Attach<'_>> {
         let frame = Frame {
             kind: AMQP,
@@ -64,7 +69,9 @@ impl Attaching {
 struct RequestedTerminus<'a> {
     fields: Items<'a>,
     address: Option<&'a [u8]>,
+    /// Whether the client asks the broker to create a temporary queue and choose its name.
     is_dynamic: bool,
+    /// Whether the dynamic source is for direct replies, which are not stored in a queue.
     is_volatile: bool,
     is_durable: bool,
 }
@@ -167,7 +174,8 @@ impl<'a> RequestedTerminus<'a> {
         Ok(Some(node))
     }
 
-    /// The address that the link reports, which is of version 2 for a queue.
+    /// Returns the address that the link reports. A queue is always reported as `/queues/NAME`, in
+    /// version 2 of RabbitMQ's address format.
     fn address_of(&self, node: Option<&Node>) -> String {
         match node {
             Some(Node::Queue(name) | Node::DeclaredQueue(name))
@@ -253,6 +261,8 @@ impl<'a> ReceiverOptions<'a> {
                     format!("filter '{name}': {description}"),
                 )
             };
+            // A filter must have a descriptor. If the settings permit it, a stream filter may omit
+            // the descriptor, and its key takes that role.
             let [descriptor, value] = match read_described(&mut Reader::new(filter)) {
                 Ok(described) => described,
                 Err(_) if stream_argument(key).is_none() => continue,
@@ -267,6 +277,7 @@ impl<'a> ReceiverOptions<'a> {
                     .push((name.to_string(), filter_text(value)));
             }
         }
+        // The element count of a map includes both keys and values.
         map.end(&mut options.applied_filters, 2 * options.filter_texts.len());
         Ok(options)
     }
@@ -348,7 +359,8 @@ impl Session {
         Ok(())
     }
 
-    /// Answers a pending `attach` with a null terminus, which announces a `detach`.
+    /// Refuses a pending `attach` by answering with a null terminus. The standard requires this
+    /// reply before the `detach` that carries the error.
     pub(crate) fn refuse_attach(&self, cx: &mut Context, handle: u32) {
         let attaching = cx
             .attaching
@@ -363,7 +375,7 @@ impl Session {
     }
 
     /// Answers the client's `attach` after the shard has attached the link. Returns `None` if no
-    /// such attach is pending.
+    /// such attach is pending. `reply_name` is the generated queue name of a direct reply link.
     pub(crate) fn accept_attach(
         &mut self,
         cx: &mut Context,
@@ -393,7 +405,8 @@ impl Session {
             &attaching.filters,
             is_stream,
         );
-        let capabilities = encoded(|out| write_array(out, true, STREAM_CAPABILITIES));
+        let capabilities =
+            encoded(|out| write_array(out, /* is_symbol */ true, STREAM_CAPABILITIES));
         let mut reply = AttachReply::new(&attach, Value::encoded(&terminus));
         if let Slot::Outgoing(outgoing) = slot {
             reply.sender_mode = Value::U8(outgoing.sends_settled.into());
@@ -412,6 +425,7 @@ impl Session {
         cx.wire
             .send_performative(self.window.channel, code::ATTACH, &reply.fields());
         if let Slot::Incoming(incoming) = slot {
+            // Give the client its initial link credit, so that it can start to send.
             incoming.grant(cx, &mut self.window);
         }
         Some(())
@@ -486,25 +500,27 @@ fn open_outgoing(
     }
     let mut outgoing = Outgoing::new(link, sends_settled, attach.message_bytes_max);
     outgoing.filters = options.filter_texts;
+    // This link property, a Menzil extension, asks for message identifiers as delivery tags.
     outgoing.has_ids = attach.properties.get(forwarding::ARGUMENT.as_bytes()) != Value::Null;
     Slot::Outgoing(Box::new(outgoing))
 }
 
 /// Returns the shard's terminus and the publish target for a link on which the client sends.
 fn target_of(node: Option<&Node>, is_management: bool) -> (Terminus, Target) {
-    let fixed = |exchange: &Name, key: &Name| Target::Fixed {
+    let fixed_target = |exchange: &Name, key: &Name| Target::Fixed {
         exchange: exchange.clone(),
         key: key.clone(),
     };
     match node {
         None if is_management => (Terminus::Unbound, Target::Management),
         None => (Terminus::Unbound, Target::Anonymous),
-        Some(Node::Queue(name) | Node::DeclaredQueue(name)) => {
-            (Terminus::Queue(name.clone()), fixed(&Name::empty(), name))
-        }
+        Some(Node::Queue(name) | Node::DeclaredQueue(name)) => (
+            Terminus::Queue(name.clone()),
+            fixed_target(&Name::empty(), name),
+        ),
         Some(Node::Exchange(name, key)) => {
             let target = match key {
-                Some(key) => fixed(name, key),
+                Some(key) => fixed_target(name, key),
                 None => Target::BySubject(name.clone()),
             };
             (Terminus::Exchange(name.clone()), target)

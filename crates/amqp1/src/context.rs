@@ -1,4 +1,8 @@
 //! The state that all sessions and links of a connection share, and the actions for its driver.
+//!
+//! The *driver* is the caller that owns the socket. It executes commands in the *shard*, the state
+//! machine of the virtual host, where each link has a channel of its own. A `ChannelId` is normally
+//! such a channel, whereas a `u16` channel is the AMQP 1.0 channel of a session.
 
 use std::collections::VecDeque;
 
@@ -29,7 +33,7 @@ pub struct Terms {
     pub channel_max: u16,
     /// The highest link handle of a session.
     pub handle_max: u32,
-    /// The client is asked to send a frame this often; 0 is never.
+    /// The idle timeout that the broker announces to the client; 0 disables it.
     pub idle_ms: u32,
     /// The largest message that the client may send, with all its sections.
     pub message_bytes_max: u64,
@@ -44,11 +48,12 @@ pub struct Terms {
 /// The optional behaviour that depends on the broker's settings and on its cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Features {
-    /// Links may have addresses of version 1.
+    /// Whether links may use version 1 of RabbitMQ's address format.
     pub address_v1: bool,
-    /// Stream filters need no descriptors.
+    /// Whether a stream filter is accepted without a descriptor.
     pub bare_filters: bool,
-    /// Every node can read annotations that a queue keeps in their AMQP 1.0 encoding.
+    /// Whether queues store annotations in their AMQP 1.0 encoding. Every node of the cluster must
+    /// be able to read that encoding.
     pub exact_annotations: bool,
 }
 
@@ -110,13 +115,17 @@ pub(crate) struct Context {
     pub(crate) features: Features,
     /// The largest frame that the client accepts.
     pub(crate) client_frame_max: u32,
+    /// The encoded output of the connection.
     pub(crate) wire: Wire,
+    /// The actions and frames that are waiting for the driver, in order.
     pub(crate) queue: VecDeque<Queued>,
     /// The location of each link, indexed by the number of its channel in the shard minus one.
     pub(crate) locations: Vec<Option<LinkLocation>>,
     pub(crate) attaching: Option<Attaching>,
+    /// The management request that is waiting for its result.
     pub(crate) request: Option<Pending>,
     pub(crate) renewals: Vec<Renewal>,
+    /// Whether a resource alarm is blocking publishers.
     pub(crate) is_alarmed: bool,
     /// How many links the client has attached to send on.
     pub(crate) senders: u64,
@@ -205,6 +214,7 @@ impl Context {
             (Refusal::Access { .. }, _) => {
                 return Fault::session(condition::UNAUTHORIZED_ACCESS, text);
             }
+            // If the link is already attached, its queue existed then and has since been deleted.
             (Refusal::NotFound(Object::Queue(name)), _)
                 if self
                     .attaching

@@ -1,4 +1,8 @@
-//! Passes the shard's effects to the links that they are for.
+//! Passes each effect to the link that it is addressed to.
+//!
+//! An *effect* is a result of the *shard*, the state machine of the virtual host, in which each
+//! link has a channel. Its `after` value is the journal index that must be committed before the
+//! client sees it. *Credit* here is the shard's allowance of unsent bytes, not link credit.
 
 use menzil_core::{
     Delivering, DeliveryContent, Effect, LinkOutput, LinkRequest, Output, Refusal, Reply, Request,
@@ -41,6 +45,7 @@ impl Endpoint {
                 content: DeliveryContent::Stored(message),
                 properties: properties.as_deref(),
             }),
+            // AMQP 1.0 has no equivalent of `basic.get`, so only the credit is returned.
             Output::GetOk { message, .. } => self.cx.wire.credit += credit_bytes(message),
             _ => {
                 self.cx.wire.wait_for(after);
@@ -62,6 +67,7 @@ impl Endpoint {
             |session, cx, handle| {
                 if let Some(Slot::Outgoing(outgoing)) = session.slots.get_mut(handle as usize) {
                     has_link = true;
+                    // A result of true means that the delivery was queued instead of sent.
                     if outgoing.deliver(cx, &mut session.window, delivery)? {
                         session.send_blocked(cx);
                     }
@@ -100,7 +106,8 @@ impl Endpoint {
         });
     }
 
-    /// Answers [`crate::Action::Token`]. As in RabbitMQ, the targets of senders are checked again.
+    /// Reports that the token from [`crate::Action::Token`] is valid. The token may grant other
+    /// permissions, so access to the target of each sending link is checked again, as in RabbitMQ.
     pub fn accept_token(&mut self) {
         let location = self.cx.request.as_ref().map(|request| request.location);
         self.with_link(location, |session, cx, _| {
@@ -172,7 +179,8 @@ impl Session {
             (Output::Refused { refusal, .. }, _)
                 if has_pending_request && !matches!(refusal, Refusal::Access { .. }) =>
             {
-                // The refusal has closed the link's channel.
+                // The refusal has closed the link's channel in the shard. A management link must
+                // survive a failed request, so open the channel again.
                 let attach = LinkRequest::Attach {
                     terminus: Box::new(Terminus::Unbound),
                     is_temporary: false,
@@ -225,6 +233,7 @@ impl Session {
             }
             LinkOutput::Queue(queue) => self.respond(cx, &Answer::Queue(queue))?,
             LinkOutput::Bindings(bindings) => self.respond(cx, &Answer::Bindings(bindings))?,
+            // This output only carries a journal index, which `handle` has already recorded.
             LinkOutput::Synced => {}
         }
         Ok(())

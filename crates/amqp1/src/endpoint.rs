@@ -1,4 +1,8 @@
 //! The state machine of one connection, which dispatches the client's frames to its sessions.
+//!
+//! The *driver* is the caller that owns the socket and performs each [`Action`]. An *outcome* is
+//! the broker's result for a published message, such as `accepted`. Outcomes are held back until
+//! the journal has committed the message.
 
 use std::collections::VecDeque;
 
@@ -22,6 +26,7 @@ use crate::wire::Wire;
 #[derive(Debug)]
 pub struct Endpoint {
     pub(crate) cx: Context,
+    /// The sessions, indexed by channel number.
     pub(crate) sessions: Vec<Option<Box<Session>>>,
     heartbeat_ms: u64,
     last_sent_ms: u64,
@@ -138,6 +143,7 @@ impl Endpoint {
                 "a frame has the wrong type",
             ));
         }
+        // An empty frame is a heartbeat.
         if frame.body.is_empty() {
             return Ok(None);
         }
@@ -248,7 +254,8 @@ impl Endpoint {
         };
 
         let cx = &mut self.cx;
-        // The queues of receivers that lose their session to a permission or limit are put on hold.
+        // The receivers did not choose to leave, so `Hold` keeps their queues from being deleted
+        // automatically along with their links.
         if matches!(
             fault.map(Fault::condition),
             Some(condition::UNAUTHORIZED_ACCESS | condition::RESOURCE_LIMIT_EXCEEDED)
@@ -295,6 +302,7 @@ impl Endpoint {
     pub fn set_alarm(&mut self, is_alarmed: bool) {
         self.cx.is_alarmed = is_alarmed;
         for session in self.sessions.iter_mut().flatten() {
+            // A `flow` without link fields announces the session's window, which is 0 in an alarm.
             session.window.send_flow(&mut self.cx, &[]);
         }
     }
@@ -309,7 +317,8 @@ impl Endpoint {
         self.cx.wire.committed = self.cx.wire.committed.max(index);
     }
 
-    /// Renews credit and windows, and encodes the outcomes that are due. Called once for a batch.
+    /// Encodes the outcomes that are committed, and replenishes the link credit and session windows
+    /// that are half used. Call this once after each batch of frames or effects.
     pub fn flush(&mut self) {
         self.cx.wire.flush();
         while let Some(Renewal { channel, handle }) = self.cx.renewals.pop() {
@@ -346,7 +355,8 @@ impl Endpoint {
         self.last_sent_ms = now_ms;
     }
 
-    /// Takes the credit of deliveries that were dropped, or that wait for a window.
+    /// Takes the flow-control credit to return to the shard for deliveries that were dropped, or
+    /// that are waiting for a session window.
     pub fn take_credit(&mut self) -> u64 {
         std::mem::take(&mut self.cx.wire.credit)
     }

@@ -1,4 +1,5 @@
-//! Turns a message from a client into a publish.
+//! Converts a client's AMQP 1.0 message into a publish for the *shard*, the state machine of the
+//! virtual host. The *envelope* is all of a publish except its body.
 
 use std::borrow::Cow;
 
@@ -14,9 +15,9 @@ use crate::incoming::Target;
 /// The buffers that a [`Transfer`] borrows.
 #[derive(Debug, Default)]
 pub struct Scratch {
-    /// A message of several frames.
+    /// The reassembled bytes of a message that arrived in several frames.
     pub(crate) assembled: Vec<u8>,
-    /// The content of several data sections.
+    /// The concatenated content of a body that has several data sections.
     pub(crate) joined: Vec<u8>,
     pub(crate) envelope: Envelope,
 }
@@ -71,7 +72,8 @@ impl Envelope {
         content_after(&self.head, message)
     }
 
-    /// Sets the route and the properties from a new message, and returns its body.
+    /// Sets the route and the properties from a new message, and returns its body. `serial`
+    /// identifies the link, and `joined` receives a body that must be concatenated.
     #[inline(never)]
     pub(crate) fn fill<'a>(
         &mut self,
@@ -99,6 +101,7 @@ impl Envelope {
 
         self.properties.clear();
         write_stored(sections, &mut self.properties);
+        // The stored properties hold the original sections, followed by their AMQP 0-9-1 form.
         let (original, converted) = Properties::split(&self.properties);
         if original.len().max(converted.len()) > SECTIONS_BYTES_MAX {
             let description = format!(
@@ -123,7 +126,7 @@ impl Envelope {
         })
     }
 
-    /// Combines the envelope with a body.
+    /// Combines the envelope with a body. Returns `None` if `set_delivery` has never been called.
     #[inline]
     pub(crate) fn transfer<'a>(&'a self, body: &'a [u8]) -> Option<Transfer<'a>> {
         let publish = PublishRef {
@@ -139,6 +142,8 @@ impl Envelope {
             } else {
                 &self.key
             },
+            // An unsettled message gets the outcome `released` if it matches no queue, so the shard
+            // must report that case.
             mandatory: self.delivery.is_some(),
             properties: &self.properties,
             body: Body::Whole(body),

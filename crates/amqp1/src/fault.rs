@@ -66,7 +66,8 @@ impl fmt::Display for Fault {
 }
 
 impl Fault {
-    /// An error that closes the connection, with one of [`condition`].
+    /// Creates an error that closes the connection. The first argument is a constant from the
+    /// [`condition`] module.
     #[cold]
     pub fn new(condition: &'static str, description: impl Into<String>) -> Self {
         Self::with_scope(Scope::Connection, condition, description.into())
@@ -126,8 +127,8 @@ impl Fault {
             info,
             ..
         } = &*self.0;
-        let room = (frame_max as usize).saturating_sub(info.len() + FRAME_RESERVE_BYTES);
-        let end = description.floor_char_boundary(room.min(DESCRIPTION_BYTES_MAX));
+        let available_bytes = (frame_max as usize).saturating_sub(info.len() + FRAME_RESERVE_BYTES);
+        let end = description.floor_char_boundary(available_bytes.min(DESCRIPTION_BYTES_MAX));
         let description = Value::string(description.get(..end).unwrap_or_default());
         let mut out = Vec::new();
         write_list(

@@ -33,6 +33,7 @@ pub(crate) const FRAME_BYTES_MIN: u32 = 512;
 
 /// Whether the input begins with a protocol header of AMQP 1.0.
 pub fn is_protocol_header(input: &[u8]) -> bool {
+    // The fifth byte selects the layer: 0 is AMQP, 2 is TLS and 3 is SASL.
     matches!(input, [b'A', b'M', b'Q', b'P', 0 | 2 | 3, 1, 0, 0, ..])
 }
 
@@ -61,6 +62,8 @@ impl<'a> Frame<'a> {
     pub(crate) fn read(&self) -> Result<(u16, Items<'a>, &'a [u8]), Malformed> {
         let (code, fields, payload) = read_composite(self.body)?;
         let code = code.ok_or(Malformed)?;
+        // These two frames are sent for every message, so their fields are checked only as they are
+        // read, without a separate pass.
         if !matches!(code, code::TRANSFER | code::DISPOSITION) {
             fields.check()?;
         }
@@ -117,6 +120,7 @@ pub(crate) fn write_frame(
 ) {
     let start = out.len();
     let [high, low] = channel.to_be_bytes();
+    // The first four bytes are a placeholder for the size.
     out.put(&[0, 0, 0, 0, DATA_OFFSET, kind, high, low]);
     body(out);
     let size = u32::try_from(out.len() - start).unwrap_or(u32::MAX);
@@ -127,6 +131,7 @@ pub(crate) fn write_frame(
 
 /// Appends a frame without a payload.
 pub(crate) fn write_performative(out: &mut Vec<u8>, channel: u16, code: u16, fields: &[Value<'_>]) {
+    // The descriptors of all SASL frames are higher than those of the AMQP performatives.
     let kind = if code >= code::SASL_MECHANISMS {
         SASL
     } else {

@@ -1,4 +1,7 @@
 //! The start of a connection: the protocol headers, SASL (AMQP 1.0 §5.3) and `open`.
+//!
+//! The *driver*, which owns the socket, calls [`Handshake::step`] repeatedly and checks the
+//! credentials. All handshake frames are sent on channel 0.
 
 use menzil_amqp1_codec::{Items, Malformed, Value, code, to_table, write_array, write_map};
 use menzil_model::wire::Writer as _;
@@ -33,7 +36,7 @@ pub struct Handshake {
 enum Stage {
     SaslHeader,
     Init,
-    /// PLAIN was chosen without its response.
+    /// A `sasl-response`, because the client chose PLAIN but sent no credentials in `sasl-init`.
     Response,
     AmqpHeader,
     Open,
@@ -57,7 +60,7 @@ pub enum Progress<'a> {
     Open(Open),
 }
 
-/// The result of SASL.
+/// The result of SASL authentication. The values are the codes of `sasl-outcome`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Login {
     /// The client is authenticated.
@@ -140,6 +143,7 @@ impl Handshake {
     fn header(&mut self, header: [u8; 8], out: &mut Vec<u8>) -> Result<(), Fault> {
         let is_sasl = self.stage == Stage::SaslHeader;
         let expected = if is_sasl { SASL_HEADER } else { AMQP_HEADER };
+        // The expected header is sent even after a mismatch, to tell the client what is supported.
         out.put(&expected);
         if header != expected {
             let description = if is_sasl {
@@ -152,7 +156,8 @@ impl Handshake {
 
         self.stage = if is_sasl { Stage::Init } else { Stage::Open };
         if is_sasl {
-            let mechanisms = encoded(|out| write_array(out, true, &self.mechanisms));
+            let mechanisms =
+                encoded(|out| write_array(out, /* is_symbol */ true, &self.mechanisms));
             write_performative(
                 out,
                 0,
@@ -165,12 +170,12 @@ impl Handshake {
 
     fn init<'a>(&mut self, fields: Items<'a>, out: &mut Vec<u8>) -> Result<Progress<'a>, Fault> {
         let mut fields = Fields::new(fields);
-        let chosen = fields.bytes()?;
+        let requested_mechanism = fields.bytes()?;
         let response = fields.bytes()?.unwrap_or_default();
         let Some(&mechanism) = self
             .mechanisms
             .iter()
-            .find(|offered| Some(offered.as_bytes()) == chosen)
+            .find(|offered| Some(offered.as_bytes()) == requested_mechanism)
         else {
             Self::write_outcome(Login::Refused, out);
             return Err(Fault::new(
@@ -204,6 +209,7 @@ impl Open {
     fn read(fields: Items<'_>) -> Result<Self, Fault> {
         let mut fields = Fields::new(fields);
         let container = Name::cut(fields.bytes()?.ok_or(Malformed)?);
+        // As in RabbitMQ, a `hostname` of the form `vhost:NAME` selects the virtual host.
         let virtual_host = fields
             .bytes()?
             .and_then(|host| host.strip_prefix(b"vhost:"));
@@ -242,7 +248,7 @@ pub(crate) fn write_open(terms: &Terms, properties: &[(&str, &str)], out: &mut V
         "ANONYMOUS-RELAY",
         menzil_core::forwarding::CAPABILITY,
     ];
-    let capabilities = encoded(|out| write_array(out, true, names));
+    let capabilities = encoded(|out| write_array(out, /* is_symbol */ true, names));
     let entries = properties
         .iter()
         .map(|(key, value)| (Value::symbol(key), Value::string(value)));

@@ -1,4 +1,8 @@
 //! A link on which the client sends.
+//!
+//! The link assembles transfer frames into messages for the *shard*, the state machine of the
+//! virtual host. It converts the shard's publisher confirms into AMQP 1.0 outcomes. A `channel`
+//! parameter is the channel of the link's session.
 
 use menzil_amqp1_codec::{Value, code, write_list};
 use menzil_core::Refusal;
@@ -41,6 +45,7 @@ pub(crate) struct Incoming {
     /// A number that no other link of this connection has had.
     serial: u64,
     pub(crate) target: Target,
+    /// The link's `snd-settle-mode`, if the client gave one.
     pub(crate) sender_mode: Option<u32>,
     /// The number of the current delivery, which is being received or published.
     id: u32,
@@ -93,7 +98,8 @@ impl Incoming {
         window.send_flow(cx, &self.link.flow_fields());
     }
 
-    /// Adds a frame to the current delivery, and returns the message if it is complete.
+    /// Adds a frame to the current delivery, and returns the message if it is complete. A message
+    /// of several frames is stored in `assembled`. An aborted delivery gives `None`.
     #[inline]
     pub(crate) fn assemble<'a>(
         &mut self,
@@ -126,6 +132,7 @@ impl Incoming {
         }
 
         self.link.count_delivery();
+        // When half of the credit is used, ask the next flush to grant the full credit again.
         if self.link.credit == self.full_credit() / 2 {
             cx.renewals.push(Renewal {
                 channel,
@@ -200,6 +207,7 @@ impl Incoming {
         Ok(())
     }
 
+    /// Takes the payload of the incomplete delivery, and releases it from the connection's limit.
     #[inline]
     pub(crate) fn take_partial(&mut self, cx: &mut Context) -> Option<Vec<u8>> {
         let bytes = self.partial.take()?;
@@ -248,6 +256,7 @@ impl Incoming {
                 handle: self.link.handle,
             },
         );
+        // An access error is always returned, even on a link that survives other refusals.
         if fault.scope() == Scope::Link && fault.condition() != condition::UNAUTHORIZED_ACCESS {
             return self.refuse(cx, channel, fault);
         }
@@ -255,7 +264,8 @@ impl Incoming {
     }
 
     /// Refuses the current delivery. As in RabbitMQ, the link stays attached only if its target is
-    /// anonymous and the delivery is unsettled.
+    /// anonymous and the delivery is unsettled. Otherwise the fault is returned, so that the caller
+    /// detaches the link.
     #[cold]
     fn refuse(&self, cx: &mut Context, channel: u16, fault: Fault) -> Result<(), Fault> {
         if self.target != Target::Anonymous {
@@ -274,6 +284,7 @@ impl Incoming {
     pub(crate) fn settle_current(&self, cx: &mut Context, channel: u16, state: Option<Box<[u8]>>) {
         if !self.is_settled {
             cx.wire.settle(Outcome {
+                // This outcome depends on no journal commit.
                 after: 0,
                 channel,
                 link: self.link.id,
@@ -320,6 +331,7 @@ impl Incoming {
     ) {
         // The shard's sequence number is the delivery number plus one.
         let id = u32::try_from(sequence - 1).unwrap_or_default();
+        // A state of `None` stands for `accepted`.
         let state = if !accepted {
             Some(self.take_rejection(cx, sequence))
         } else if self.is_unroutable && id == self.id {

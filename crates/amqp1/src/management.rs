@@ -1,4 +1,9 @@
-//! RabbitMQ's management node: requests in the style of HTTP on a pair of links with one name.
+//! Implements RabbitMQ's management node, through which clients manage queues, exchanges and
+//! bindings. A client sends HTTP-style requests on one link, and receives the responses on another
+//! link with the same name.
+//!
+//! The *shard*, the state machine of the virtual host, executes the requests. A new token is
+//! checked by the *driver*, the caller that owns the socket.
 
 mod request;
 
@@ -42,7 +47,7 @@ pub(crate) struct Pending {
     operation: Operation,
 }
 
-/// The kind of request, as far as the response depends on it.
+/// The kind of request. Only requests about bindings affect how the response is built.
 #[derive(Debug)]
 enum Operation {
     Other,
@@ -90,6 +95,7 @@ impl Session {
             ));
         }
 
+        // The first property is the `message-id`, which becomes the response's `correlation-id`.
         let mut properties = message.properties;
         let id = properties.encoded_field()?.to_vec();
         let mut pending = Pending {
@@ -135,6 +141,8 @@ impl Session {
             return Ok(());
         };
         let message = encode_response(cx, &pending, answer);
+        // The response is sent settled. It comes from no queue, so it has no journal index of its
+        // own and no credit to return to the shard.
         let head = DeliveryHead {
             handle: pending.response_link,
             unsettled: None,
@@ -178,6 +186,7 @@ fn write_body(cx: &Context, operation: &Operation, answer: &Answer<'_>, out: &mu
             write_value(out, Value::string(description));
             *status
         }
+        // Deleting a binding succeeds even if its queue or exchange no longer exists.
         (Answer::Refused(Refusal::NotFound(_)), Operation::Unbind) => {
             write_value(out, Value::Null);
             NO_CONTENT
@@ -225,7 +234,8 @@ fn write_body(cx: &Context, operation: &Operation, answer: &Answer<'_>, out: &mu
     }
 }
 
-/// RabbitMQ's status for a refusal with that reply code of AMQP 0-9-1.
+/// Returns the HTTP status that RabbitMQ uses for a refusal. `code` is the refusal's reply code in
+/// AMQP 0-9-1.
 fn status_of(refusal: &Refusal, code: u16, operation: &Operation) -> u16 {
     match refusal {
         Refusal::QueueLimit { .. }
@@ -253,13 +263,14 @@ fn write_entries(out: &mut Vec<u8>, entries: &[(&str, Value<'_>)]) {
 
 fn write_queue(cx: &Context, queue: &QueueInfo, out: &mut Vec<u8>) {
     let mut fields = queue.arguments.as_bytes().to_vec();
+    // A classic queue reports its type as an argument even if it was declared without one.
     if queue.kind == "classic" && queue.arguments.find(b"x-queue-type").is_none() {
         let kind = TableBuilder::new().field("x-queue-type", Field::LongString(b"classic"));
         fields.put(kind.build().as_bytes());
     }
 
     let arguments = encoded(|out| write_table(out, Fields::of(&fields)));
-    let replicas = encoded(|out| write_array(out, false, [&cx.terms.node]));
+    let replicas = encoded(|out| write_array(out, /* is_symbol */ false, [&cx.terms.node]));
     let entries = [
         ("leader", Value::string(&cx.terms.node)),
         ("message_count", Value::U64(queue.messages)),
@@ -286,8 +297,8 @@ fn wide_boolean(flag: bool) -> Value<'static> {
     Value::Other(BOOLEAN, if flag { &[1] } else { &[0] })
 }
 
-/// Appends the description of a binding. The location holds the encoded arguments, so that it names
-/// the binding without a search.
+/// Appends the description of a binding. Its `location` is the path for deleting it, and includes
+/// the encoded arguments so that the path alone identifies the binding.
 fn write_binding(
     source: &Name,
     destination: &Object,

@@ -1,4 +1,8 @@
 //! A link on which the client receives.
+//!
+//! The *shard*, the state machine of the virtual host, supplies the deliveries. A message's
+//! *envelope* is its exchange, routing key and properties, and its *wrapping* is the encoded
+//! sections around its body. A delivery is *blocked* while it is queued for the session's window.
 
 use menzil_amqp1_codec::{Envelope, Value, Wrapping, write_map};
 use menzil_core::forwarding::MessageId;
@@ -21,8 +25,9 @@ pub(crate) struct Outgoing {
     pub(crate) message_bytes_max: u64,
     /// The name and value of each filter, for the management API.
     pub(crate) filters: Vec<(String, String)>,
-    /// Whether the delivery tags are message identifiers.
+    /// Whether the delivery tags carry message identifiers, which is a Menzil extension.
     pub(crate) has_ids: bool,
+    /// The `drain` flag of the client's last `flow`.
     drains: bool,
     /// The number of deliveries that wait for the session's window.
     blocked: usize,
@@ -41,7 +46,8 @@ struct FlowReport {
 /// The sections of the last envelope, which the next message often shares.
 #[derive(Debug, Default)]
 struct SectionCache {
-    /// The envelope number, if the last message passed through without being stored.
+    /// The shard's number for the last envelope, if that message was delivered without being
+    /// stored. Equal numbers mean equal envelopes.
     number: Option<u64>,
     /// The lengths of the exchange, routing key and properties, if the last message was stored.
     lengths: (usize, usize, usize),
@@ -78,7 +84,7 @@ impl SectionCache {
     /// Encodes the sections for a delivery, and remembers its envelope if they can be reused.
     #[inline(never)]
     fn fill(&mut self, delivery: &Delivering<'_>) {
-        // Properties are never empty, so no envelope has these lengths.
+        // Invalidate the cache. Properties are never empty, so no envelope has these lengths.
         self.number = None;
         self.lengths = (0, 0, 0);
         let is_reusable = !delivery.redelivered && delivery.properties.is_none();
@@ -135,6 +141,7 @@ impl Outgoing {
     /// Updates the link credit from a client's `flow`, and passes it to the shard.
     pub(crate) fn receive_flow(&mut self, cx: &mut Context, flow: &Flow) {
         if let Some(granted) = flow.credit {
+            // Subtract the deliveries that the client had not seen when it granted the credit.
             let seen = flow.delivery_count.unwrap_or_default();
             self.link.credit =
                 remaining(granted, seen, self.link.delivery_count).unwrap_or(granted);
@@ -164,13 +171,13 @@ impl Outgoing {
             after: delivery.after,
             credit: delivery.credit_bytes(),
         };
-        let room = self
+        let single_frame_bytes_max = self
             .message_bytes_max
             .min(u64::from(cx.client_frame_max) - HEAD_BYTES as u64);
         if let Body::Whole(body) = body
             && window.is_clear()
             && !self.has_ids
-            && (wrapping.bytes_max() + body.len()) as u64 <= room
+            && (wrapping.bytes_max() + body.len()) as u64 <= single_frame_bytes_max
         {
             self.link.count_delivery();
             window.send_whole(cx, head, |out| wrapping.write(body, out));
@@ -195,6 +202,8 @@ impl Outgoing {
         message: Vec<u8>,
     ) -> Result<(), Fault> {
         if message.len() as u64 > self.message_bytes_max {
+            // The delivery is dropped, so its bytes no longer count against the shard's output
+            // limit.
             cx.wire.credit += head.credit;
             let size = message.len();
             let limit = self.message_bytes_max;
@@ -225,6 +234,7 @@ impl Outgoing {
         is_drained: bool,
     ) {
         if is_drained {
+            // Draining uses up the remaining credit by advancing the delivery count (§2.6.7).
             self.link.delivery_count = self.link.delivery_count.wrapping_add(self.link.credit);
             self.link.credit = 0;
         }
@@ -279,6 +289,7 @@ fn delivery_count(properties: &[u8]) -> Option<u32> {
 fn write_message(wrapping: &Wrapping, body: Body<'_>, out: &mut Vec<u8>) {
     match body {
         Body::Whole(body) => wrapping.write(body, out),
+        // The body is one contiguous part of the message, so its chunks need no joining first.
         Body::Parts(parts) if wrapping.is_plain() => {
             let size = parts.iter().map(|part| part.as_ref().len()).sum();
             out.reserve_exact(size + wrapping.bytes_max());

@@ -56,6 +56,7 @@ impl<'a> Fields<'a> {
 pub(crate) const UNSETTLED: u32 = 0;
 pub(crate) const SETTLED: u32 = 1;
 
+/// The fields of `attach`. `is_receiver` is the client's role on the link.
 pub(crate) struct Attach<'a> {
     pub(crate) name: &'a [u8],
     pub(crate) handle: u32,
@@ -101,6 +102,7 @@ impl<'a> Attach<'a> {
     }
 }
 
+/// The fields of `flow`. Without a `handle`, the frame concerns only the session.
 pub(crate) struct Flow {
     pub(crate) next_incoming_id: Option<u32>,
     pub(crate) incoming_window: u32,
@@ -111,6 +113,7 @@ pub(crate) struct Flow {
     pub(crate) credit: Option<u32>,
     pub(crate) drains: bool,
     pub(crate) echoes: bool,
+    /// The identifiers of forwarded messages, from a property that is a Menzil extension.
     pub(crate) identify: Option<Identify>,
 }
 
@@ -167,6 +170,7 @@ impl<'a> TransferFrame<'a> {
     }
 }
 
+/// The fields of `disposition`, which applies to the delivery numbers from `first` to `last`.
 pub(crate) struct Disposition<'a> {
     pub(crate) is_receiver: bool,
     pub(crate) first: u32,

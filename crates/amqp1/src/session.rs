@@ -1,4 +1,7 @@
 //! A session: its links by their handles, and the frames that concern them.
+//!
+//! Each link has a channel of its own in the *shard*, the state machine of the virtual host. The
+//! client sends on an *incoming* link, and receives on an *outgoing* one.
 
 use menzil_amqp1_codec::{Items, Value, code};
 use menzil_core::{LinkRequest, Request, forwarding};
@@ -44,7 +47,7 @@ pub(crate) struct Link {
     pub(crate) credit: u32,
 }
 
-/// The parts of a [`crate::Scratch`].
+/// Separate borrows of the buffers in a [`crate::Scratch`], in which a publish is prepared.
 pub(crate) struct Buffers<'e, 'a> {
     pub(crate) envelope: &'e mut Envelope,
     pub(crate) assembled: &'a mut Vec<u8>,
@@ -105,7 +108,8 @@ impl Session {
         }
     }
 
-    /// Detaches the link if `result` is a link error. Any other result is returned unchanged.
+    /// Detaches the link and returns `T::default()` if `result` is a link error. Any other result
+    /// is returned unchanged.
     #[inline]
     pub(crate) fn detach_on_link_error<T: Default>(
         &mut self,
@@ -124,6 +128,7 @@ impl Session {
 
     #[cold]
     pub(crate) fn fail_link(&mut self, cx: &mut Context, handle: u32, fault: &Fault) {
+        // If the link is still being attached, the client must get an `attach` before the `detach`.
         self.refuse_attach(cx, handle);
         self.remove(cx, handle, Slot::Detached);
         let error = cx.encode_error(Some(fault));
@@ -132,13 +137,15 @@ impl Session {
             code::DETACH,
             &[
                 Value::U32(handle),
+                // The link is closed, not only detached.
                 Value::Bool(true),
                 Value::encoded(&error),
             ],
         );
     }
 
-    /// Ends a link and leaves `next` in its place. Returns whether there was one.
+    /// Ends the link with this handle, and stores `next` in its slot. Returns whether a link was
+    /// attached.
     pub(crate) fn remove(&mut self, cx: &mut Context, handle: u32, next: Slot) -> bool {
         let Some(slot) = self.slots.get_mut(handle as usize) else {
             return false;
@@ -150,6 +157,7 @@ impl Session {
                     handle: Some(handle),
                 };
                 cx.renewals.retain(|pending| *pending != renewal);
+                // Discard any partially received message.
                 incoming.take_partial(cx);
                 cx.close_link(incoming.link.id);
             }
@@ -167,8 +175,11 @@ impl Session {
         let handle = fields.number()?;
         let is_closed = fields.flag()?;
         if let Some(Slot::Outgoing(outgoing)) = self.slots.get(handle as usize) {
+            // Requeue the unsettled messages without counting them as failed deliveries.
             cx.push_request(outgoing.link.id, Request::Link(LinkRequest::Release));
             if outgoing.has_ids && is_closed {
+                // Cancelling this reserved tag tells the shard that a receiver which uses message
+                // identifiers will not attach again.
                 let release = Request::Cancel {
                     consumer_tag: forwarding::RELEASE_TAG.into(),
                     nowait: true,
@@ -192,6 +203,7 @@ impl Session {
         self.send_blocked(cx);
         let Some(handle) = flow.handle else {
             if flow.echoes {
+                // Without link fields, the reply has only the state of the session.
                 self.window.send_flow(cx, &[]);
             }
             return Ok(());
@@ -201,8 +213,9 @@ impl Session {
             None | Some(Slot::Free) => return Err(unattached(handle)),
             Some(Slot::Outgoing(outgoing)) => outgoing.receive_flow(cx, flow),
             Some(Slot::Incoming(incoming)) => {
-                // Identifiers need a fixed target. On a link that survives a refused message, that
-                // message's identifier would be given to the next one.
+                // Message identifiers, a Menzil extension, are assigned to the following publishes
+                // in order. They need a fixed target: on a link that survives a refused message,
+                // that message's identifier would be given to the next one.
                 if let (Some(identify), Target::Fixed { .. }) = (&flow.identify, &incoming.target) {
                     cx.push_request(incoming.link.id, Request::Identify(identify.clone()));
                 }
@@ -251,6 +264,7 @@ impl Session {
         };
         if matches!(incoming.target, Target::Management) {
             let sections = read_message(message)?;
+            // Accept the request message itself. Its result is sent in a separate response.
             incoming.settle_current(cx, channel, None);
             self.handle_management_request(cx, frame.handle, &sections)?;
             return Ok(None);

@@ -1,4 +1,7 @@
 //! The deliveries that a client has not settled, and the outcomes that it gives them.
+//!
+//! The client refers to a delivery by its number in the session. The *shard*, the state machine of
+//! the virtual host, refers to it by the link's channel and a delivery tag.
 
 use std::collections::VecDeque;
 
@@ -23,20 +26,23 @@ pub(crate) struct Unsettled {
     /// The deliveries in ascending order of their numbers. A settled one is `None` until it is
     /// removed; at most about half are settled.
     entries: VecDeque<(u64, Option<Delivery>)>,
+    /// The number of entries that are still unsettled.
     pub(crate) count: usize,
 }
 
 /// The outcome `rejected`, `released` or `modified`, in the terms of the shard.
 struct NegativeOutcome {
     requeue: bool,
-    /// `Reject` counts as a failed delivery.
+    /// How the shard treats the outcome: `Reject` counts as a failed delivery, and `Nack` does not.
     method: Rejection,
+    /// The annotations that `modified` adds to the message.
     headers: Table,
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "delivery numbers wrap")]
 impl Unsettled {
-    /// Numbers a delivery, and remembers it unless it is settled.
+    /// Assigns and returns the next delivery number. `delivery` is `None` for a delivery that is
+    /// sent settled, which needs no entry.
     #[inline]
     pub(crate) fn add(&mut self, delivery: Option<Delivery>) -> u32 {
         let number = self.next;
@@ -63,6 +69,7 @@ impl Unsettled {
         let Some(last) = self.widen(last) else {
             return;
         };
+        // Clients usually settle the oldest deliveries, which needs no search.
         let is_front = self
             .entries
             .front()
@@ -112,6 +119,7 @@ impl Unsettled {
     ) -> Result<(), Fault> {
         let mut rest = frame.rest;
         let state = rest.next_composite()?;
+        // A disposition from a sender concerns the client's own publishes, which need no action.
         if !frame.is_receiver {
             return Ok(());
         }
@@ -137,6 +145,7 @@ impl Unsettled {
         if !frame.is_settled
             && let Some(link) = last_link
         {
+            // `Sync` makes the following frame wait until the journal has committed the outcomes.
             cx.push_request(link, Request::Link(LinkRequest::Sync));
             send_settlement(cx, channel, frame)?;
         }
@@ -216,6 +225,7 @@ impl NegativeOutcome {
         Ok(Self {
             requeue: !is_undeliverable,
             method,
+            // The exact encoding is stored only if every node of the cluster can read it.
             headers: if cx.features.exact_annotations {
                 to_kept_annotations(annotations)
             } else {

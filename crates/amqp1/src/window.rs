@@ -1,4 +1,8 @@
 //! The flow control of a session (AMQP 1.0 §2.5.6), and the transfers that it sends.
+//!
+//! A delivery is *blocked* while it is queued for the client's incoming window. *Credit* here is
+//! not link credit: it is the allowance of unsent bytes that the *shard*, the state machine of the
+//! virtual host, gives to the whole connection.
 
 use std::collections::VecDeque;
 
@@ -17,7 +21,7 @@ pub(crate) const WINDOW: u32 = 2000;
 
 /// The bytes of a transfer frame before its payload.
 pub(crate) const HEAD_BYTES: usize = 33;
-/// The upper bound of those bytes if the delivery tag is a message identifier.
+/// The maximum bytes before the payload if the frame has an explicit delivery tag.
 const TAGGED_HEAD_BYTES: usize = 64;
 
 /// Deliveries that wait for a window return their credit at once up to this total size, so that
@@ -33,6 +37,7 @@ pub(crate) struct Window {
     /// window of 0, but still accepts this many frames, which may be on their way.
     pub(crate) incoming: u32,
     pub(crate) next_outgoing_id: u32,
+    /// The number of transfer frames that the client can still accept.
     pub(crate) remote_incoming: u32,
     pub(crate) remote_outgoing: u32,
     pub(crate) unsettled: Unsettled,
@@ -96,6 +101,7 @@ impl Window {
         self.incoming -= 1;
         self.next_incoming_id = self.next_incoming_id.wrapping_add(1);
         self.remote_outgoing = self.remote_outgoing.saturating_sub(1);
+        // When half of the window is used, ask the next flush to open it fully again.
         if self.incoming == WINDOW / 2 {
             cx.renewals.push(Renewal {
                 channel: self.channel,
@@ -128,15 +134,18 @@ impl Window {
         WINDOW
     }
 
-    /// Sends the state of the session, followed by the fields of a link.
+    /// Sends a `flow` with the state of the session, followed by the fields in `link`, which may be
+    /// empty. This also reopens the incoming window, unless there is an alarm.
     pub(crate) fn send_flow(&mut self, cx: &mut Context, link: &[Value<'_>]) {
         let session = [
             self.next_incoming_id,
             self.grant(cx),
             self.next_outgoing_id,
+            // The broker's outgoing window is unlimited.
             u32::MAX,
         ]
         .map(Value::U32);
+        // The frame needs no commit of its own, and returns no credit.
         cx.wire.write(0, 0, |out| {
             write_performative(out, self.channel, code::FLOW, &[&session, link].concat());
         });
@@ -148,7 +157,8 @@ impl Window {
         self.remote_incoming > 0 && self.blocked.is_empty()
     }
 
-    /// Sends a message that fits into one frame, if the window [is clear](Window::is_clear).
+    /// Sends a message that fits into one frame, with the `more` flag false. The caller must have
+    /// checked [`Window::is_clear`].
     #[inline]
     pub(crate) fn send_whole(
         &mut self,
@@ -160,6 +170,7 @@ impl Window {
         self.send_part(cx, head, false, &transfer(head, id, false), message);
     }
 
+    /// Sends one frame of a delivery. The credit is returned with the last frame.
     #[inline]
     fn send_part(
         &mut self,
@@ -248,7 +259,8 @@ impl Window {
     }
 }
 
-/// Encodes a `transfer` performative whose delivery tag is the delivery number.
+/// Encodes a `transfer` performative whose delivery tag is the delivery number. It is encoded
+/// directly because every delivery needs one. The size excludes the 8-byte frame header.
 #[inline]
 fn transfer(head: DeliveryHead, id: u32, has_more: bool) -> [u8; HEAD_BYTES - 8] {
     const UINT: u8 = 0x70;
@@ -284,6 +296,7 @@ fn tagged_transfer(head: DeliveryHead, id: u32, tag: &Name, has_more: bool) -> V
         Value::U32(head.handle),
         Value::U32(id),
         Value::Binary(tag.as_bytes()),
+        // This is the standard message format.
         Value::U32(0),
         Value::Bool(head.unsettled.is_none()),
         Value::Bool(has_more),

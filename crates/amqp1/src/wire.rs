@@ -3,6 +3,10 @@
 //! Frames leave in order, except that the outcomes of publishes wait in a queue of their own, so
 //! that deliveries and credit need not wait for them. Invariant: an outcome leaves after the
 //! `attach` of its link, and before the `detach`, `end` or `close` that follows it.
+//!
+//! An `after` value is the journal index that must be committed before the output is sent; 0 needs
+//! no commit. *Credit* is the size charged for a delivery, which is returned to the shard (the
+//! virtual host's state machine) to allow further deliveries.
 
 use std::collections::VecDeque;
 
@@ -17,12 +21,13 @@ use crate::frame::write_performative;
 const ACCEPTED: [u8; 4] = [0x00, 0x53, 0x24, 0x45];
 pub(crate) const RELEASED: [u8; 4] = [0x00, 0x53, 0x26, 0x45];
 
-/// What a waiting outcome counts for in [`Wire::pending_bytes`].
+/// The estimated size of a waiting outcome, for [`Wire::pending_bytes`].
 const OUTCOME_BYTES: usize = 64;
 
 /// The output of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Wire {
+    /// The bytes that are ready for the socket.
     pub(crate) outbox: Outbox,
     pub(crate) committed: u64,
     /// The delivery credit of messages that will not pass through the outbox.
@@ -38,6 +43,7 @@ pub(crate) struct Wire {
     can_extend_outcome: bool,
 }
 
+/// A range of `Wire::held` whose frames wait for the same journal index.
 #[derive(Debug)]
 struct Held {
     after: u64,
@@ -116,6 +122,7 @@ impl Wire {
     /// Sends a frame that no later outcome may overtake.
     pub(crate) fn send_performative(&mut self, channel: u16, code: u16, fields: &[Value<'_>]) {
         self.write(0, 0, |out| write_performative(out, channel, code, fields));
+        // Later outcomes now wait for the same commit as this frame, so they cannot overtake it.
         self.wait_for(self.parts.back().map_or(0, |last| last.after));
     }
 
@@ -193,7 +200,7 @@ impl Wire {
             .sum()
     }
 
-    /// Drops all that waits, because nothing more will be committed.
+    /// Drops all output that is waiting for a commit, because nothing more will be committed.
     pub(crate) fn discard_waiting(&mut self) {
         self.flush();
         *self = Self {
@@ -210,6 +217,7 @@ impl Wire {
     }
 }
 
+/// Appends frames to the outbox, and attaches the credit to return when they have been sent.
 #[inline]
 fn put(outbox: &mut Outbox, credit: u64, encode: impl FnOnce(&mut Vec<u8>)) {
     let start = outbox.end();

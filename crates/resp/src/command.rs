@@ -1,4 +1,5 @@
-//! The supported commands and their syntax. Error texts are Redis's where it has one.
+//! Parses the supported Redis commands. The error texts match those of Redis wherever it has the
+//! same error.
 
 use menzil_model::Escaped;
 
@@ -11,7 +12,7 @@ use crate::subscriptions::Kind;
 pub enum Command<'a> {
     /// `SUBSCRIBE` or `PSUBSCRIBE`.
     Subscribe(Kind, &'a [Argument<'a>]),
-    /// `UNSUBSCRIBE` or `PUNSUBSCRIBE`. No names means all of that kind.
+    /// `UNSUBSCRIBE` or `PUNSUBSCRIBE`. An empty list ends all subscriptions of that kind.
     Unsubscribe(Kind, &'a [Argument<'a>]),
     /// `PUBLISH`, with the channel and the payload.
     Publish(&'a [u8], &'a [u8]),
@@ -51,7 +52,8 @@ pub enum Command<'a> {
     Reset,
     /// A command whose reply does not depend on the connection.
     Constant(Reply<'a>),
-    /// A line of an HTTP request, which a web page can make a browser send to any port.
+    /// A line of an HTTP request. It is recognized so that the connection can be closed, because a
+    /// web page can make a browser send such a request with commands in its body.
     Http,
 }
 
@@ -93,6 +95,7 @@ impl<'a> Command<'a> {
             (b"multi", []) => Self::Multi,
             (b"exec", []) => Self::Exec,
             (b"discard", []) => Self::Discard,
+            // Clients send the next commands when they connect, so they get minimal fixed replies.
             (b"select", [index]) if **index == *b"0" => Self::Constant(Reply::OK),
             (b"select", [_]) => Self::Constant(Reply::Error("ERR DB index is out of range")),
             (b"command", [docs, ..]) if docs.eq_ignore_ascii_case(b"docs") => {
@@ -127,7 +130,7 @@ impl<'a> Command<'a> {
         })
     }
 
-    /// Whether the client must be logged in, if only anonymously.
+    /// Whether the command requires a login, which may be an anonymous one.
     pub fn needs_login(&self) -> bool {
         let logs_in = self.credentials().is_some();
         !logs_in && !matches!(self, Self::Quit | Self::Reset | Self::Http)
@@ -153,8 +156,8 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Returns the error for a RESP2 subscriber, which could not tell this command's reply from a
-    /// message. Returns `None` if a subscriber may send the command.
+    /// Returns the error if this command is not allowed while a RESP2 client has subscriptions.
+    /// Such a client could not tell the command's reply from a published message.
     pub fn refusal_while_subscribed(&self, name: &[u8]) -> Option<String> {
         let is_allowed = matches!(
             self,

@@ -6,6 +6,10 @@
 //!
 //! The subscriptions are kept here, so a message is sent only between the confirmations of
 //! `SUBSCRIBE` and `UNSUBSCRIBE`.
+//!
+//! A Redis connection uses an MQTT *session* in the core, the broker's state machine, and each
+//! Redis channel maps to an MQTT topic. A `Copy` is one message delivered to that session. An
+//! `after` value is the journal index that output depends on; 0 needs no commit.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -52,10 +56,12 @@ enum Waiting {
     Message(OwnedCopy, Recipient),
 }
 
-/// The connection's state when a message arrived.
+/// The protocol version and the subscriptions at the time that a message arrived. They may change
+/// before the message is encoded.
 #[derive(Debug)]
 struct Recipient {
     version: Version,
+    /// Whether the client was subscribed to the message's channel by name.
     has_channel: bool,
     patterns: Arc<[Arc<Glob>]>,
 }
@@ -66,7 +72,8 @@ impl Outbound {
         &self.subscriptions
     }
 
-    /// Whether the connection is in the subscribed mode of RESP2.
+    /// Whether the connection is in the subscribed mode of RESP2. In that mode, only a few commands
+    /// are allowed.
     pub fn is_restricted(&self) -> bool {
         self.version == Version::Resp2 && self.subscriptions.count() > 0
     }
@@ -105,6 +112,7 @@ impl Outbound {
             _ => names.iter().map(|name| name.to_vec().into()).collect(),
         };
         if names.is_empty() {
+            // Redis replies once, with a null name, even if there was no subscription to end.
             self.confirm(command, Reply::Null);
         }
         let mut filters = Vec::new();
@@ -138,7 +146,8 @@ impl Outbound {
                 };
                 self.reply_after(after, reply);
             }
-            // The core ignores further publishes, so later replies would be out of step.
+            // The core ignores further publishes of an ended session. They would get no reply, and
+            // the client would match later replies to the wrong commands.
             SessionOutput::Ended(_) => self.is_closed = true,
             SessionOutput::Opened { .. }
             | SessionOutput::Release { .. }
@@ -168,7 +177,7 @@ impl Outbound {
         if self.elements_missing > 0 {
             let message = Waiting::Message(copy.to_owned(), recipient);
             self.after_array.push((copy.after, message));
-        } else if self.waiting.is_empty() && self.may_encode(copy.after) {
+        } else if self.waiting.is_empty() && self.can_encode_now(copy.after) {
             self.write_message(copy, &recipient);
         } else {
             let message = Waiting::Message(copy.to_owned(), recipient);
@@ -192,7 +201,7 @@ impl Outbound {
     /// Encodes the output that is ready. Call this before [`Outbound::hand_over`].
     pub fn flush(&mut self) {
         while let Some((after, _)) = self.waiting.front()
-            && self.may_encode(*after)
+            && self.can_encode_now(*after)
         {
             match self.waiting.pop_front() {
                 Some((_, Waiting::Reply(bytes))) => {
@@ -200,6 +209,7 @@ impl Outbound {
                     self.outbox.share(bytes.into());
                 }
                 Some((after, Waiting::Message(copy, recipient))) => {
+                    // The connection ID is a placeholder, which `write_message` does not read.
                     self.write_message(&copy.borrowed(ConnectionId(0), after), &recipient);
                 }
                 None => {}
@@ -234,7 +244,7 @@ impl Outbound {
         self.waiting.shrink_to_fit();
     }
 
-    fn may_encode(&self, after: u64) -> bool {
+    fn can_encode_now(&self, after: u64) -> bool {
         after <= self.committed && self.outbox.pending_bytes() < ENCODED_BYTES_MAX
     }
 
@@ -286,6 +296,8 @@ impl Outbound {
             }
         }
 
+        // The flow-control credit is returned at once if no subscription matched, and otherwise
+        // when the bytes have been sent.
         if self.outbox.end() == start {
             self.credit += copy.credit_bytes();
         } else {

@@ -48,7 +48,8 @@ impl Reply<'_> {
         match (*self, version) {
             (Self::Status(text), _) => write_line(b"+", text.as_bytes(), out),
             (Self::Error(text), _) => write_line(b"-", text.as_bytes(), out),
-            // The protocol's integers are signed.
+            // RESP integers are signed, so a value above `i64::MAX` is written as the negative
+            // number with the same bits.
             (Self::Integer(number), _) if number.cast_signed() < 0 => {
                 out.push(b':');
                 write_header(b'-', number.cast_signed().unsigned_abs(), out);
@@ -78,7 +79,8 @@ impl Version {
     }
 }
 
-/// Writes a push up to the content of its last element, a bulk string that is sent without a copy.
+/// Writes the start of a push: the `words`, and the header of a final bulk string of `bytes` bytes.
+/// The caller appends that string's content, so that it need not be copied here.
 pub(crate) fn begin_message(version: Version, words: &[&[u8]], bytes: u64, out: &mut Vec<u8>) {
     write_header(version.aggregate(b'>'), words.len() as u64 + 1, out);
     for word in words {

@@ -4,8 +4,9 @@
 //! *2\r\n $4\r\n ECHO\r\n $2\r\n hi\r\n          ECHO hi\r\n
 //! ```
 //!
-//! Invariant: the decoder sees only a complete, flat array within the limits. The framer keeps its
-//! position between reads, so a request costs linear time however it is split.
+//! A request is read in two passes. [`Framer`] finds its end and checks the limits, and `decode`
+//! then splits the complete array. The framer keeps its position between reads, so a request takes
+//! linear time however it is split.
 
 use std::borrow::Cow;
 
@@ -153,6 +154,7 @@ fn read_header(input: &[u8], invalid: FrameError) -> Result<Option<Header>, Fram
             Err(invalid)
         };
     };
+    // Skip the type byte, `*` or `$`.
     let digits = start.get(1..end).ok_or(invalid)?;
     let text = str::from_utf8(digits).map_err(|_| invalid)?;
     Ok(Some(Header {

@@ -1,4 +1,7 @@
 //! The channels and patterns that a connection is subscribed to.
+//!
+//! Redis channels map to MQTT topics, and the connection receives messages through an MQTT session.
+//! Each subscription needs a topic filter in that session, and several may share one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

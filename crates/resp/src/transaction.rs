@@ -24,6 +24,7 @@ pub enum Queued {
 impl Transaction {
     /// Adds a command, unless the transaction is aborted. The error is the reply for the client.
     pub fn queue(&mut self, command: Queued, bytes_max: usize) -> Result<(), String> {
+        // `EXEC` will fail anyway, so the command is accepted but not stored.
         if self.is_aborted {
             return Ok(());
         }
@@ -60,5 +61,6 @@ impl Transaction {
     }
 }
 
-/// The maximum number of commands in a transaction. `EXEC` holds the shard's lock for all of them.
+/// The maximum number of commands in a transaction. `EXEC` keeps the virtual host locked while it
+/// runs all of them.
 const COMMANDS_MAX: usize = 10_000;

@@ -1,4 +1,7 @@
 //! The interface through which a session uses its virtual host.
+//!
+//! A *shard* is the state machine of one virtual host, and [`Outbound`] encodes its results, called
+//! *effects*, as STOMP frames.
 
 use menzil_core::{PublishRef, Request};
 use menzil_model::{DeliveryTag, Table};
@@ -37,7 +40,7 @@ pub trait Broker {
     /// confirms and transactions off.
     fn set_confirm(&mut self, number: Option<u32>);
 
-    /// Sets the prefetch limit of the next consumer; 0 is none.
+    /// Sets the prefetch limit of the next consumer; 0 means no limit.
     fn set_prefetch(&mut self, prefetch: u64);
 
     /// Whether the queue exists.
@@ -59,7 +62,7 @@ pub trait Broker {
 /// Why a session does not execute the rest of its input now.
 #[derive(Debug)]
 pub enum Stop {
-    /// A backend has yet to decide on a permission. The frame stays in the input.
+    /// An authorization backend has not decided on a permission yet. The frame stays in the input.
     Permissions,
     /// A resource alarm or a busy channel holds back the frame, which stays in the input.
     Blocked,

@@ -19,7 +19,7 @@ pub struct Config {
     pub message_bytes_max: usize,
     /// The limit for all open transactions of a connection together.
     pub transaction_bytes_max: u64,
-    /// The most SEND, ACK and NACK frames in one transaction.
+    /// The maximum number of SEND, ACK and NACK frames in one transaction.
     pub transaction_frames_max: u64,
     /// The size of the parts in which the journal stores a large body.
     pub chunk_bytes: usize,

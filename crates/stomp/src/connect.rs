@@ -38,7 +38,7 @@ pub struct Connect {
     pub passcode: Option<Vec<u8>>,
     /// The virtual host.
     pub host: Option<Vec<u8>>,
-    /// The interval of the client's heart-beats; 0 is none.
+    /// The interval of the client's heart-beats; 0 disables them.
     pub receive_ms: u64,
     /// The interval at which the client wants the server's heart-beats.
     pub(crate) send_ms: u64,
@@ -58,6 +58,7 @@ impl Connect {
             Fault::fatal("Version mismatch", "Supported versions are 1.0,1.1,1.2\n")
         })?;
         if version == Version::V1_0 {
+            // STOMP 1.0 clients may pad header values with spaces.
             frame.trim();
         }
 

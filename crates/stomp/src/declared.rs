@@ -1,7 +1,7 @@
 //! The declarations that a connection has made for its `/queue/` destinations.
 //!
-//! Only the first frame for a queue needs to carry its headers. If the queue is deleted, a later
-//! frame must not replace it with one of another type.
+//! Only the first frame for a queue needs the headers that describe it. The declaration is
+//! remembered so that, if the queue is deleted, a later frame recreates it with the same settings.
 
 use menzil_core::QueueDeclare;
 use menzil_model::{Map, Name};
@@ -25,7 +25,7 @@ impl DeclaredQueues {
 
     pub(crate) fn insert(&mut self, declare: QueueDeclare) {
         if self.bytes + memory_bytes(&declare) > BYTES_MAX {
-            self.make_room();
+            self.evict();
         }
         self.bytes += memory_bytes(&declare);
         if let Some(replaced) = self.by_name.insert(declare.queue.clone(), declare) {
@@ -33,9 +33,11 @@ impl DeclaredQueues {
         }
     }
 
-    /// Forgets the declarations that need no headers, and the others only if that frees too little.
-    fn make_room(&mut self) {
-        self.by_name.retain(|_, declare| needs_headers(declare));
+    /// Forgets the declarations that have only default settings, which a frame without headers
+    /// reproduces. If more than half of the limit is still in use, forgets all declarations.
+    fn evict(&mut self) {
+        self.by_name
+            .retain(|_, declare| has_custom_settings(declare));
         self.bytes = self.by_name.values().map(memory_bytes).sum();
         if self.bytes > BYTES_MAX / 2 {
             *self = Self::default();
@@ -43,7 +45,7 @@ impl DeclaredQueues {
     }
 }
 
-fn needs_headers(declare: &QueueDeclare) -> bool {
+fn has_custom_settings(declare: &QueueDeclare) -> bool {
     !declare.durable || declare.exclusive || declare.auto_delete || !declare.arguments.is_empty()
 }
 

@@ -22,11 +22,11 @@ pub(crate) struct Destination<'a> {
 pub(crate) enum Kind {
     /// A queue that is declared when it is used.
     Queue,
-    /// A queue that is not declared.
+    /// A queue that must already exist, as in `/amq/queue/NAME`.
     ExistingQueue,
     Topic,
     Exchange,
-    /// Valid only in `reply-to`.
+    /// A reply queue that is private to the connection. It is valid only in `reply-to`.
     TemporaryQueue,
 }
 
@@ -54,6 +54,7 @@ impl<'a> Destination<'a> {
             let rest = text.strip_prefix(prefix)?;
             matches!(rest, [] | [b'/', ..]).then_some(rest)
         };
+        // `name` is what the error text calls this kind of destination.
         let (kind, name, rest) = if let Some(rest) = after_prefix(b"/queue") {
             (Kind::Queue, "queue", rest)
         } else if let Some(rest) = after_prefix(b"/topic") {
@@ -68,6 +69,7 @@ impl<'a> Destination<'a> {
             return Self::parse_other(text);
         };
 
+        // Only an exchange destination may have two segments: the exchange and an optional key.
         let mut parts = rest.split(|byte| *byte == b'/').skip(1);
         match (kind, parts.next(), parts.next(), parts.next()) {
             (Kind::Exchange, Some(exchange @ [_, ..]), key, None) => {
@@ -85,8 +87,8 @@ impl<'a> Destination<'a> {
     fn parse_other(text: &'a [u8]) -> Result<Self, Fault> {
         match text.strip_prefix(b"/reply-queue/") {
             Some([]) => Err(invalid("'/' is not a valid reply_queue destination\n")),
-            // The server writes this name unencoded, so a `%2F` in it is no slash.
-            Some(queue) => Self::checked(Kind::ExistingQueue, Cow::default(), queue.into()),
+            // The server writes this name without encoding it, so `%2F` must not be decoded here.
+            Some(queue) => Self::from_decoded(Kind::ExistingQueue, Cow::default(), queue.into()),
             None if text.is_empty() => Err(invalid("Destination cannot be blank")),
             None if !text.contains(&b'/') => Self::new(Kind::Queue, b"", text),
             None => Err(Fault::new(
@@ -101,10 +103,15 @@ impl<'a> Destination<'a> {
     }
 
     fn new(kind: Kind, exchange: &'a [u8], key: &'a [u8]) -> Result<Self, Fault> {
-        Self::checked(kind, decode(exchange), decode(key))
+        Self::from_decoded(kind, decode(exchange), decode(key))
     }
 
-    fn checked(kind: Kind, exchange: Cow<'a, [u8]>, key: Cow<'a, [u8]>) -> Result<Self, Fault> {
+    /// Creates a destination from decoded names, and checks their lengths.
+    fn from_decoded(
+        kind: Kind,
+        exchange: Cow<'a, [u8]>,
+        key: Cow<'a, [u8]>,
+    ) -> Result<Self, Fault> {
         if exchange.len().max(key.len()) > Name::BYTES_MAX {
             return Err(invalid("A name or key may have at most 255 bytes.\n"));
         }

@@ -12,7 +12,7 @@ use crate::frame::{put_header, put_length};
 pub struct Fault {
     message: Cow<'static, str>,
     detail: String,
-    /// One more header: `receipt-id` or `subscription`.
+    /// The name and value of an additional header, either `receipt-id` or `subscription`.
     pub(crate) header: Option<(&'static str, Box<[u8]>)>,
     pub(crate) is_fatal: bool,
     is_limit: bool,
@@ -64,7 +64,7 @@ impl Fault {
         Self::new("Message refused", detail)
     }
 
-    /// Names the receipt of the frame that failed.
+    /// Adds the `receipt-id` header, if the frame that failed asked for a receipt.
     pub(crate) fn with_receipt(self, receipt: Option<&[u8]>) -> Self {
         Self {
             header: receipt.map(|id| ("receipt-id", id.into())),

@@ -4,8 +4,8 @@
 //! COMMAND EOL  *(name ":" value EOL)  EOL  body  NUL        EOL := [CR] LF
 //! ```
 //!
-//! Invariant: the result does not depend on how the input is split, and an incomplete frame is
-//! searched only where it has grown.
+//! The *head* of a frame is everything before its body. The result does not depend on how the input
+//! is split. While a frame is incomplete, only newly received bytes are searched.
 
 use std::borrow::Cow;
 use std::str::FromStr;
@@ -17,7 +17,8 @@ use crate::fault::{Fault, excerpt};
 
 /// The most distinct headers of a frame, as in RabbitMQ.
 const HEADERS_MAX: usize = 100;
-/// The limit for the command and headers. They then fit into a frame of AMQP 0-9-1.
+/// The maximum size of the command and headers, chosen so that the headers also fit into an AMQP
+/// 0-9-1 frame.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 type Header<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
@@ -83,7 +84,7 @@ pub(crate) fn number<T: FromStr>(value: &[u8]) -> Option<T> {
     str::from_utf8(value.trim_ascii()).ok()?.parse().ok()
 }
 
-/// As [`number`], for the header `name`.
+/// Parses a number like [`number`], but fails with an error that names the header.
 pub(crate) fn number_of<T: FromStr>(name: &str, value: &[u8]) -> Result<T, Fault> {
     number(value).ok_or_else(|| Fault::invalid_header(name, "a whole number in its valid range"))
 }
@@ -143,6 +144,7 @@ impl Decoder {
     /// The first frame and its size, if it is complete.
     fn find<'a>(&mut self, input: &'a [u8]) -> Result<Option<(Frame<'a>, usize)>, Fault> {
         let searched = input.len();
+        // If the awaited part of the body has arrived, parse the frame again from its start.
         let from = match self.awaited.take() {
             Some(Awaited::EmptyLine { searched }) => searched,
             Some(Awaited::Length(bytes)) if input.len() < bytes => {
@@ -168,6 +170,7 @@ impl Decoder {
                 None => return Ok(self.wait_for(Awaited::Nul { searched })),
             },
         };
+        // The extra byte is the final NUL.
         let bytes = length.saturating_add(head.len() + 1);
         match rest.split_at_checked(length) {
             Some((body, [0, ..])) => frame.body = body,
@@ -217,7 +220,7 @@ fn split_head(input: &[u8], from: usize) -> Result<Option<HeadAndRest<'_>>, Faul
 }
 
 fn parse_head(mut head: &[u8]) -> Result<Frame<'_>, Fault> {
-    let is_plain = memchr2(b'\\', b'\r', head).is_none();
+    let needs_no_unescaping = memchr2(b'\\', b'\r', head).is_none();
     let mut frame = Frame {
         command: take_line(&mut head),
         headers: SmallVec::new(),
@@ -233,7 +236,7 @@ fn parse_head(mut head: &[u8]) -> Result<Frame<'_>, Fault> {
             let line = excerpt(line);
             return Err(malformed(format!("The header '{line}' has no colon.")));
         };
-        let (name, value) = if is_plain {
+        let (name, value) = if needs_no_unescaping {
             (name.into(), value.into())
         } else {
             (unescape(name)?, unescape(value)?)
@@ -330,7 +333,7 @@ pub(crate) fn put_number(out: &mut Vec<u8>, mut number: u64) {
     out.get_mut(start..).unwrap_or_default().reverse();
 }
 
-/// Ends the headers of a frame whose body has that size.
+/// Writes `content-length`, unless the body is empty, and the blank line that ends the headers.
 pub(crate) fn put_length(out: &mut Vec<u8>, body_bytes: u64) {
     if body_bytes > 0 {
         out.extend_from_slice(b"content-length:");

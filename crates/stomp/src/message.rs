@@ -47,6 +47,7 @@ impl PropertyEncoder {
                 b"user-id" => properties.user_id = text()?,
                 b"app-id" => properties.app_id = text()?,
                 _ => {
+                    // The name itself is checked here, because a field name is a short string.
                     self.table.put_short_string(short_string(name, name)?);
                     write_value(&mut self.table, Value::LongString(value));
                 }
@@ -111,6 +112,7 @@ pub(crate) fn put_properties(out: &mut Vec<u8>, stored: &[u8]) {
     put_text(out, b"amqp-message-id", properties.message_id);
     put_text(out, b"expiration", properties.expiration);
     match properties.reply_to {
+        // A bare queue name, as AMQP clients send, becomes a destination that STOMP can reply to.
         Some(queue) if !has_prefix(queue) => {
             put_text(out, b"reply-to", Some(&[b"/reply-queue/", queue].concat()));
         }

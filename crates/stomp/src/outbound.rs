@@ -1,7 +1,9 @@
 //! The sending half of a connection: turns the effects of its channel into frames.
 //!
-//! Other connections' tasks add deliveries, so the subscriptions are kept here, behind the driver's
-//! lock.
+//! An *effect* is a result of the *shard*, the state machine of the virtual host. Tasks of other
+//! connections also add deliveries, so this half is shared behind a lock, and holds the
+//! subscriptions. *Credit* is the size charged for a delivery, which returns to the shard when the
+//! frame is sent; all other frames have a credit of 0.
 
 use std::collections::VecDeque;
 
@@ -32,12 +34,13 @@ const COPIED_BYTES_MAX: u64 = 4096;
 pub struct Outbound {
     sender: Sender,
     version: Version,
+    /// The session name from CONNECTED, which is also part of every `message-id`.
     session: String,
     /// The subscriptions, by consumer tag.
     subscriptions: Map<Name, Subscription>,
-    /// The receipts that the next reply to a consume, cancel, delete or commit releases.
+    /// The receipts to send when the shard next replies to a consume, cancel, delete or commit.
     reply_receipts: Vec<Box<[u8]>>,
-    /// The receipts of SEND frames, by the sequence of their confirms.
+    /// The receipts of SEND frames, each with the sequence number of the confirm that it waits for.
     confirm_receipts: VecDeque<(u64, Box<[u8]>)>,
     declared_queue: Option<Name>,
     refusal: Option<Box<Refusal>>,
@@ -58,6 +61,7 @@ pub(crate) struct Subscription {
     pub(crate) unacknowledged: VecDeque<DeliveryTag>,
 }
 
+/// The `ack` header of a subscription: `auto`, `client` or `client-individual`, in that order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AckMode {
     Automatic,
@@ -82,7 +86,8 @@ impl Outbound {
         }
     }
 
-    /// Accepts a client that has logged in, and returns the name of its session.
+    /// Accepts a client that has logged in, and returns the name of its session. That name is
+    /// generated from the random bits in `entropy`.
     pub fn open(
         &mut self,
         connect: &Connect,
@@ -157,9 +162,10 @@ impl Outbound {
 
     /// Encodes a delivery as a MESSAGE.
     pub fn deliver(&mut self, delivery: &Delivering<'_>) {
-        let mut has_ack = false;
+        let mut has_ack_header = false;
         if let Some(subscription) = self.subscriptions.get_mut(delivery.consumer_tag) {
-            has_ack = subscription.mode != AckMode::Automatic && self.version == Version::V1_2;
+            has_ack_header =
+                subscription.mode != AckMode::Automatic && self.version == Version::V1_2;
             if subscription.mode == AckMode::Cumulative {
                 subscription.unacknowledged.push_back(delivery.delivery_tag);
             }
@@ -167,7 +173,8 @@ impl Outbound {
 
         self.sender.wait_for(delivery.after);
         let credit = delivery.credit_bytes();
-        let head = |out: &mut Vec<u8>| put_message_head(out, delivery, &self.session, has_ack);
+        let head =
+            |out: &mut Vec<u8>| put_message_head(out, delivery, &self.session, has_ack_header);
         match delivery.content {
             DeliveryContent::Stored(message)
                 if message.body_bytes() > COPIED_BYTES_MAX || !message.chunks().is_empty() =>
@@ -178,6 +185,7 @@ impl Outbound {
                 head(out);
                 out.extend_from_slice(message.inline_body());
             }),
+            // A *passing* message is delivered straight from its publisher, without being stored.
             DeliveryContent::Passing { publish, .. } => self.sender.frame(credit, |out| {
                 head(out);
                 match publish.body {
@@ -250,7 +258,7 @@ impl Outbound {
     /// Does nothing, because frames are encoded at once.
     pub fn flush(&mut self) {}
 
-    /// Always 0, because no delivery is dropped while the connection is in its shard.
+    /// Returns the credit of dropped deliveries, which is 0 because this protocol drops none.
     pub fn take_credit(&mut self) -> u64 {
         0
     }
@@ -280,7 +288,7 @@ impl Outbound {
         self.last_sent_ms = now_ms;
     }
 
-    /// When [`Outbound::rest`] must next be called for a heart-beat.
+    /// Returns the time at which to call [`Outbound::on_idle`] for the next heart-beat.
     pub fn heart_beat_due(&self) -> Option<u64> {
         (self.heart_beat_ms > 0).then_some(self.last_sent_ms + self.heart_beat_ms / 2)
     }
@@ -352,6 +360,7 @@ impl Outbound {
         }
     }
 
+    /// Cancels a subscription that the client did not end itself, and tells it with an ERROR.
     pub(crate) fn cancel_by_server(&mut self, consumer_tag: &Name) {
         self.cancel(consumer_tag);
         let tag = consumer_tag.as_bytes();
@@ -363,12 +372,14 @@ impl Outbound {
                 describe(tag)
             ),
         );
+        // Both prefixes of consumer tags have the same length.
         let id = tag.get(ID_PREFIX.len()..).unwrap_or_default();
         fault.header = Some(("subscription", id.into()));
         self.error(&fault);
     }
 
-    /// Takes the deliveries that an ACK or NACK settles, if its subscription is cumulative.
+    /// Takes the deliveries that an ACK or NACK settles, if its subscription is cumulative. Returns
+    /// `None` for any other subscription, or if `last` is not unacknowledged.
     pub(crate) fn take_up_to(
         &mut self,
         consumer_tag: &Name,
@@ -394,7 +405,12 @@ pub(crate) fn describe(consumer_tag: &[u8]) -> String {
     }
 }
 
-fn put_message_head(out: &mut Vec<u8>, delivery: &Delivering<'_>, session: &str, has_ack: bool) {
+fn put_message_head(
+    out: &mut Vec<u8>,
+    delivery: &Delivering<'_>,
+    session: &str,
+    has_ack_header: bool,
+) {
     let (exchange, key, properties, body_bytes) = match delivery.content {
         DeliveryContent::Stored(message) => (
             message.exchange(),
@@ -434,7 +450,7 @@ fn put_message_head(out: &mut Vec<u8>, delivery: &Delivering<'_>, session: &str,
     } else {
         b"redelivered:false\n"
     });
-    if has_ack {
+    if has_ack_header {
         out.extend_from_slice(b"ack:");
         out.extend_from_within(message_id);
     }

@@ -32,8 +32,8 @@ const QUEUE_ARGUMENTS: &[(&str, Type)] = &[
     ("x-stream-max-segment-size-bytes", Integer),
 ];
 
-/// RabbitMQ ignores these headers, so an imported queue may lack them although its clients send
-/// them. They therefore apply only to a new queue.
+/// Headers that become arguments only when a queue is created. RabbitMQ ignores them, so a queue
+/// imported from it may lack arguments that its clients send, and comparing them would fail.
 const NEW_QUEUE_ARGUMENTS: &[(&str, Type)] = &[
     ("x-dead-letter-strategy", Text),
     ("x-deduplication", Flag),
@@ -56,7 +56,8 @@ const CONSUMER_ARGUMENTS: &[(&str, Type)] = &[
     ("x-stream-match-unfiltered", Flag),
 ];
 
-/// The declaration of the queue for a destination. `existing` are its arguments, if it exists.
+/// Builds the declaration of the queue for a destination. `existing` holds the queue's current
+/// arguments, or is `None` if the queue does not exist.
 pub(crate) fn declaration(
     frame: &Frame<'_>,
     kind: Kind,
@@ -80,6 +81,7 @@ pub(crate) fn declaration(
         .unwrap_or(kind == Kind::Queue);
     let exclusive = frame.flag("exclusive");
     let queue_type = frame.header("x-queue-type").map(<[u8]>::trim_ascii);
+    // Quorum queues and streams are always durable, and never exclusive.
     let is_replicated = matches!(queue_type, Some(b"quorum" | b"stream"));
     Ok(QueueDeclare {
         queue,
@@ -91,6 +93,7 @@ pub(crate) fn declaration(
             .unwrap_or(!durable || kind != Kind::Queue),
         nowait: false,
         arguments: table.build(),
+        // The queue has a name, so no random bits are needed to generate one.
         entropy: 0,
     })
 }
@@ -204,9 +207,11 @@ pub(crate) fn chosen_name(frame: &Frame<'_>) -> Result<Option<Name>, Fault> {
     Ok(Some(name))
 }
 
-/// RabbitMQ's name for the queue of a durable subscription. It is a hash of the pair of two strings
-/// in Erlang's external term format.
+/// Returns the name that RabbitMQ gives to the queue of a durable subscription, so that clients
+/// find their imported queues. It is a hash of the tuple `{key, id}` in Erlang's external term
+/// format.
 pub(crate) fn durable_name(key: &[u8], id: &[u8]) -> Name {
+    // These bytes are the format's version, the tag of a small tuple and its number of elements.
     const PAIR: [u8; 3] = [131, 104, 2];
     const EMPTY_STRING: u8 = 106;
     const STRING: u8 = 107;
@@ -223,6 +228,7 @@ pub(crate) fn durable_name(key: &[u8], id: &[u8]) -> Name {
     subscription_name(&hash.finalize())
 }
 
+/// Builds the name of a subscription's queue from a hash or from random bytes.
 pub(crate) fn subscription_name(bits: &[u8]) -> Name {
     let suffix = Base64UrlUnpadded::encode_string(bits);
     Name::cut(format!("stomp-subscription-{suffix}").as_bytes())

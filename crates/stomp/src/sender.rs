@@ -2,6 +2,9 @@
 //!
 //! Invariant: frames leave whole and in the order in which they were written. Only heart-beats
 //! overtake them.
+//!
+//! *Credit* is the size charged for a delivery. It returns to the *shard*, the state machine of the
+//! virtual host, when the frame has been sent, and allows further deliveries.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -63,7 +66,7 @@ impl Framing {
         out.splice(start..start, header);
     }
 
-    /// Appends a whole frame, of which `write` produces all but the end.
+    /// Appends a whole frame. `write` produces everything except the terminating NUL and line feed.
     pub(crate) fn put_frame(self, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
         self.wrap(out, None, |out| {
             write(out);
@@ -85,9 +88,11 @@ fn is_utf8(message: &Message) -> bool {
 pub(crate) struct Sender {
     pub(crate) outbox: Outbox,
     framing: Framing,
-    /// The output that waits for a commit, and its bytes without shared bodies.
+    /// The frames that are waiting for a commit, oldest first.
     held: VecDeque<Held>,
+    /// The encoded bytes of those frames, without the bodies that are shared by reference.
     held_bytes: Vec<u8>,
+    /// The total size of those shared bodies.
     held_body_bytes: u64,
     committed: u64,
     /// The journal index that all further output waits for.
@@ -98,6 +103,7 @@ pub(crate) struct Sender {
 #[derive(Debug)]
 struct Held {
     after: u64,
+    /// The length of the frame's part of `Sender::held_bytes`.
     bytes: usize,
     credit: u64,
     body: Option<Arc<Message>>,
@@ -143,6 +149,7 @@ impl Sender {
         });
     }
 
+    /// Sends bytes in order with the frames, but without any framing or credit.
     pub(crate) fn raw(&mut self, bytes: &[u8]) {
         self.push(0, None, |out| out.extend_from_slice(bytes));
     }
@@ -169,6 +176,8 @@ impl Sender {
         });
     }
 
+    /// Records that the journal has committed `index`, and moves the frames that waited for it to
+    /// the outbox.
     pub(crate) fn committed(&mut self, index: u64) {
         self.committed = self.committed.max(index);
         let mut released = 0;

@@ -1,7 +1,8 @@
 //! The receiving half of a connection: executes frames as requests on one channel.
 //!
-//! Invariant: a frame that has to wait stays in the input and is executed again, so whatever it
-//! does before its last permission check can be repeated.
+//! A frame that must wait, for example for a permission check, stays in the input and is later
+//! executed again from the start. Everything that its handler does before the last permission check
+//! must therefore be safe to repeat.
 
 mod send;
 mod settle;
@@ -20,8 +21,8 @@ use crate::frame::{Decoder, Frame};
 use crate::message::PropertyEncoder;
 use crate::transaction::Transactions;
 
-/// The commands that can connect implicitly. Others cannot, so that a web page cannot reach the
-/// default user with an HTTP request that has frames in its body.
+/// The commands that may open a connection without CONNECT. Other commands are refused, so that a
+/// web page cannot act as the default user through an HTTP request with frames in its body.
 const IMPLICIT_COMMANDS: [&[u8]; 4] = [b"SEND", b"SUBSCRIBE", b"BEGIN", b"DISCONNECT"];
 
 /// The receiving half of one connection.
@@ -71,7 +72,8 @@ impl Session {
         }
     }
 
-    /// Reads the first frame, and advances the input past it unless it connects implicitly.
+    /// Reads the first frame, or returns `None` if it is incomplete. A frame that connects
+    /// implicitly stays in the input, so that it is executed after the login.
     pub fn connect(&mut self, input: &mut &[u8]) -> Result<Option<Connect>, Fault> {
         let bytes_max = self.config.initial_frame_bytes_max;
         let before = *input;
@@ -111,6 +113,7 @@ impl Session {
                 return Ok(());
             };
             if self.version == Version::V1_0 {
+                // STOMP 1.0 allows spaces before header values.
                 frame.trim();
             }
             match self.execute_frame(&frame, broker) {
@@ -139,6 +142,7 @@ impl Session {
     fn execute_frame(&mut self, frame: &Frame<'_>, broker: &mut impl Broker) -> Result<(), Stop> {
         match frame.command {
             b"SEND" => self.send(frame, broker),
+            // An ACK is a settlement without a `requeue` choice.
             b"ACK" => self.settle(frame, None, broker),
             b"NACK" => {
                 let requeue = frame.flag("requeue").unwrap_or(self.config.nack_requeues);
@@ -181,6 +185,7 @@ impl Session {
         if fault.is_fatal {
             return Err(fault);
         }
+        // A failed frame makes the COMMIT of its transaction fail too.
         if matches!(frame.command, b"SEND" | b"ACK" | b"NACK")
             && let Some(id) = frame.header("transaction")
             && let Ok(transaction) = self.transactions.get(id)
@@ -204,7 +209,7 @@ fn receipt_of(frame: &Frame<'_>) -> Option<Box<[u8]>> {
     frame.header("receipt").map(Box::from)
 }
 
-/// Sends the requested receipt for a frame that changes nothing in the shard.
+/// Sends the requested receipt for a frame that changes nothing in the virtual host.
 fn send_receipt(frame: &Frame<'_>, broker: &mut impl Broker) {
     if let Some(id) = frame.header("receipt") {
         broker.outbound(|outbound| outbound.receipt(id));

@@ -79,7 +79,8 @@ impl Transactions {
         self.open.get_mut(id).ok_or_else(|| unknown(id))
     }
 
-    /// Accounts for an operation of that size, which the caller then adds to the transaction.
+    /// Charges an operation of `bytes` bytes against the connection's limit, and returns the
+    /// transaction to which the caller then adds the operation.
     pub(crate) fn grow(
         &mut self,
         id: &[u8],

@@ -1,4 +1,8 @@
-//! Parses what clients send. Bytes after the known fields of a frame are ignored.
+//! Parses the frames that clients send in the RabbitMQ stream protocol. Bytes after the known
+//! fields of a frame are ignored.
+//!
+//! A *key* is the number of a command. An *entry* is one published message or a batch of them. The
+//! *shard* is the state machine of the virtual host.
 
 use menzil_core::{Pairs, StartOffset, StreamAction, StreamEntry, StreamPublish};
 use menzil_model::wire::{Reader, Truncated};
@@ -14,7 +18,7 @@ const ITEMS_MAX: u32 = 10_000;
 pub enum FrameError {
     /// A frame of that size exceeds the limit.
     TooLarge(u32),
-    /// No client sends this key and version.
+    /// The frame has this key and version, which are not those of a supported client command.
     Unknown(u16, u16),
     /// A field is incomplete or invalid.
     Malformed,
@@ -50,7 +54,8 @@ pub fn split_frame(input: &[u8], bytes_max: u32) -> Result<Option<Split<'_>>, Fr
     }
 }
 
-/// Identifies a request in its response: its key and its correlation number.
+/// Identifies a request so that its response can be built. The low 32 bits hold the correlation
+/// number, and the next 16 the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tag(pub u64);
 
@@ -112,8 +117,9 @@ impl<'a> Publishes<'a> {
         self.read_part_into(0, usize::MAX, publishes).map(|_| ())
     }
 
-    /// Appends the entries that start within `bytes` from the position `from`, or none if one is
-    /// malformed. Returns the position of the next entry, if there is one.
+    /// Reads one part of a large frame: appends the entries that start within `bytes` bytes of the
+    /// offset `from`. Nothing is appended if one is malformed. Returns the offset at which to
+    /// continue, or `None` after the last entry.
     #[doc(hidden)]
     pub fn read_part_into(
         &self,
@@ -124,8 +130,8 @@ impl<'a> Publishes<'a> {
         let entries = self.entries.get(from..).unwrap_or_default();
         let mut reader = Reader::new(entries);
         let original_len = publishes.len();
-        let left_bytes = entries.len().saturating_sub(bytes);
-        while reader.rest().len() > left_bytes {
+        let bytes_after_part = entries.len().saturating_sub(bytes);
+        while reader.rest().len() > bytes_after_part {
             match self.read_entry(&mut reader) {
                 Ok(publish) => publishes.push(publish),
                 Err(error) => {
@@ -163,6 +169,7 @@ impl<'a> Command<'a> {
         if !(key::VERSION_MIN..=key::version_max(key)).contains(&version) {
             return Err(FrameError::Unknown(key, version));
         }
+        // A command without a response needs no correlation number, so its tag has 0.
         let without_response = |action| Self::Request(Tag::new(key, 0), action);
         Ok(match key {
             key::PUBLISH => {
@@ -176,6 +183,7 @@ impl<'a> Command<'a> {
                 })
             }
             key::HEARTBEAT => Self::Heartbeat,
+            // `Tune` is accepted with or without the response bit.
             _ if key & !RESPONSE == key::TUNE => Self::Tune {
                 frame_max: reader.u32()?,
                 heartbeat_seconds: reader.u32()?,
@@ -216,6 +224,7 @@ impl<'a> Command<'a> {
             key::SASL_HANDSHAKE => Self::SaslHandshake(tag),
             key::SASL_AUTHENTICATE => {
                 let mechanism = string(reader)?;
+                // A negative size means null, which is treated as an empty response.
                 let size = usize::try_from(reader.i32()?).unwrap_or_default();
                 Self::Authenticate {
                     tag,
@@ -308,6 +317,7 @@ fn action<'a>(key: u16, reader: &mut Reader<'a>) -> Result<StreamAction<'a>, Fra
         key::DELETE_SUPER => StreamAction::DeleteSuper {
             name: string(reader)?,
         },
+        // The version is 1, because `parse` accepts no other for an unknown key.
         _ => return Err(FrameError::Unknown(key, 1)),
     })
 }

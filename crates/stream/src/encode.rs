@@ -1,4 +1,7 @@
-//! Encodes what the server sends.
+//! Encodes the frames that the server sends in the RabbitMQ stream protocol.
+//!
+//! A *key* is the number of a command. An *entry* is one message or a batch of them, and a *chunk*
+//! is the group of entries in one delivery. The *shard* is the state machine of the virtual host.
 
 use crc32fast::Hasher;
 use menzil_core::{Chunk, Outbox, StreamError, StreamReply};
@@ -70,7 +73,7 @@ impl Outgoing<'_> {
             Self::Tune {
                 frame_max,
                 heartbeat_seconds,
-            } => frame(out, key::TUNE, 1, |out| {
+            } => frame(out, key::TUNE, key::VERSION_MIN, |out| {
                 out.put_u32(frame_max);
                 out.put_u32(heartbeat_seconds);
             }),
@@ -80,7 +83,7 @@ impl Outgoing<'_> {
 }
 
 fn write_close(out: &mut Vec<u8>, code: Code, reason: &str) {
-    frame(out, key::CLOSE, 1, |out| {
+    frame(out, key::CLOSE, key::VERSION_MIN, |out| {
         out.put_u32(CLOSE_CORRELATION);
         out.put_u16(code as u16);
         string(out, reason.as_bytes());
@@ -111,7 +114,7 @@ pub(crate) fn reply(
     }
     if key == key::CREDIT {
         // The tag of a credit request holds the subscription in place of a correlation number.
-        return frame(out, RESPONSE | key, 1, |out| {
+        return frame(out, RESPONSE | key, key::VERSION_MIN, |out| {
             out.put_u16(code as u16);
             out.put_u8(u8::try_from(correlation).unwrap_or_default());
         });
@@ -131,7 +134,8 @@ pub(crate) fn reply(
     });
 }
 
-/// Encodes the statistics of a stream. Without offsets, the list is empty.
+/// Encodes the statistics of a stream. Without offsets, the list is empty. The offsets are those of
+/// the first message, the start of the last entry and the last message.
 fn statistics(out: &mut Vec<u8>, offsets: Option<[u64; 3]>) {
     let Some([first, last_entry, last]) = offsets else {
         out.put_u32(0);
@@ -156,7 +160,7 @@ fn metadata(
     host: &str,
     port: u16,
 ) {
-    frame(out, RESPONSE | key::METADATA, 1, |out| {
+    frame(out, RESPONSE | key::METADATA, key::VERSION_MIN, |out| {
         out.put_u32(correlation);
         let has_broker = streams.iter().any(|(_, error)| error.is_none());
         let brokers: &[u16] = if has_broker { &[BROKER_REFERENCE] } else { &[] };
@@ -195,7 +199,7 @@ pub(crate) fn confirm(
     };
     let ids_per_frame = (frame_max as usize / CONFIRM_BYTES_PER_ID).max(1);
     for ids in ids.chunks(ids_per_frame) {
-        frame(out, key, 1, |out| {
+        frame(out, key, key::VERSION_MIN, |out| {
             out.put_u8(publisher);
             list(out, ids, |out, id| {
                 out.put_u64(*id);
@@ -216,6 +220,8 @@ pub(crate) fn deliver(outbox: &mut Outbox, chunk: &Chunk, committed: Option<u64>
     let mut data_bytes = 0;
     let mut checksum = Hasher::new();
     let content = chunk.for_each_part(|part, cached_checksum| {
+        // A part with a checksum cache is hashed only once for all consumers, and its CRC is
+        // combined into that of the chunk.
         match cached_checksum {
             Some(cached_checksum) => {
                 let part_checksum = *cached_checksum.get_or_init(|| crc32fast::hash(&part));
@@ -241,6 +247,7 @@ pub(crate) fn deliver(outbox: &mut Outbox, chunk: &Chunk, committed: Option<u64>
         out.put_u16(version);
         out.put_u8(chunk.subscription);
         if let Some(committed) = committed {
+            // This chunk is itself committed, so the reported offset is at least its own.
             out.put_u64(committed.max(content.first_offset));
         }
         out.put(&[CHUNK_MAGIC_AND_VERSION, CHUNK_TYPE_MESSAGES]);
@@ -265,26 +272,26 @@ pub(crate) fn consumer_update(
     subscription: u8,
     is_active: bool,
 ) {
-    frame(out, key::CONSUMER_UPDATE, 1, |out| {
+    frame(out, key::CONSUMER_UPDATE, key::VERSION_MIN, |out| {
         out.put_u32(correlation);
         out.put(&[subscription, is_active.into()]);
     });
 }
 
 pub(crate) fn metadata_update(out: &mut Vec<u8>, stream: &[u8]) {
-    frame(out, key::METADATA_UPDATE, 1, |out| {
+    frame(out, key::METADATA_UPDATE, key::VERSION_MIN, |out| {
         out.put_u16(Code::StreamNotAvailable as u16);
         string(out, stream);
     });
 }
 
 pub(crate) fn heartbeat(out: &mut Vec<u8>) {
-    frame(out, key::HEARTBEAT, 1, |_| {});
+    frame(out, key::HEARTBEAT, key::VERSION_MIN, |_| {});
 }
 
 fn response(out: &mut Vec<u8>, tag: Tag, code: Code, fields: impl FnOnce(&mut Vec<u8>)) {
     let (key, correlation) = tag.parts();
-    frame(out, RESPONSE | key, 1, |out| {
+    frame(out, RESPONSE | key, key::VERSION_MIN, |out| {
         out.put_u32(correlation);
         out.put_u16(code as u16);
         fields(out);
@@ -293,6 +300,7 @@ fn response(out: &mut Vec<u8>, tag: Tag, code: Code, fields: impl FnOnce(&mut Ve
 
 fn frame(out: &mut Vec<u8>, key: u16, version: u16, content: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
+    // This is a placeholder for the four-byte size, which does not count itself.
     out.put_u32(0);
     out.put_u16(key);
     out.put_u16(version);

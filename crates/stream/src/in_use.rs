@@ -24,14 +24,14 @@ const REQUEST_BYTES_MAX: usize = 64 << 10;
 pub struct StreamsInUse {
     publishers: BTreeMap<u8, Name>,
     subscriptions: BTreeMap<u8, Name>,
-    /// The start of the current frame of [`StreamsInUse::follow`].
+    /// The bytes received so far of the frame that [`StreamsInUse::follow`] is reading.
     frame: Vec<u8>,
     /// The bytes of that frame that are still to be skipped.
     bytes_to_skip: usize,
 }
 
 impl StreamsInUse {
-    /// Records a request.
+    /// Records a request that adds or removes a publisher or a subscription, and ignores any other.
     pub fn note(&mut self, action: &StreamAction<'_>) {
         if let StreamAction::DeclarePublisher {
             publisher, stream, ..
@@ -52,8 +52,9 @@ impl StreamsInUse {
         }
     }
 
-    /// Records the requests in input that another node executes, as if they all succeed. The input
-    /// starts with a frame, and may be split anywhere.
+    /// Scans client input that is forwarded to another node, and records its requests as if they
+    /// all succeed. The first input must start at a frame boundary; later input may be split
+    /// anywhere.
     pub fn follow(&mut self, mut input: &[u8]) {
         while !input.is_empty() {
             let skipped = take(&mut input, self.bytes_to_skip);

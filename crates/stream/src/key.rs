@@ -1,4 +1,4 @@
-//! The keys of commands.
+//! The keys of the stream protocol, which are the numbers that identify its commands.
 
 pub(crate) const DECLARE_PUBLISHER: u16 = 0x01;
 pub(crate) const PUBLISH: u16 = 0x02;

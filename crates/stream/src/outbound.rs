@@ -2,6 +2,10 @@
 //!
 //! Invariant: output leaves in the order in which it was decided, and not before the journal has
 //! committed the index that it depends on. Only heartbeats overtake.
+//!
+//! A *chunk* is the group of messages in one delivery. An *effect* is a result of the *shard*, the
+//! state machine of the virtual host. Its `after` value is the journal index that it depends on; 0
+//! needs no commit.
 
 use std::collections::VecDeque;
 
@@ -24,7 +28,7 @@ pub struct Outbound {
     pub frame_max: u32,
     /// The negotiated heartbeat timeout; 0 disables heartbeats.
     pub heartbeat_ms: u64,
-    /// Whether the client reads version 2 of `Deliver`.
+    /// Whether the client supports version 2 of `Deliver`, which includes the committed offset.
     pub delivers_committed: bool,
     outbox: Outbox,
     committed: u64,
@@ -137,6 +141,8 @@ impl Outbound {
     }
 
     fn write_chunk(&mut self, chunk: &Chunk) {
+        // Report the stream's last entry only if its journal index is committed. Otherwise pass 0,
+        // which `encode::deliver` raises to the first offset of this chunk.
         let (offset, index) = chunk.last_entry;
         let committed_offset = if !self.delivers_committed {
             None
@@ -147,6 +153,7 @@ impl Outbound {
         };
         let start = self.outbox.end();
         encode::deliver(&mut self.outbox, chunk, committed_offset);
+        // The chunk's flow-control credit returns to the shard when these bytes have been sent.
         self.outbox.mark(start, chunk.credit_bytes);
     }
 

@@ -43,6 +43,7 @@ pub(super) struct Assembly {
     /// The chunk that is being filled.
     part: Vec<u8>,
     chunk_bytes: usize,
+    /// The number of body bytes received so far.
     received: u64,
 }
 
@@ -96,11 +97,15 @@ impl Assembly {
     fn fill(&mut self, mut payload: &[u8]) {
         let mut missing = self.missing;
         while !payload.is_empty() {
+            // The final size of this chunk is a full chunk or the rest of the body, whichever is
+            // less.
             let part_bytes_max = usize::try_from(self.part.len() as u64 + missing)
                 .unwrap_or(usize::MAX)
                 .min(self.chunk_bytes);
-            let room = part_bytes_max - self.part.len();
-            let (taken, rest) = payload.split_at_checked(room).unwrap_or((payload, &[]));
+            let free_bytes = part_bytes_max - self.part.len();
+            let (taken, rest) = payload
+                .split_at_checked(free_bytes)
+                .unwrap_or((payload, &[]));
             self.grow(taken.len(), part_bytes_max);
             self.part.extend_from_slice(taken);
             missing -= taken.len() as u64;
@@ -120,11 +125,13 @@ impl Assembly {
         }
     }
 
-    /// Appends what has been received, as frames.
+    /// Encodes the received part of the message as frames again, so that another node can continue
+    /// to assemble it.
     pub(super) fn write_frames(&self, channel: u16, payload_max: usize, out: &mut Vec<u8>) {
         self.head.write_frame(channel, out);
         write_frame(out, HEADER, channel, |out| {
             out.put_u16(BasicPublish::ID.class);
+            // This is the weight field, which is always 0.
             out.put_u16(0);
             out.put_u64(self.received + self.missing);
             out.put(&self.properties);
@@ -158,6 +165,7 @@ impl From<Publish> for Assembly {
             routing_key: publish.routing_key,
             mandatory: publish.mandatory,
         };
+        // The message is complete, so no bytes are missing and the chunk size is unused.
         Self {
             received: publish.body.iter().map(|part| part.len() as u64).sum(),
             parts: publish.body,

@@ -7,6 +7,10 @@
 //!                       └─────────────> Closing <────────────┘
 //!                                          └────── close-ok ─────────────> (none)
 //! ```
+//!
+//! The *session* is this crate's protocol state machine, and the *core* executes requests on
+//! exchanges and queues. A handler that returns a `Violation` closes the whole connection;
+//! `Violation::by` names the method that caused the error.
 
 use bytes::Bytes;
 
@@ -45,6 +49,8 @@ pub(super) struct Channel {
     last: LastPublish,
 }
 
+/// The next frame that an open channel must receive. A publish consists of a method frame, a
+/// content header and body frames, in that order.
 #[derive(Debug)]
 enum ExpectedFrame {
     Method,
@@ -132,7 +138,7 @@ impl Inbound {
                 if let Method::BasicPublish(publish) = method {
                     return open.publish(publish);
                 }
-                self.open_method(channel, method, entropy, out)
+                self.method_while_open(channel, method, entropy, out)
             }
         }
     }
@@ -193,7 +199,9 @@ impl Inbound {
         clippy::wildcard_enum_match_arm,
         reason = "everything not named is unimplemented"
     )]
-    fn open_method(
+    /// Handles any method other than `basic.publish` on an open channel. Most methods become
+    /// requests to the core, and the session answers the others itself.
+    fn method_while_open(
         &mut self,
         channel: ChannelId,
         method: Method<'_>,
@@ -219,6 +227,7 @@ impl Inbound {
                 return refuse(Code::NotImplemented, "active=false");
             }
             Method::ChannelFlow(_) => Method::ChannelFlowOk(ChannelFlowOk { active: true }),
+            // This method is obsolete. It always succeeds, and the ticket is never checked.
             Method::AccessRequest(_) => Method::AccessRequestOk(AccessRequestOk { ticket: 1 }),
             _ => return refuse(Code::CommandInvalid, "unimplemented method"),
         };
@@ -269,6 +278,7 @@ impl Inbound {
         let assembly = Assembly::new(head, properties, header.body_bytes, self.config.chunk_bytes);
         let used_bytes = assembly.memory_bytes();
         open.expected = ExpectedFrame::Body(assembly);
+        // A message with an empty body has no body frame, so it is already complete.
         if let Some(publish) = open.take_complete() {
             out.action(self.request(channel, Request::Publish(publish)));
             return Ok(());
@@ -384,6 +394,7 @@ impl Channel {
         matches!(self.expected, ExpectedFrame::Method)
     }
 
+    /// Starts a publish: stores its fields, and expects the content header next.
     fn publish(&mut self, publish: BasicPublish<'_>) -> Result<(), Violation> {
         if publish.immediate {
             let violation = Violation::new(Code::NotImplemented, "immediate=true");
@@ -419,6 +430,7 @@ fn describe_error(error: PropertiesError) -> String {
     }
 }
 
+/// Returns `bytes` as a name. The allocation of `last` is reused if the name is unchanged.
 fn cached_name(last: &mut Name, bytes: &[u8]) -> Name {
     if last.as_bytes() != bytes {
         *last = Name::cut(bytes);

@@ -1,4 +1,7 @@
 //! Handles connection methods: the handshake, `update-secret` and close (AMQP 0-9-1 §1.4).
+//!
+//! The *driver* is the caller that owns the socket and performs each `Action`. An open connection
+//! is *registered* with the core, the state machine of exchanges and queues.
 
 use bytes::Bytes;
 
@@ -25,6 +28,7 @@ impl Inbound {
     /// Starts the handshake after a valid protocol header.
     pub(super) fn start(&mut self, out: &mut dyn Sink) {
         self.phase = Phase::Start;
+        // In a replayed handshake, another node has already sent this frame to the client.
         if !self.is_replayed {
             send(out, handshake::start(&self.config, self.offers_import));
         }
@@ -41,6 +45,8 @@ impl Inbound {
             METHOD => {}
             _ if is_ending => return Ok(()),
             HEARTBEAT if frame.payload.is_empty() => return Ok(()),
+            // Content is never valid on channel 0. A well-formed header is reported as unexpected,
+            // and a truncated one as unknown.
             HEADER if frame.payload.len() >= CONTENT_HEADER_BYTES_MIN => {
                 return Err(unexpected_frame(frame));
             }
@@ -55,6 +61,7 @@ impl Inbound {
         }
 
         let (id, fields) = method_id(frame)?;
+        // An error that names no method is attributed to the method in this frame.
         decode(id, fields)
             .and_then(|method| self.connection_method(method, out))
             .map_err(|violation| match violation.method {
@@ -166,7 +173,7 @@ impl Inbound {
         }
     }
 
-    /// Gives the client the whole handshake timeout again, if it waits for the answer to
+    /// Restarts the handshake timeout, if the connection is waiting for the result of
     /// [`Action::Authenticate`].
     pub fn restart_handshake_timer(&mut self, now_ms: u64) {
         if matches!(self.phase, Phase::Authenticating(_)) {
@@ -249,6 +256,8 @@ impl Inbound {
         self.phase_deadline_ms = Some(self.now_ms + self.close_wait_ms());
     }
 
+    /// Handles a method after either side has sent `connection.close`. All methods except close and
+    /// close-ok are ignored.
     fn method_while_ending(&mut self, id: MethodId, out: &mut dyn Sink) {
         if id == ConnectionCloseOk::ID {
             let phase = std::mem::replace(&mut self.phase, Phase::Ended);
@@ -299,6 +308,7 @@ impl Inbound {
                 self.await_close_ok(CloseReason::Violated(violation));
             }
             Phase::Open | Phase::Opening => self.close_handshake(violation, out),
+            // The client has logged in and asked for invalid limits, so it is told the reason.
             Phase::Tune if violation.code == Code::NotAllowed => {
                 self.close_handshake(violation, out);
             }
@@ -313,10 +323,12 @@ impl Inbound {
     pub(super) fn close_after_framing_error(&mut self, violation: Violation, out: &mut dyn Sink) {
         let default_reason = CloseReason::Violated(violation.clone());
         self.close_with_error(violation, out);
+        // A close-ok can no longer be parsed, so discard the input instead of waiting for one.
         let phase = std::mem::replace(&mut self.phase, Phase::Ended);
         self.discard_input(phase.reason().unwrap_or(default_reason));
     }
 
+    /// Refuses the handshake with `connection.close`, and waits briefly for close-ok.
     fn close_handshake(&mut self, violation: Violation, out: &mut dyn Sink) {
         out.action(Action::Send(Outgoing::ConnectionException {
             violation: violation.clone(),
@@ -326,6 +338,7 @@ impl Inbound {
         self.phase_deadline_ms = Some(self.now_ms + self.config.refusal_delay_ms);
     }
 
+    /// Ignores all further input, and schedules the socket to close after the refusal delay.
     fn discard_input(&mut self, reason: CloseReason) {
         self.phase = Phase::Discarding(reason);
         self.phase_deadline_ms = Some(self.now_ms + self.config.refusal_delay_ms);

@@ -3,8 +3,9 @@
 //! Both are parsed in place. Anything unusual, including every error, falls back to the general
 //! frame-by-frame path, so that no rule is implemented twice.
 //!
-//! Frames of one kind usually arrive in runs. If consecutive publishes differ only in their bodies,
-//! only the first is parsed. Consecutive acks are passed to the sink as one batch.
+//! Frames of one kind usually arrive together. If consecutive publishes differ only in their
+//! bodies, only the first is parsed. Consecutive acks are passed as one batch to the *sink*, which
+//! executes the parsed actions.
 
 use menzil_core::{Body, PublishRef};
 use menzil_model::wire::Reader;
@@ -23,7 +24,8 @@ impl Inbound {
         if !matches!(self.phase, Phase::Running) {
             return None;
         }
-        // type, channel, size, class, method
+        // A method frame starts with its type, channel and size, followed by the class and method
+        // numbers, which have two bytes each.
         let start: &[u8; METHOD_START_BYTES] = input.first_chunk()?;
         match start {
             [METHOD, .., 0, BASIC, 0, PUBLISH] if self.has_alarm => {
@@ -36,6 +38,8 @@ impl Inbound {
         }
     }
 
+    /// Handles a complete publish that has at most one body frame, and any that repeat it with
+    /// another body. Returns the bytes consumed, or `None` if the general path is needed.
     fn fast_publish(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         let mut reader = Reader::new(input);
         let (channel, method) = frame(&mut reader, METHOD, self.frame_bytes_max)?;
@@ -89,6 +93,7 @@ impl Inbound {
 
         // The following publishes need no parsing while all bytes before their bodies are the same.
         let (first_publish, mut rest) = input.split_at_checked(length)?;
+        // The common prefix excludes the body and the one-byte frame end marker.
         let start = first_publish.get(..length - body.len() - 1)?;
         let mut used = length;
         while let Some((next, remainder)) = rest.split_at_checked(length)
@@ -111,7 +116,8 @@ impl Inbound {
         }
     }
 
-    /// Handles a run of `basic.ack` frames on one channel that do not set `multiple`.
+    /// Handles consecutive `basic.ack` frames on one channel that do not set `multiple`. Returns
+    /// the bytes consumed, or `None` if the general path is needed.
     fn fast_acks(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         let (frames, _) = input.as_chunks::<ACK_FRAME_BYTES>();
         let start: &[u8; METHOD_START_BYTES] = input.first_chunk()?;
@@ -145,6 +151,7 @@ impl Inbound {
 /// Passes the keys of the publishes in `reader` to the sink. Returns the number of publishes to
 /// process before the next hint.
 fn prefetch(mut reader: Reader<'_>, bytes_max: u32, out: &mut dyn Sink) -> usize {
+    // Reading ahead is worthwhile only while the sink uses prefetch hints.
     if !out.has_foresight() {
         return PREFETCH_KEYS_MAX;
     }
@@ -189,7 +196,7 @@ fn delivery_tag(
 ) -> Option<DeliveryTag> {
     let (found, rest) = frame.split_first_chunk::<METHOD_START_BYTES>()?;
     let (tag, end) = rest.split_first_chunk::<8>()?;
-    // `multiple` is not set.
+    // The flags byte before the end marker must be 0, which means that `multiple` is not set.
     (found == start && *end == [0, FRAME_END]).then_some(DeliveryTag(u64::from_be_bytes(*tag)))
 }
 
@@ -252,6 +259,7 @@ const TICKET_BYTES: usize = 2;
 const METHOD_START_BYTES: usize = FRAME_HEADER_BYTES + METHOD_ID_BYTES;
 /// The payload size of `basic.ack`: method identifier, delivery tag and `multiple`.
 const ACK_PAYLOAD_BYTES: u8 = 13;
+/// The size of a `basic.ack` frame, which ends with an 8-byte tag, the flags and the end marker.
 const ACK_FRAME_BYTES: usize = METHOD_START_BYTES + 10;
 /// The maximum acks per batch, which covers a typical prefetch count.
 const ACK_BATCH_MAX: usize = 256;

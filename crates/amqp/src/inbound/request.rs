@@ -1,4 +1,8 @@
 //! Converts AMQP methods into core requests.
+//!
+//! The requests are executed by the *shard*, the state machine of one virtual host. It has no
+//! source of randomness, so a request that may generate a name carries random bits, called
+//! *entropy*. `Name::cut` truncates to 255 bytes, which never affects an AMQP short string.
 
 use menzil_core::forwarding::Identify;
 use menzil_core::{
@@ -90,6 +94,7 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
             nowait: m.nowait,
             arguments: table(m.arguments),
             entropy: entropy(),
+            // A direct reply-to consumer also needs a generated name for its reply address.
             reply_entropy: if m.queue == DIRECT_REPLY_TO {
                 entropy()
             } else {
@@ -134,6 +139,7 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
             reply: true,
         },
         Method::ConfirmSelect(m) => Request::ConfirmSelect { nowait: m.nowait },
+        // This method is a Menzil extension that carries the identifiers of forwarded messages.
         Method::ConfirmIdentify(m) => Request::Identify(Identify {
             link: m.link,
             prefetch: m.prefetch_count,

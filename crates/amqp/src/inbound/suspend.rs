@@ -1,4 +1,7 @@
-//! The inbound half's part of a [`SuspendedSession`].
+//! Captures and restores the input state of a connection, as part of a [`SuspendedSession`].
+//!
+//! A connection is *suspended* when the leadership of its virtual host moves to another node. Input
+//! that has not been executed is encoded as frames again, for the next leader to parse.
 
 use menzil_core::{Command, Request};
 use menzil_model::ChannelId;
@@ -84,6 +87,7 @@ impl Inbound {
         out
     }
 
+    /// Puts a new inbound half into the state of an open connection, skipping the handshake.
     pub(crate) fn restore(&mut self, session: &SuspendedSession) {
         let negotiated = &session.negotiated;
         self.phase = Phase::Running;

@@ -3,6 +3,9 @@
 //! An output is sent when it is first in the buffer and its journal index is committed. Outputs may
 //! overtake publisher confirms, but confirms never overtake outputs. A channel close overtakes
 //! nothing.
+//!
+//! An output is *released* when it is handed over for encoding. Each confirm records how many
+//! outputs preceded it, and waits until that many have been released.
 
 use std::collections::VecDeque;
 
@@ -25,7 +28,8 @@ pub(super) struct ChannelBuffer {
     pub(super) template: Option<Box<Template>>,
     /// Whether the channel is closing, so that only a close-ok may still be sent.
     is_closing: bool,
-    /// Whether to drop the next `channel.close-ok`, because the session requested that close.
+    /// Whether to drop the next `channel.close-ok`. The broker closed the channel for a protocol
+    /// error, so the client expects no such reply.
     suppresses_close_ok: bool,
     /// Whether the channel is in the connection's list of channels with pending output.
     pub(super) is_listed: bool,
@@ -33,6 +37,7 @@ pub(super) struct ChannelBuffer {
 
 #[derive(Debug)]
 struct PendingItem {
+    /// The journal index that must be committed before the item is sent.
     after: u64,
     item: Item,
 }
@@ -85,7 +90,7 @@ impl ChannelBuffer {
         self.waiting.is_empty() && !self.is_closing
     }
 
-    /// Counts outputs that bypassed the empty buffer.
+    /// Counts outputs that were encoded without entering the buffer as released.
     pub(super) fn count_bypasses(&mut self, count: u64) {
         self.released += count;
     }
@@ -107,7 +112,8 @@ impl ChannelBuffer {
         self.released
     }
 
-    /// Whether the first item is a close that is ready but must follow pending confirms.
+    /// Whether the pending confirms must be encoded now, because the first item is a close that is
+    /// ready to send but must follow them.
     pub(super) fn needs_coalesce(&self, committed: u64) -> bool {
         self.waiting.front().is_some_and(|first| {
             first.after <= committed && ends_channel(&first.item) && self.confirms_precede()

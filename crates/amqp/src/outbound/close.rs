@@ -23,11 +23,15 @@ impl Outbound {
         }
     }
 
+    /// Starts to close the connection with an error. `is_open` says whether the core has registered
+    /// the connection. If it has, the error waits for `core_closed`, so that the connection's
+    /// exclusive queues are deleted first.
     pub(super) fn connection_exception(&mut self, violation: Violation, is_open: bool) {
         match &self.close_state {
             CloseState::Open | CloseState::Exception(_) if is_open => {
                 self.close_state = CloseState::Exception(violation);
             }
+            // An earlier error is already waiting, and the client gets that one.
             CloseState::AwaitingCommit(_, Some(_)) if is_open => {}
             CloseState::Open | CloseState::Exception(_) | CloseState::AwaitingCommit(..) => {
                 self.send_final_frame(Some(&violation));
@@ -36,7 +40,8 @@ impl Outbound {
         }
     }
 
-    /// Handles the core's notice that it has closed the connection.
+    /// Handles the core's notice that it has closed the connection. The final frame then waits for
+    /// journal index `after` to be committed.
     pub(super) fn core_closed(&mut self, after: u64) {
         let violation = match std::mem::replace(&mut self.close_state, CloseState::Sent) {
             CloseState::Open => None,

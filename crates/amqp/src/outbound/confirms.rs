@@ -3,6 +3,10 @@
 //! Confirms that become ready together are sent as one frame with `multiple` set, up to the first
 //! sequence number that is unconfirmed or has the opposite result. The rest are sent one by one.
 //! Acks are sent before nacks.
+//!
+//! A confirm is *ready* when its journal index is committed and the channel's earlier outputs have
+//! been encoded. The parameter `committed` is the highest committed index, and `released` is the
+//! number of outputs that the channel has encoded.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -34,6 +38,7 @@ pub(super) struct Confirm {
 /// messages are in flight.
 #[derive(Clone, Copy, Debug)]
 struct Run {
+    /// The first and last sequence numbers, both inclusive.
     first: u64,
     last: u64,
     accepted: bool,
@@ -89,6 +94,7 @@ impl Run {
             return false;
         }
         let index_gap = next.after - self.after;
+        // The second confirm of a run determines the step, and later ones must keep to it.
         if self.first == self.last && index_gap <= 1 {
             self.step = index_gap;
         } else if index_gap != self.step * self.len() {
@@ -209,16 +215,19 @@ impl Confirms {
         let first_accepted = smallest(true);
         let first_refused = smallest(false);
         let acks: u64 = ready.iter().filter(|run| run.accepted).map(Run::len).sum();
-        // RabbitMQ sends a lone ack, though not a lone nack, without `multiple`.
-        let ack_below = if acks == 1 {
+        // RabbitMQ sends a lone ack, though not a lone nack, without `multiple`. A bound of 0
+        // prevents the cumulative frame. Otherwise that frame must stop before the first publish
+        // that is unconfirmed or has the opposite result.
+        let cumulative_ack_end = if acks == 1 {
             0
         } else {
             self.next.min(first_refused)
         };
-        coalesce_one_kind(&ready, true, ack_below, &mut write);
+        coalesce_one_kind(&ready, true, cumulative_ack_end, &mut write);
         coalesce_one_kind(&ready, false, self.next.min(first_accepted), &mut write);
     }
 
+    /// Records the run as sent, and advances `next` past all confirms that are now contiguous.
     fn mark_sent(&mut self, run: &Run) {
         if run.first != self.next {
             self.sent_out_of_order.extend(run.first..=run.last);
@@ -231,23 +240,27 @@ impl Confirms {
     }
 }
 
-/// Writes the acks or the nacks: one cumulative frame for those under `below`, then one each.
+/// Writes the acks if `accepted` is true, and otherwise the nacks. One cumulative frame covers the
+/// sequence numbers less than `cumulative_end`, and the others get one frame each.
 fn coalesce_one_kind(
     ready: &[Run],
     accepted: bool,
-    below: u64,
+    cumulative_end: u64,
     write: &mut impl FnMut(ConfirmFrame),
 ) {
     let of_kind = || ready.iter().filter(|run| run.accepted == accepted);
-    if let Some(last) = of_kind().take_while(|run| run.first < below).last() {
+    if let Some(last) = of_kind()
+        .take_while(|run| run.first < cumulative_end)
+        .last()
+    {
         write(ConfirmFrame {
             accepted,
-            sequence: last.last.min(below - 1),
+            sequence: last.last.min(cumulative_end - 1),
             multiple: true,
         });
     }
     for run in of_kind() {
-        for sequence in run.first.max(below)..=run.last {
+        for sequence in run.first.max(cumulative_end)..=run.last {
             write(ConfirmFrame {
                 accepted,
                 sequence,

@@ -1,4 +1,4 @@
-//! Encodes effects as frames.
+//! Encodes replies and messages as frames in the outbox, a connection's buffer of unsent bytes.
 
 use menzil_core::{Outbox, Reply};
 use menzil_model::Message;
@@ -85,6 +85,7 @@ pub(super) fn content(
             out.put(properties);
         });
     });
+    // A body is stored inline or in separate chunks. A small inline body needs only one frame.
     let inline = message.inline_body();
     if message.chunks().is_empty() && inline.len() <= payload_max.min(COPIED_BYTES_MAX) {
         if !inline.is_empty() {
@@ -98,25 +99,25 @@ pub(super) fn content(
 /// Splits a large body into frames. Large chunks are shared instead of copied.
 fn body(outbox: &mut Outbox, channel: u16, message: &Message, payload_max: usize) {
     let mut parts = message.body_parts();
-    let mut left: usize = message.body_parts().map(|part| part.len()).sum();
+    let mut body_bytes_left: usize = message.body_parts().map(|part| part.len()).sum();
     let Some(mut part) = parts.next() else {
         return;
     };
 
-    while left > 0 {
-        let mut missing = left.min(payload_max);
-        left -= missing;
-        let size = u32::try_from(missing).unwrap_or(u32::MAX);
+    while body_bytes_left > 0 {
+        let mut frame_bytes_left = body_bytes_left.min(payload_max);
+        body_bytes_left -= frame_bytes_left;
+        let size = u32::try_from(frame_bytes_left).unwrap_or(u32::MAX);
         outbox.write(|out| write_frame_start(out, BODY, channel, size));
-        while missing > 0 {
+        while frame_bytes_left > 0 {
             if part.is_empty() {
                 let Some(next) = parts.next() else {
                     return;
                 };
                 part = next;
             }
-            let taken = part.split_to(part.len().min(missing));
-            missing -= taken.len();
+            let taken = part.split_to(part.len().min(frame_bytes_left));
+            frame_bytes_left -= taken.len();
             outbox.share(taken);
         }
         outbox.write(|out| out.put_u8(FRAME_END));

@@ -1,4 +1,5 @@
-//! The outbound half's part of a [`SuspendedSession`].
+//! Captures and restores the output state of a connection, as part of a [`SuspendedSession`], so
+//! that the connection can continue on another node.
 
 use menzil_model::ChannelId;
 

@@ -6,9 +6,11 @@
 //! │ body: │ size │
 //! ```
 //!
-//! The method frame is reused while the consumer, exchange and routing key stay the same.
-//! Properties are copied from the message to the output, and are never compared. The other two
-//! lines are cached only when the core reports the same envelope number twice.
+//! The method frame is reused while the consumer, exchange and routing key stay the same. A
+//! message's *envelope* is its exchange, routing key and properties. The core gives equal *envelope
+//! numbers* only to equal envelopes, so properties never need to be compared here; 0 means that
+//! there is no number. The content header and the start of the body frame are cached once the same
+//! number has been seen twice in a row.
 
 use menzil_core::{Body, Delivering, DeliveryContent};
 use menzil_model::wire::Writer;
@@ -100,7 +102,8 @@ impl<'a> Content<'a> {
 }
 
 impl Template {
-    /// Appends a delivery.
+    /// Appends a delivery. If its envelope and consumer match the cached frames, only the delivery
+    /// tag, the `redelivered` flag and the sizes are updated before the frames are copied.
     #[inline]
     pub(super) fn write(
         &mut self,
@@ -131,6 +134,7 @@ impl Template {
         );
         out.reserve(self.bytes.len() + body.len() + 1);
         if body.is_empty() {
+            // An empty body has no body frame.
             out.put(self.bytes.get(..self.body).unwrap_or_default());
             return;
         }
@@ -164,6 +168,8 @@ impl Template {
         if is_repeated && content.properties.len() <= CACHED_PROPERTIES_BYTES_MAX {
             self.bytes.truncate(self.header);
             write_header(channel, &content, &mut self.bytes);
+            // The body frame starts after the header's end marker. Its size of 0 is a placeholder
+            // that `write` overwrites.
             self.body = self.bytes.len() + 1;
             self.bytes.put(&header_end_and_body_start(channel, 0));
             self.envelope_number = number;
@@ -206,6 +212,7 @@ impl Template {
             .is_some()
     }
 
+    /// Replaces the cache with a new `basic.deliver` frame, whose delivery tag is a placeholder.
     #[inline(never)]
     fn encode_method(&mut self, channel: ChannelId, tag: &Name, exchange: &[u8], key: &[u8]) {
         if !self.consumer_tag.is_clone_of(tag) {
@@ -294,6 +301,7 @@ fn patch<const N: usize>(bytes: &mut [u8], at: usize, value: [u8; N]) {
 fn strip_short_string<'a>(bytes: &'a [u8], expected: &[u8]) -> Option<&'a [u8]> {
     let (length, rest) = bytes.split_first()?;
     let (found, rest) = rest.split_at_checked(usize::from(*length))?;
+    // Two empty strings, as for the default exchange, match without a memory comparison.
     (found.is_empty() && expected.is_empty() || found == expected).then_some(rest)
 }
 

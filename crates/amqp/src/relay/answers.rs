@@ -2,6 +2,10 @@
 //!
 //! A publish has a *number*, which counts from the opening of the channel, and in confirm mode a
 //! *sequence number*, which counts from `confirm.select`.
+//!
+//! The *relay* forwards a client's connection to the leader of its virtual host. It learns the
+//! outcome of each publish from the leader's *progress* records, and compares them with the
+//! confirms and returns that it has *passed*, that is, forwarded to the client.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -22,7 +26,8 @@ pub(super) struct Answers {
     /// The client has the confirms up to this sequence number, and those in `confirmed_ahead`.
     confirmed: u64,
     confirmed_ahead: BTreeSet<u64>,
-    /// Refused publishes, in ascending order, whose nacks the client may lack.
+    /// Ranges of refused publishes, in ascending order, whose nacks the client may not have
+    /// received.
     nacked: VecDeque<Outcome>,
     /// The outcomes of the publishes up to this number may be unknown.
     unknown_through: u64,
@@ -32,10 +37,13 @@ pub(super) struct Answers {
     returns_passed: u64,
     /// The frames of returned publishes that the client lacks, each with its return's number.
     returns: VecDeque<(u64, Vec<u8>)>,
+    /// The total size of the frames in `returns`.
     pub(super) return_bytes: usize,
 }
 
 impl Answers {
+    /// Creates the state after a planned change of leader. `sent` lists the confirms that the
+    /// previous leader has sent.
     pub(super) fn after_move(state: &ChannelState, sent: Option<&SentConfirms>) -> Self {
         let progress = &state.progress;
         Self {
@@ -61,6 +69,8 @@ impl Answers {
     ) {
         let known = publishes.executed;
         let executed = progress.publishes;
+        // The leader no longer records the outcomes up to `forgotten`. Any of them that the relay
+        // has not seen yet are lost.
         if progress.forgotten > known {
             self.unknown_through = self.unknown_through.max(progress.forgotten);
         }
@@ -121,6 +131,7 @@ impl Answers {
             return;
         }
         self.confirmed = sequence;
+        // Advance over the out-of-order confirms that are now covered or contiguous.
         while let Some(&next) = self.confirmed_ahead.first()
             && next - 1 <= self.confirmed
         {
@@ -154,7 +165,8 @@ impl Answers {
         }
     }
 
-    /// Writes the returns that the client lacks, or nothing if one of them is not kept.
+    /// Writes the returns that the client has not received. Fails if the frames of a returned
+    /// message are no longer available.
     pub(super) fn write_returns(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
         if self.returned > self.returns_passed + self.returns.len() as u64 {
             return Err("a returned message was lost");
@@ -179,8 +191,8 @@ impl Answers {
         Ok(())
     }
 
-    /// Writes the confirms that the client lacks for the publishes up to number `executed`, or
-    /// nothing if the outcome of one is unknown.
+    /// Writes the confirms that the client has not received, for the publishes up to number
+    /// `executed`. Fails if the outcome of one of those publishes is unknown.
     pub(super) fn write_confirms(
         &mut self,
         channel: u16,
@@ -193,12 +205,13 @@ impl Answers {
             if number <= self.unknown_through {
                 return Err("the outcome of a publish is unknown");
             }
+            // Find the longest range from `number` in which all publishes have the same outcome.
             let (is_accepted, last) = match self.nacked.front() {
                 Some(nacked) if nacked.first <= number => (false, nacked.last),
                 Some(nacked) => (true, nacked.first - 1),
                 None => (true, executed),
             };
-            self.write_run(channel, last.min(executed) - offset, is_accepted, out);
+            self.write_confirm_range(channel, last.min(executed) - offset, is_accepted, out);
         }
         Ok(())
     }
@@ -209,13 +222,19 @@ impl Answers {
         if let Some(offset) = self.confirm_offset
             && self.number_of(self.confirmed) < received
         {
-            self.write_run(channel, received - offset, false, out);
+            self.write_confirm_range(channel, received - offset, false, out);
         }
     }
 
     /// Writes one confirm that covers the next publishes up to sequence number `last`. It ends
     /// before a publish that is already confirmed.
-    fn write_run(&mut self, channel: u16, last: u64, is_accepted: bool, out: &mut Vec<u8>) {
+    fn write_confirm_range(
+        &mut self,
+        channel: u16,
+        last: u64,
+        is_accepted: bool,
+        out: &mut Vec<u8>,
+    ) {
         let delivery_tag = self
             .confirmed_ahead
             .first()
@@ -234,6 +253,7 @@ impl Answers {
             })
         };
         write_method(channel, &method, out);
+        // The range starts at the first unconfirmed publish, so it is recorded as cumulative.
         self.pass_confirm(delivery_tag, true);
     }
 }

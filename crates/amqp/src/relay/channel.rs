@@ -1,5 +1,11 @@
 //! The relay's state for one channel. An *opening* is one use of a channel number, from the
 //! client's `channel.open` to the end of the closing handshake.
+//!
+//! The *relay* forwards a client's connection to the leader of its virtual host, and *keeps* copies
+//! of input to send again if that leader crashes. The leader's *progress* records say how much
+//! input its shard has executed. An `order` is a position in the client's input. A request is
+//! *complete* when the client has its reply or, if it has none, when it is known to be executed. A
+//! delivery is *stale* if it came from a leader that has crashed.
 #![expect(
     clippy::wildcard_enum_match_arm,
     reason = "all other methods are requests or their replies"
@@ -21,6 +27,7 @@ use crate::suspended::SentConfirms;
 #[derive(Debug, Default)]
 pub(super) struct Channel {
     pub(super) number: u16,
+    /// The serial number of this opening among all those of the connection.
     pub(super) opening: u64,
     /// The position of the client's `channel.open` in its input, while that is unanswered.
     pub(super) open_order: Option<u64>,
@@ -35,6 +42,7 @@ pub(super) struct Channel {
     /// Why the channel cannot be rebuilt. Its input is then not kept.
     pub(super) unresumable_reason: Option<&'static str>,
     pub(super) publishes: Publishes,
+    /// The publisher confirms and returns that the client has yet to receive.
     pub(super) answers: Answers,
     pub(super) requests: Requests,
     pub(super) settings: Settings,
@@ -49,6 +57,7 @@ pub(super) struct Channel {
     pub(super) publishes_before_reply: u64,
 }
 
+/// The party that sent the client a `channel.close`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Closer {
     Leader,
@@ -76,6 +85,8 @@ impl Channel {
         }
     }
 
+    /// Creates the channel from the state that was handed over in a *move*, a planned change of
+    /// leader.
     pub(super) fn after_move(state: &ChannelState, confirms: Option<&SentConfirms>) -> Self {
         let progress = &state.progress;
         // The relay lacks the publishes of a transaction that was open during the move. A start
@@ -142,6 +153,8 @@ impl Channel {
         self.requests = Requests::default();
     }
 
+    /// Returns the memory of the kept input. An unanswered `channel.open` counts as the size of
+    /// this struct, so that the limit on kept input also covers pending channels.
     #[inline]
     pub(super) fn usage(&self) -> Usage {
         let logs = self.publishes.log.complete_bytes() + self.requests.log.complete_bytes();
@@ -161,7 +174,8 @@ impl Channel {
         self.requests.log.shrink();
     }
 
-    /// Follows a frame from the client, other than `channel.open`. Returns whether the leader gets it.
+    /// Tracks a frame from the client, other than `channel.open`. Returns whether to forward it to
+    /// the leader.
     #[inline]
     pub(super) fn on_input(
         &mut self,
@@ -185,7 +199,8 @@ impl Channel {
         true
     }
 
-    /// Keeps the publishes of the simple form at the start of `bytes`, and returns their length.
+    /// Keeps the complete publishes at the start of `bytes` that have at most one body frame each.
+    /// Advances `order` for each publish, and returns their total length in bytes.
     #[inline]
     pub(super) fn on_publishes(&mut self, bytes: &[u8], frame_max: u32, order: &mut u64) -> usize {
         let is_open = self.closed_by.is_none() && self.close_order.is_none();
@@ -205,6 +220,7 @@ impl Channel {
         length
     }
 
+    /// Tracks the closing handshake. Returns whether to forward the frame to the leader.
     fn on_input_while_closing(&mut self, frame: Frame<'_>, order: u64, out: &mut Vec<u8>) -> bool {
         let is_local = self.closed_by == Some(Closer::Relay);
         match method_of(frame) {
@@ -220,6 +236,8 @@ impl Channel {
         write_method(self.number, &Method::ChannelCloseOk(ChannelCloseOk {}), out);
     }
 
+    /// Tracks a method other than `basic.publish`; `None` stands for one that cannot be decoded.
+    /// Returns whether to forward it to the leader.
     fn on_method(&mut self, method: Option<Method<'_>>, bytes: &[u8], order: u64) -> bool {
         match method {
             Some(Method::BasicAck(m)) => return self.settle(m.delivery_tag, m.multiple, order),
@@ -239,8 +257,9 @@ impl Channel {
         true
     }
 
-    /// Whether a client with stale deliveries has cancelled all its consumers. If it then returns
-    /// everything, the leader must know, or the close would count as a failed delivery.
+    /// Whether a client with stale deliveries has cancelled all its consumers. If such a client
+    /// requeues all its deliveries, that nack must reach the leader. Otherwise closing the channel
+    /// would count as a failed delivery of those messages.
     fn is_ending_after_crash(&self) -> bool {
         if !self.deliveries.has_stale() || self.transaction.is_some() {
             return false;
@@ -414,6 +433,7 @@ impl Channel {
         self.publishes.drop_through(self.publishes.executed);
     }
 
+    /// Applies the leader's record of how many publishes and requests it has executed.
     pub(super) fn record_progress(&mut self, progress: &ChannelProgress) {
         self.is_recorded = true;
         if self.closed_by.is_some() || self.unresumable_reason.is_some() {

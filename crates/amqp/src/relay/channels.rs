@@ -1,4 +1,5 @@
-//! The channels of a connection, and the memory that they hold.
+//! The channels of a relayed connection, and the memory of the input that they keep for resending
+//! after a leader's crash. An *opening* is one use of a channel number, from open to close.
 //!
 //! A client may open a channel again before its close is answered, so a number can have several
 //! openings. Input belongs to the newest, and output to the oldest.
@@ -21,12 +22,14 @@ pub(super) struct Channels {
 /// Bytes of kept input.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
+    /// The memory of complete publishes and requests.
     pub(super) complete: usize,
     /// The frames of incomplete publishes.
     pub(super) incomplete: usize,
 }
 
 impl Usage {
+    /// Updates the totals after one channel's usage has changed from `before` to `after`.
     #[inline]
     fn replace(&mut self, before: Self, after: Self) {
         self.complete = self.complete + after.complete - before.complete;
@@ -46,6 +49,7 @@ impl Channels {
         {
             self.usage.replace(Usage::default(), channel.usage());
             if openings.is_empty() {
+                // Most numbers have only one opening, so avoid the larger default allocation.
                 openings.reserve_exact(1);
             }
             openings.push_back(channel);

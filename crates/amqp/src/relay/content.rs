@@ -62,8 +62,9 @@ pub(super) fn channel_of(bytes: &[u8], id: [u8; 4]) -> Option<u16> {
     (kind == METHOD && method == id).then_some(u16::from_be_bytes([high, low]))
 }
 
-/// The length of the message at the start of `bytes`, if it is whole and has the simple form: the
-/// method with those four `id` bytes, a header and at most one body frame, all on that channel.
+/// Returns the length of the message at the start of `bytes`, if it is complete and *simple*. A
+/// simple message consists of the method identified by `id`, a content header and at most one body
+/// frame, all on `channel`.
 #[inline]
 pub(super) fn simple_message_length(
     bytes: &[u8],
@@ -133,7 +134,8 @@ pub(super) fn method_of(frame: Frame<'_>) -> Option<Method<'_>> {
     Method::decode(MethodId { class, method }, reader.rest()).ok()
 }
 
-/// Decodes the first of some whole frames. Returns its channel, its method and the other frames.
+/// Decodes the method frame at the start of `frames`. Returns its channel, its method and the
+/// remaining frames.
 #[inline]
 pub(super) fn first_method(frames: &[u8]) -> Option<(u16, Method<'_>, &[u8])> {
     let Split::Whole(frame, length) = frame::split(frames, u32::MAX) else {

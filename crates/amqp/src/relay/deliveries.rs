@@ -1,5 +1,8 @@
 //! The delivery tags of one channel. A tag is *stale* if its delivery came before a leader's crash:
 //! that message was requeued, and the current leader does not know the tag.
+//!
+//! The relay, which forwards a connection to the leader, uses this state to recognize settlements
+//! (acks, nacks and rejects) of stale tags. It stores only counts, not the tags.
 
 use menzil_core::resume::ChannelState;
 
@@ -12,7 +15,7 @@ pub(super) struct Deliveries {
     stale_through: u64,
     /// An upper bound on the stale deliveries that the client has yet to settle.
     stale_unsettled: u64,
-    /// The number of crashes that left those deliveries.
+    /// The number of crashes whose stale deliveries may still be unsettled.
     stale_batches: u64,
 }
 
@@ -28,6 +31,8 @@ pub(super) enum Settlement {
 }
 
 impl Deliveries {
+    /// Creates the state after a planned change of leader, which leaves all tags valid. If the
+    /// channel had unfinished work, every delivery so far is assumed to be unsettled.
     pub(super) fn after_move(state: &ChannelState) -> Self {
         Self {
             last_tag: state.last_tag,
@@ -40,6 +45,7 @@ impl Deliveries {
         }
     }
 
+    /// Records deliveries up to `last_tag`, of which `unsettled` need an acknowledgement.
     #[inline]
     pub(super) fn deliver(&mut self, last_tag: u64, unsettled: u64) {
         self.last_tag = last_tag;
@@ -58,6 +64,7 @@ impl Deliveries {
             return Settlement::Stale;
         }
         if multiple {
+            // A cumulative settlement of a current tag also covers all stale tags, which are lower.
             self.forget_stale();
         }
         let remaining =
@@ -67,9 +74,9 @@ impl Deliveries {
         Settlement::Current(settled)
     }
 
-    /// Handles tag 0 with `multiple`. Tag 0 does not tell whether the client has seen the
-    /// deliveries that followed a crash, so one such frame for each crash is taken to mean the
-    /// deliveries that the crash left.
+    /// Handles tag 0 with `multiple`, which settles everything that the client has received. The
+    /// client may not have seen the deliveries that followed a crash. For each crash, one such
+    /// frame is therefore taken to settle only stale deliveries.
     fn settle_all(&mut self) -> Settlement {
         if self.stale_batches > 0 {
             self.stale_batches -= 1;

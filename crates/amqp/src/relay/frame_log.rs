@@ -1,4 +1,7 @@
 //! A queue of a client's messages as they were received, in one buffer.
+//!
+//! The relay keeps these frames to send them again after a leader's crash. A *message* here is a
+//! request or a publish with its content, and `T` is the caller's data about it.
 
 use std::collections::VecDeque;
 
@@ -38,8 +41,9 @@ impl<T> FrameLog<T> {
         self.items.push_back((length, item));
     }
 
-    /// Adds the whole messages at the start of `bytes` in one copy, and returns their length. `next`
-    /// finds each in the remaining bytes. No message may be incomplete.
+    /// Adds the complete messages at the start of `bytes` in one copy, and returns their total
+    /// length. `next` returns the length and the `T` of the first message in its argument, or
+    /// `None` to stop. The log must not end with an incomplete message.
     #[inline]
     pub(super) fn append_run(
         &mut self,
@@ -59,6 +63,7 @@ impl<T> FrameLog<T> {
     pub(super) fn discard_incomplete(&mut self) {
         let complete = self.bytes.len() - self.incomplete_bytes;
         self.incomplete_bytes = 0;
+        // Copying, unlike truncating, frees the memory of the discarded frames.
         self.bytes = BytesMut::from(self.bytes.get(..complete).unwrap_or_default());
     }
 

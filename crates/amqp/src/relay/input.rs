@@ -2,6 +2,10 @@
 //!
 //! Until the connection is open, every byte is passed on at once. After that only whole frames are,
 //! so that a frame can be dropped or added.
+//!
+//! This is the input side of the *relay*, which forwards a connection to the leader of its virtual
+//! host. To *follow* a frame is to update the relay's state from it, so that the connection can be
+//! *resumed* on another leader. Once that is impossible, input is forwarded without parsing.
 
 use menzil_core::resume::RelayOutput;
 
@@ -35,6 +39,7 @@ impl InputBuffer {
         }
     }
 
+    /// Whether the bytes forwarded to the leader end at a frame boundary.
     pub(super) fn has_passed_whole_frames(&self) -> bool {
         self.passed == 0
     }
@@ -79,6 +84,7 @@ impl AmqpRelay {
         let skipped = self.input.header_missing.min(bytes.len());
         self.input.header_missing -= skipped;
         let mut rest = bytes.get(skipped..).unwrap_or_default();
+        // Each step can disable resumption, so the reason is checked again before the next.
         if self.unresumable_reason.is_none() && !self.input.bytes.is_empty() {
             rest = self.complete_frame(rest, out);
         }
@@ -95,6 +101,7 @@ impl AmqpRelay {
             self.input.finish(Some(&mut out.to_leader));
             out.to_leader.extend_from_slice(rest);
         } else {
+            // During the handshake, the bytes were already forwarded above.
             self.input.finish(None);
         }
     }
@@ -105,8 +112,8 @@ impl AmqpRelay {
         loop {
             match frame::split(&input.bytes, self.frame_bytes_max) {
                 Split::Whole(frame, _) => {
-                    let is_passed = self.on_frame(frame, &input.bytes, &mut out.to_client);
-                    input.finish((is_passed && self.is_open).then_some(&mut out.to_leader));
+                    let should_forward = self.on_frame(frame, &input.bytes, &mut out.to_client);
+                    input.finish((should_forward && self.is_open).then_some(&mut out.to_leader));
                 }
                 Split::Incomplete(needed) if !rest.is_empty() => {
                     let missing = needed.saturating_sub(input.bytes.len());
@@ -128,6 +135,7 @@ impl AmqpRelay {
     /// Follows the whole frames at the start of `bytes`, and passes them on in as few copies as
     /// possible. Returns the other bytes.
     fn follow_whole_frames<'a>(&mut self, bytes: &'a [u8], out: &mut RelayOutput) -> &'a [u8] {
+        // `start..end` covers the frames that have been followed but not forwarded yet.
         let mut start = 0;
         let mut end = 0;
         let is_open = self.is_open;
@@ -135,7 +143,7 @@ impl AmqpRelay {
             to_client,
             to_leader,
         } = out;
-        let mut pass = |start, end| {
+        let mut forward = |start, end| {
             if is_open {
                 to_leader.extend_from_slice(bytes.get(start..end).unwrap_or_default());
             }
@@ -147,7 +155,7 @@ impl AmqpRelay {
                 Split::Whole(frame, length) => {
                     let whole = rest.get(..length).unwrap_or_default();
                     if !self.on_frame(frame, whole, to_client) {
-                        pass(start, end);
+                        forward(start, end);
                         start = end + length;
                     }
                     end += length;
@@ -158,12 +166,13 @@ impl AmqpRelay {
                     self.disable_resumption(INVALID_INPUT);
                 }
             }
-            pass(start, end);
+            forward(start, end);
             return rest;
         }
     }
 
-    /// Follows a run of publishes on one channel, all of which the leader gets. Returns its length.
+    /// Follows consecutive publishes on one channel, all of which are forwarded. Returns their
+    /// length in bytes.
     #[inline]
     fn follow_publishes(&mut self, bytes: &[u8]) -> usize {
         let Some(number) = channel_of(bytes, PUBLISH) else {
@@ -197,6 +206,7 @@ impl AmqpRelay {
             }
             (_, HEARTBEAT, _) => self.disable_resumption(INVALID_INPUT),
             (number, kind, _) => {
+                // Only a publish has frames other than methods.
                 self.has_published |= kind != METHOD;
                 let is_full = self.channels.usage().incomplete > self.incomplete_bytes_max;
                 let follow = |channel: &mut Channel| {
@@ -212,6 +222,8 @@ impl AmqpRelay {
         true
     }
 
+    /// Tracks a `channel.open`. Reusing a number is valid only after its earlier channel was
+    /// closed.
     fn open_channel(&mut self, number: u16) {
         let can_reopen = self.channels.update_newest(number, |earlier| {
             // A client whose own close crossed with the relay's may not send a close-ok.

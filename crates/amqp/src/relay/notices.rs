@@ -53,6 +53,8 @@ impl Notices {
         self.blocked_notify && !self.is_relay_blocking
     }
 
+    /// Blocks the client while the relay waits for a leader. No notice is sent if the leader has
+    /// already blocked it.
     pub(super) fn block(&mut self, now_ms: u64, out: &mut Vec<u8>) {
         if !self.is_blocked() {
             let reason = b"waiting for a leader of the virtual host";
@@ -63,6 +65,7 @@ impl Notices {
         self.is_relay_blocking = true;
     }
 
+    /// Ends the relay's own block, and notifies the client unless the leader still blocks it.
     pub(super) fn unblock(&mut self, out: &mut Vec<u8>) {
         let was_blocking = self.is_relay_blocking;
         self.is_relay_blocking = false;
@@ -74,6 +77,7 @@ impl Notices {
     /// Unblocks the client after a crash, because the next leader assumes that it is not blocked.
     pub(super) fn forget_leader(&mut self, out: &mut Vec<u8>) {
         if self.is_leader_blocking {
+            // Take over the leader's block, so that `unblock` sends the notice.
             self.is_leader_blocking = false;
             self.is_relay_blocking = true;
         }

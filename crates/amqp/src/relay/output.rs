@@ -1,6 +1,10 @@
 //! Splits the leader's output into messages, and passes on the whole ones.
 //!
 //! A message is a heartbeat, or a method with its content. The leader never interleaves messages.
+//!
+//! This is the output side of the *relay*, which forwards a connection to the leader of its virtual
+//! host. Holding back an incomplete message ensures that a leader's crash never leaves the client
+//! in the middle of one. To *follow* a message is to update the relay's state from it.
 
 use super::AmqpRelay;
 use super::content::{DELIVER, Expected, channel_of, first_method, simple_message_length};
@@ -131,9 +135,10 @@ impl AmqpRelay {
         bytes: &'a [u8],
         out: &mut Vec<u8>,
     ) -> &'a [u8] {
+        // `start..end` covers the messages that have been followed but not forwarded yet.
         let mut start = 0;
         let mut end = 0;
-        let mut pass =
+        let mut forward =
             |start, end| out.extend_from_slice(bytes.get(start..end).unwrap_or_default());
         loop {
             end += self.follow_deliveries(bytes.get(end..).unwrap_or_default());
@@ -141,7 +146,7 @@ impl AmqpRelay {
             match buffer.scanner.scan(rest, self.frame_bytes_max) {
                 Scanned::Whole(length) => {
                     if !self.on_message(rest) {
-                        pass(start, end);
+                        forward(start, end);
                         start = end + length;
                     }
                     end += length;
@@ -150,12 +155,13 @@ impl AmqpRelay {
                 Scanned::Incomplete(_) => {}
                 Scanned::Malformed => buffer.is_broken = true,
             }
-            pass(start, end);
+            forward(start, end);
             return rest;
         }
     }
 
-    /// Follows a run of deliveries to one consumer, all of which the client gets. Returns its length.
+    /// Follows consecutive deliveries to one consumer, all of which are forwarded. Returns their
+    /// length in bytes.
     #[inline]
     fn follow_deliveries(&mut self, bytes: &[u8]) -> usize {
         let Some(number) = channel_of(bytes, DELIVER) else {
@@ -175,6 +181,7 @@ impl AmqpRelay {
         }
 
         if let Some((consumer, tag)) = last {
+            // If the client has reused the channel number, output belongs to its oldest open use.
             self.channels.update_oldest(number, |channel| {
                 channel.on_deliveries(consumer, tag, count);
             });
@@ -191,6 +198,7 @@ impl AmqpRelay {
                 self.is_closed = true;
                 self.disable_resumption("the connection is closed");
             }
+            // A notice is forwarded only if it changes whether the client is blocked.
             Some((0, Method::ConnectionBlocked(_), _)) => return self.notices.on_leader(true),
             Some((0, Method::ConnectionUnblocked(_), _)) => return self.notices.on_leader(false),
             Some((0, Method::ConnectionUpdateSecretOk(_), _)) => {

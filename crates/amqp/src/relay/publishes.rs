@@ -1,4 +1,5 @@
-//! The publishes of one channel that may have to be sent again. The first has number 1.
+//! The publishes of one channel that the relay keeps, in order to send them to the next leader
+//! after a crash. Publishes are numbered from 1 in the order of their arrival.
 
 use super::content::Expected;
 use super::frame_log::FrameLog;
@@ -9,6 +10,7 @@ pub(super) struct Publishes {
     /// The latest publishes, each with its position in the client's input. A publish that was too
     /// large to keep has no bytes.
     pub(super) log: FrameLog<u64>,
+    /// The type of frame that must come next on the channel.
     pub(super) expected: Expected,
     /// Whether the incomplete message is too large to keep.
     is_discarding: bool,
@@ -46,7 +48,7 @@ impl Publishes {
         true
     }
 
-    /// Stops keeping the incomplete message, which is still counted.
+    /// Discards the frames of the incomplete message. The message still gets a publish number.
     pub(super) fn discard_incomplete(&mut self) {
         if self.log.incomplete_bytes() > 0 {
             self.log.discard_incomplete();

@@ -1,4 +1,5 @@
-//! The requests of one channel that are not complete, and what each kind needs after a crash.
+//! The incomplete requests of one relayed channel. If the leader crashes, the relay either answers
+//! each request itself or sends it to the next leader; the functions here decide which is possible.
 //!
 //! A request is *complete* when the client has its reply or, if it has none, when it is known to be
 //! executed. Requests complete in order. They are numbered as in `ChannelProgress::requests`.
@@ -50,7 +51,8 @@ impl Requests {
         usize::try_from(self.executed - self.completed).unwrap_or(usize::MAX)
     }
 
-    /// The number of requests up to the `basic.consume` with this tag, if none of them has a reply.
+    /// Counts the requests up to and including the `basic.consume` with this tag. Returns 0 if
+    /// there is no such request, or if it or an earlier request expects a reply.
     pub(super) fn count_through_consume(&self, tag: &[u8]) -> usize {
         let position = self
             .iter()
@@ -77,7 +79,8 @@ impl Requests {
     }
 }
 
-/// Whether the shard replies to a request. An error says why the channel cannot be followed.
+/// Returns whether the leader replies to a request. An error gives the reason why the request makes
+/// it impossible to resume the channel on another leader.
 pub(super) fn has_reply(request: &Method<'_>) -> Result<bool, &'static str> {
     let nowait = match request {
         Method::ConfirmIdentify(_) => return Err(LINK_EXTENSION),
@@ -89,7 +92,7 @@ pub(super) fn has_reply(request: &Method<'_>) -> Result<bool, &'static str> {
         Method::BasicConsume(m) if m.nowait && m.consumer_tag.is_empty() => {
             return Err(UNKNOWN_GENERATED_NAME);
         }
-        Method::QueueDeclare(m) if m.nowait && is_generated(m.queue) => {
+        Method::QueueDeclare(m) if m.nowait && is_server_named(m.queue) => {
             return Err(UNKNOWN_GENERATED_NAME);
         }
         Method::ExchangeDeclare(m) => m.nowait,
@@ -120,6 +123,7 @@ pub(super) fn has_reply(request: &Method<'_>) -> Result<bool, &'static str> {
 pub(super) fn is_reply_to(request: &Method<'_>, reply: &Method<'_>) -> bool {
     let request_id = request.id();
     let reply_id = reply.id();
+    // A reply's method number is that of its request plus one, with two exceptions.
     match reply {
         Method::ExchangeUnbindOk(_) => matches!(request, Method::ExchangeUnbind(_)),
         Method::BasicGetEmpty(_) => matches!(request, Method::BasicGet(_)),
@@ -155,11 +159,12 @@ pub(super) fn known_reply<'a>(request: &Method<'a>) -> Option<Method<'a>> {
     })
 }
 
-/// Whether an executed request may be executed again, followed by those after it. A queue that gets
-/// a second generated name must not have been used by a later request.
+/// Whether it is safe to execute a request a second time. `is_last` says that no later request was
+/// executed. Declaring a server-named queue again generates another name, which is safe only if no
+/// later request can have used the first name.
 pub(super) fn is_repeatable(request: &Method<'_>, is_last: bool) -> bool {
     match request {
-        Method::QueueDeclare(m) => is_last || !is_generated(m.queue),
+        Method::QueueDeclare(m) => is_last || !is_server_named(m.queue),
         Method::BasicGet(m) => !m.no_ack,
         Method::ExchangeDeclare(_)
         | Method::ExchangeBind(_)
@@ -170,7 +175,7 @@ pub(super) fn is_repeatable(request: &Method<'_>, is_last: bool) -> bool {
     }
 }
 
-fn is_generated(queue: &[u8]) -> bool {
+fn is_server_named(queue: &[u8]) -> bool {
     strip_line_breaks(queue).is_empty()
 }
 

@@ -2,6 +2,10 @@
 //!
 //! Input that is sent again gets numbers above all progress so far, and a `channel.open` gets a new
 //! opening. If the next leader crashes too, old progress therefore covers none of it.
+//!
+//! The relay, which forwards the connection, *keeps* copies of the client's publishes and requests.
+//! A leader's *progress* counts those that its shard has executed. An *opening* is one use of a
+//! channel number, from open to close, and has a serial number of its own.
 
 use std::collections::VecDeque;
 
@@ -42,6 +46,7 @@ impl AmqpRelay {
             return Err("the connection was not open yet");
         }
 
+        // The old leader's incomplete message never reached the client, and is dropped.
         self.output = OutputBuffer::default();
         self.input.forget_leader();
         let mut state = ClientState {
@@ -58,11 +63,12 @@ impl AmqpRelay {
 
         if self.has_client_closed || self.is_client_gone {
             for channel in &mut state.channels {
-                channel.consumers.retain(loses_nothing);
+                channel.consumers.retain(is_safe_without_client);
             }
         }
         self.assign_new_openings(&mut remaining);
 
+        // Input that was waiting for the old leader is replaced by the kept copies.
         out.to_leader.clear();
         self.write_kept_input(&remaining, &mut out.to_leader);
         for channel in remaining {
@@ -109,8 +115,10 @@ impl AmqpRelay {
     }
 }
 
-/// Finishes the openings of one number that the shard has closed, and resumes the next. Later ones
-/// were not executed, and are sent again whole. Returns the state of an open channel.
+/// Resumes one channel number. Openings that the shard has closed are finished, and the next
+/// opening is resumed. Any later openings were not executed, so all their input is sent again.
+/// Returns the state to restore, or `None` if the channel is closed. An error closes the
+/// connection.
 fn resume_openings(
     openings: &mut VecDeque<Channel>,
     out: &mut Vec<u8>,
@@ -137,6 +145,8 @@ fn resume_openings(
         if channel.has_ended() {
             continue;
         }
+        // The relay answers `channel.flow` and `access.request` only for the resumed opening, and
+        // keeps no copy of them, so a later opening would never get those replies.
         let has_own_replies = |later: &Channel| later.flows + later.access_requests > 0;
         let is_open = channel.closed_by.is_none();
         if (!is_open && !openings.is_empty()) || openings.iter().any(has_own_replies) {
@@ -270,6 +280,7 @@ impl Channel {
         Ok(())
     }
 
+    /// Returns the state from which the next leader restores the channel.
     fn state(&self) -> ChannelState {
         let settings = &self.settings;
         let publishes = self.publishes.executed;
@@ -280,7 +291,7 @@ impl Channel {
         };
         let mut consumers = settings.consumers();
         if self.close_order.is_some() {
-            consumers.retain(loses_nothing);
+            consumers.retain(is_safe_without_client);
         }
 
         ChannelState {
@@ -335,8 +346,9 @@ impl Channel {
     }
 }
 
-/// Whether a consumer whose client no longer reads can continue without a loss of messages.
-fn loses_nothing(consumer: &ConsumerState) -> bool {
+/// Whether a consumer whose client no longer reads can continue without a loss of messages. A
+/// `no_ack` consumer cannot, because its messages are removed when they are sent.
+fn is_safe_without_client(consumer: &ConsumerState) -> bool {
     !consumer.no_ack || consumer.queue.as_bytes() == DIRECT_REPLY_TO
 }
 

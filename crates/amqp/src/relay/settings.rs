@@ -1,4 +1,6 @@
 //! The modes, prefetch counts and consumers of one channel, after its completed requests.
+//!
+//! The relay tracks these settings so that the next leader can restore the channel after a crash.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +14,11 @@ use crate::methods::{BasicConsume, BasicQos, Method};
 pub(super) struct Settings {
     pub(super) is_confirming: bool,
     pub(super) is_transactional: bool,
+    /// The prefetch count for consumers that are created from now on; 0 means no limit.
     pub(super) prefetch_next: u64,
+    /// The prefetch count that all consumers of the channel share; 0 means no limit.
     pub(super) prefetch_channel: u64,
+    /// The most recently declared queue, to which an empty queue name refers.
     pub(super) last_queue: Option<Name>,
     /// The consumers by tag, each with a serial number that gives the order of their creation.
     consumers: BTreeMap<Name, (u64, ConsumerState)>,
@@ -21,6 +26,7 @@ pub(super) struct Settings {
 }
 
 impl Settings {
+    /// Restores the settings that were handed over in a planned change of leader.
     pub(super) fn after_move(state: &ChannelState) -> Self {
         let mut settings = Self {
             is_confirming: state.last_confirm.is_some(),

@@ -1,4 +1,7 @@
 //! Evaluation of a filter expression, in SQL's three-valued logic.
+//!
+//! *Work* is an estimate of the processor time spent on one message, counted in steps. It limits
+//! the cost of a client's expression.
 
 use std::cmp::Ordering;
 
@@ -25,7 +28,7 @@ pub(super) const PROPERTY_NAMES: [&str; 13] = [
 /// The priority of a message that has none (AMQP 1.0 §3.2.1).
 const DEFAULT_PRIORITY: u8 = 4;
 
-/// Once a message has taken this many steps, `LIKE` is unknown for it.
+/// After this many steps for one message, `LIKE` stops matching and evaluates to unknown.
 const WORK_MAX: u64 = 1 << 20;
 
 /// After this many steps, application properties are found through an index.
@@ -89,6 +92,7 @@ pub(super) enum Literal {
 impl Literal {
     /// Converts a value. Returns `None` unless the value is of a simple type.
     pub(super) fn of(value: Value<'_>) -> Option<Self> {
+        // The variants are rebuilt because a literal must not borrow from `value`.
         Some(Self::Scalar(match Scalar::from(value) {
             Scalar::Unknown => return None,
             Scalar::Bytes(bytes) => return Some(Self::Bytes(bytes.into())),
@@ -164,6 +168,8 @@ pub(super) struct Subject<'a> {
 }
 
 impl<'a> Subject<'a> {
+    /// Looks up an application property. The search is linear until enough work has been spent to
+    /// justify building a sorted index.
     fn application_property(&mut self, name: &[u8]) -> Option<Value<'a>> {
         let pairs = self.sections.application_properties.pairs();
         if self.work > UNINDEXED_WORK_MAX {
@@ -244,6 +250,7 @@ impl Operator {
                 let decisive = Scalar::Bool(self == Self::Or);
                 match (left, right) {
                     _ if left == decisive || right == decisive => decisive,
+                    // Neither boolean is decisive, so they are equal.
                     (Scalar::Bool(_), Scalar::Bool(_)) => left,
                     _ => Scalar::Unknown,
                 }
@@ -262,6 +269,7 @@ impl Operator {
     /// Applies an arithmetic operator. Returns `None` for operands that are not numbers, for an
     /// overflow and for a division by zero.
     fn calculate(self, left: Scalar<'_>, right: Scalar<'_>) -> Option<Scalar<'static>> {
+        // Division always uses floating point, even for integers.
         if self != Self::Divide
             && let (Scalar::Integer(left), Scalar::Integer(right)) = (left, right)
         {

@@ -1,4 +1,5 @@
-//! The grammar of SQL filter expressions.
+//! A recursive descent parser for SQL filter expressions. Its methods are named after the rules of
+//! this grammar.
 //!
 //! ```text
 //! or         := and ("OR" and)*             and     := not ("AND" not)*
@@ -47,6 +48,7 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
+    /// Formats an error that says what was expected at the position of the next token.
     fn expected(&self, what: &str) -> String {
         error(
             self.rest.first().map_or(0, |(position, _)| *position),
@@ -154,6 +156,7 @@ impl<'a> Parser<'a> {
         })
     }
 
+    /// Parses the parenthesized list of values after `IN`.
     fn choices(&mut self) -> Result<Vec<Expression>, String> {
         self.expect("(")?;
         let mut choices = vec![self.sum()?];
@@ -164,6 +167,7 @@ impl<'a> Parser<'a> {
         Ok(choices)
     }
 
+    /// Parses the pattern after `LIKE`, with its optional `ESCAPE` clause.
     fn pattern(&mut self) -> Result<Vec<Wildcard>, String> {
         // The error is built first, so that it has the position of the pattern.
         let unfinished = self.expected("a character after the last escape character");
@@ -219,6 +223,7 @@ impl<'a> Parser<'a> {
         let Some(sign) = self.operator(&SUMS) else {
             return self.primary();
         };
+        // A unary sign is evaluated as `0 + x` or `0 - x`.
         let zero = Expression::Literal(Literal::Scalar(Scalar::Integer(0)));
         Ok(Expression::Binary(
             sign,

@@ -75,6 +75,7 @@ pub(super) fn tokenize(sql: &str) -> Result<Vec<(usize, Token)>, String> {
     }
 }
 
+/// Reads one token, and advances `rest` past it.
 fn read(rest: &mut &str) -> Result<Token, &'static str> {
     for sign in SIGNS {
         if let Some(after) = rest.strip_prefix(sign) {
@@ -87,6 +88,7 @@ fn read(rest: &mut &str) -> Result<Token, &'static str> {
         quote @ ('\'' | '"') => quoted(rest, quote)
             .map(Token::Text)
             .ok_or("the string has no closing quote"),
+        // Square brackets quote the name of an application property. Brackets in it are doubled.
         '[' => {
             let name = quoted(rest, ']')
                 .ok_or("the name has no closing ]")?
@@ -121,7 +123,8 @@ fn take_while<'a>(rest: &mut &'a str, accepts: impl Fn(char, char) -> bool) -> &
     taken
 }
 
-/// Reads from an opening character to `close`, which is doubled inside.
+/// Reads quoted text from its opening character up to `close`. A doubled `close` stands for one
+/// literal character. Returns `None` if the text is not terminated.
 fn quoted(rest: &mut &str, close: char) -> Option<String> {
     let mut text = String::new();
     let mut after = rest.get(1..)?;
@@ -137,6 +140,7 @@ fn quoted(rest: &mut &str, close: char) -> Option<String> {
     }
 }
 
+/// Reads an integer or a floating-point number. A literal that starts with `0x` is a binary.
 fn number(rest: &mut &str) -> Option<Literal> {
     if let Some(after) = rest.strip_prefix("0x") {
         *rest = after;
@@ -178,6 +182,7 @@ fn word(text: &str) -> Result<Token, &'static str> {
 
     let application = |name: &str| Expression::Application(name.as_bytes().into());
     Ok(Token::Operand(match text.split_once('.') {
+        // A word without a section prefix is `true`, `false` or an application property.
         None => match text.to_ascii_lowercase().parse() {
             Ok(flag) => Expression::Literal(Literal::Scalar(Scalar::Bool(flag))),
             Err(_) => application(text),

@@ -1,4 +1,4 @@
-//! Encodes the `attach` with which the broker answers a client's (AMQP 1.0 §2.7.3).
+//! Encodes the broker's reply to a client's `attach` frame (AMQP 1.0 §2.7.3).
 
 use menzil_amqp1_codec::{Value, code, write_array, write_list, write_map};
 
@@ -106,6 +106,7 @@ pub(super) fn encode_terminus(
     filters: &[u8],
     is_stream: bool,
 ) -> Vec<u8> {
+    // The client's own terminus is repeated unchanged wherever the broker has nothing to add.
     if attach.is_receiver && requested.is_management() {
         return attach.source.to_vec();
     }
@@ -114,13 +115,14 @@ pub(super) fn encode_terminus(
     }
 
     let node_properties = dynamic_node_properties();
+    // A *volatile* source receives direct replies, which are not stored and have no outcomes.
     let capability = if requested.is_volatile {
         VOLATILE
     } else {
         "temporary-queue"
     };
-    let capabilities = encoded(|out| write_array(out, true, [capability]));
-    let outcomes = encoded(|out| write_array(out, true, OUTCOMES));
+    let capabilities = encoded(|out| write_array(out, /* is_symbol */ true, [capability]));
+    let outcomes = encoded(|out| write_array(out, /* is_symbol */ true, OUTCOMES));
 
     let mut fields = [Value::Null; field::COUNT];
     if requested.is_dynamic {
@@ -136,6 +138,7 @@ pub(super) fn encode_terminus(
             fields[field::TARGET_CAPABILITIES] = Value::encoded(&capabilities);
         }
     } else {
+        // Copy the fields from `address` to `dynamic` from the client's request.
         let repeated: [_; field::DYNAMIC + 1] = requested.fields.fields();
         fields[..=field::DYNAMIC].copy_from_slice(&repeated);
     }
@@ -143,6 +146,7 @@ pub(super) fn encode_terminus(
         return encoded(|out| write_list(out, code::TARGET, &fields));
     }
 
+    // Consuming from a stream leaves the message in place, and consuming from a queue removes it.
     fields[field::DISTRIBUTION_MODE] = Value::symbol(if is_stream { "copy" } else { "move" });
     fields[field::FILTER] = Value::encoded(filters);
     if !requested.is_volatile {
@@ -154,7 +158,7 @@ pub(super) fn encode_terminus(
 
 fn dynamic_node_properties() -> Vec<u8> {
     let lifetime = encoded(|out| write_list(out, code::DELETE_ON_CLOSE, &[]));
-    let modes = encoded(|out| write_array(out, true, ["move"]));
+    let modes = encoded(|out| write_array(out, /* is_symbol */ true, ["move"]));
     let entries = [
         (Value::symbol("lifetime-policy"), Value::encoded(&lifetime)),
         (

@@ -1,4 +1,5 @@
-//! Turns a management request into a request of the shard.
+//! Parses an HTTP-style management message into a request for the *shard*, the state machine of the
+//! virtual host. The property `to` holds the path, and `subject` holds the method.
 
 use menzil_amqp1_codec::{Items, Sections, Value, to_table, unescape};
 use menzil_core::{
@@ -29,7 +30,8 @@ fn bad_request(description: impl Into<String>) -> InvalidRequest {
     }
 }
 
-/// Parses a management request. For a request about bindings, it also sets `operation`.
+/// Parses a management request. For a request about bindings, it also sets `operation`. The caller
+/// needs that to build the response.
 pub(super) fn read(
     message: &Sections<'_>,
     operation: &mut Operation,
@@ -45,6 +47,7 @@ pub(super) fn read(
     };
     let (path, query) = to.split_once('?').unwrap_or((to, ""));
     let body = message.value().unwrap_or_default();
+    // A valid path has at most four parts, so a fifth part fails every pattern below.
     let segments: Vec<_> = path.splitn(5, '/').collect();
 
     let request = match (method, segments.as_slice(), body) {
@@ -195,6 +198,7 @@ fn declare_queue(queue: Name, body: Option<Value<'_>>) -> Result<Request, Invali
             auto_delete: entries.flag("auto_delete", false)?,
             nowait: true,
             arguments: entries.arguments()?,
+            // The name is never empty, so no random bits are needed to generate one.
             entropy: 0,
         },
     ))))
@@ -276,6 +280,7 @@ impl Binding {
                 .find(|(key, _)| *key == wanted)
                 .map(|(_, value)| percent_decode_str(value).collect::<Vec<u8>>())
         };
+        // The keys stand for source, destination queue, destination exchange and binding key.
         let names = ["src", "dstq", "dste", "key"].map(find);
         let names_fit = names
             .iter()

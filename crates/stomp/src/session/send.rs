@@ -17,15 +17,19 @@ use crate::transaction::Operation;
 /// Turns the channel's confirms on for each SEND that has a receipt, and off for the others.
 #[derive(Debug, Default)]
 pub(super) struct Confirms {
+    /// A wrapping count of the SEND frames that asked for a receipt.
     number: u32,
     is_on: bool,
 }
 
 impl Confirms {
+    /// Sets the confirm mode for the next publish, and registers the receipt that its confirm
+    /// triggers.
     #[inline]
     pub(super) fn prepare(&mut self, receipt: Option<&[u8]>, broker: &mut impl Broker) {
         if let Some(receipt) = receipt {
             self.number = self.number.wrapping_add(1);
+            // `Broker::set_confirm` gives the confirm a sequence number one above its argument.
             let sequence = u64::from(self.number) + 1;
             broker.outbound(|outbound| outbound.expect_confirm(sequence, receipt));
             broker.set_confirm(Some(self.number));
@@ -45,6 +49,7 @@ impl Session {
         }
 
         let reply_queue = self.reply_queue(frame, broker)?;
+        // The journal stores a large body in chunks, so it is split here.
         let parts: Vec<_>;
         let publish = PublishRef {
             exchange: destination.exchange(&self.config.topic_exchange),
@@ -75,6 +80,7 @@ impl Session {
             return Ok(());
         };
 
+        // In a transaction, the message counts against the size limit and waits for COMMIT.
         let bytes = publish.total_bytes() + receipt.map_or(0, <[u8]>::len) as u64;
         let transaction = self
             .transactions
@@ -113,6 +119,7 @@ impl Session {
     ) -> Result<(), Stop> {
         let declare = match self.declared.get(queue) {
             Some(_) if broker.has_queue(queue) => return Ok(()),
+            // The queue has been deleted, so recreate it based on the earlier declaration.
             Some(first) => redeclaration(frame, first)?,
             None => {
                 let existing = broker.queue_arguments(queue);
@@ -150,6 +157,8 @@ impl Session {
 
     /// Declares a temporary queue, subscribes to it, and returns its generated name.
     fn create_reply_queue(&mut self, tag: Name, broker: &mut impl Broker) -> Result<Name, Stop> {
+        // An earlier attempt of this frame may have declared the queue, and then waited for the
+        // permission to consume from it.
         if self.retry.reply_queue.is_none() {
             let request = Request::QueueDeclare(QueueDeclare {
                 queue: Name::empty(),

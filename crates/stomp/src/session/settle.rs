@@ -1,4 +1,6 @@
 //! Handles ACK, NACK and COMMIT.
+//!
+//! A *settlement* is an ACK or a NACK. The *shard* is the state machine of the virtual host.
 
 use memchr::memrchr;
 use menzil_core::{Rejection, Request};
@@ -22,6 +24,7 @@ impl Session {
     ) -> Result<(), Stop> {
         let settlement = self.settlement_of(frame, requeue, broker)?;
         if let Some(id) = frame.header("transaction") {
+            // A settlement has no content, so it adds only the fixed overhead to the size.
             let transaction = self
                 .transactions
                 .grow(id, 0, self.config.transaction_bytes_max)?;
@@ -34,7 +37,8 @@ impl Session {
         }
         match receipt_of(frame) {
             None => apply(&settlement, broker),
-            // The journal syncs an acknowledgement at once only in a transaction.
+            // A receipt promises that the settlement is on disk. The journal syncs a settlement at
+            // once only in a transaction, so it gets a transaction of its own.
             Some(receipt) => self.apply_all(&[Operation::Settle(settlement)], [receipt], broker),
         }
     }
@@ -59,7 +63,8 @@ impl Session {
             .ok_or_else(|| header_fault("Missing header", "the"))?;
         let message_id =
             parse_message_id(id).ok_or_else(|| header_fault("Invalid header", "a valid"))?;
-        // A delivery tag of an earlier connection would settle another message.
+        // Check the session name too, because a delivery tag from an earlier connection would
+        // settle a different message on this one.
         let find = |outbound: &mut Outbound| {
             let (tag, _) = outbound.subscription(message_id.consumer_tag)?;
             (outbound.session() == message_id.session).then(|| tag.clone())
@@ -107,11 +112,12 @@ impl Session {
         receipts: impl IntoIterator<Item = Box<[u8]>>,
         broker: &mut impl Broker,
     ) -> Result<(), Stop> {
+        // Turn confirms off, because a channel cannot use them together with transactions.
         self.confirms.prepare(None, broker);
         broker.request(Request::TxSelect)?;
         for operation in operations {
             match operation {
-                // The commit reports a refusal.
+                // The result is ignored, because the commit reports a refused message.
                 Operation::Publish { publish, .. } => {
                     broker.publish(&publish.borrowed())?;
                 }
@@ -120,13 +126,15 @@ impl Session {
         }
         broker.outbound(|outbound| outbound.expect_reply(receipts));
         broker.request(Request::TxCommit)?;
+        // This also takes the channel out of transaction mode.
         broker.set_confirm(None);
         Ok(())
     }
 }
 
-/// Whether a NACK counts as a failed delivery. Without the header, it does not count against the
-/// default limit of a quorum queue, which would drop a message although nobody asked for a limit.
+/// Whether a NACK counts as a failed delivery. The header `delivery-failed` decides if it is
+/// present. Otherwise the NACK counts only if the queue has an explicit delivery limit, so that the
+/// default limit of a quorum queue does not drop the message unexpectedly.
 fn reports_failure(frame: &Frame<'_>, consumer_tag: &Name, broker: &mut impl Broker) -> bool {
     if let Some(has_failed) = frame.flag("delivery-failed") {
         return has_failed;
@@ -173,6 +181,7 @@ fn apply(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), Stop> 
         return broker.acknowledge(tags);
     };
 
+    // The shard counts a `Reject` as a failed delivery, but not a `Nack`.
     let method = if *has_failed {
         Rejection::Reject
     } else {

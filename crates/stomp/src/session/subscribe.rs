@@ -38,8 +38,10 @@ impl Session {
             return Err(Fault::fatal("Duplicated subscription identifier", detail).into());
         }
 
-        let is_bound = matches!(destination.kind, Kind::Topic | Kind::Exchange);
-        let queue = match (is_bound, chosen_name(frame)?, durable_id) {
+        // A subscription to a topic or an exchange gets a queue of its own, which is bound to the
+        // exchange. Any other destination names its queue directly.
+        let needs_binding = matches!(destination.kind, Kind::Topic | Kind::Exchange);
+        let queue = match (needs_binding, chosen_name(frame)?, durable_id) {
             (false, ..) => Name::cut(&destination.key),
             (true, Some(name), _) => name,
             (true, None, Some(id)) => durable_name(&destination.key, id),
@@ -47,7 +49,7 @@ impl Session {
         };
         let mut subscription = subscription(mode, queue);
         let request = consume(&tag, &subscription, arguments, broker);
-        if is_bound {
+        if needs_binding {
             let binding = QueueBind {
                 queue: subscription.queue.clone(),
                 exchange: Name::cut(destination.exchange(&self.config.topic_exchange)),
@@ -73,13 +75,14 @@ impl Session {
         broker.request(request)
     }
 
-    /// Cancels the subscriptions to topics and exchanges that the user may no longer make. The shard
-    /// itself cancels those whose queue the user may no longer read.
+    /// Cancels the subscriptions to topics and exchanges whose bindings the user's permissions no
+    /// longer allow. The virtual host itself cancels those whose queue the user may no longer read.
     pub fn review_subscriptions(broker: &mut impl Broker) -> Result<(), Stop> {
         let bindings = broker.outbound(|outbound| outbound.bindings());
         for (consumer_tag, binding) in bindings.unwrap_or_default() {
             let queue = binding.queue.clone();
             if broker.is_forbidden(&Request::QueueBind(binding)) {
+                // Keep a durable queue from being deleted automatically with its consumer.
                 broker.hold_queue(queue.as_bytes());
                 broker.request(cancel(&consumer_tag))?;
                 broker.outbound(|outbound| outbound.cancel_by_server(&consumer_tag));
@@ -106,6 +109,7 @@ fn declare_and_bind(
         broker.permit(request)?;
     }
 
+    // A passive declaration only checks that the exchange exists.
     broker.request(Request::ExchangeDeclare(ExchangeDeclare {
         exchange: binding.exchange.clone(),
         kind: Name::empty(),
@@ -123,6 +127,8 @@ fn declare_and_bind(
 pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result<(), Stop> {
     let durable_id = durable_id(frame)?;
     let tag = consumer_tag_of(frame)?;
+    // The outer `Option` is `None` if there is no subscription, and the inner one if the
+    // subscription is not to a topic.
     let topic_of = |outbound: &mut Outbound| {
         let (_, subscription) = outbound.subscription(tag.as_bytes())?;
         let topic = match &subscription.binding {
@@ -174,6 +180,7 @@ pub(super) fn subscription(mode: AckMode, queue: Name) -> Subscription {
     }
 }
 
+/// Builds the request that starts the subscription's consumer.
 pub(super) fn consume(
     consumer_tag: &Name,
     subscription: &Subscription,
@@ -188,6 +195,7 @@ pub(super) fn consume(
         exclusive: false,
         nowait: false,
         arguments,
+        // The consumer tag is given, so only a direct reply-to address may need random bits.
         entropy: 0,
         reply_entropy: broker.entropy(),
     })
