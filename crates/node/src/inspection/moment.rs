@@ -2,6 +2,9 @@
 //!
 //! A sequence is unique only while one shard driver runs. It is used again after a crash has lost
 //! transient messages, after a restore, and in a queue or virtual host that is created again.
+//!
+//! A *sequence* is an entry's position in its queue. A *shard driver* runs one virtual host, and is
+//! replaced at every restart and every change of leader.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -16,8 +19,11 @@ use crate::driver::shard_driver::ShardDriver;
 /// Identifies a queue, its shard driver and the end of its log at one point in time.
 #[derive(Clone, Copy)]
 pub struct Moment {
+    /// The hash from `queue_key`.
     queue: u64,
+    /// The hash from `driver_key`.
     driver: u64,
+    /// The index of the last fact that had been appended to the log.
     last_fact: u64,
     time_ms: u64,
 }
@@ -42,7 +48,9 @@ impl Moment {
         }
     }
 
-    /// A step of the action that began at this moment, and has sent at most `sent_bytes`.
+    /// Describes the next request of an operator's action, such as a move, that began at this
+    /// moment. `sent_bytes` is the most that the action has sent so far. It is passed on only to a
+    /// new shard driver, which has not seen the earlier requests.
     pub fn step(&self, shard: &ShardDriver, sent_bytes: u64) -> ActionStep {
         ActionStep {
             action: digest(&[self.queue, self.driver, self.last_fact, self.time_ms]),
@@ -59,6 +67,7 @@ impl Moment {
         self.driver == driver_key(shard)
     }
 
+    /// Whether this moment was taken for the given queue.
     pub fn is_of(&self, shard: &ShardDriver, queue: QueueId) -> bool {
         self.queue == queue_key(shard, queue)
     }
@@ -68,6 +77,7 @@ impl Moment {
         if self.driver == driver_key(shard) {
             return true;
         }
+        // With another driver, only a durable entry that was stored before this moment qualifies.
         let stored = entry.stored();
         entry.is_durable()
             && stored.is_some_and(|stored| stored.origin.index <= self.last_fact)
@@ -116,8 +126,9 @@ fn arrival_ms(entry: &PeekedEntry) -> u64 {
         .map_or(0, |arrival| arrival.at)
 }
 
-/// Returns a key for the queue and its virtual host. A cluster never uses a group again. A single
-/// node uses a shard again, but not its fact indexes.
+/// Returns a key for the queue and its virtual host that no later queue has. A cluster never reuses
+/// a group number. A single node reuses shard numbers, but not the fact indexes that identify
+/// queues.
 fn queue_key(shard: &ShardDriver, queue: QueueId) -> u64 {
     let vhost = match shard.marks.leadership() {
         Some(leadership) => leadership.group.0,

@@ -2,6 +2,9 @@
 //!
 //! The shard is locked only to copy entries. Index pages and bodies are read afterwards, so these
 //! functions block and async tasks must not call them.
+//!
+//! A *run* is a bounded group of consecutive entries that are read together. An entry's *sequence*
+//! is its position in the queue, and its *arrival number* ignores its priority.
 
 use std::sync::Arc;
 
@@ -45,7 +48,8 @@ pub struct Peeked {
 }
 
 impl Cursor {
-    /// Reads the next entries: at most `count`, and none only at the end of the queue.
+    /// Reads at most `count` further entries, and advances the cursor. The result is empty only at
+    /// the end of the queue.
     pub fn next_run(&mut self, count: usize) -> Vec<Peeked> {
         let mut entries = self.entries(count.min(RUN_MESSAGES_MAX));
         truncate_to_run(&mut entries);
@@ -68,8 +72,10 @@ impl Cursor {
         run_of_all_states(&self.shard, self.queue, Sequence(first)).unwrap_or_default()
     }
 
-    /// The entries, with an empty message in place of each that has not expired.
+    /// Pairs the entries with empty placeholder messages instead of reading them. An expired entry
+    /// gets no message.
     pub(crate) fn unread(&self, entries: Vec<PeekedEntry>) -> Vec<Peeked> {
+        // Two zero bytes are the AMQP encoding of no properties.
         let empty = Arc::new(Message::copied(b"", b"", &[0, 0], b""));
         let now = self.shard.now_ms(&self.node);
         entries
@@ -92,6 +98,7 @@ impl Cursor {
     /// The channels that hold these unacknowledged entries. `sequences` must be ascending.
     pub fn holders(&self, sequences: &[Sequence]) -> Vec<Holder> {
         let mut holders = Vec::new();
+        // The shard searches in parts, so that it is locked only briefly each time.
         let mut from = 0;
         while holders.len() < sequences.len()
             && let Some((found, next)) = self
@@ -114,6 +121,8 @@ impl Cursor {
         slice.map(menzil_core::QueueSlice::open).unwrap_or_default()
     }
 
+    /// Reads the messages of the entries. Expired messages are left out, unless they are
+    /// unacknowledged.
     pub(crate) fn read(&self, entries: Vec<PeekedEntry>) -> Vec<Peeked> {
         let mut run = read(&self.node, &self.shard, entries, self.body_bytes);
         if self.state != EntryState::Unacknowledged {
@@ -148,7 +157,8 @@ pub struct StreamMessage {
     pub offset: u64,
     /// When it was appended.
     pub time_ms: u64,
-    /// `None` if it cannot be read. It then also stands for the offsets since the previous one.
+    /// The message, or `None` if it cannot be read. In that case, this item stands for all offsets
+    /// since the previous item.
     pub message: Option<Arc<Message>>,
     /// Whether a read that starts behind this message would decompress its batch again.
     pub is_within_batch: bool,
@@ -172,6 +182,7 @@ pub fn stream_messages<'a>(
     let from = first.from;
     let runs = std::iter::successors(Some(first), move |run: &StreamRun| {
         let (last, _) = run.entries.last()?;
+        // The sequence of a stream's entry is the offset after its last message.
         browse(StartOffset::Offset(last.sequence.0))
     });
     let messages = runs
@@ -255,6 +266,7 @@ pub fn durable_messages<'a>(
     let runs = std::iter::from_fn(move || {
         let mut run = run_of_all_states(shard, queue, first)?;
         let head = run.first()?;
+        // Stop at the first new entry, unless older entries of a lower priority may follow it.
         if head.arrival() >= end && !head.has_priority() {
             return None;
         }
@@ -288,6 +300,8 @@ fn run_of_all_states(
         entries.extend(slice?.open());
     }
     entries.sort_by_key(PeekedEntry::sequence);
+    // `behind` counts the later entries of one state. Raise it to cover those of other states, so
+    // that the caller does not take an entry for the last one.
     for (behind, entry) in (0..).zip(entries.iter_mut().rev()) {
         entry.behind = entry.behind.max(behind);
     }
@@ -332,6 +346,7 @@ fn read_checked(
         let Some(wanted) = entry.stored() else {
             continue;
         };
+        // If a large body is stored in chunks and only its start is needed, skip the other chunks.
         if wanted.chunks.count > 0 && !wanted.is_paged() && body_bytes < entry.body_bytes() {
             let start = read_start(node, shard, &wanted, body_bytes);
             found.insert(wanted.sequence, start);

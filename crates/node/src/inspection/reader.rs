@@ -1,11 +1,13 @@
 //! The memory budget of the requests that read messages for an operator.
 //!
-//! A [`Reader`] loads messages only during its turn, and ends the turn by stating how many bytes it
-//! keeps. It keeps nothing while it waits for a turn, so readers cannot block each other for ever.
+//! Each request has a [`Reader`]. A *turn* is its permission to load messages once. It ends the
+//! turn by stating how many bytes it *keeps* in memory. It keeps nothing while it waits for a turn,
+//! so readers cannot block each other for ever. A *share* is the memory allowed to one user. The
+//! response to a slow client can be *evicted*: it is ended to free its memory.
 //!
-//! Invariant: all readers together keep at most two shares, and what two turns have loaded. What one
-//! user keeps never makes another user wait. Responses that have the only copy of their messages
-//! cannot be ended, so they have a separate limit of the same size.
+//! Invariant: all readers together keep at most two shares, plus what two turns have loaded. What
+//! one user keeps never makes another user wait. A response that has the only copy of its messages
+//! cannot be evicted, so such responses have a separate limit of the same size.
 
 mod ledger;
 
@@ -35,7 +37,7 @@ const EVICTION_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The ledger grants at most this many turns at a time.
 const TURNS_MAX: usize = 2;
 
-/// Memory belongs to the process, so its nodes have one ledger.
+/// The accounts of all readers. It is global, because nodes in one process share its memory.
 static LEDGER: Mutex<Ledger> = Mutex::new(Ledger::new());
 
 /// One thread for each turn. glibc keeps freed memory in the arena of the thread that allocated it,
@@ -52,6 +54,7 @@ static THREADS: LazyLock<Option<Runtime>> = LazyLock::new(|| {
 pub struct Reader {
     node: Arc<Node>,
     user: Name,
+    /// The key of this reader's account in the ledger.
     number: u64,
     created_at: Instant,
     granted: Arc<Notify>,
@@ -87,7 +90,8 @@ impl Reader {
         self.created_at.elapsed()
     }
 
-    /// Waits for a turn, unless it has one. The caller must have dropped what it kept.
+    /// Waits for a turn, unless the reader already has one. The caller must first drop the messages
+    /// of its previous turn.
     pub async fn take_turn(&self) -> Result<(), Stopping> {
         let watermark = self.node.alarms.reading().memory_limit;
         let share = (watermark / SHARES_PER_WATERMARK).clamp(SHARE_BYTES_MIN, SHARE_BYTES_MAX);
@@ -105,7 +109,7 @@ impl Reader {
         Err(Stopping)
     }
 
-    /// Ends the turn, if it has one. From now on the reader keeps this many bytes.
+    /// Ends the reader's turn, if it has one, and records that it keeps `bytes` in memory.
     pub fn keep(&self, bytes: u64) {
         LEDGER.lock().keep(self.number, bytes);
     }
@@ -152,7 +156,8 @@ impl Reader {
     }
 }
 
-/// As [`tokio::task::spawn_blocking`], but on the threads for turns if the reader has one.
+/// Runs blocking work like [`tokio::task::spawn_blocking`]. If the reader has a turn, the work runs
+/// on the dedicated reader threads.
 pub fn spawn_blocking<T: Send + 'static>(
     reader: Option<Arc<Reader>>,
     work: impl FnOnce() -> T + Send + 'static,
@@ -169,6 +174,7 @@ pub fn spawn_blocking<T: Send + 'static>(
     threads.spawn_blocking(move || {
         // The turn lasts as long as the work, even if the request is cancelled.
         let _reader = reader;
+        // The work uses the caller's runtime, because the reader runtime has no timers or I/O.
         let _entered = current.enter();
         work()
     })

@@ -3,6 +3,9 @@
 //! Invariant: a selection contains no message that arrived after it began, so work on it ends even
 //! if it adds messages to the same queue. With its `ready` ranges, it also contains no message that
 //! a consumer had then.
+//!
+//! A *run* is the group of consecutive messages that one read returns. An entry's *sequence* is its
+//! position in the queue, and its *arrival number* ignores its priority.
 
 use std::sync::Arc;
 
@@ -34,13 +37,14 @@ pub struct Selection {
     /// The arrival number, or the offset, of the first message that is too new.
     pub end: u64,
     pub began: Moment,
-    /// Only the entries in these ascending ranges, which were ready at the beginning.
+    /// If set, restricts the selection to these ascending ranges of entries, which were ready when
+    /// it began.
     pub ready: Option<Arc<[Range]>>,
     /// Whether an entry stays selected when it is delivered, or begins to wait for a retry.
     pub includes_delivered: bool,
-    /// If false, the selected messages may be empty.
+    /// Whether the contents of messages are needed. If not, empty placeholders may be returned.
     pub needs_messages: bool,
-    /// Only these entries, in ascending order.
+    /// If set, restricts the selection to these entries, which are in ascending order.
     pub ids: Option<Arc<[Sequence]>>,
     pub is_wanted: Arc<Predicate>,
 }
@@ -90,7 +94,8 @@ impl Selection {
         } else {
             self.read_queue()
         };
-        // A stream is read by its name, which may now belong to another.
+        // The check follows the read, because a stream is read by its name, which may now belong to
+        // another stream.
         self.exists().then_some(run)
     }
 
@@ -109,6 +114,7 @@ impl Selection {
                     .then(|| entry.last_sequence_of_priority());
                 break;
             }
+            // `behind` is the number of entries that follow this one.
             run.next = (entry.behind > 0).then(|| entry.sequence());
             if self.was_ready(entry) {
                 self.examine(Some(peeked), &mut run);
@@ -188,6 +194,7 @@ impl Selection {
             run.skipped += 1;
             return;
         };
+        // After a restart or a change of leader, the sequence may belong to another message.
         if !self.began.recognizes(&self.cursor.shard, &entry) {
             run.has_unrecognized = true;
             run.skipped += 1;
@@ -204,7 +211,8 @@ impl Selection {
 
         let counted = entry.counted_properties(&message);
         if (self.is_wanted)(&message, counted.as_deref(), entry.body_bytes()) {
-            // Only an entry that was returned can have annotations.
+            // Only an entry that a consumer has returned can have annotations, and such an entry
+            // has properties with a delivery count.
             let message = if counted.is_some() && self.needs_messages {
                 self.annotated(&entry, message)
             } else {
@@ -221,6 +229,8 @@ impl Selection {
         annotated.map_or(message, Arc::new)
     }
 
+    /// Whether the entry is still in the queue and has not expired. This distinguishes an
+    /// unreadable message from one that was consumed meanwhile.
     fn is_still_selected(&self, entry: &PeekedEntry) -> bool {
         let mut cursor = self.cursor.clone();
         let sequence = entry.sequence();
@@ -268,6 +278,7 @@ impl Selection {
                         None => message,
                     };
                     bytes += message.total_bytes();
+                    // A stream's message has no delivery counts, and is always durable.
                     if (self.is_wanted)(&message, None, message.body_bytes()) {
                         run.select(position, message, true);
                     }

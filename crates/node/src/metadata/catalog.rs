@@ -2,6 +2,9 @@
 //!
 //! Readers take a snapshot of the [`Catalog`] and never wait. Invariant: a change is made on a
 //! draft, written as one journal record, and visible only once that record is committed.
+//!
+//! The catalog consists of sections. A `Section<N, T>` maps keys of `N` names to entries of type
+//! `T`, and remembers which keys have changed. With `N` of 0, it holds at most one entry.
 
 pub mod audit;
 pub mod cluster;
@@ -34,21 +37,21 @@ pub struct Catalog {
     /// In a cluster, deleted users with the ascending numbers of their deletions.
     pub(crate) deleted_users: Section<1, u64>,
     pub user_limits: Section<1, Limits>,
-    /// By user and virtual host. `None` revokes the implicit permissions of a user from the
-    /// settings.
+    /// The permissions, keyed by user and virtual host. An entry of `None` revokes the implicit
+    /// permissions of a user from the settings.
     pub permissions: Section<2, Option<Permission>>,
-    /// By user, virtual host and exchange.
+    /// The topic permissions, keyed by user, virtual host and exchange.
     pub topic_permissions: Section<3, TopicPermission>,
     /// Virtual hosts by name. One from the settings has an entry only after it was modified.
     pub(crate) vhosts: Section<1, VirtualHost>,
-    /// By virtual host, component and name.
+    /// The runtime parameters, keyed by virtual host, component and name.
     pub parameters: Section<3, Value>,
     /// The state of shovels and upstreams, under the key of their parameter.
     pub links: Section<3, link::LinkState>,
     pub global_parameters: Section<1, Value>,
-    /// By virtual host and name.
+    /// The ingest rules, keyed by virtual host and name.
     pub ingest_rules: Section<2, IngestRule>,
-    /// Deleted virtual hosts whose collections the sink may still have.
+    /// Deleted virtual hosts whose collections may still exist in the document database.
     pub deleted_collections: Section<1, ()>,
     /// Definitions that are being imported, for the next start to finish.
     pub import: Section<0, String>,
@@ -58,7 +61,7 @@ pub struct Catalog {
     pub members: Section<1, cluster::Member>,
     /// The names of former members, by the same key.
     pub removed: Section<1, String>,
-    /// In a cluster, all virtual hosts.
+    /// The Raft group of each virtual host. It is empty on a single node.
     pub groups: Section<1, cluster::Group>,
     pub cluster: Section<0, cluster::ClusterEntry>,
     pub tokens: Section<1, cluster::JoinToken>,
@@ -186,6 +189,7 @@ impl Catalog {
 
     /// Converts all entries to facts.
     fn into_facts(mut self) -> Vec<Fact> {
+        // Mark every entry as changed, so that `take_changes` returns all of them.
         for (_, stored) in self.sections() {
             stored.touch_all();
         }

@@ -1,4 +1,7 @@
 //! The ingest rules in effect: those of the settings, and those of the catalog.
+//!
+//! An *ingest rule* selects messages to store as documents in a *collection*. A rule is *suspended*
+//! while its creator lacks the permissions to consume those messages.
 
 use std::borrow::{Borrow, Cow};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +18,7 @@ use crate::feature_level;
 use crate::metadata::catalog::Catalog;
 use crate::metadata::catalog::link::INGEST_RULE;
 
+/// The default limit on a collection's messages that wait to be stored.
 const BACKLOG_MAX: u64 = 1_000_000;
 
 /// The rules of a virtual host that come from the settings, which were checked when they were read.
@@ -25,7 +29,8 @@ pub fn configured(settings: &Settings, vhost: &Name) -> Vec<IngestRule> {
         .unwrap_or_default()
 }
 
-/// All rules of a virtual host. One that is the same in the settings and the catalog comes once.
+/// Returns all rules of a virtual host. A rule that is identical in the settings and the catalog is
+/// listed once.
 pub fn all(settings: &Settings, catalog: &Catalog, vhost: &Name) -> Vec<IngestRule> {
     let configured = configured(settings, vhost);
     let stored = stored(catalog, vhost, &configured);
@@ -45,8 +50,9 @@ pub(crate) fn stored<'a>(
         .filter(|rule| !configured.contains(rule))
 }
 
-/// The first of these collections that differs from one of the shard only in case, with the error.
-/// SQLite's table names ignore case, and a collection outlives its rules.
+/// Finds the first new collection name that differs only in case from an existing one, and returns
+/// its position in `names` with an error message. SQLite's table names ignore case. The shard is
+/// consulted because a collection outlives its rules.
 pub fn case_conflict<'a>(
     shard: &Shard,
     names: impl IntoIterator<Item = &'a str>,
@@ -78,6 +84,7 @@ impl Checker<'_> {
     pub fn check(&self, owner: &Owner, vhost: &Name, rule: &IngestRule) -> Result<(), Denial> {
         let vhost = vhost.as_bytes();
         owner.check_defines(vhost)?;
+        // Permissions treat a collection like a queue with the same name.
         owner.check(
             vhost,
             Subject::Queue(rule.collection.as_bytes(), Right::Configure),
@@ -140,7 +147,8 @@ impl Checker<'_> {
         suspended
     }
 
-    /// The rules as the shard needs them. A suspended one keeps its limits, and matches nothing.
+    /// Returns the rules in the form that the shard needs. A suspended rule keeps its limits, but
+    /// loses its topic and exchange, so that it matches nothing.
     pub(crate) fn in_effect(&self, vhost: &Name) -> InEffect {
         let catalog = self.users.catalog.read();
         let configured = configured(self.settings, vhost);
@@ -176,6 +184,7 @@ impl Checker<'_> {
 /// What a shard needs of the rules of its virtual host.
 pub(crate) struct InEffect {
     rules: Vec<CollectionRules>,
+    /// The collections that store each element of a JSON array as a separate document.
     splitting: BTreeSet<CollectionName>,
 }
 
@@ -186,7 +195,8 @@ impl InEffect {
     }
 }
 
-/// Whether every member can read the rules that describe readings, and what they store.
+/// Whether every node supports the fields of rules that describe sensor readings, such as `split`.
+/// A single node, which has no members, always does.
 pub fn supports_readings(catalog: &Catalog) -> bool {
     catalog.members.iter().len() == 0
         || catalog.cluster_entry().feature_level >= feature_level::RELEASE_0_3

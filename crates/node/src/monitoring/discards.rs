@@ -29,7 +29,7 @@ pub struct Discards {
     /// Other warnings of shards, which the same task writes.
     warnings: Warnings,
     added: Notify,
-    /// See [`Discards::take_counts`].
+    /// The counts since the last [`Discards::take_counts`], independent of logging.
     counts: Mutex<HashMap<Key, u64>>,
 }
 
@@ -40,6 +40,7 @@ pub struct Key {
     pub reason: DiscardReason,
 }
 
+/// The discards of one key since its last log line, and the earliest time for the next line.
 #[derive(Default)]
 struct Tally {
     count: u64,
@@ -78,6 +79,7 @@ impl Discards {
     /// in a second.
     fn write_due(&self, now_ms: u64, lines_max: usize) -> bool {
         let mut tallies = self.tallies.lock();
+        // An empty tally is kept until it is due, because it still enforces the rate limit.
         tallies.retain(|_, tally| tally.count > 0 || tally.due_at_ms > now_ms);
         let is_tracking = !tallies.is_empty();
         let mut due: Vec<_> = tallies
@@ -110,6 +112,7 @@ impl Discards {
 
     /// Writes all remaining lines, when the server stops.
     pub fn flush(&self) {
+        // At the latest possible time every line is due, and their number is not limited.
         self.write_due(u64::MAX, usize::MAX);
     }
 }

@@ -36,11 +36,13 @@ struct EventQueue {
 struct PendingEvent {
     notice: Notice,
     virtual_host: Name,
-    /// The commit that must complete before the event is published.
+    /// The shard's commit progress, and the index that must be committed before the event is
+    /// published. It is `None` if the event need not wait.
     after: Option<(CommitMarks, u64)>,
 }
 
 impl PendingEvent {
+    /// Whether the wait is over, because the commit has either succeeded or failed.
     fn is_due(&self) -> bool {
         self.after
             .as_ref()
@@ -136,7 +138,7 @@ impl Events {
     }
 
     fn enqueue(&self, event: PendingEvent) {
-        // Traces leave room for events.
+        // Traces may fill only half of the queue, so that they cannot displace events.
         let bytes_max = match event.notice.kind {
             NoticeKind::Event => QUEUE_BYTES_MAX,
             NoticeKind::Trace => QUEUE_BYTES_MAX / 2,
@@ -159,7 +161,7 @@ impl Events {
     }
 
     /// Takes the leading events and traces that are ready and go to the same virtual host. `None`
-    /// if the queue is empty.
+    /// if the queue is empty. The list is empty if the first event still waits for its commit.
     pub(crate) fn take_due(&self) -> Option<(Name, Vec<Notice>)> {
         let mut queue = self.queue.lock();
         let host = queue.events.front()?.virtual_host.clone();

@@ -34,7 +34,7 @@ impl Totals {
         outcomes
     }
 
-    /// Outcomes of all other publishes.
+    /// Returns the outcomes of AMQP 0-9-1 publishes, which are those of no other protocol.
     pub fn amqp(&self) -> PublishCounters {
         PublishCounters::of(&self.counters)
             .minus(self.meters.mqtt)
@@ -53,11 +53,11 @@ pub struct Meters {
     pub stomp_sizes: Histogram,
     /// MQTT's part of the shard's counters, without wills.
     pub mqtt: PublishCounters,
-    /// The stream protocol's part.
+    /// The outcomes of stream protocol publishes.
     pub stream: PublishCounters,
-    /// The part of AMQP 1.0.
+    /// The outcomes of AMQP 1.0 publishes.
     pub amqp1: PublishCounters,
-    /// STOMP's part.
+    /// The outcomes of STOMP publishes.
     pub stomp: PublishCounters,
 }
 
@@ -72,8 +72,8 @@ pub struct PublishCounters {
 }
 
 impl PublishCounters {
-    /// The outcomes of all publishes except wills, which can be published in any connection's
-    /// batch.
+    /// Returns the outcomes of all publishes except MQTT wills. A will can be published while any
+    /// connection is served, so it must not be attributed to that connection's protocol.
     pub fn of(counters: &Counters) -> Self {
         Self {
             published: counters.published - counters.wills,
@@ -132,8 +132,10 @@ pub enum ReplyKind {
 #[derive(Debug)]
 pub(crate) struct PendingLatency {
     pub(crate) answer: ReplyKind,
+    /// The number of replies that this measurement stands for.
     pub(crate) count: u64,
     pub(crate) since: Instant,
+    /// The journal index whose commit ends the measurement.
     pub(crate) index: u64,
 }
 

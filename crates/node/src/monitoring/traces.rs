@@ -1,4 +1,8 @@
 //! Message traces: starts and stops them, and limits and exports their stories (ADR 0039).
+//!
+//! A *trace* watches a queue, an exchange or a topic filter for a limited time. It records a
+//! *story* for each message, which lists the message's *steps*, such as its delivery. A *review*
+//! ends the traces that may no longer run.
 
 mod export;
 pub mod text;
@@ -17,12 +21,14 @@ use crate::driver::shard_driver::ShardDriver;
 use crate::metadata::catalog::MessageTrace;
 use crate::metadata::changes::{CatalogDraft, ChangeError, change};
 
-/// The most traces that run in a virtual host. As many ended ones are kept.
+/// The most traces that can run in a virtual host. Including ended traces, twice as many are
+/// stored.
 const TRACES_MAX: usize = 8;
-/// The memory for stories on a node, which the virtual hosts that have any share equally.
+/// The memory for all stories on a node. It is divided equally among the virtual hosts that have
+/// stories.
 const NODE_BYTES_MAX: usize = 64 << 20;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest that a stop waits for its review, which may need a quorum.
+/// How long a stopping node waits for its last review, which may need a quorum.
 const LAST_REVIEW_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts a trace, or sets the end of the running one with the same kind and name.
@@ -100,8 +106,10 @@ pub fn stop(
     Ok(StopOutcome::Stopped)
 }
 
-/// Ends the traces that have lost their object or their creator's right. It blocks.
+/// Ends the traces whose queue or exchange was deleted, or whose creator has lost the permission.
+/// Blocks the thread.
 pub fn review(node: &Node, shard: &ShardDriver) -> Result<(), ChangeError> {
+    // Check a copy first, so that the catalog is locked only if a trace must end.
     if end_invalid(node, shard, &mut stored(node, shard)).is_empty() {
         return Ok(());
     }
@@ -131,7 +139,8 @@ fn review_all(node: &Node) {
     }
 }
 
-/// Stores the ends that are only in memory. Call it while the node still accepts changes.
+/// Stores the end times of traces that were stopped only in memory. Call it while the node still
+/// accepts changes.
 pub async fn review_before_stop(node: &Arc<Node>) {
     if node.shards.all().any(|shard| shard.has_stories()) {
         let node = Arc::clone(node);
@@ -155,6 +164,7 @@ pub(crate) async fn maintain(node: Arc<Node>) {
         // A review may wait for a quorum, which must not delay the limits.
         if !shards.is_empty() && reviewing.as_ref().is_none_or(JoinHandle::is_finished) {
             let node = Arc::clone(&node);
+            // The guard makes a manual clock wait for this background work.
             let round = node.clock.begin_round();
             reviewing = Some(tokio::task::spawn_blocking(move || {
                 review_all(&node);
@@ -163,6 +173,7 @@ pub(crate) async fn maintain(node: Arc<Node>) {
         }
         for shard in shards {
             exporter.add(&shard.name, shard.take_exported_steps());
+            // Each call does a bounded amount of work, and returns true while more remains.
             while shard.trim_stories(&node, bytes_max) {
                 tokio::task::yield_now().await;
             }

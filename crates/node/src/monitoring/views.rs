@@ -24,6 +24,7 @@ pub fn queues(shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
     in_pages(shard, Shard::view_queues)
 }
 
+/// Returns a short summary of each queue.
 pub(crate) fn heads(shard: &ShardDriver) -> impl Iterator<Item = menzil_core::QueueHead> {
     in_pages(shard, Shard::view_heads)
 }
@@ -36,6 +37,7 @@ pub fn exchanges(shard: &ShardDriver) -> impl Iterator<Item = ExchangeView> {
     in_pages(shard, |shard, from| shard.topology().view_exchanges(from))
 }
 
+/// Returns each exchange with the cost of its routing so far.
 pub fn costed_exchanges(shard: &ShardDriver) -> impl Iterator<Item = (ExchangeView, RoutingCost)> {
     in_pages(shard, |shard, from| {
         let costed = shard
@@ -56,8 +58,9 @@ pub fn bindings(shard: &ShardDriver, selector: &Bindings) -> impl Iterator<Item 
     })
 }
 
-/// As [`bindings`], but misses no binding that exists throughout, and may repeat one. A removal
-/// moves a binding only towards the start of its list, so the pages are read from the end.
+/// Lists bindings like [`bindings`], but never misses a binding that exists during the whole
+/// iteration. It may repeat one instead. A removal moves other bindings only towards the start of
+/// their list, so the pages are read from the end.
 pub fn bindings_at_least_once(
     shard: &ShardDriver,
     selector: &Bindings,
@@ -122,6 +125,7 @@ pub fn retained(
     let slices = std::iter::from_fn(move || {
         let after = next.take()?;
         let slice = driver.inspect(|shard| shard.view_retained(filter, Some(&after)));
+        // `behind` is the topic after which the next page begins, or `None` at the end.
         next = slice.behind;
         Some(slice.found)
     });

@@ -5,7 +5,8 @@ use menzil_core::{Object, Warning};
 use menzil_model::Name;
 use parking_lot::Mutex;
 
-/// Warnings that wait to be written, which happens at most once a second. Further ones are dropped.
+/// The most warnings that wait to be logged, which happens once a second. Further warnings are
+/// dropped.
 const PENDING_MAX: usize = 10;
 
 /// Warnings that are not logged yet, each with its virtual host.

@@ -5,6 +5,10 @@
 //! ```
 //! Both work by not reading a socket. Invariant: a blocked connection stays blocked until every
 //! alarm has cleared.
+//!
+//! To throttle a connection, the bytes that it publishes are *charged* to it. Each periodic check,
+//! or *tick*, deducts a fixed amount, and the connection is not read while its charge exceeds that
+//! amount.
 
 mod trim;
 
@@ -84,8 +88,9 @@ impl Alarm {
     }
 }
 
-/// The bit in [`Alarms::raised`] for a virtual host led here whose majority lacks disk space. It
-/// blocks like [`Alarm::DiskLow`], but says nothing about this node's disk.
+/// The bit in [`Alarms::raised`] that is set when too few replicas of a virtual host that this node
+/// leads have disk space for a majority. It blocks publishers like [`Alarm::DiskLow`], but says
+/// nothing about this node's disk.
 pub(crate) const MAJORITY_DISK_LOW: u8 = 16;
 /// The bits that mean a lack of disk space.
 const LOW_ON_DISK: u8 = Alarm::DiskLow as u8 | Alarm::DiskFull as u8 | MAJORITY_DISK_LOW;
@@ -97,7 +102,8 @@ pub struct Alarms {
     pub(crate) is_near_limit: AtomicBool,
     /// Whether any connection may have bytes charged for throttling; see [`Flow`].
     pub(crate) has_throttled: AtomicBool,
-    /// Locked for a whole check, so that an older reading never overwrites a newer one.
+    /// The configured limits. The lock is held for a whole check, so that an older reading never
+    /// overwrites a newer one.
     pub(crate) watermarks: Mutex<Watermarks>,
     pub(crate) reading: Mutex<Reading>,
     /// Limits repeated log lines, such as those about connections that ended while blocked.
@@ -230,13 +236,14 @@ impl Alarms {
 /// The flow control state of one connection.
 #[derive(Default)]
 pub struct Flow {
-    /// The connection has published, so alarms apply to it.
+    /// Whether the connection has published, so that alarms apply to it.
     pub publisher: AtomicBool,
     /// Whether the connection is in the list of publishers that wait for the journal to catch up.
     pub(crate) is_paused: AtomicBool,
     pub is_blocked: AtomicBool,
-    /// Bytes published to growing queues that throttling has not yet delayed the connection for.
+    /// The bytes that were charged to the connection and have not been deducted yet.
     charged_bytes: AtomicU64,
+    /// The connection's uncommitted bytes, which the commit log limits for fairness.
     pub turn: Turn,
 }
 
@@ -285,8 +292,8 @@ pub(crate) struct Watermarks {
 }
 
 impl Alarms {
-    /// Sets the disk limit to zero, or restores it unless another was set meanwhile. Blocks the
-    /// thread.
+    /// Turns disk monitoring on or off. Turning it off sets the limit to zero. Turning it on
+    /// restores the limit, unless another was set meanwhile. Blocks the thread.
     pub fn monitor_disk(&self, is_on: bool) {
         let off = Watermark::Absolute(0);
         let mut watermarks = self.watermarks.lock();

@@ -7,7 +7,8 @@ use std::thread;
 /// The most structures that wait to be freed.
 const WAITING_MAX: usize = 1024;
 
-/// The thread starts on first use. If it cannot start, the channel is closed.
+/// The channel to the disposal thread, which starts on first use. If the thread cannot start, the
+/// channel is closed.
 static WAITING: LazyLock<SyncSender<Box<dyn Send>>> = LazyLock::new(|| {
     let (sender, receiver) = sync_channel(WAITING_MAX);
     let builder = thread::Builder::new().name("disposal".to_owned());
@@ -21,5 +22,6 @@ static WAITING: LazyLock<SyncSender<Box<dyn Send>>> = LazyLock::new(|| {
 
 /// Drops `garbage` on the disposal thread, or here if that thread cannot take it.
 pub(crate) fn drop_in_background(garbage: Box<dyn Send>) {
+    // A failed send returns the value in its error, so it is dropped here.
     drop(WAITING.try_send(garbage));
 }

@@ -13,12 +13,15 @@ pub(crate) const CREDIT_BYTES_MIN: u64 = 16 << 10;
 /// The node's limits and their use.
 #[derive(Default)]
 pub(crate) struct SubscriberMemory {
-    /// Twice what one virtual host may queue; 0 if there is no limit.
+    /// The memory for the queued messages of all virtual hosts, or 0 if there is no limit. One
+    /// virtual host may use half of it.
     pub(crate) pool_bytes: AtomicU64,
     /// The sum of all [`ShardShare::queued_bytes`].
     pub(crate) queued_bytes: AtomicU64,
+    /// Whether the credit of connections has ever been reduced.
     pub(crate) has_reduced_credit: AtomicBool,
-    /// The reduction that all virtual hosts apply. Held while it changes.
+    /// The amount by which all virtual hosts reduce the credit of their connections. The lock is
+    /// held while a change is applied.
     pub(crate) credit_cut_bytes: Mutex<u64>,
 }
 
@@ -48,8 +51,9 @@ impl SubscriberMemory {
         }
     }
 
-    /// How much an MQTT connection sends before it returns credit, if less than usual. It never
-    /// goes back to `None`: a connection must not wait for more than its smallest credit.
+    /// Returns how many bytes an MQTT connection sends before it returns credit, or `None` for the
+    /// default. Once credit has been reduced, the small step stays in effect, because a connection
+    /// would stall if its step exceeded its credit.
     pub(crate) fn credit_step(&self) -> Option<u64> {
         let is_reduced = self.has_reduced_credit.load(Relaxed);
         is_reduced.then_some(CREDIT_BYTES_MIN / 2)

@@ -27,9 +27,11 @@ pub struct CommitLog {
     journal: Arc<Journal<OsDisk>>,
     /// The lock that `threads` waits with.
     threads_lock: Mutex<()>,
-    /// Threads and tasks that wait. Both are woken after every commit.
+    /// Wakes the threads that wait for a commit.
     threads: Condvar,
+    /// Wakes the async tasks that wait for a commit.
     tasks: Notify,
+    /// The limits on each client's uncommitted bytes.
     pub(crate) turns: Turns,
 }
 
@@ -54,6 +56,7 @@ impl CommitLog {
     /// Appends an encoded change of the catalog.
     pub(crate) fn append_to_catalog(&self, record: &[u8]) {
         let encode = |bytes: &mut Vec<u8>| bytes.extend_from_slice(record);
+        // The record holds no message, so its reference count is 0.
         self.journal
             .append(ShardId::CATALOG, Class::Topology, 0, encode);
     }
@@ -68,6 +71,7 @@ impl CommitLog {
         if let CommitMarks::Journal(marks) = marks
             && marks.committed() < index
         {
+            // The records may still be in a shard's batch, so wait until the journal has them.
             marks.wait_for_hand_over();
             self.journal.request_commit();
         }
@@ -77,6 +81,7 @@ impl CommitLog {
     pub(crate) async fn committed(&self, marks: &CommitMarks, index: u64) -> Result<(), NotLeader> {
         self.expedite(marks, index);
         loop {
+            // Register before the check, so that a commit between the two is not missed.
             let commit = self.tasks.notified();
             if let Some(outcome) = marks.outcome(index) {
                 return outcome;
@@ -85,7 +90,8 @@ impl CommitLog {
         }
     }
 
-    /// Completes when the condition holds, which is checked after every commit and demotion.
+    /// Completes when the condition holds. It is checked after every commit, and whenever this node
+    /// loses a leadership.
     pub(crate) async fn wait_until(&self, condition: impl Fn() -> bool) {
         loop {
             let commit = self.tasks.notified();
@@ -99,7 +105,8 @@ impl CommitLog {
     /// Completes when a client that has too many bytes waiting for a commit may publish again. It
     /// is cancel safe.
     pub async fn wait_for_turn(&self, marks: &CommitMarks, turn: &Turn) {
-        // When the leadership ends, the client is closed in another way.
+        // The result of the commit is ignored, because the end of a leadership closes its clients
+        // anyway.
         turn.wait(|index| self.committed(marks, index)).await;
     }
 

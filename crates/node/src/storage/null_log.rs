@@ -6,7 +6,8 @@ use menzil_model::{Fact, Name};
 /// Creates a virtual host with only the predeclared exchanges.
 pub fn new_shard(settings: ShardSettings, name: &Name, log: &mut NullLog) -> Shard {
     let mut shard = Shard::new(settings);
-    shard.start(0, name, log);
+    let now_ms = 0;
+    shard.start(now_ms, name, log);
     shard
 }
 

@@ -7,6 +7,9 @@
 //! ```text
 //! Origin.index := PAGED | file number << 32 | offset        Origin.part := bytes of the record
 //! ```
+//!
+//! An `Origin` is the address by which a queue finds a stored message. An *owner* is the number
+//! that identifies a shard's files.
 
 mod file;
 mod reader;
@@ -46,10 +49,11 @@ pub struct Pager {
     folder: PathBuf,
     bytes_max: u64,
     state: Mutex<State>,
+    /// Wakes the writer thread.
     work: Condvar,
     /// Memory of the messages that are not written yet. Changed only under the lock.
     pending_bytes: AtomicU64,
-    /// The last write failed, or a disk alarm is raised.
+    /// Whether writing is suspended, because the last write failed or a disk alarm is raised.
     is_stalled: AtomicBool,
     next_owner: AtomicU64,
     written_bytes: AtomicU64,
@@ -59,14 +63,14 @@ pub struct Pager {
 #[derive(Debug, Default)]
 struct State {
     files: BTreeMap<u64, PagingFile>,
-    /// The file that each shard appends to.
+    /// For each owner, the number of the file that it appends to.
     appending: BTreeMap<u64, u64>,
     next_file: u64,
     /// Bytes of the blocks in use.
     used_bytes: u64,
     /// Files that nothing refers to. The writer closes them, which may take long.
     closed: Vec<PagingFile>,
-    /// Some files have free blocks to give back.
+    /// Whether some files have free blocks to return to the file system.
     has_holes: bool,
     /// The message that was stored last: a fan-out stores it again for each queue.
     last: Option<StoredMessage>,
@@ -133,6 +137,8 @@ impl Pager {
         }
     }
 
+    /// Queues a message for writing, and returns its address. Returns `None` if the message must
+    /// stay in memory, because it does not fit or writing is suspended.
     fn store(&self, owner: u64, message: &Arc<Message>) -> Option<Origin> {
         if self.is_stalled() {
             return None;
@@ -150,12 +156,14 @@ impl Pager {
         let origin = state.append(owner, message, bytes)?;
         let cost = pending_cost(bytes);
         let before = self.pending_bytes.fetch_add(cost, Ordering::AcqRel);
+        // Wake the writer for the first pending message, and again when enough have gathered.
         if before == 0 || (before < WRITE_AT_BYTES && before + cost >= WRITE_AT_BYTES) {
             self.work.notify_one();
         }
         Some(origin)
     }
 
+    /// Removes one reference to each message, and closes the files that become unused.
     fn release(&self, origins: &[Origin]) {
         let mut state = self.state.lock();
         let had_work = state.has_space_to_free();

@@ -28,6 +28,7 @@ pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seco
     if last_ms < clock.now_ms() || last_ms >= LATEST_MS || !recovery.depends_on_time() {
         return;
     }
+    // The recovered time may be up to `RESOLUTION_MS` older than the end of the previous run.
     clock.advance_to(last_ms + RESOLUTION_MS);
     recovery.set_clock_lead(clock.lead_ms());
     log::warn(
@@ -53,21 +54,23 @@ pub(crate) fn renew(node: &Node) {
         return;
     }
 
+    // No user makes this change, so the user name is empty.
     let lock = CatalogLock::take(node, &Name::empty());
     let mut draft = lock.draft();
     let now_ms = node.clock.now_ms();
     if differs_from_system(now_ms) {
+        // This section has a single entry, whose key has no names.
         draft.catalog.clock.set([], now_ms);
     } else {
         draft.catalog.clock.remove(NO_KEY);
     }
-    // With an outdated stored time, messages expire later, and none is lost.
+    // A failure is harmless: with an outdated stored time, messages only expire later.
     let _ = lock.commit(draft);
 }
 
 /// Whether the stored time must be written or removed.
 fn is_due(node: &Node) -> bool {
-    // In a cluster every entry has its group's time.
+    // A cluster needs no stored time, because every Raft entry records the time of its group.
     if node.cluster.is_some() || node.clock.is_manual() {
         return false;
     }
@@ -94,5 +97,6 @@ const RESOLUTION_MS: u64 = 1000;
 /// The update interval while the node's clock is behind, as after a suspend. The next start is then
 /// unlikely to need the stored time.
 const BEHIND_INTERVAL_MS: u64 = 60_000;
-/// The year 2100. Time-ordered sequence numbers overflow in 2109.
+/// The start of the year 2100. A later recovered time is ignored, because time-ordered sequence
+/// numbers overflow in 2109.
 const LATEST_MS: u64 = 4_102_444_800_000;

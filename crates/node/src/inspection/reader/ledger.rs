@@ -1,4 +1,8 @@
-//! Decides which reader gets the next turn, and which slow response must end to make room.
+//! Decides which reader gets the next turn, and which slow response must end to free memory.
+//!
+//! A *reader* is a request that reads messages for an operator. A *turn* is its permission to load
+//! messages once, after which it *keeps* some bytes until they are sent. A *share* is the memory
+//! allowed to one user. To *evict* a response is to end it early.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +40,7 @@ pub(super) struct Ledger {
 pub(super) enum Verdict {
     Read,
     Wait,
-    /// Call this without the ledger's lock, and ask again.
+    /// The reader must call this function without the ledger's lock, and then ask again.
     Evict(Evict),
 }
 
@@ -47,8 +51,10 @@ struct Account {
     bytes: u64,
     /// The chunks that wait to be sent, in addition to `bytes`.
     chunk_bytes: u64,
+    /// Whether the response has the only copy of its messages, and so cannot be evicted.
     has_only_copy: bool,
     kept_since: Instant,
+    /// When the client last read a part of the response.
     read_at: Instant,
     granted: Arc<Notify>,
     evict: Option<Evict>,
@@ -60,6 +66,7 @@ struct Usage<'a> {
     bytes: BTreeMap<&'a User, u64>,
     /// Responses that cannot be ended. They are not in `bytes`, and make only their own user wait.
     only_copy_bytes: BTreeMap<&'a User, u64>,
+    /// The users whose readers have a turn now.
     turns: Vec<&'a User>,
 }
 
@@ -73,6 +80,7 @@ impl Ledger {
         }
     }
 
+    /// Opens an account, and returns its reader number. `granted` is notified of each turn.
     pub(super) fn open(&mut self, user: User, granted: Arc<Notify>) -> u64 {
         let account = Account {
             user,
@@ -91,10 +99,12 @@ impl Ledger {
     }
 
     pub(super) fn close(&mut self, number: u64) {
+        // This ends the reader's turn, and passes its memory on to waiting readers.
         self.keep(number, 0);
         self.accounts.remove(&number);
     }
 
+    /// Queues a reader for a turn, and releases the bytes that it kept.
     pub(super) fn enqueue(&mut self, number: u64, share_bytes: u64) {
         self.share_bytes = share_bytes;
         if let Some(account) = self.accounts.get_mut(&number)
@@ -112,6 +122,7 @@ impl Ledger {
             .is_some_and(|account| account.has_turn)
     }
 
+    /// Ends a reader's turn or wait, and records how many bytes it keeps.
     pub(super) fn keep(&mut self, number: u64, bytes: u64) {
         if let Some(account) = self.accounts.get_mut(&number) {
             account.has_turn = false;
@@ -125,7 +136,7 @@ impl Ledger {
 
     pub(super) fn add_chunk(&mut self, number: u64, bytes: u64) {
         if let Some(account) = self.accounts.get_mut(&number) {
-            // Until now the client had nothing to read.
+            // The client had nothing to read until now, so that time does not count as a stall.
             if account.total_bytes() == 0 {
                 account.kept_since = Instant::now();
                 account.read_at = account.kept_since;
@@ -142,6 +153,8 @@ impl Ledger {
         self.grant_turns();
     }
 
+    /// Marks a response as having the only copy of its messages. Returns false if the limit for
+    /// such responses is reached, which never applies to the owner of the data directory.
     pub(super) fn admit_only_copy(&mut self, number: u64) -> bool {
         let has_room = sum_without_largest(&self.usage().only_copy_bytes) < self.share_bytes;
         let Some(account) = self.accounts.get_mut(&number) else {
@@ -189,6 +202,8 @@ impl Ledger {
             return None;
         }
 
+        // A user can evict their own stalled response. Only a user who is within their share can
+        // evict the response of another user.
         let is_overdue = |account: &Account| {
             let has_stalled = now >= account.read_at + STALL_MAX;
             if account.user == *user {
@@ -227,6 +242,7 @@ impl Ledger {
     /// Returns the position in `waiting` of the first reader that can have a turn now.
     fn next_to_read(&self) -> Option<usize> {
         let usage = self.usage();
+        // There are at most two turns at once, and the second also needs the total to be low.
         let has_room = match usage.turns.len() {
             0 => usage.bytes_without_largest() < self.share_bytes,
             1 => {

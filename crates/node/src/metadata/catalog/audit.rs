@@ -31,8 +31,10 @@ const TEXT_BYTES_MAX: usize = 512;
 /// Who performs an action, and from where.
 #[derive(Clone)]
 pub struct Actor {
+    /// The user on whose behalf the action is performed.
     pub user: Name,
-    /// `None` for the broker's own changes, which are not recorded.
+    /// The protocol of the request. It is `None` for the broker's own changes, which are not
+    /// recorded.
     pub protocol: Option<&'static str>,
     pub address: Option<SocketAddr>,
     pub system_user: Option<SystemUser>,
@@ -99,7 +101,7 @@ impl From<&Self> for Actor {
     }
 }
 
-/// One action. It never holds a secret or a part of a message.
+/// The audit record of one action. It never holds a secret or a part of a message.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Record {
     pub time_ms: u64,
@@ -116,10 +118,11 @@ pub struct Record {
     pub revision: Option<Revision>,
 }
 
-/// Identifies the versions of one request's record. A later stage replaces the first.
+/// Identifies one version of a request's record. A record can be written before its action begins,
+/// and is then replaced when the action ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revision {
-    /// Random, so that nodes need not agree on it.
+    /// The identifier of the request. It is random, so that nodes need not agree on it.
     pub(crate) request: u64,
     pub stage: Stage,
 }
@@ -170,7 +173,8 @@ impl Record {
         if is_messaging_client || CLIENT_ACTIONS.contains(&self.action.as_str()) {
             return Category::Client;
         }
-        // Users who are not administrators cause this action too, by starting traces.
+        // Users who are not administrators cause this action too, by starting traces. It is kept
+        // out of `Access`, so that they cannot evict those records.
         if self.action == "vhost.updated" {
             return Category::Configuration;
         }
@@ -202,7 +206,7 @@ fn shortened(text: String) -> String {
         .collect()
 }
 
-/// Records that share a limit.
+/// A class of audit records. Each category has its own limit on the number of records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Category {
     /// Users, permissions, virtual hosts and limits.

@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Catalog;
 
-/// Voters of a virtual host, and of the catalog.
+/// The most voters in the Raft group of a virtual host.
 pub const VHOST_VOTERS: usize = 3;
+/// The most voters in the Raft group of the catalog.
 const CATALOG_VOTERS: usize = 5;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -91,6 +92,7 @@ impl Catalog {
     }
 
     pub fn cluster_entry(&self) -> ClusterEntry {
+        // This section has a single entry, whose key has no names.
         self.cluster.get([""; 0]).cloned().unwrap_or_default()
     }
 
@@ -105,7 +107,8 @@ impl Catalog {
         })
     }
 
-    /// The intended membership of every group. Every member has the catalog.
+    /// Returns the intended membership of every group. Every member has a replica of the catalog,
+    /// as a voter or as a learner.
     pub fn placements(&self) -> BTreeMap<GroupId, Placement> {
         let voters: Vec<NodeId> = self
             .staying_nodes()

@@ -14,7 +14,8 @@ use super::{Expression, MessageTrace};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct User {
     pub(crate) password: StoredPassword,
-    /// Changes with each new password, but not when the same password is rehashed.
+    /// A random value that identifies the password. It changes with each new password, but not when
+    /// the same password is rehashed.
     pub(crate) serial: [u8; 8],
     pub tags: Vec<String>,
 }
@@ -76,13 +77,14 @@ pub struct VirtualHost {
     pub(crate) is_added: bool,
     pub description: String,
     pub tags: Vec<String>,
+    /// Whether the default queue type is `quorum`.
     pub(crate) prefers_quorum: bool,
-    /// Set only from feature level 2.
+    /// Whether the default queue type is `stream`. It is written only from feature level 2.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) prefers_stream: bool,
     pub protected_from_deletion: bool,
     pub tracing: bool,
-    /// Set only from feature level 2.
+    /// The message traces of the virtual host. They are written only from feature level 2.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub message_traces: Vec<MessageTrace>,
     pub limits: Limits,

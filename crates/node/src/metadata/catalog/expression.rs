@@ -18,7 +18,7 @@ pub struct Expression {
     text: String,
     #[serde(skip)]
     compiled: OnceLock<Box<Pattern>>,
-    /// An exceeded backtracking limit is logged once. Copies share this.
+    /// Ensures that an exceeded backtracking limit is logged only once for all copies.
     #[serde(skip, default = "not_logged")]
     logged: Arc<Once>,
 }
@@ -43,6 +43,7 @@ impl Expression {
                 "{field}: invalid_regexp: it is longer than {BYTES_MAX} bytes"
             ));
         }
+        // Variables are not valid regular expressions, so each gets a placeholder value.
         let filled = self.filled([Some(b"x"); 3]);
         Pattern::new(filled.text.as_bytes())
             .map(drop)
@@ -85,8 +86,8 @@ impl Expression {
     }
 
     /// Substitutes the user, virtual host and client identifier for their variables, as literals. A
-    /// missing value matches nothing, and so does one with a wildcard, or a client could name
-    /// itself `#`.
+    /// missing value matches nothing. Neither does a value with a wildcard, because a client could
+    /// otherwise name itself `#` and subscribe to everything.
     pub(crate) fn filled(&self, values: [Option<&[u8]>; 3]) -> Self {
         let mut text = self.text.clone();
         for (variable, value) in VARIABLES.into_iter().zip(values) {
@@ -163,6 +164,6 @@ impl PartialEq for Expression {
 }
 
 const VARIABLES: [&str; 3] = ["{username}", "{vhost}", "{client_id}"];
-/// No text has a byte before its start.
+/// A pattern that matches nothing, because it requires a byte before the start of the text.
 const NEVER_MATCHES: &str = r"\x00\A";
 const BYTES_MAX: usize = 4096;

@@ -1,4 +1,7 @@
 //! The state of links, and the creators of ingest rules and captures.
+//!
+//! A *link* is a shovel, a federation upstream or an MQTT bridge. Entries are keyed by virtual
+//! host, *component* and name, where the component is one of the constants below.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +13,15 @@ use super::Catalog;
 pub const SHOVEL: &str = "shovel";
 pub const UPSTREAM: &str = "federation-upstream";
 pub const UPSTREAM_SET: &str = "federation-upstream-set";
-/// Links of the settings have no parameter. Their state has these components, and is stored when a
-/// shovel first starts, or a bridge is first paused.
+/// The component of a shovel from the settings, which has no parameter. Its state is stored when it
+/// first starts.
 pub const STATIC_SHOVEL: &str = "static-shovel";
+/// The component of an MQTT bridge. Its state is stored when it is first paused.
 pub const BRIDGE: &str = "mqtt-bridge";
-/// The state of an ingest rule or a capture has only a creator. The state of a capture is named
-/// after its exchange.
+/// The component of an ingest rule, whose state has only a creator.
 pub const INGEST_RULE: &str = "ingest-rule";
+/// The component of a capture of unroutable messages. Its state has only a creator, and is named
+/// after the exchange.
 pub const CAPTURE: &str = "capture";
 
 /// Whether the parameters of a component define links.

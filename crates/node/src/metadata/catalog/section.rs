@@ -39,6 +39,7 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
 
     /// The entries whose keys start with the name `first`.
     pub fn under<'a>(&'a self, first: &'a [u8]) -> impl Iterator<Item = (&'a [Name; N], &'a T)> {
+        // The smallest key that starts with `first` has empty names in its other positions.
         let start: [Name; N] =
             std::array::from_fn(|index| Name::cut(if index == 0 { first } else { &[] }));
         self.entries
@@ -58,6 +59,7 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
             return keys;
         }
 
+        // Walk both maps in key order. Old keys that sort before the current key were removed.
         let mut old = earlier.under(first).peekable();
         for (key, value) in self.under(first) {
             // The two maps share an unchanged entry, so its address is the same.
@@ -147,6 +149,7 @@ fn key_of<const N: usize>(names: [impl AsRef<[u8]>; N]) -> Option<[Name; N]> {
 
 /// The journal's view of a section, independent of its entry type.
 pub(crate) trait Stored {
+    /// Sets an entry from its JSON encoding, or removes it if `value` is `None`.
     fn apply(&mut self, key: &[Name], value: Option<&[u8]>) -> Result<(), String>;
 
     /// Counts every entry as changed.

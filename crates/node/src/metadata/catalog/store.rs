@@ -34,6 +34,7 @@ impl Store {
     /// Installs the recovered catalog at startup.
     pub(crate) fn recovered(&self, catalog: Catalog) {
         self.encode_and_measure(&catalog);
+        // The checkpoint was encoded only to record its size.
         let catalog = Arc::new(catalog);
         *self.appended.lock() = Arc::clone(&catalog);
         *self.in_force.lock() = catalog;
@@ -41,6 +42,7 @@ impl Store {
 
     /// In a cluster, installs the catalog that results from these committed facts.
     pub(crate) fn replace(&self, changed: &Catalog, facts: &[Fact]) {
+        // The facts are encoded only to measure them.
         let mut record = Vec::new();
         for fact in facts {
             fact.encode(&mut record);
@@ -63,6 +65,7 @@ impl Store {
 
     /// The journal position and payload for a checkpoint; `None` if nothing was ever written.
     pub(crate) fn freeze(&self, journal: &Journal<OsDisk>) -> Option<(Freeze, Vec<u8>)> {
+        // The lock keeps the catalog and the journal position consistent with each other.
         let appended = self.appended.lock();
         let catalog = Arc::clone(&appended);
         let freeze = journal.freeze(ShardId::CATALOG);

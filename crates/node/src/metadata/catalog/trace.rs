@@ -9,11 +9,12 @@ pub struct MessageTrace {
     #[serde(with = "StoredKind")]
     pub kind: TraceKind,
     pub name: String,
-    /// In milliseconds since 1970, as is `ends_at`.
+    /// When the trace started, in milliseconds since 1970. `ends_at` has the same unit.
     pub started_at: u64,
     pub ends_at: u64,
     pub user: String,
-    /// The stored user whose rights it needs. It is written from feature level 3, as is `object`.
+    /// The internal user whose permissions the trace needs. This field and `object` are written
+    /// only from feature level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub creator: Option<String>,
     /// The identifier of its queue or exchange, which differs for a later one of the same name.

@@ -11,7 +11,8 @@ use crate::metadata::catalog::{Catalog, link};
 /// Receives the event name and the fields of a change.
 type Report<'a> = dyn FnMut(&'static str, &[Field<'_>]) + 'a;
 
-/// Logs each change in `changed`, and raises its event.
+/// Logs each change, and raises its event. `before` is the previous catalog, and `changed` is the
+/// new one, whose sections list the changed entries.
 pub(super) fn log_changes(node: &Node, author: &Name, before: &Catalog, changed: &Catalog) {
     let mut count = 0;
     let mut report = |event: &'static str, fields: &[Field<'_>]| {
@@ -47,6 +48,7 @@ fn report_users(before: &Catalog, changed: &Catalog, report: &mut Report<'_>) {
             continue;
         };
         let old = before.users.get([name]);
+        // A user's `serial` changes with every new password.
         match old {
             None => report("user.created", &[("name", name)]),
             Some(old) if old.serial != user.serial => {
@@ -62,6 +64,7 @@ fn report_users(before: &Catalog, changed: &Catalog, report: &mut Report<'_>) {
         }
     }
 
+    // The built-in `guest` has no entry in `users`, so only `retired` shows its deletion.
     for ([name], _) in changed.retired.changes() {
         if before.users.get([name]).is_none() {
             report("user.deleted", &[("name", name)]);
@@ -136,6 +139,7 @@ fn report_parameters(before: &Catalog, changed: &Catalog, report: &mut Report<'_
     for (key @ [vhost, component, name], state) in changed.links.changes() {
         let kind = text_of(component.as_bytes());
         let existed = before.parameters.get(key.each_ref()).is_some();
+        // The creation or deletion of a link was already reported as a change of its parameter.
         if link::is_link(&kind) && !(existed && state.is_some()) {
             continue;
         }

@@ -1,6 +1,9 @@
 //! Writes a catalog change to the journal and applies it.
 //!
 //! Invariant: changes run one at a time, and each returns only once it is committed and in effect.
+//!
+//! In a cluster, a change also needs the *grant*, the cluster-wide lock from the catalog's leader.
+//! The *reserve* is journal space that is kept free for use when the disk is full.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,7 +46,7 @@ impl<'a> CatalogLock<'a> {
         }
     }
 
-    /// Fails if the cluster cannot be changed through this node now. Its catalog may then be stale.
+    /// Fails if this node did not get the cluster-wide lock. Its catalog may then be stale.
     pub fn check_granted(&self) -> Result<(), ChangeError> {
         if let Some(grant) = &self.grant
             && let Err(error) = &*grant.borrow()
@@ -58,6 +61,7 @@ impl<'a> CatalogLock<'a> {
         let slot = self.grant.as_ref().ok_or(ChangeError::Stopping)?;
         // The future takes the grant, and returns it only if the commit succeeds.
         let mut grant = slot.replace(Err(ChangeError::Stopping))?;
+        // The future must own the node, so it gets an `Arc` from the node's weak self-reference.
         let node = self.node.this.upgrade();
         let commit = async move {
             let node = node.ok_or(ChangeError::Stopping)?;
@@ -101,11 +105,13 @@ impl<'a> CatalogLock<'a> {
         Ok(())
     }
 
-    /// Adds an audit record to a change. On a full disk, a change that is empty stays empty.
+    /// Adds an audit record to a change. On a full disk, the record is left out if the draft has no
+    /// other changes.
     pub fn record(&self, draft: &mut CatalogDraft<'_>, record: Record) {
         let node = self.node;
         if node.is_auditing() && (draft.change_count() > 0 || node.journal.make_room(SMALL_BYTES)) {
             draft.catalog.audit.append(record);
+            // One record was added, so at most one is evicted.
             draft.catalog.audit.trim(node.settings.audit_records_max, 1);
         }
     }
@@ -128,7 +134,9 @@ impl<'a> CatalogLock<'a> {
             return Ok(());
         }
 
-        let exempt_bytes = super::trail::record_changes(
+        // On a full disk, the audit records do not count towards the size of the change, so that
+        // they cannot make it too large for the reserve.
+        let uncounted_audit_bytes = super::trail::record_changes(
             node,
             &self.actor,
             &before,
@@ -139,7 +147,8 @@ impl<'a> CatalogLock<'a> {
         let mut record = Vec::new();
         Fact::Group(facts).encode(&mut record);
         let new_vhosts = draft.vhosts.len().saturating_sub(node.vhost_names().len());
-        let needed_bytes = record.len().saturating_sub(exempt_bytes) + new_vhosts * NEW_VHOST_BYTES;
+        let needed_bytes =
+            record.len().saturating_sub(uncounted_audit_bytes) + new_vhosts * NEW_VHOST_BYTES;
         self.check_room(needed_bytes as u64)?;
 
         match &node.cluster {
@@ -150,7 +159,8 @@ impl<'a> CatalogLock<'a> {
         Ok(())
     }
 
-    /// Commits the record on a single node, installs `catalog`, and applies `changed`.
+    /// Commits the record on a single node, and makes `catalog` current. `changed` is the same
+    /// catalog with its list of changes, which are then applied to shards and connections.
     fn commit_locally(
         &self,
         record: &[u8],
@@ -169,6 +179,7 @@ impl<'a> CatalogLock<'a> {
         // End the sessions first, so that a crash cannot leave them to a new user of the same name.
         end_sessions_of_deleted(node, changed);
         let catalog = Arc::new(catalog);
+        // The lock keeps a checkpoint from seeing the record without the new catalog.
         let mut appended = store.appended.lock();
         node.log.append_to_catalog(record);
         *appended = Arc::clone(&catalog);
@@ -204,8 +215,10 @@ pub(crate) fn take_effect(node: &Node, changed: &Catalog) {
     node.catalog_changed.notify_one();
 }
 
+/// Ends the MQTT sessions of the users that the change deletes, and waits for the commit.
 fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
     let users = changed.users_being_deleted();
+    // A cluster numbers its deletions of users, so that each shard applies them once.
     let is_numbered = changed.deleted_users.changes().next().is_some();
     if users.is_empty() && !is_numbered {
         return;
@@ -225,6 +238,7 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
 
 /// Notifies the shards and connections that the change affects.
 fn notify_affected(node: &Node, changed: &Catalog) {
+    // The cluster's feature level may have risen, which enables features in the shards.
     if changed.cluster.changes().next().is_some()
         && changed.cluster_entry().feature_level >= feature_level::RELEASE_0_3
     {

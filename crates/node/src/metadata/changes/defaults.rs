@@ -20,10 +20,12 @@ impl CatalogDraft<'_> {
         vhost: &str,
         name: &str,
     ) -> Result<(), ChangeError> {
+        // A single node has no members. In a cluster, every node must support streams as a default.
         let all_know_streams = self.catalog.members.iter().len() == 0
             || self.catalog.cluster_entry().feature_level >= feature_level::RELEASE_0_3;
         let (prefers_quorum, prefers_stream) = match name {
-            // Exports say this for a virtual host that follows the node's default.
+            // Exported definitions use these values for a virtual host that follows the node's
+            // default.
             "" | "undefined" if self.settings.default_queue_type != "classic" => return Ok(()),
             "" | "undefined" | "classic" | "rabbit_classic_queue" => (false, false),
             "quorum" | "rabbit_quorum_queue" => (true, false),
@@ -46,7 +48,8 @@ impl CatalogDraft<'_> {
         })
     }
 
-    /// Enters the defaults of a new virtual host. Its shard adds the operator policies.
+    /// Applies the defaults from the settings to a new virtual host, except for the operator
+    /// policies, which its shard adds.
     pub(crate) fn add_defaults(&mut self, vhost: &str) -> Result<(), ChangeError> {
         let settings = self.settings;
         let matches =
@@ -71,6 +74,7 @@ impl CatalogDraft<'_> {
                 continue;
             }
             if self.directory().account(name.as_bytes()).is_none() {
+                // The settings can rule out a user, as they do for a disabled `guest`.
                 if self.check_changeable(name).is_err() {
                     continue;
                 }

@@ -27,7 +27,7 @@ const LINK_FIELDS: [&str; 18] = [
     "src-exchange-key",
     "src-queue",
 ];
-/// The fields with URIs, and the details that name their hosts.
+/// Pairs each field that holds URIs with the name of the audit detail for their hosts.
 const URI_FIELDS: [(&str, &str); 3] = [
     ("uri", "host"),
     ("src-uri", "src-host"),
@@ -37,6 +37,7 @@ const URI_FIELDS: [(&str, &str); 3] = [
 pub(super) fn add_changed_values(record: &mut Record, before: &Catalog, changed: &Catalog) {
     if let Some(Value::Object(values)) = changed_values(record, before, changed) {
         for (name, value) in values {
+            // The record already has the name and the virtual host.
             if name != "name" && name != "vhost" {
                 record.add_detail(&name, value);
             }
@@ -109,7 +110,8 @@ fn link_values(definition: &Value) -> Value {
     Value::Object(values)
 }
 
-/// The host and port. `None` for a local URI, and if an unescaped password could be taken for them.
+/// Returns the host and port of a URI, or `None` if it has no host. It also returns `None` if an
+/// `@` follows the authority, because the apparent host may then be part of an unescaped password.
 fn host_of(uri: &Value) -> Option<&str> {
     let (_, rest) = uri.as_str()?.split_once("://")?;
     let (authority, tail) = rest.split_once(['/', '?', '#']).unwrap_or((rest, ""));

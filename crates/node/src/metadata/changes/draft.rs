@@ -26,6 +26,7 @@ pub enum ChangeError {
     Absent,
     /// That virtual host may not be deleted.
     Protected(String),
+    /// The disk is full.
     NoRoom,
     Stopping,
     /// The cluster cannot make the change now, for that reason.
@@ -77,6 +78,7 @@ pub fn change<T>(
 pub struct CatalogDraft<'a> {
     pub catalog: Catalog,
     pub settings: &'a Settings,
+    /// The users that the settings define.
     pub table: Arc<UserTable>,
     /// The virtual hosts that will exist after the change.
     pub vhosts: BTreeSet<Name>,

@@ -27,10 +27,11 @@ const LOCK_SERVICE: &str = "catalog-turn";
 const APPLIED_SERVICE: &str = "catalog-applied";
 const RECORD_BYTES_MAX: usize = 512 << 20;
 
-/// How long a change waits for an election, for the lock, for a commit, and for other nodes.
+/// How long a change waits for the catalog to have a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_TIMEOUT: Duration = Duration::from_mins(1);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a committed change waits for the other nodes to apply it.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -68,7 +69,7 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 }
 
 /// Takes the lock for another node, and commits that node's records until the connection or the
-/// leadership ends.
+/// leadership ends. It always returns `None`; the return type only permits `?`.
 async fn hold_lock_for_peer(node: &Node, cluster: &Cluster, mut stream: PeerStream) -> Option<()> {
     let (mut grant, mut index) = Grant::take_as_leader(node, cluster).await?;
     loop {
@@ -94,6 +95,7 @@ impl Grant {
                 wait_until_applied(cluster, index).await?;
                 return Ok(grant);
             }
+            // The leader was lost during the attempt, so try again with its successor.
             if tokio::time::Instant::now() > deadline {
                 return Err(unavailable("the catalog's leader does not answer"));
             }
@@ -102,7 +104,7 @@ impl Grant {
     }
 
     /// Takes the lock from the leader. Also returns the index up to which the catalog must be
-    /// applied.
+    /// applied. Returns `None` if the leader is unreachable or no longer leads.
     async fn take_from(node: &Node, cluster: &Cluster, leader: NodeId) -> Option<(Self, u64)> {
         if leader == cluster.me() {
             return Self::take_as_leader(node, cluster).await;
@@ -115,6 +117,8 @@ impl Grant {
     async fn take_as_leader(node: &Node, cluster: &Cluster) -> Option<(Self, u64)> {
         let guard = Arc::clone(&cluster.catalog_turn).lock_owned().await;
         let leadership = cluster.leadership(GroupId::CATALOG)?;
+        // Committing an empty entry proves that this node still leads, and that all earlier changes
+        // are committed.
         let index = leadership.sync();
         let marks = CommitMarks::Leader(Arc::clone(&leadership));
         node.log.committed(&marks, index).await.ok()?;
@@ -151,6 +155,7 @@ impl Grant {
             others
                 .spawn(async move { peers.call::<_, bool>(other, APPLIED_SERVICE, &index).await });
         }
+        // The change is committed, so a node that does not answer in time causes no error.
         let _ = timeout(OTHERS_TIMEOUT, others.join_all()).await;
         wait_until_applied(cluster, index).await
     }

@@ -1,4 +1,4 @@
-//! Changes to ingest rules.
+//! Changes to ingest rules, which select the messages that are stored in collections.
 
 use menzil_base::config::IngestRule;
 use menzil_model::Name;
@@ -8,7 +8,8 @@ use crate::metadata::catalog::link::INGEST_RULE;
 use crate::metadata::ingest_rules;
 
 impl CatalogDraft<'_> {
-    /// Sets a rule, and returns whether it is new. Call [`CatalogDraft::check_ingest_rules`] after the last.
+    /// Sets a rule, and returns whether it is new. Call [`CatalogDraft::check_ingest_rules`] after
+    /// setting the last rule.
     pub fn set_ingest_rule(
         &mut self,
         mut rule: IngestRule,
@@ -16,7 +17,7 @@ impl CatalogDraft<'_> {
     ) -> Result<bool, ChangeError> {
         let vhost = self.vhost(&rule.vhost.take().unwrap_or_default())?;
         rule.check()?;
-        // An export has the rules of the settings too.
+        // Exported definitions include the rules of the settings. Importing those changes nothing.
         if ingest_rules::configured(self.settings, &vhost).contains(&rule) {
             return Ok(false);
         }
@@ -48,7 +49,8 @@ impl CatalogDraft<'_> {
         Ok(IngestRule::check_together(configured.iter().chain(stored))?)
     }
 
-    /// As [`CatalogDraft::check_ingest_rules`], if only the rule of that name was set.
+    /// Checks one rule against the others of its virtual host. It can replace
+    /// [`CatalogDraft::check_ingest_rules`] if only that rule was set.
     pub fn check_ingest_rule(&self, vhost: &str, name: &str) -> Result<(), ChangeError> {
         let Some(rule) = self.catalog.ingest_rules.get([vhost, name]) else {
             return Ok(());

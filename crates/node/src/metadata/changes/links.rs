@@ -34,7 +34,8 @@ impl CatalogDraft<'_> {
         Ok(is_new)
     }
 
-    /// Pauses or resumes the links of a definition. `user` becomes its creator if it has never run.
+    /// Pauses or resumes the links of a definition. `user` becomes the definition's creator if it
+    /// has no creator and has never run.
     pub fn pause_link(
         &mut self,
         key: [&str; 3],
@@ -55,7 +56,8 @@ impl CatalogDraft<'_> {
         Ok(())
     }
 
-    /// Gives a link of the settings a state, and pauses or resumes it unless `is_paused` is `None`.
+    /// Stores the state of a link that the settings define. The link is paused or resumed unless
+    /// `is_paused` is `None`.
     pub fn set_static_link(
         &mut self,
         key: [&str; 3],
@@ -79,6 +81,7 @@ impl CatalogDraft<'_> {
             self.catalog.links.remove(key);
             return;
         }
+        // Only the creator matters here. The other fields apply to links.
         let state = LinkState {
             id: 0,
             creator,

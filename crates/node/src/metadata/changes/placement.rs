@@ -2,6 +2,9 @@
 //!
 //! Invariant: after every change each virtual host has a group, with as many voters as it can have.
 //! Only a leaving member's replicas move by themselves.
+//!
+//! A *group* is the Raft group of one virtual host. Its *founders* are its first voters, and the
+//! first of them is expected to lead it.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +14,7 @@ use super::CatalogDraft;
 use crate::cluster::state::View;
 use crate::metadata::catalog::cluster::{Group, VHOST_VOTERS};
 
-/// How many groups each node that may have replicas leads, and votes in.
+/// For each node that may get replicas, the numbers of groups that it leads and votes in.
 struct Load<'a> {
     view: &'a View,
     leaders: BTreeMap<NodeId, usize>,
@@ -51,6 +54,7 @@ impl CatalogDraft<'_> {
                 };
                 self.catalog.groups.set([name.clone()], group);
                 entry.next_group = id + 1;
+                // This section has a single entry, whose key has no names.
                 self.catalog.cluster.set([], entry);
             }
         }
@@ -68,6 +72,7 @@ impl<'a> Load<'a> {
     }
 
     fn count(&mut self, group: &Group) {
+        // A claim names the current leader. Without one, the first founder is assumed to lead.
         let claim = self.view.claims.get(&menzil_cluster::GroupId(group.id));
         let leader = claim
             .map(|claim| &claim.leader)
@@ -82,6 +87,7 @@ impl<'a> Load<'a> {
 
     /// The voters of a new group, beginning with the live node that leads the fewest.
     fn choose_founders(&mut self) -> Vec<NodeId> {
+        // No node is excluded from the choice of the leader.
         let mut voters = Vec::from_iter(assign_least_loaded(&mut self.leaders, self.view, &[]));
         for voter in &voters {
             self.replicas.entry(*voter).and_modify(|count| *count += 1);

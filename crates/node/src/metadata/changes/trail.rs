@@ -9,7 +9,7 @@ use crate::driver::Node;
 use crate::metadata::catalog::Catalog;
 use crate::metadata::catalog::audit::{Actor, Record};
 
-/// The most records for one change, which may be a whole import, and the most on a full disk.
+/// The most audit records for one change, which may be a whole import.
 const RECORDS_MAX: u64 = 1000;
 const RECORDS_ON_FULL_DISK_MAX: usize = 4;
 /// The approximate journal space for a record and the eviction that it causes.
@@ -17,8 +17,11 @@ const RECORD_BYTES: usize = 512;
 /// Space is reserved for this many records more than are stored.
 const SPARE_RECORDS: usize = 8;
 
-/// Adds the records of `changed` to `catalog`, and their facts to `facts`. On a full disk, returns
-/// the size of those facts, which must not make the change too large for the reserve.
+/// Adds the audit records for the changes in `changed` to `catalog`, and their facts to `facts`.
+///
+/// Returns the number of bytes that the caller must not count towards the size of the change. That
+/// is the size of these facts if the disk is full, and otherwise 0. Only a small change may use a
+/// full disk's reserved space, and auditing must not prevent that.
 pub(super) fn record_changes(
     node: &Node,
     actor: &Actor,
@@ -27,6 +30,7 @@ pub(super) fn record_changes(
     catalog: &mut Catalog,
     facts: &mut Vec<Fact>,
 ) -> usize {
+    // An actor without a protocol is the broker itself, whose changes are not recorded.
     if actor.protocol.is_none() || !node.is_auditing() {
         return 0;
     }
@@ -42,6 +46,7 @@ pub(super) fn record_changes(
     }
 
     let omitted = count - records.len() as u64;
+    // One summary, without a virtual host or an object, stands for the omitted records.
     if omitted > 0
         && let Some(mut summary) = actor.record("audit.omitted", None, b"")
     {
@@ -49,19 +54,20 @@ pub(super) fn record_changes(
         records.push(summary);
     }
 
+    // Evictions are written to the journal too, so they are limited on a full disk.
     let evictions_max = if is_full { records.len() } else { usize::MAX };
     for record in records {
         catalog.audit.append(record);
     }
     catalog.audit.trim(records_max, evictions_max);
-    let mut exempt = Vec::new();
+    let mut encoded_facts = Vec::new();
     for fact in catalog.take_changes() {
         if is_full {
-            fact.encode(&mut exempt);
+            fact.encode(&mut encoded_facts);
         }
         facts.push(fact);
     }
-    exempt.len()
+    encoded_facts.len()
 }
 
 /// The records of the first `limit` changes, and the number of all changes.

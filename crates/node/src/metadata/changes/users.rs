@@ -12,7 +12,8 @@ use super::{CatalogDraft, ChangeError};
 use crate::auth::users::GUEST;
 use crate::metadata::catalog::{Limits, Permission, TopicPermission, User};
 
-/// How many deleted users a cluster remembers for virtual hosts that have no leader.
+/// How many deletions of users a cluster remembers. A virtual host that had no leader at the time
+/// applies them later, by ending those users' MQTT sessions.
 const DELETED_USERS_MAX: usize = 100_000;
 
 impl CatalogDraft<'_> {
@@ -37,6 +38,7 @@ impl CatalogDraft<'_> {
             self.forget_user(name);
         }
 
+        // The serial identifies the password, so it stays the same unless the password changes.
         let fresh_serial = random_serial();
         let serial = match self.catalog.users.get([name]) {
             Some(before) if before.password == password => before.serial,
@@ -74,6 +76,7 @@ impl CatalogDraft<'_> {
         let user = self.user(name)?;
         self.check_changeable(name)?;
         self.forget_user(name);
+        // Without this entry, the name would get its implicit permissions back.
         if name == GUEST || self.settings.is_mqtt_anonymous_user(name.as_bytes()) {
             self.catalog.retired.set([user], ());
         }
@@ -205,6 +208,7 @@ impl CatalogDraft<'_> {
         Ok(())
     }
 
+    /// Converts the name of a user to a `Name`. Fails if there is no such user.
     fn user(&self, name: &str) -> Result<Name, ChangeError> {
         match self.directory().account(name.as_bytes()) {
             Some(_) => Ok(Name::cut(name.as_bytes())),

@@ -43,6 +43,7 @@ impl CatalogDraft<'_> {
                 format!("cannot create vhost '{text}': vhost limit of {limit} is reached").into(),
             );
         }
+        // Clear any entries that an earlier virtual host with this name has left.
         self.forget_vhost(&name);
         self.catalog.vhosts.set(
             [name],
@@ -135,6 +136,7 @@ impl CatalogDraft<'_> {
         Ok(())
     }
 
+    /// Converts the name of a virtual host to a `Name`. Fails if there is no such virtual host.
     pub(super) fn vhost(&self, name: &str) -> Result<Name, ChangeError> {
         self.vhosts
             .get(name.as_bytes())
@@ -170,7 +172,8 @@ pub fn delete_vhost(node: &Node, actor: &Actor, name: &str) -> Result<(), Change
         return Err(ChangeError::Protected(name.to_owned()));
     }
 
-    // In a cluster the settings only seed the catalog.
+    // A single node would create a listed virtual host again at its next start. A cluster uses the
+    // setting only to initialize its catalog.
     if node.cluster.is_none()
         && node
             .settings
@@ -183,6 +186,7 @@ pub fn delete_vhost(node: &Node, actor: &Actor, name: &str) -> Result<(), Change
         )
         .into());
     }
+    // Check that a change can be written at all before anything is deleted.
     lock.check_room(0)?;
     if node.cluster.is_some() {
         // Each node retires its replica when the group leaves the catalog.
@@ -197,9 +201,11 @@ pub fn delete_vhost(node: &Node, actor: &Actor, name: &str) -> Result<(), Change
     }
 
     let shard = node.shards.get(key.as_bytes()).ok_or(ChangeError::Absent)?;
-    // A schema outlives its last collection, while a SQLite file does not.
+    // Stored documents must be deleted if the shard has collections, or if PostgreSQL is used,
+    // whose schema remains even after its last collection is gone.
     if !shard.inspect(Shard::backlogs).is_empty() || !node.settings.ingest_url.is_empty() {
-        // The sink may be down, and a later virtual host of this name must not inherit documents.
+        // Commit this first. The document database may be down, and a later virtual host with this
+        // name must not inherit the documents.
         draft
             .catalog
             .deleted_collections

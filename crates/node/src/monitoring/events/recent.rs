@@ -12,7 +12,8 @@ const BYTES_MAX: usize = 16 << 20;
 const AGE_MS_MAX: u64 = 60_000;
 
 pub struct RecentEvents {
-    /// Numbers start at a random value, so that a position from another buffer is out of range.
+    /// The number of the next event. Numbers start at a random value, so that a viewer's position
+    /// from another buffer is recognized as out of range.
     next_number: u64,
     events: VecDeque<RecentEvent>,
     bytes: usize,
@@ -29,6 +30,7 @@ pub struct RecentEvent {
 pub struct EventPage {
     pub events: Vec<RecentEvent>,
     pub next_position: u64,
+    /// Whether events after the requested position may be missing.
     pub has_gap: bool,
 }
 

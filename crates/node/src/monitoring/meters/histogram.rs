@@ -1,8 +1,10 @@
 //! A histogram with fixed buckets. The counts are plain integers, protected by their owner's lock.
 
-/// The upper bounds of a histogram's buckets, and how many of its units make the base unit.
+/// The buckets and the unit of a histogram.
 pub struct Scale {
+    /// The inclusive upper bound of each bucket.
     pub bounds: &'static [u64],
+    /// The divisor that converts values to the reported unit, such as microseconds to seconds.
     pub per_unit: u64,
 }
 

@@ -1,4 +1,6 @@
 //! Converts the steps of traced messages to OpenTelemetry spans.
+//!
+//! A *step* is one event in the life of a message, such as its routing or its delivery.
 
 use std::sync::Arc;
 
@@ -18,7 +20,9 @@ const WARNING_INTERVAL_MS: u64 = 60_000;
 #[derive(Default)]
 pub(super) struct Exporter {
     steps: Vec<PendingStep>,
+    /// The number of steps that were dropped since the last warning.
     dropped: u64,
+    /// When the last warning was logged.
     logged_ms: u64,
 }
 
@@ -31,9 +35,9 @@ struct PendingStep {
 
 impl Exporter {
     pub(super) fn add(&mut self, vhost: &Name, exported: Exported) {
-        let room = STEPS_MAX.saturating_sub(self.steps.len());
-        self.dropped += exported.dropped + exported.steps.len().saturating_sub(room) as u64;
-        for (envelope, step) in exported.steps.into_iter().take(room) {
+        let free_slots = STEPS_MAX.saturating_sub(self.steps.len());
+        self.dropped += exported.dropped + exported.steps.len().saturating_sub(free_slots) as u64;
+        for (envelope, step) in exported.steps.into_iter().take(free_slots) {
             self.steps.push(PendingStep {
                 vhost: vhost.clone(),
                 envelope,

@@ -1,4 +1,7 @@
 //! The names and sentences of a story's steps, for the HTTP API and for spans.
+//!
+//! A *story* is the history of one traced message, and a *step* is one event in it. A step's
+//! *place* is the queue, stream or other object in which it happened.
 
 use std::fmt::Write as _;
 
@@ -20,7 +23,7 @@ pub fn kind_name(kind: StepKind) -> &'static str {
     name
 }
 
-/// The kind's name, and the words before its place.
+/// Returns the name of a kind of step, and the words with which its sentence begins.
 fn words(kind: StepKind) -> (&'static str, &'static str) {
     match kind {
         StepKind::Published => ("published", "Published"),
@@ -150,6 +153,7 @@ fn describe_bindings(bindings: &Bindings) -> String {
     parts.join("; ")
 }
 
+/// Describes a matched binding. One without a condition stands for an alternate exchange.
 fn binding(binding: &Binding) -> String {
     let from = exchange(&binding.source);
     let to = match &binding.destination {

@@ -29,8 +29,9 @@ impl Trimmer {
         }
     }
 
-    /// Resident memory, after a trim if one is due. Above `near_bytes` the watermark is near,
-    /// and above `alarm_bytes` an alarm would begin.
+    /// Trims the heap if that is due, and returns the resident memory. Above `near_bytes`, the
+    /// watermark is near. Above `alarm_bytes`, an alarm would begin; it is `None` if the alarm is
+    /// already raised.
     pub(crate) fn resident_bytes(&mut self, near_bytes: u64, alarm_bytes: Option<u64>) -> u64 {
         let resident = || resources::resident_bytes().unwrap_or_default();
         let used = resident();

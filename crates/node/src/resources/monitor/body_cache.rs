@@ -10,13 +10,14 @@ use crate::driver::Node;
 /// Adjusts the cache limits to the current watermark. Blocks the thread.
 pub(crate) fn adjust(node: &Node) {
     let pool_bytes = node.alarms.reading().memory_limit / 3;
-    // A watermark of 0 only blocks publishers.
+    // A watermark of 0 is a way to block publishers, and must not empty the caches.
     if pool_bytes == 0 {
         return;
     }
 
     let full_bytes = node.settings.body_cache_bytes.0;
     let mut cache_count = node.shards.all().count() as u64;
+    // If full caches would not fit, divide the memory among the caches that are in use.
     if cache_count.saturating_mul(full_bytes) > pool_bytes {
         let shards = node.shards.all();
         let caching = shards.filter(|shard| shard.inspect(Shard::content_bytes) > 0);
@@ -24,12 +25,14 @@ pub(crate) fn adjust(node: &Node) {
         cache_count = (caching.count() as u64).next_power_of_two();
     }
 
-    let cut_bytes = full_bytes.saturating_sub(pool_bytes / cache_count.max(1));
+    let reduction_bytes = full_bytes.saturating_sub(pool_bytes / cache_count.max(1));
     for shard in node.shards.all() {
-        let previous = shard.cache_cut_bytes.swap(cut_bytes, Ordering::Relaxed);
-        if previous != cut_bytes {
+        let previous = shard
+            .cache_cut_bytes
+            .swap(reduction_bytes, Ordering::Relaxed);
+        if previous != reduction_bytes {
             let mut batch = shard.batch(node);
-            batch.set_content_bytes_max(full_bytes - cut_bytes);
+            batch.set_content_bytes_max(full_bytes - reduction_bytes);
         }
     }
 }

@@ -1,4 +1,7 @@
 //! Derives the memory limits of slow MQTT subscribers from the memory watermark.
+//!
+//! There are two limits. The *pool* is the memory for QoS 0 messages that are queued in sessions. A
+//! connection's *credit* is the number of bytes that may wait in its output buffer.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -10,6 +13,7 @@ pub(crate) fn adjust(node: &Node) {
     let memory = &node.subscriber_memory;
     let reading = node.alarms.reading();
     let watermark = reading.memory_limit;
+    // A watermark of 0 is a way to block publishers, and leaves the limits unchanged.
     if watermark == 0 {
         return;
     }
@@ -26,7 +30,7 @@ pub(crate) fn adjust(node: &Node) {
     divide_credit(node, CreditChange::Any);
     for shard in node.shards.all() {
         if shard.subscriber_share.queued_bytes.load(Relaxed) > pool_bytes / 2 {
-            // The end of a batch applies the new limit.
+            // An empty batch is enough, because a shard applies the limit at the end of each batch.
             drop(shard.batch(node));
         }
     }
@@ -54,27 +58,29 @@ fn divide_credit(node: &Node, change: CreditChange) {
     let connections = node.connections.lock().len().max(1) as u64;
     let share_bytes = (watermark / 8 / connections).max(CREDIT_BYTES_MIN);
 
-    // A power of two changes rarely, and every change visits all connections.
+    // Round down to a power of two, so that the credit changes rarely. Every change visits all
+    // connections.
     let fair_credit = 1_u64 << share_bytes.ilog2();
-    let cut_bytes = full_credit.saturating_sub(fair_credit);
+    let reduction_bytes = full_credit.saturating_sub(fair_credit);
     let is_allowed = match change {
         CreditChange::Any => true,
-        CreditChange::OnlyLower => cut_bytes > *applied,
+        CreditChange::OnlyLower => reduction_bytes > *applied,
     };
     if watermark == 0 || !is_allowed {
         return;
     }
-    *applied = cut_bytes;
-    if cut_bytes > 0 && !memory.has_reduced_credit.swap(true, Relaxed) {
-        // Connections must return credit that was below the previous, larger threshold.
+    *applied = reduction_bytes;
+    if reduction_bytes > 0 && !memory.has_reduced_credit.swap(true, Relaxed) {
+        // A connection returns credit only after it has sent a certain amount. That threshold is
+        // now lower, so connections must check it again.
         node.wake_connections();
     }
 
     for shard in node.shards.all() {
         let share = &shard.subscriber_share;
-        let previous = share.credit_cut_bytes.swap(cut_bytes, Relaxed);
-        if previous != cut_bytes {
-            shard.set_session_credit(node, full_credit - cut_bytes);
+        let previous = share.credit_cut_bytes.swap(reduction_bytes, Relaxed);
+        if previous != reduction_bytes {
+            shard.set_session_credit(node, full_credit - reduction_bytes);
         }
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! No consumer can free that memory, and the alarm keeps its owner from finishing, so the alarm
 //! would never end. None of this input has been acknowledged.
+//!
+//! A *survey* records how much such input each connection holds. A connection is *stalled* if that
+//! amount has hardly changed since the previous survey.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -14,7 +17,7 @@ use menzil_model::{ConnectionId, Map};
 use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
 
-/// The state of one memory alarm.
+/// The latest survey during the current memory alarm.
 #[derive(Default)]
 pub(super) struct Uncommitted {
     surveyed_at: Option<Instant>,

@@ -18,7 +18,7 @@ use crate::resources::alarms::{Alarm, Reading, THROTTLE_BYTES_PER_TICK, Watermar
 /// Takes a reading, and raises or clears the alarms.
 fn check(watermarks: &mut Watermarks, node: &Node) {
     if watermarks.total_due <= Instant::now() {
-        watermarks.total_due = Instant::now() + TOTAL_EVERY;
+        watermarks.total_due = Instant::now() + TOTAL_MEMORY_INTERVAL;
         watermarks.memory_total = match node.settings.memory_bytes.0 {
             0 => resources::memory_bytes().unwrap_or_default(),
             configured => configured,
@@ -31,14 +31,16 @@ fn check(watermarks: &mut Watermarks, node: &Node) {
     // Throttling begins at 80 % of the memory watermark.
     let memory_near = memory_limit / 5 * 4;
 
-    // Disk space is allocated a segment at a time.
+    // Throttling for disk space begins early enough to allow for whole segments, the unit in which
+    // the journal allocates it.
     let disk_near = disk_free_limit
         .saturating_add(node.settings.segment_bytes.0)
         .saturating_mul(2);
     let alarm_bytes = (!alarms.is_raised(Alarm::Memory)).then_some(memory_limit);
+    // The heap is trimmed down to the level at which throttling would end.
     let memory_used = watermarks
         .trimmer
-        .resident_bytes(memory_near - margin(memory_near, true), alarm_bytes);
+        .resident_bytes(memory_near - margin_while_raised(memory_near), alarm_bytes);
     let free = node.journal.free_bytes();
     let disk_free = free.unwrap_or_default();
     *alarms.reading.lock() = Reading {
@@ -95,7 +97,15 @@ fn log_throttling(was_near: bool, is_near: bool, fields: &[log::Field<'_>]) {
 
 /// The hysteresis of an alarm: once raised, it clears only 2 % away from its limit.
 fn margin(limit: u64, is_raised: bool) -> u64 {
-    if is_raised { limit / 50 } else { 0 }
+    if is_raised {
+        margin_while_raised(limit)
+    } else {
+        0
+    }
+}
+
+fn margin_while_raised(limit: u64) -> u64 {
+    limit / 50
 }
 
 /// Checks the watermarks now. Blocks the thread.
@@ -103,7 +113,8 @@ pub(crate) fn check_now(node: &Node) {
     check(&mut node.alarms.watermarks.lock(), node);
 }
 
-/// Changes the watermarks until the server stops. They are in effect on return. Blocks the thread.
+/// Sets the watermarks until the next restart. `None` leaves a watermark unchanged. Blocks the
+/// thread until the new values are in effect.
 pub fn change(node: &Node, memory: Option<Watermark>, disk: Option<Watermark>) {
     let mut watermarks = node.alarms.watermarks.lock();
     watermarks.memory = memory.unwrap_or(watermarks.memory);
@@ -124,8 +135,8 @@ pub fn memory_watermark(node: &Node) -> Watermark {
     node.alarms.watermarks.lock().memory
 }
 
-/// Lets throttled connections publish for another tick, or ends their throttling if no limit is
-/// near.
+/// Reduces the published bytes that are charged to each throttled connection, which lets it publish
+/// more. If no limit is near, the charges are cleared.
 fn reduce_charges(node: &Node) {
     let is_near = node.alarms.is_near_limit();
     if !is_near && !node.alarms.has_throttled.swap(false, Ordering::AcqRel) {
@@ -144,7 +155,7 @@ fn reduce_charges(node: &Node) {
 }
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-const TOTAL_EVERY: Duration = Duration::from_secs(10);
+const TOTAL_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Takes readings, and lets throttled connections continue, until the server stops.
 pub(crate) async fn watch(node: Arc<Node>) {
@@ -161,10 +172,11 @@ pub(crate) async fn watch(node: Arc<Node>) {
                 memory_limit,
                 ..
             } = task_node.alarms.reading();
+            // Close the connections whose unfinished input keeps the memory alarm raised.
             uncommitted.check(
                 &task_node,
                 memory_used,
-                memory_limit - margin(memory_limit, true),
+                memory_limit - margin_while_raised(memory_limit),
             );
             uncommitted
         });

@@ -55,7 +55,7 @@ impl FactReader<'_> {
         self.log.journal.visit_payloads(self.shard, records, visit);
     }
 
-    /// As [`FactReader::prefetch_after`], for a stream.
+    /// Asks the operating system to read ahead after a fact, for a reader of a stream.
     pub(crate) fn prefetch_for_replay(self, fact: FactIndex) {
         self.log
             .journal

@@ -63,8 +63,9 @@ impl CommitMarks {
             .is_some_and(|leadership| leadership.is_over())
     }
 
-    /// Whether a wait for that index has ended, and how.
+    /// Returns the result of waiting for the commit of `index`, or `None` if it is still pending.
     pub(crate) fn outcome(&self, index: u64) -> Option<Result<(), NotLeader>> {
+        // Read this first, so that a commit just before the end is not reported as a failure.
         let is_over = self.is_over();
         if self.committed() >= index {
             return Some(Ok(()));
@@ -93,6 +94,7 @@ impl CommitMarks {
         match self {
             Self::Journal(marks) => {
                 if fact.0 > marks.committed() {
+                    // The record may still be in a shard's batch, so wait until the journal has it.
                     marks.wait_for_hand_over();
                 }
                 RecordIndex(fact.0)

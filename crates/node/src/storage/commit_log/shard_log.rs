@@ -1,4 +1,8 @@
 //! Appends one shard's facts, and reserves disk space for them.
+//!
+//! A *batch* is one period for which the shard is locked. Its facts are collected here, and *handed
+//! over* to the journal together. In a cluster they form a *proposal*, the next Raft entry of the
+//! shard's group. A record's *references* count the entries that need its message.
 
 use std::cell::{Cell, RefCell};
 
@@ -22,7 +26,7 @@ pub(crate) struct ShardLog<'a> {
     proposal: Option<Proposal<'a>>,
     /// The last index of this batch that output may wait for, or 0.
     pub(crate) awaited: u64,
-    /// The caller has reserved the disk space for what it declares.
+    /// Whether the caller has already reserved disk space for the objects that it declares.
     pub(crate) is_reserved: bool,
 }
 
@@ -93,6 +97,7 @@ impl<'a> ShardLog<'a> {
     /// while this thread waits for the disk.
     #[cold]
     fn hand_over(&self) {
+        // Dropping the batch hands its facts over.
         if let Some(batch) = self.batch.take() {
             self.handed_bytes
                 .set(self.handed_bytes.get() + batch.bytes());
@@ -110,6 +115,8 @@ impl Log for ShardLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
         let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
         self.awaited = match self.target() {
+            // A record with references holds a message. Its commit may be delayed until some output
+            // waits for it.
             Target::Journal(batch) if references > 0 => {
                 batch.append_deferred(fact.class(), references, encode)
             }
@@ -172,6 +179,7 @@ impl Log for ShardLog<'_> {
                 leadership.buffered_bytes() + self.proposal.as_ref().map_or(0, Proposal::bytes);
         }
 
+        // The journal does not know about these bytes of the current batch yet.
         let uncounted = self
             .batch
             .borrow()
@@ -205,6 +213,8 @@ impl Log for ShardLog<'_> {
         if !self.has_room(bytes) {
             return false;
         }
+        // A new object also makes every checkpoint larger. Use the space that is reserved for
+        // checkpoints, or enlarge it.
         let bytes = bytes + OBJECT_BYTES;
         if self.journal.admit_checkpoint_bytes(bytes) {
             return true;

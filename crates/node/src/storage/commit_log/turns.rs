@@ -4,6 +4,10 @@
 //! A client over its limit is not read until its oldest bytes are committed. Its input stays in
 //! order in its socket, and no message is split or refused. Invariant: a wait ends after
 //! [`WAIT_MAX`], whatever the disk or the cluster does, so turns cannot cause a deadlock.
+//!
+//! A *bulk publisher* is a client that has recently reached the limit. Any other client that waits
+//! for commits is *quiet*. The *shared* limit applies while a quiet client is present, and a higher
+//! one applies otherwise. A client that is over its limit waits for its *turn*.
 
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicU64;
@@ -19,7 +23,7 @@ pub(crate) struct Turns {
     created: Instant,
     /// The last client other than a bulk publisher that waited for a commit.
     quiet_client: AtomicU64,
-    /// Until when it counts as present, in milliseconds since `created`.
+    /// Until when the quiet client counts as present, in milliseconds since `created`.
     quiet_until_ms: AtomicU64,
     /// The shortest commit so far, or `u64::MAX`.
     fastest_commit_micros: AtomicU64,
@@ -97,12 +101,13 @@ impl Turns {
             return;
         }
         backlog.bulk_until_ms = now_ms + MEMORY_MS;
-        let is_shared = now_ms < self.quiet_until_ms.load(Relaxed)
+        let has_quiet_client = now_ms < self.quiet_until_ms.load(Relaxed)
             && self.quiet_client.load(Relaxed) != batch.connection.0;
-        let is_over = is_shared || backlog.bytes / ALONE_FACTOR >= shared_bytes;
+        let is_over_limit = has_quiet_client || backlog.bytes / ALONE_FACTOR >= shared_bytes;
 
-        // The next large message is read while the last one is written.
-        if is_over
+        // A single run never causes a wait, so that the next large message can be read while the
+        // previous one is written.
+        if is_over_limit
             && backlog.runs.len() > 1
             && let Some(oldest) = backlog.runs.front()
         {
@@ -110,8 +115,9 @@ impl Turns {
         }
     }
 
-    /// The limit beside a quiet client. It grows with the cost of a commit, so that a slow sync or a
-    /// distant majority does not limit the rate of a bulk publisher.
+    /// Returns the limit that applies while a quiet client is present. It grows with the cost of a
+    /// commit, so that a slow sync or a distant majority does not limit the rate of a bulk
+    /// publisher.
     fn shared_bytes_max(&self) -> u64 {
         let micros = self.fastest_commit_micros.load(Relaxed);
         // Before the first commit the product overflows, and the minimum applies.
@@ -127,8 +133,8 @@ impl Turn {
         self.awaited.load(Relaxed) > 0
     }
 
-    /// Waits, if the client must, until `committed` of the awaited index completes. A client whose
-    /// wait times out starts again with its whole limit.
+    /// Waits if the client is over its limit. `committed` returns a future that completes when an
+    /// index is committed. After a timeout, the client's uncommitted bytes are forgotten.
     pub(super) async fn wait<F: Future>(&self, committed: impl FnOnce(u64) -> F) {
         let index = self.awaited.load(Relaxed);
         if index == 0 {
@@ -146,6 +152,7 @@ impl Turn {
 }
 
 impl Backlog {
+    /// Forgets the runs that are now committed, and adds the batch.
     fn add(&mut self, batch: Appended) {
         while let Some(run) = self
             .runs
@@ -173,8 +180,8 @@ impl Backlog {
     }
 }
 
-/// A quiet client waits about as long as the disk takes to write this much. With less, the fixed
-/// cost of a sync takes more than a fifth of a bulk publisher's rate.
+/// The lowest shared limit. A quiet client waits about as long as the disk takes to write this
+/// much. With less, the fixed cost of a sync takes more than a fifth of a bulk publisher's rate.
 const SHARED_BYTES_MIN: u64 = 1536 << 10;
 /// The limit is at least what a fast disk could write in the time of the shortest commit.
 const BYTES_PER_MICROSECOND: u64 = 1000;
@@ -182,10 +189,12 @@ const BYTES_PER_MICROSECOND: u64 = 1000;
 const ALONE_FACTOR: u64 = 5;
 /// How long a client counts as quiet or as a bulk publisher after it last behaved like one.
 const MEMORY_MS: u64 = 2000;
-/// Shorter than the shortest heartbeat timeout and the alarm for a stalled disk.
+/// The longest wait for a turn. It is shorter than the shortest heartbeat timeout, and than the
+/// delay of the alarm for a stalled disk.
 const WAIT_MAX: Duration = Duration::from_millis(250);
 /// Smaller batches are counted together, which bounds the number of runs.
 const RUN_BYTES_MIN: u64 = 32 << 10;
+/// The capacity that an empty list of runs keeps.
 const RUNS_KEPT: usize = 16;
 
 #[cfg(test)]

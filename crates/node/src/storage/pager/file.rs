@@ -24,7 +24,7 @@ const FILE_MASK: u64 = (1 << 31) - 1;
 /// Memory that an unwritten message takes beside its record.
 const PENDING_OVERHEAD_BYTES: u64 = 200;
 
-/// Where a record is.
+/// The location of a record: the number of its file, its offset and its size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Address {
     pub(super) file: u64,
@@ -33,6 +33,7 @@ pub(super) struct Address {
 }
 
 impl Address {
+    /// Unpacks the address from an `Origin`, the form in which queue entries store it.
     pub(super) fn of(origin: Origin) -> Self {
         Self {
             file: (origin.index >> OFFSET_BITS) & FILE_MASK,
@@ -75,9 +76,12 @@ pub(super) type Handle = Arc<OnceLock<File>>;
 /// One paging file, with the reference counts of its blocks.
 #[derive(Debug)]
 pub(super) struct PagingFile {
+    /// The number that identifies the shard to which the file belongs.
     pub(super) owner: u64,
     pub(super) handle: Handle,
+    /// The offset at which the next record starts.
     end: u64,
+    /// The reference count of each block.
     references: Vec<u32>,
     used_blocks: u64,
     /// Free space that is not given back yet.
@@ -140,7 +144,7 @@ impl PagingFile {
         counts.is_some_and(|counts| !counts.contains(&0))
     }
 
-    /// Adds a reference to a record. False if it is gone.
+    /// Adds a reference to a record. Returns false if its space was already freed.
     pub(super) fn retain(&mut self, address: Address) -> bool {
         if !self.is_kept(address) {
             return false;
@@ -213,6 +217,7 @@ impl PagingFile {
             .sum();
         self.pending_bytes -= bytes;
         if self.pending.is_empty() {
+            // Replace the empty queue to release its capacity.
             self.pending = VecDeque::new();
         }
         bytes

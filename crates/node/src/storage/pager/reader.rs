@@ -18,7 +18,7 @@ pub(super) type Read = Result<Arc<Message>, String>;
 /// Reads one record from disk.
 pub(crate) type ReadRecord<'a> = dyn Fn() -> io::Result<Bytes> + 'a;
 
-/// The size of a record that is large enough for all its readers to share it.
+/// Returns the size of a record if it is large enough for its readers to share one copy.
 pub(crate) fn shared_bytes(origin: Origin) -> Option<u64> {
     (origin.part >= SHARED_BYTES_MIN).then_some(origin.part.into())
 }
@@ -31,9 +31,11 @@ struct Unread {
 }
 
 impl Pager {
-    /// Reads messages, reusing the buffers of `spare` where they fit. A large record is read
-    /// through `share`, which gets the index of its origin and may have it cached. Blocks the
-    /// thread.
+    /// Reads the messages at `origins`, and returns one result for each. The buffers of the `spare`
+    /// messages are reused where they fit. Blocks the thread.
+    ///
+    /// A large record is read through the cache `share`. That gets the record's key and a function
+    /// that reads it from disk.
     pub(crate) fn read(
         &self,
         origins: &[Origin],
@@ -80,6 +82,7 @@ impl Pager {
         messages
     }
 
+    /// Reads adjacent records of one file with a single call.
     fn read_group(&self, group: &[Unread]) -> io::Result<Bytes> {
         let first = group.first().ok_or(io::ErrorKind::NotFound)?;
         let file = first.handle.get().ok_or(io::ErrorKind::NotFound)?;

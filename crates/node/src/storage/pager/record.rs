@@ -6,6 +6,9 @@
 //! head   := exchange:u8 routing_key:u8 properties:u32 notes:u32      their lengths
 //!           exchange routing_key properties notes inline_body
 //! ```
+//!
+//! The *notes* are broker data that clients do not see. A small body is stored inline, and a large
+//! one in chunks.
 
 use std::sync::Arc;
 
@@ -47,7 +50,8 @@ pub(super) fn put_piece(out: &mut Vec<u8>, parts: &[&[u8]]) {
     out.put_u32(checksum(out.get(start..).unwrap_or_default()));
 }
 
-/// The message of a record; `None` if that is damaged. A large body shares the record's memory.
+/// Decodes a record, or returns `None` if it is damaged. A small message may reuse the allocation
+/// of `spare`, and a large body shares the record's memory.
 pub(super) fn decode(record: &Bytes, spare: Option<Arc<Message>>) -> Option<Arc<Message>> {
     let mut pieces = Reader::new(record);
     let mut head = Reader::new(piece(&mut pieces)?);
@@ -81,6 +85,7 @@ pub(super) fn decode(record: &Bytes, spare: Option<Arc<Message>>) -> Option<Arc<
     Some(Arc::new(message.with_notes(notes)))
 }
 
+/// Reads one piece, and verifies its checksum.
 fn piece<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     let length = reader.u32().ok()?;
     let bytes = reader.bytes(length as usize).ok()?;

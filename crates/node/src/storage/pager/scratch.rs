@@ -7,6 +7,8 @@
 //!
 //! Nothing is synced. Pages are written to the page cache and prefetched, so a locked shard seldom
 //! waits for the disk. Invariant: a page's checksum is verified when it is read back.
+//!
+//! An *index page* is a block of a queue's entries. Long queues move such pages out of memory.
 
 use std::fs::{File, OpenOptions};
 use std::hash::{DefaultHasher, Hasher};
@@ -27,6 +29,7 @@ use crate::storage::pager::Pager;
 #[derive(Debug)]
 pub(crate) struct ScratchFile {
     folder: PathBuf,
+    /// The file, which is created on first use. It is `None` if that failed.
     file: OnceLock<Option<File>>,
     space: Mutex<Space>,
     pager: Option<Arc<Pager>>,
@@ -72,10 +75,12 @@ fn slot_bytes(bytes: u64) -> u64 {
         .max(SLOT_BYTES_MIN)
 }
 
+/// Returns the size class of a slot, which is its index in `Space::free`.
 fn class(slot_bytes: u64) -> usize {
     (slot_bytes / SLOT_BYTES_MIN).trailing_zeros() as usize
 }
 
+/// Computes a page's checksum. It covers the offset, so a page in the wrong slot is detected.
 fn checksum_of(offset: u64, page: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let mut hasher = DefaultHasher::new();
     hasher.write_u64(offset);
@@ -173,6 +178,7 @@ impl Scratch for ScratchFile {
     #[cfg(not(target_os = "linux"))]
     fn announce(&self, _offset: u64, _bytes: u64) {}
 
+    /// Asks the operating system to prefetch a page that will be loaded soon.
     #[cfg(target_os = "linux")]
     fn announce(&self, offset: u64, bytes: u64) {
         let length = std::num::NonZeroU64::new(slot_bytes(bytes));

@@ -27,8 +27,8 @@ const GATHER_DELAY: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Pager {
-    /// Works until [`Pager::stop`]. Nothing is written while `is_disk_short`, which leaves the
-    /// remaining space to the journal. `on_progress` is called when publishers may be able to go on.
+    /// Runs the writer until [`Pager::stop`] is called. Nothing is written while `is_disk_short`
+    /// returns true. `on_progress` is called when waiting publishers may be able to continue.
     pub(crate) fn run(&self, is_disk_short: impl Fn() -> bool, on_progress: impl Fn()) {
         let mut buffer = Vec::new();
         let mut last_file = 0;
@@ -50,7 +50,7 @@ impl Pager {
         self.work.notify_one();
     }
 
-    /// Waits until there is work. False when the pager stops.
+    /// Waits until there is work. Returns false if the pager is stopping.
     fn wait(&self, buffer: &mut Vec<u8>) -> bool {
         let mut state = self.state.lock();
         let pending = || self.pending_bytes.load(Ordering::Acquire);
@@ -62,6 +62,7 @@ impl Pager {
             return !state.is_stopping;
         }
         while pending() == 0 && !state.has_space_to_free() && !state.is_stopping {
+            // Release the buffer's memory while the writer is idle.
             *buffer = Vec::new();
             self.work.wait(&mut state);
         }
@@ -82,6 +83,7 @@ impl Pager {
             holes.extend(files.map(|file| (Arc::clone(&file.handle), file.take_holes())));
         }
         drop(state);
+        // Closing files may take long, so it happens after the lock is released.
         drop(closed);
         for (handle, holes) in holes {
             let Some(file) = handle.get() else { continue };
@@ -91,7 +93,8 @@ impl Pager {
         }
     }
 
-    /// Writes some messages of the next file after `last_file` that has any.
+    /// Writes some pending messages of one file. Files are served round robin, beginning after
+    /// `last_file`.
     pub(super) fn write_some(&self, buffer: &mut Vec<u8>, last_file: &mut u64) -> io::Result<()> {
         let state = self.state.lock();
         let Some((&number, file)) = state
@@ -109,6 +112,7 @@ impl Pager {
         for run in records.chunk_by(|(previous, _), (next, _)| previous.end() == next.offset) {
             self.write_run(self.open(&handle)?, run, buffer)?;
         }
+        // The file may have been closed while the lock was released.
         if let Some(file) = self.state.lock().files.get_mut(&number) {
             let freed = file.written(count);
             self.pending_bytes.fetch_sub(freed, Ordering::AcqRel);
@@ -153,6 +157,7 @@ impl Pager {
         flush(buffer)
     }
 
+    /// Records whether writing is stalled, and logs each change.
     pub(super) fn note_result(&self, result: &io::Result<()>) {
         let was_stalled = self.is_stalled.swap(result.is_err(), Ordering::AcqRel);
         match result {

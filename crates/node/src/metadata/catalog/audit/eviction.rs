@@ -22,6 +22,7 @@ pub(crate) fn choose<'a>(
     let records_max = usize::try_from(records_max).unwrap_or(usize::MAX);
     let mut shares = shares_of(records);
     let mut evicted = Vec::new();
+    // First limit each share, and then the category as a whole.
     for share in &mut shares {
         while share.count > records_max {
             evicted.extend(share.evict());
@@ -42,6 +43,7 @@ pub(crate) fn choose<'a>(
     evicted
 }
 
+/// A user or a virtual host. Every share counts towards one of each.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Holder<'a> {
     User(&'a str),
@@ -52,6 +54,7 @@ struct Share<'a> {
     holders: [Holder<'a>; 2],
     positions_by_action: BTreeMap<&'a str, VecDeque<usize>>,
     count: usize,
+    /// The position of the share's newest record.
     newest: usize,
 }
 
@@ -106,6 +109,8 @@ fn evict_from_largest<'a>(
     small_share_max: usize,
 ) -> Option<usize> {
     let (&largest, &count) = counts.iter().max_by_key(|(_, count)| **count)?;
+    // If even the largest holder is small, every share is a candidate. Among small or equal shares,
+    // the one that has been inactive for longest loses a record.
     let share = shares
         .iter_mut()
         .filter(|share| {

@@ -1,6 +1,9 @@
 //! The stored audit records, and the counts of those that are gone.
 //!
 //! Invariant: an ID is never used twice, and every evicted record is counted.
+//!
+//! A request can be recorded in *stages*: first as begun, and then as finished, or as *withdrawn*
+//! if it was refused. A withdrawal removes the record.
 
 use std::collections::HashMap;
 
@@ -18,7 +21,8 @@ pub struct Counts {
     pub evicted: u64,
     /// The time of the newest evicted record.
     pub evicted_through_ms: u64,
-    /// Records of refused requests that had an ID. Set only from feature level 3.
+    /// The number of records that were stored and then withdrawn. It is written only from feature
+    /// level 3, and keeps their IDs from being used again.
     #[serde(skip_serializing_if = "Option::is_none")]
     withdrawn: Option<u64>,
 }
@@ -42,10 +46,10 @@ impl Counts {
 /// The catalog's sections for the audit trail.
 #[derive(Clone, Default)]
 pub struct Trail {
-    /// By category and zero-padded ID.
+    /// The records, keyed by category and zero-padded ID.
     pub(in crate::metadata::catalog) records: Section<2, Record>,
     pub(in crate::metadata::catalog) counts: Section<1, Counts>,
-    /// For each virtual host, the number of the last record taken from its outbox.
+    /// For each virtual host, the number of the last record that was moved here from its own log.
     pub(crate) cursors: Section<1, u64>,
 }
 
@@ -120,6 +124,7 @@ impl Trail {
     }
 
     fn evict(&mut self, category: Category, records_max: u64, evictions_max: usize) {
+        // Iterate over a cheap copy, because the loop removes records from the original.
         let before = self.records.clone();
         let entries: Vec<_> = before.under(category.name().as_bytes()).collect();
         let chosen = eviction::choose(entries.iter().map(|(_, record)| *record), records_max);
