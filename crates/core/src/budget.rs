@@ -7,15 +7,15 @@
 
 /// Work that can wait is postponed after this many steps (units of CPU time), which take a
 /// millisecond or two.
-const STEPS: u64 = 1 << 20;
+const BUDGET_STEPS: u64 = 1 << 20;
 
 /// Once work that cannot be postponed has used this many steps (units of CPU time), the batch of
 /// commands ends.
-const OVERDRAWN_STEPS: u64 = 2 * STEPS;
+const END_BATCH_STEPS: u64 = 2 * BUDGET_STEPS;
 
 /// The hard limit on the steps (units of CPU time) in one batch of commands. No single command may
 /// exceed it.
-const STEPS_MAX: u64 = 8 * STEPS;
+const STEPS_MAX: u64 = 8 * BUDGET_STEPS;
 
 /// The CPU time spent in the current batch of commands, in steps of one or two nanoseconds.
 #[derive(Debug, Default)]
@@ -30,18 +30,18 @@ impl CpuBudget {
 
     /// Whether the CPU budget is used up, so that work that can wait must be postponed.
     pub(crate) fn is_spent(&self) -> bool {
-        self.spent >= STEPS
+        self.spent >= BUDGET_STEPS
     }
 
     pub(crate) fn is_half_spent(&self) -> bool {
-        self.spent >= STEPS / 2
+        self.spent >= BUDGET_STEPS / 2
     }
 
     /// Whether the budget is so far exceeded that the caller should end the batch before the next
     /// command.
     #[inline]
     pub(crate) fn should_end_command_batch(&self) -> bool {
-        self.spent >= OVERDRAWN_STEPS
+        self.spent >= END_BATCH_STEPS
     }
 
     /// Returns the CPU time, in steps of 1 to 2 ns, left for work that cannot wait.

@@ -9,6 +9,9 @@
 //! 3. **Waiting.** A confirm waits for the commit of the message's record. A delivery or a QoS 0
 //!    copy waits for that record only in a replicated shard, where a new leader may discard it.
 //!    [`Queue::delivered`] adds what an entry that was enqueued or moved must wait for.
+//!
+//! An *entry* is a message's place in one queue, and an *ingest backlog* is an internal queue of
+//! messages for a database.
 
 use menzil_model::QueueId;
 use menzil_model::fact::Entry;
@@ -40,8 +43,8 @@ impl PendingTotals {
 
 /// Whether a message of this size exceeds the queue's length limits.
 #[inline]
-pub(crate) fn exceeds_limit(queue: &Queue, pending: PendingTotals, weight: u64) -> bool {
-    queue.would_exceed_length_limit(pending.count + 1, pending.bytes + weight)
+pub(crate) fn exceeds_limit(queue: &Queue, pending: PendingTotals, message_bytes: u64) -> bool {
+    queue.would_exceed_length_limit(pending.count + 1, pending.bytes + message_bytes)
 }
 
 /// Whether an MQTT session or shared subscription is full and cannot drop older messages.
@@ -51,6 +54,9 @@ pub(crate) fn is_session_full(queue: &Queue, pending: PendingTotals, bytes: u64)
 }
 
 /// Whether an MQTT session or shared subscription drops a message because no client is connected.
+///
+/// This applies to QoS 0 messages, unless `queues_qos0` says that they are queued for offline
+/// clients.
 #[inline]
 pub(crate) fn drops_offline(qos: u8, is_connected: bool, queues_qos0: bool) -> bool {
     qos == 0 && !is_connected && !queues_qos0
@@ -62,8 +68,9 @@ pub(crate) fn fits_on_disk(log: &dyn Log, is_written: bool, bytes: u64) -> bool 
     !is_written || log.has_room(bytes)
 }
 
-/// Whether a message is persistent. One that reaches a quorum queue or a stream is persistent in
-/// all of its queues, so that after a crash all have it or none does.
+/// Whether a message is persistent. `is_requested` says whether its publisher asked for that, and
+/// `any_persists_all` whether it reaches a quorum queue or a stream. In that case it is persistent
+/// in all of its queues, so that after a crash either all of them have it or none does.
 #[inline]
 pub(crate) fn is_persistent(is_requested: bool, any_persists_all: impl FnOnce() -> bool) -> bool {
     is_requested || any_persists_all()
@@ -75,8 +82,9 @@ pub(crate) fn is_entry_durable(queue: &Queue, is_persistent: bool) -> bool {
     is_persistent && queue.is_durable()
 }
 
-/// Whether a message's entry in an MQTT session or shared subscription is durable. QoS 0 is at most
-/// once, and a durable entry could be sent again after a crash.
+/// Whether a message's entry in an MQTT session or shared subscription is durable. `is_stored` says
+/// whether the message is written to the journal, and `is_durable` whether the session survives a
+/// restart. A QoS 0 entry is never durable, because it could then be sent twice after a crash.
 #[inline]
 pub(crate) fn is_session_entry_durable(is_stored: bool, qos: u8, is_durable: bool) -> bool {
     is_stored && qos > 0 && is_durable
@@ -88,8 +96,9 @@ pub(crate) fn is_stored(entries: &[Entry]) -> bool {
     entries.iter().any(|entry| entry.durable)
 }
 
-/// Journals buffered acknowledgements before a message, because a confirm also guarantees that
-/// earlier ones are on disk. Without a confirm, only an explicit client ack forces the write.
+/// Writes the buffered acknowledgements to the journal before a message is written, because a
+/// publisher confirm also guarantees that earlier acknowledgements are on disk. If the message gets
+/// no confirm, a buffer of only automatic acknowledgements is left for later.
 #[inline]
 pub(crate) fn write_settles(settles: &mut SettleBatch, log: &mut dyn Log, is_confirmed: bool) {
     if is_confirmed {
@@ -107,12 +116,13 @@ pub(crate) fn confirm_waits_for(record: u64, original: u64) -> u64 {
 }
 
 /// Returns the journal index that must be committed before a message is delivered without being
-/// enqueued. `mark` is the record that flags it as possibly delivered, or 0 if it needs none.
+/// enqueued. `record` is the index of the message's own record. `watermark_record` is the index of the record
+/// that flags it as possibly delivered, or 0 if it needs none.
 #[inline]
-pub(crate) fn delivery_waits_for(record: u64, mark: u64, is_replicated: bool) -> u64 {
+pub(crate) fn delivery_waits_for(record: u64, watermark_record: u64, is_replicated: bool) -> u64 {
     if is_replicated {
-        record.max(mark)
+        record.max(watermark_record)
     } else {
-        mark
+        watermark_record
     }
 }

@@ -1,4 +1,7 @@
 //! Commands: the requests that protocol sessions and the driver (the I/O layer) send to a shard.
+//!
+//! A *shard* is the state of one virtual host. It generates no random numbers, so a request that
+//! may need a generated name carries its own `entropy`.
 
 use bytes::Bytes;
 
@@ -93,7 +96,7 @@ pub enum Request {
     QueueDeclare(QueueDeclare),
     /// `queue.bind`
     QueueBind(QueueBind),
-    /// `queue.unbind`; it has no nowait
+    /// `queue.unbind`, which is always answered because it has no `nowait` field.
     QueueUnbind(QueueBind),
     /// `queue.purge`
     QueuePurge {
@@ -119,7 +122,8 @@ pub enum Request {
         prefetch_size: u32,
         /// The limit in deliveries; 0 means unlimited.
         prefetch_count: u16,
-        /// One limit for the whole channel, instead of one for each later consumer.
+        /// Whether the limit applies to the whole channel, instead of separately to each later
+        /// consumer.
         global: bool,
     },
     /// `basic.consume`
@@ -178,7 +182,8 @@ pub enum Request {
     TxRollback,
     /// A request of an AMQP 1.0 link.
     Link(LinkRequest),
-    /// `confirm.identify`, a Menzil extension
+    /// `confirm.identify`, a Menzil extension that gives the next publishes identifiers for
+    /// duplicate detection.
     Identify(Identify),
 }
 
@@ -200,7 +205,7 @@ pub struct ExchangeDeclare {
     pub kind: Name,
     /// Only check that the exchange exists.
     pub passive: bool,
-    /// Survives a restart.
+    /// Whether the exchange survives a restart.
     pub durable: bool,
     /// The exchange is deleted when its last outgoing binding is removed.
     pub auto_delete: bool,
@@ -230,12 +235,12 @@ pub struct ExchangeBind {
 /// `queue.declare`
 #[derive(Clone, Debug)]
 pub struct QueueDeclare {
-    /// Queue name; empty asks for a generated one, or, if passive, means the last one
-    /// declared on the channel.
+    /// The queue name. If it is empty and the declaration is not passive, the broker generates a
+    /// name.
     pub queue: Name,
     /// Only check that the queue exists.
     pub passive: bool,
-    /// Survives a restart.
+    /// Whether the queue survives a restart.
     pub durable: bool,
     /// Only this connection may use the queue, which is deleted when the connection closes.
     pub exclusive: bool,
@@ -256,9 +261,10 @@ pub struct QueueBind {
     pub queue: Name,
     /// Exchange name.
     pub exchange: Name,
-    /// Binding key; empty with an empty queue name means that queue's name.
+    /// The binding key. If both the key and the queue name are empty, the name of the last declared
+    /// queue is used as the key.
     pub routing_key: Name,
-    /// No reply; always false on unbind.
+    /// Whether the reply is omitted. This is always false for `queue.unbind`.
     pub nowait: bool,
     /// The arguments of the binding.
     pub arguments: Table,
@@ -274,7 +280,7 @@ pub struct Consume {
     pub queue: Name,
     /// The consumer tag; if it is empty, the broker generates one.
     pub consumer_tag: Name,
-    /// Accepted and ignored, as RabbitMQ does.
+    /// The `no-local` flag, which is accepted and ignored, as in RabbitMQ.
     pub no_local: bool,
     /// Deliveries are acknowledged automatically when they are sent.
     pub no_ack: bool,

@@ -1,5 +1,8 @@
 //! The context of one call into a shard: the current time, the log for its journal records, and the
 //! sink for its effects (replies, deliveries and read requests).
+//!
+//! Each `send_` method takes `after`, the journal index that must be committed before the output is
+//! sent. With 0, the output waits for no commit.
 
 use menzil_model::ConnectionId;
 
@@ -12,7 +15,7 @@ use super::stream::StreamOutput;
 
 /// The current time, the journal and the receiver of output, for one call into a shard.
 pub(crate) struct Context<'a> {
-    /// Milliseconds since 1970. Never decreases.
+    /// The current time in milliseconds since 1970. It never decreases.
     pub(crate) now: u64,
     pub(crate) log: &'a mut dyn Log,
     pub(crate) effects: &'a mut dyn Effects,

@@ -1,5 +1,8 @@
 //! Effects: a shard's replies, deliveries and read requests, which the driver (the I/O layer)
 //! carries out.
+//!
+//! A connection's flow-control *credit* is the number of bytes that deliveries may still add to its
+//! send buffer.
 
 use std::sync::Arc;
 
@@ -35,8 +38,8 @@ pub enum Effect {
         /// The output to send.
         output: ConnectionOutput,
     },
-    /// Output to send to an MQTT client. While a message waits for `after`, later messages wait
-    /// too; while a reply waits, later replies do.
+    /// Output to send to an MQTT client. Messages and replies are ordered separately: a message
+    /// that waits for `after` delays later messages, and a waiting reply delays later replies.
     Session {
         /// The recipient.
         to: ConnectionId,
@@ -82,7 +85,8 @@ pub trait Effects {
         });
     }
 
-    /// Like [`Effects::deliver`] for each delivery of the run.
+    /// Receives several consecutive deliveries to one consumer. This is equivalent to calling
+    /// [`Effects::deliver`] for each.
     #[doc(hidden)]
     fn deliver_run(&mut self, run: &DeliveryRun<'_>) {
         for delivery in run.deliveries() {
@@ -90,8 +94,8 @@ pub trait Effects {
         }
     }
 
-    /// The largest message that the AMQP 1.0 link on that channel takes. `None` if an effect has
-    /// ended the link, whose channel is then still open.
+    /// Returns the size of the largest message that the AMQP 1.0 link on a channel accepts. Returns
+    /// `None` if an earlier effect has ended the link but its channel is not closed yet.
     #[doc(hidden)]
     fn link_message_bytes_max(&mut self, _link: ChannelKey) -> Option<u64> {
         Some(u64::MAX)
@@ -112,11 +116,13 @@ pub trait Effects {
         self.effect(Effect::Channel { to, after, output });
     }
 
-    /// Encodes the audit record of a connection's action on an object. `None` if it is not recorded.
+    /// Encodes the audit record of a connection's action on an object. `_messages` is the number of
+    /// affected messages, and `_details` has further named values. Returns `None` if the action is
+    /// not audited.
     #[doc(hidden)]
     fn audit_record(
         &mut self,
-        _by: ConnectionId,
+        _connection: ConnectionId,
         _action: &str,
         _object: &[u8],
         _messages: Option<u64>,
@@ -125,7 +131,8 @@ pub trait Effects {
         None
     }
 
-    /// Receives an audit record that the shard has no room for.
+    /// Receives an audit record that the shard cannot store, because the disk or its buffer of
+    /// records is full.
     #[doc(hidden)]
     fn defer_audit_record(&mut self, _record: &[u8]) {}
 }
@@ -208,6 +215,7 @@ impl Delivering<'_> {
             properties: self.properties.map(Bytes::copy_from_slice),
             message: match self.content {
                 DeliveryContent::Stored(message) => Arc::clone(message),
+                // With `usize::MAX`, the body is not split into chunks.
                 DeliveryContent::Passing { publish, .. } => Arc::new(publish.message(usize::MAX)),
             },
         }
@@ -395,4 +403,5 @@ pub fn credit_bytes(message: &Message) -> u64 {
     message.total_bytes() + DELIVERY_OVERHEAD_BYTES
 }
 
+/// The estimated size of the frames around a delivered message.
 pub(crate) const DELIVERY_OVERHEAD_BYTES: u64 = 64;

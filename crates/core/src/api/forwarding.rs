@@ -15,13 +15,14 @@ pub const CAPABILITY: &str = "menzil.message_ids";
 /// `attach`, and of `flow` for [`Identify`].
 pub const ARGUMENT: &str = "x-menzil-message-ids";
 
-/// A deleted link cancels this consumer tag before its own, to say that it will not return to its
-/// source. Earlier releases ignore it, like any unknown tag. In AMQP 1.0, a closing detach says so.
+/// A special consumer tag. A link that is being deleted cancels this tag before its own, to tell
+/// the source broker that it no longer needs the queue. Earlier releases ignore it, like any
+/// unknown tag. In AMQP 1.0, a closing detach has the same meaning.
 #[doc(hidden)]
 pub const RELEASE_TAG: &str = "amq.menzil.release";
 /// The most message identifiers in one [`Identify`], so that it fits in the smallest frame.
 pub const IDS_MAX: usize = 500;
-/// Set in the identifier of a message that may have been sent before.
+/// The bit that a link sets in the identifier of a message that it may have sent before.
 pub const RESENT: u64 = 1;
 
 /// One in this many deliveries to a shovel or federation link waits until the earlier
@@ -30,8 +31,9 @@ pub(crate) const SYNC_PERIOD: u64 = 4096;
 /// The first byte of a consumer tag that holds a message identifier. No real tag starts with it,
 /// because it is not valid in UTF-8.
 const ID_TAG_MARKER: u8 = 0xff;
-/// Set in the last byte of an encoded message identifier if the source broker has the message only
-/// in memory. Version 0.2.0 neither sets nor reads it.
+/// The bit that the source broker sets in a consumer tag if it has the message only in memory. It
+/// has the position of [`RESENT`], which is used only toward the destination. Version 0.2.0 neither
+/// sets nor reads it.
 const TRANSIENT: u8 = 1;
 
 /// Identifies a message of a queue, across restarts.
@@ -53,6 +55,8 @@ impl MessageId {
         })
     }
 
+    /// Encodes the identifier as a consumer tag of 17 bytes: the marker, and then `source` and
+    /// `number` in big-endian order.
     pub(crate) fn to_consumer_tag(self, is_durable: bool) -> Name {
         let mut tag = [ID_TAG_MARKER; 17];
         let [_, rest @ ..] = &mut tag;
@@ -87,7 +91,8 @@ pub(crate) fn is_forwarding_object_name(name: &[u8]) -> bool {
     is_link_name(name) || name.starts_with(b"federation: ")
 }
 
-/// A hash of the name of the link that consumes with these arguments. `None` for other consumers.
+/// Returns a hash of the name of the link that consumes with these arguments, or `None` if the
+/// consumer is not a link. An argument that is not a string counts as the empty name.
 pub(crate) fn link_of_consumer(arguments: &Table) -> Option<u64> {
     let Value::LongString(name) = arguments.find(ARGUMENT.as_bytes())? else {
         return Some(hash_with_seed(0, &[]));
@@ -129,9 +134,10 @@ impl Identify {
     }
 }
 
-/// The most messages that a source broker redelivers after a crash: the unacknowledged ones (one
-/// prefetch count), and those whose acknowledgements were not committed (another prefetch count,
-/// plus [`SYNC_PERIOD`]). The rest is a margin for reordered deliveries.
+/// Returns the maximum number of messages that a source broker redelivers after a crash. These are
+/// the unacknowledged messages (one prefetch count) and those whose acknowledgements were not
+/// committed (another prefetch count, plus [`SYNC_PERIOD`]). A third prefetch count and 1024
+/// messages are added as a margin for reordered deliveries.
 pub(crate) fn redeliveries_after_crash_max(prefetch: u16) -> u32 {
     3 * u32::from(prefetch) + 5120
 }

@@ -7,6 +7,7 @@ const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 /// Returns `prefix` followed by 128 random bits, encoded as 22 URL-safe characters.
 pub(crate) fn generated_name(prefix: impl AsRef<[u8]>, entropy: u128) -> Name {
     let mut name = prefix.as_ref().to_vec();
+    // Each character encodes 6 bits.
     for position in 0..22 {
         let digit = usize::try_from((entropy >> (6 * position)) & 63).unwrap_or_default();
         name.extend(ALPHABET.get(digit));

@@ -7,6 +7,9 @@
 //! header := earlier bytes:u64  flags:u8  [import:u64  line:u64]  exchange:short
 //!           routing key:short  notes:long  stored properties
 //! ```
+//!
+//! `short` and `long` are AMQP strings with a length prefix. The fields in brackets are present if
+//! the flag `HAS_ID` is set.
 
 use bytes::Bytes;
 use menzil_model::table::write_value;
@@ -17,31 +20,34 @@ use super::{Publish, Refusal};
 
 /// The capability that a broker announces if it imports messages.
 pub const CAPABILITY: &str = "menzil.import";
-/// No exchange can have this name, so a broker without the capability refuses an import.
+/// The pseudo-exchange to which imports are published. No real exchange can have this name, so a
+/// broker without the capability refuses an import.
 pub const EXCHANGE: &str = "amq.menzil.import";
 /// The binary header that holds an encoded [`Import`].
 pub const HEADER: &str = "x-menzil-import";
-/// A retry is recognized among this many of the latest messages of its import.
+/// The number of an import's latest messages that the broker remembers in order to recognize
+/// retries.
 pub const LINES_REMEMBERED: u32 = 8192;
 
-/// The limit of the encoded header.
+/// The maximum size of the encoded header.
 const HEADER_BYTES_MAX: usize = 2 << 20;
 
 const DURABLE: u8 = 1;
 const HAS_ID: u8 = 2;
 const ALLOWS_TRANSIENT: u8 = 4;
 
-/// A message without its body. Nothing in it is trusted.
+/// An imported message without its body. It comes from a client, so every field must be validated.
 #[derive(Clone, Copy, Debug)]
 pub struct Import<'a> {
-    /// The most bytes that the run has stored before this message. The publisher of `menzil-client`
-    /// overwrites it in the encoded header each time that it sends the message.
+    /// An upper bound for the bytes that this import has stored before this message. It lets the
+    /// broker stop before a stream's size limit discards the import's own messages. The publisher
+    /// of `menzil-client` updates it in the encoded header each time that it sends the message.
     pub earlier_bytes: u64,
     /// The exchange that the message was published to; at most 255 bytes.
     pub exchange: &'a [u8],
     /// The message's routing key; at most 255 bytes.
     pub routing_key: &'a [u8],
-    /// The message's stored properties, with the sections of AMQP 1.0.
+    /// The message's properties in their stored encoding, including any AMQP 1.0 sections.
     pub properties: &'a [u8],
     /// The message's internal metadata.
     pub notes: &'a [u8],
@@ -49,11 +55,14 @@ pub struct Import<'a> {
     pub is_durable: bool,
     /// Whether the message may enter a queue that is not durable although it was on disk.
     pub allows_transient: bool,
-    /// Identifies the message, unless `confirm.identify` does.
+    /// The identifier by which a retry is recognized. A shovel announces its identifiers with
+    /// `confirm.identify` instead.
     pub id: Option<LineId>,
 }
 
 /// Identifies a message across the retries of one import.
+///
+/// An import file has one message on each line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LineId {
     /// A random number that the importer chooses.
@@ -63,7 +72,7 @@ pub struct LineId {
 }
 
 impl<'a> Import<'a> {
-    /// The publish that imports the message into `queue`.
+    /// Builds the publish that imports the message into `queue`.
     pub fn to_publish(self, queue: Name, body: Vec<Bytes>) -> Publish {
         let mut headers = Vec::new();
         headers.put_short_string(HEADER.as_bytes());
@@ -83,7 +92,7 @@ impl<'a> Import<'a> {
         }
     }
 
-    /// The value of [`HEADER`].
+    /// Encodes the message as the value of [`HEADER`].
     pub fn encode(&self) -> Vec<u8> {
         let durable = if self.is_durable { DURABLE } else { 0 };
         let has_id = if self.id.is_some() { HAS_ID } else { 0 };

@@ -1,7 +1,8 @@
 //! Requests and output of channels that are AMQP 1.0 links (ADR 0032).
 //!
-//! A link is one channel with at most one consumer. It also uses ordinary requests: those that
-//! settle deliveries, and for a management link those that change the topology.
+//! The shard represents a link as one channel with at most one consumer. Besides the requests here,
+//! a link uses the ordinary AMQP 0-9-1 requests to settle deliveries, and a management link uses
+//! them to change the topology.
 
 use menzil_amqp1_codec::Selector;
 use menzil_model::{DeliveryTag, Name, Table};
@@ -22,9 +23,9 @@ pub enum LinkRequest {
     /// As `Attach`, but first creates the link's queue as a classic queue if it does not exist.
     #[doc(hidden)]
     DeclareAndAttach {
-        /// A queue or a source.
+        /// The queue that the client sends to, or the source that it consumes from.
         terminus: Box<Terminus>,
-        /// The name of its queue.
+        /// The name of the queue to create.
         queue: Name,
         /// Whether a new queue is durable.
         is_durable: bool,
@@ -34,19 +35,20 @@ pub enum LinkRequest {
     AttachAndBind {
         /// The source.
         terminus: Box<Terminus>,
-        /// The binding of its queue.
+        /// The binding of the temporary queue.
         bind: Box<QueueBind>,
     },
-    /// Does nothing, but needs the permission to write to this exchange.
+    /// Checks that the user may write to this exchange. The request has no other effect.
     #[doc(hidden)]
     CheckTarget(Name),
     /// Sets the link credit.
     Credit {
         /// The number of further messages that the broker may send.
         credit: u32,
-        /// Once no message is available, use up the remaining credit and reply.
+        /// The `drain` flag of `flow`: once no message is available, the broker uses up the
+        /// remaining credit and replies.
         drains: bool,
-        /// Always reply with the link's state.
+        /// The `echo` flag of `flow`: the broker replies with the link's state.
         echoes: bool,
     },
     /// Adds headers to an unsettled message, if it is in a quorum queue.
@@ -60,7 +62,8 @@ pub enum LinkRequest {
     /// The client is detaching the link, so its unsettled messages are requeued without counting as
     /// failed deliveries.
     Release,
-    /// The link is about to be closed for lack of a permission, so its queue is put on hold.
+    /// The link is about to be closed for lack of a permission. Its queue is put on hold, which
+    /// keeps it from expiring or being auto-deleted.
     #[doc(hidden)]
     Hold,
     /// Waits until the link's earlier settlements are committed. Answered by
@@ -119,7 +122,8 @@ pub enum LinkOutput {
         sequence: u64,
         /// The first queue that refused the message; empty if that queue has no name.
         queue: Name,
-        /// Whether the message was refused because the disk is full, not the queue.
+        /// True if the message was refused because the disk is full, and false if the queue is
+        /// full.
         is_disk_full: bool,
     },
     /// The current publish is refused and gets no confirm. The channel stays open.
@@ -137,7 +141,9 @@ pub enum LinkOutput {
 #[expect(missing_docs, reason = "the fields of the response")]
 pub struct QueueInfo {
     pub name: Name,
+    /// The queue type, such as `classic` or `quorum`.
     pub kind: &'static str,
+    /// Whether this request created the queue.
     pub is_new: bool,
     pub is_durable: bool,
     pub is_exclusive: bool,

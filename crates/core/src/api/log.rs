@@ -1,4 +1,7 @@
 //! The interface through which a shard writes to the journal.
+//!
+//! The journal counts the references to each record that holds a message, and may reclaim the
+//! record's space when none remain. A *run* is a range of consecutive records.
 
 use menzil_model::Fact;
 use menzil_model::fact::PublishedRef;
@@ -23,14 +26,15 @@ pub trait Log {
     /// publishes that need the journal are then refused.
     fn has_room(&self, bytes: u64) -> bool;
 
-    /// Like [`Log::has_room`], for a single record of at most `_bytes`, however large. Call it
-    /// once, just before the append.
+    /// Whether there is disk space for a single record of up to `_bytes`, which may be very large,
+    /// such as that of a transaction. Call it once, just before the append.
     fn has_room_for_record(&self, _bytes: u64) -> bool {
         true
     }
 
-    /// Whether there is disk space for state that all later checkpoints hold: a definition, a
-    /// subscription or a will. Each successful call is counted, so call it once for each item.
+    /// Whether there is disk space for state that all later checkpoints must hold: a definition, a
+    /// subscription or a will. Each successful call counts against the available space, so call it
+    /// only once for each item.
     fn may_grow(&self, bytes: u64) -> bool {
         self.has_room(bytes)
     }
@@ -44,9 +48,10 @@ pub trait Log {
     /// Decrements by `count` the reference count of the journal record at `index`.
     fn release(&mut self, index: u64, count: u32);
 
-    /// Increments the reference counts of `count` consecutive journal records, which must be
-    /// nonzero; the inverse of [`Log::release_run`]. It is called when queue entries are created
-    /// for messages that are already stored, together with the record that describes those entries.
+    /// Adds one reference to each of `count` consecutive journal records; the inverse of
+    /// [`Log::release_run`]. Each record must still have a reference. This is called when queue
+    /// entries are created for messages that are already stored, together with the append of the
+    /// record that describes those entries.
     fn retain_run(&mut self, first: u64, count: u64);
 
     /// Adds `count` references to the record at `index`. A replication follower calls this for each

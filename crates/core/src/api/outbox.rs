@@ -1,5 +1,8 @@
 //! The send buffer of a connection, for any protocol. Small frames share one growing buffer, and
 //! large body parts are shared with the message. Both are kept in sending order.
+//!
+//! Each delivery uses some of its connection's flow-control *credit*, which limits how much the
+//! shard may buffer. The outbox reports that credit as returned once the delivery has been sent.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -14,12 +17,15 @@ use menzil_model::wire::Writer;
 /// the number of bytes already sent from the first part, or from `tail` if there are no parts.
 #[derive(Debug, Default)]
 pub struct Outbox {
+    /// The completed buffers and shared body parts, in sending order.
     parts: VecDeque<Bytes>,
+    /// The buffer that new frames are appended to. It is sent after `parts`.
     tail: Vec<u8>,
     sent: usize,
     pending_bytes: usize,
     /// The total number of bytes sent.
     sent_bytes_total: u64,
+    /// The credit of the deliveries that are not fully sent, in sending order.
     credits: VecDeque<PendingFlowCredit>,
 }
 
@@ -65,6 +71,7 @@ impl SendBuffer {
         if self.0.pending_bytes > 0 || outbox.pending_bytes == 0 {
             return;
         }
+        // The outbox gets the empty buffers for reuse, and its positions continue where they ended.
         let end = outbox.end();
         std::mem::swap(&mut self.0, outbox);
         outbox.sent_bytes_total = end;
@@ -108,6 +115,7 @@ impl Outbox {
     pub fn mark(&mut self, start: u64, bytes: u64) {
         let end = self.end();
         match self.credits.back_mut() {
+            // Nearby deliveries share one entry, which keeps the list short.
             Some(last) if end - last.start <= CREDIT_BATCH_BYTES_MAX => {
                 last.end = end;
                 last.bytes += bytes;
@@ -169,6 +177,8 @@ impl Outbox {
         credit
     }
 
+    /// Removes the sent bytes from `tail`. Unsent bytes are moved to the front only when they are
+    /// less than half of the buffer, which bounds the cost of copying.
     fn discard_sent_bytes(&mut self) {
         if self.sent >= self.tail.len() {
             self.tail.clear();
@@ -210,6 +220,7 @@ const SHARED_BYTES_MIN: usize = 4096;
 const CREDIT_BATCH_BYTES_MAX: u64 = 16 << 10;
 /// The largest buffer capacity that is kept for reuse once everything is sent.
 const KEPT_BYTES_MAX: usize = 256 << 10;
+/// The maximum number of slices in one vectored write.
 const SLICES_MAX: usize = 64;
 
 #[cfg(test)]

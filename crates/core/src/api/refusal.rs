@@ -86,11 +86,12 @@ pub enum Refusal {
     },
     /// `x-delayed-type` is missing or not a string.
     DelayedType,
-    /// `x-delayed-type` is `x-delayed-message`.
+    /// `x-delayed-type` is `x-delayed-message`, but it must name the type by which the exchange
+    /// routes.
     DelayedTwice,
     /// `x-recent-history-length` is not a positive integer.
     InvalidHistoryLength {
-        /// The value, as Erlang prints it.
+        /// The value, formatted as an Erlang term to match RabbitMQ's error text.
         value: String,
     },
     /// An argument that other brokers have but Menzil does not implement.
@@ -170,7 +171,8 @@ pub enum Refusal {
     /// The channel has reached this limit of consumers. Closes the connection.
     #[doc(hidden)]
     ConsumerLimit(u64),
-    /// A moved or imported message has this `user_id`, which the user may not publish.
+    /// A moved or imported message has this `user_id` property, which names another user whom this
+    /// user may not impersonate.
     #[doc(hidden)]
     Impersonation(Name),
     /// An imported message is invalid, for this reason.
@@ -179,7 +181,7 @@ pub enum Refusal {
     /// The destination of an import cannot take the message.
     #[doc(hidden)]
     Destination {
-        /// The destination.
+        /// The queue that the message was to be imported into.
         queue: Name,
         /// The reason.
         error: TransferError,
@@ -300,7 +302,8 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Whether a limit that RabbitMQ lacks has refused a request that is otherwise valid.
+    /// Whether an otherwise valid request was refused by one of Menzil's own limits, which RabbitMQ
+    /// does not have.
     pub(crate) fn is_own_limit(&self) -> bool {
         matches!(
             self,

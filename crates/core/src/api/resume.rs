@@ -1,9 +1,10 @@
-//! The state with which a client's connection continues on the next leader of its virtual host
-//! (ADR 0037).
+//! The state with which a client's connection continues on the next leader of its virtual host (ADR
+//! 0037).
 //!
-//! The client's *entry node* follows the connection with a [`Relay`]. The shard records each such
-//! client's [`Progress`] in the same Raft entry as the effects of its input, so after a crash the
-//! relay knows exactly which input to send again.
+//! The *entry node* is the cluster node that has the client's socket. It passes the connection's
+//! bytes to and from the leader through a [`Relay`], which keeps a copy of the input. The leader
+//! records each such client's [`Progress`] in the same Raft entry as the effects of its input, so
+//! after a crash the relay knows exactly which input to send again.
 
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Name, Table};
@@ -13,7 +14,7 @@ use menzil_model::{Name, Table};
 pub struct ClientId {
     /// The entry node.
     pub node: u64,
-    /// A random number.
+    /// A random number that distinguishes the connections of that node.
     pub number: u64,
 }
 
@@ -29,22 +30,24 @@ pub struct Progress {
 pub struct ChannelProgress {
     /// The channel's number.
     pub channel: u16,
-    /// Which `channel.open` of the connection opened it, from 1.
+    /// The ordinal of the `channel.open` that opened this channel on its connection, starting at 1.
+    /// It distinguishes channels that reuse a number.
     pub opening: u64,
-    /// Publishes that were executed, or buffered in a transaction. One that closed the channel does
-    /// not count.
+    /// The number of publishes that were executed or buffered in a transaction. A publish that
+    /// closed the channel is not counted.
     pub publishes: u64,
-    /// Other requests that succeeded, except acknowledgements and rejections.
+    /// The number of other requests that succeeded, except acknowledgements and rejections.
     pub requests: u64,
-    /// Publishes that were returned as unroutable.
+    /// The number of publishes that were returned as unroutable.
     pub returned: u64,
-    /// Recent publishes that were not simply accepted, in ascending order.
+    /// The recent publishes that were refused or returned, in ascending order.
     pub outcomes: Vec<Outcome>,
-    /// Outcomes of publishes up to this number may be missing.
+    /// The number of the last publish whose outcome may have been dropped from `outcomes`.
     pub forgotten: u64,
 }
 
-/// Consecutive publishes with the same unusual outcome. A channel's first publish has number 1.
+/// Consecutive publishes that were refused or returned in the same way. A channel's first publish
+/// has number 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// The first publish.
@@ -82,13 +85,15 @@ pub struct ChannelState {
     pub progress: ChannelProgress,
     /// The last delivery tag.
     pub last_tag: u64,
-    /// In confirm mode: the sequence number of the last executed publish.
+    /// The sequence number of the last executed publish, or `None` if the channel is not in confirm
+    /// mode.
     pub last_confirm: Option<u64>,
     /// Whether the channel is in transaction mode.
     pub is_transactional: bool,
     /// Whether a transaction has uncommitted work, or the channel has unsettled deliveries.
     pub has_open_work: bool,
-    /// After a crash: how many of the next publishes an earlier leader may have executed.
+    /// The number of upcoming publishes that are resent after a crash, and that an earlier leader
+    /// may have executed.
     pub resent: u64,
     /// The prefetch count for new consumers.
     pub prefetch_next: u64,
@@ -100,7 +105,7 @@ pub struct ChannelState {
     pub consumers: Vec<ConsumerState>,
 }
 
-/// A consumer, which may be that of direct replies.
+/// A consumer of a queue, or the channel's direct reply-to consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumerState {
     /// The consumer tag.
@@ -119,24 +124,31 @@ pub struct ConsumerState {
 
 /// A protocol's state machine on the entry node, between the client and its current leader.
 ///
-/// Invariants: the client gets only whole messages, and input is kept until a [`Progress`] covers it.
+/// Invariants: the client never gets a part of a message without the rest, and input is kept until
+/// a [`Progress`] shows that it was executed.
 pub trait Relay: Send + Sync {
-    /// Takes bytes from the client, starting with its handshake, of which nothing is kept.
+    /// Handles bytes from the client. They begin with the handshake, which is passed on but not
+    /// kept for resending.
     fn on_client_input(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput);
 
     /// Takes bytes from the leader.
     fn on_leader_output(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput);
 
-    /// Takes committed progress, which may overtake the leader's output.
+    /// Handles progress that the leader has committed. It may arrive before the leader's responses
+    /// to the same input.
     fn on_progress(&mut self, progress: &Progress);
 
-    /// Says whether the connection waits for a leader. Meanwhile the relay answers heartbeats, and
-    /// tells a publisher when it is blocked. Both byte streams may still continue where they stopped.
+    /// Sets whether the connection is waiting for a leader. During the wait, the relay answers
+    /// heartbeats itself and tells a publisher when it is blocked. The wait may end without
+    /// [`Relay::resume`], in which case both byte streams continue where they stopped.
     fn set_waiting(&mut self, now_ms: u64, is_waiting: bool, out: &mut RelayOutput);
 
-    /// Continues after a crash, from all the progress that the new leader has. It answers what was
-    /// executed, replaces `out.to_leader` with what was not, and ends the wait. Returns the state
-    /// from which the leader rebuilds the connection, or the reason why it must be closed.
+    /// Continues the connection after a leader's crash, given all the progress that the new leader
+    /// has. The relay answers the requests that were executed, replaces `out.to_leader` with the
+    /// input that was not, and ends the wait.
+    ///
+    /// Returns the encoded state from which the leader rebuilds the connection, or the reason why
+    /// the connection must be closed.
     fn resume(
         &mut self,
         now_ms: u64,
@@ -144,17 +156,21 @@ pub trait Relay: Send + Sync {
         out: &mut RelayOutput,
     ) -> Result<Vec<u8>, String>;
 
-    /// The client has disconnected, so a resume must restore nothing that would lose messages.
+    /// Reports that the client has disconnected. A later [`Relay::resume`] must then restore
+    /// nothing that would lose messages by sending them to that client.
     fn on_client_gone(&mut self) {}
 
-    /// The leader has opened the connection without a ticket, so no progress will come. Drops the
-    /// kept input, and from now on only passes both byte streams on.
+    /// Drops the kept input, and from now on only passes both byte streams on. This is called if
+    /// the leader has opened the connection as one that cannot be resumed, so that no progress will
+    /// come.
     fn stop_keeping(&mut self);
 
-    /// How long the client may be silent, by its heartbeat or keep-alive. `None` for no limit.
+    /// Returns how long the client may be silent according to its heartbeat or keep-alive, or
+    /// `None` if there is no limit.
     fn silence_ms_max(&self) -> Option<u64>;
 
-    /// False while the relay keeps as much input as it may.
+    /// Whether the caller should read from the client. This is false while the kept input is at its
+    /// limit.
     fn wants_input(&self) -> bool;
 
     /// The memory that the relay holds, in bytes.
@@ -173,12 +189,13 @@ pub trait Relay: Send + Sync {
     fn is_open(&self) -> bool;
 }
 
-/// The bytes that a [`Relay`] has produced. It appends, and the caller removes what it has sent.
+/// The bytes that a [`Relay`] has produced. The relay appends to the buffers, and the caller
+/// removes what it has sent.
 #[derive(Debug, Default)]
 pub struct RelayOutput {
-    /// For the client.
+    /// The bytes to send to the client.
     pub to_client: Vec<u8>,
-    /// For the leader.
+    /// The bytes to send to the leader.
     pub to_leader: Vec<u8>,
 }
 
@@ -254,6 +271,7 @@ impl ClientState {
 impl ChannelState {
     fn encode(&self, out: &mut Vec<u8>) {
         self.progress.encode(out);
+        // The number is stored plus one, so that 0 can stand for `None`.
         let confirm = self.last_confirm.map_or(0, |last| last + 1);
         let flags = u64::from(self.is_transactional) | u64::from(self.has_open_work) << 1;
         put_numbers([self.last_tag, confirm, flags], out);
@@ -316,7 +334,8 @@ pub fn put_list<T>(items: &[T], put: impl Fn(&T, &mut Vec<u8>), out: &mut Vec<u8
     }
 }
 
-/// The inverse of [`put_list`]. `read` must consume at least one byte.
+/// Reads a list that [`put_list`] wrote. `read` must consume at least one byte, so that a corrupt
+/// count fails at the end of the input.
 pub fn read_list<T>(
     reader: &mut Reader<'_>,
     mut read: impl FnMut(&mut Reader<'_>) -> Option<T>,

@@ -1,6 +1,11 @@
 //! Message traces, and the stories that they record (ADR 0039).
 //!
 //! All times are wall-clock milliseconds since 1970.
+//!
+//! A *trace* selects messages by exchange, queue or topic for a limited time. The *story* of a
+//! selected message is the list of *steps* that happened to it, such as being enqueued or
+//! delivered. A virtual host keeps its stories in memory, in its *record*. The *driver* is the code
+//! that calls the shard and performs its I/O; it fills in the details that the shard does not know.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,7 +16,7 @@ use super::refusal::Object;
 
 /// The most messages that one trace starts to follow in a second.
 pub const MESSAGES_PER_SECOND_MAX: u64 = 1000;
-/// The most memory for the stories of one virtual host.
+/// The maximum memory for the stories of one virtual host.
 pub const RECORD_BYTES_MAX: usize = 16 << 20;
 /// How long stories are kept after the last trace of their virtual host has ended.
 pub const RETENTION_MS: u64 = 3_600_000;
@@ -40,7 +45,7 @@ pub struct Trace {
     pub ends_at: u64,
     /// The number of messages that the trace has followed.
     pub traced: u64,
-    /// The number of messages that exceeded [`MESSAGES_PER_SECOND_MAX`].
+    /// The number of messages that were not followed because of [`MESSAGES_PER_SECOND_MAX`].
     pub skipped: u64,
 }
 
@@ -51,7 +56,7 @@ pub struct RecordSummary {
     pub traces: Vec<Trace>,
     /// The number of stories.
     pub stories: usize,
-    /// Their estimated memory.
+    /// The estimated memory that the stories use.
     pub bytes: usize,
     /// The current limit of `bytes`.
     pub bytes_max: usize,
@@ -72,9 +77,10 @@ pub struct Envelope {
     pub routing_key: Name,
     /// The MQTT topic, if the message has one.
     pub topic: Option<Bytes>,
-    /// The message ID, the correlation ID and the headers that fit, as encoded AMQP properties.
+    /// The message ID, the correlation ID and as many headers as a size limit allows, encoded as
+    /// AMQP properties.
     pub properties: Box<[u8]>,
-    /// The number of headers that did not fit.
+    /// The number of headers that were left out of `properties`.
     pub omitted_headers: u64,
     /// The size of the body.
     pub body_bytes: u64,
@@ -91,7 +97,8 @@ pub struct Story {
     pub steps: Vec<Step>,
     /// The number of steps and recipients that were not recorded.
     pub omitted_steps: u64,
-    /// Whether the message is still in a queue, a session, a delay or a collection's backlog.
+    /// Whether the message is still in a queue, an MQTT session, a delayed exchange or the backlog
+    /// of a database collection.
     pub is_waiting: bool,
 }
 
@@ -160,7 +167,8 @@ pub enum Detail {
 /// The time of a commit. The driver sets it when the commit has happened.
 pub type CommitTime = Arc<OnceLock<u64>>;
 
-/// A queue of any role.
+/// Where a step happened: a queue, or another holder of messages that the broker implements as a
+/// queue.
 #[derive(Debug)]
 pub struct Place {
     /// The queue's id.
@@ -199,9 +207,10 @@ pub enum PlaceKind {
 pub struct Client {
     /// The connection.
     pub connection: ConnectionId,
-    /// Its user.
+    /// The connection's user.
     pub user: Name,
-    /// Set by the driver, unless the client is part of the broker.
+    /// The details of the network connection. The driver sets them, unless the client is part of
+    /// the broker.
     pub peer: OnceLock<Peer>,
 }
 
@@ -236,12 +245,12 @@ pub struct Binding {
     pub destination: Object,
 }
 
-/// What the driver must complete at the end of a batch of commands.
+/// The values in new steps that the driver must fill in at the end of a batch of commands.
 #[derive(Debug, Default)]
 pub struct Unfinished {
     /// Clients whose `peer` is not set yet.
     pub clients: Vec<Arc<Client>>,
-    /// Set if a confirm waits for the commit of this batch.
+    /// The cell for the commit time, if a traced confirm waits for the commit of this batch.
     pub commit: Option<CommitTime>,
 }
 
@@ -250,6 +259,6 @@ pub struct Unfinished {
 pub struct Exported {
     /// The steps since the last export.
     pub steps: Vec<(Arc<Envelope>, Step)>,
-    /// The number of steps for which there was no room.
+    /// The number of steps that were dropped because the export buffer was full.
     pub dropped: u64,
 }

@@ -1,4 +1,7 @@
 //! The reasons why a message is not moved, copied or imported.
+//!
+//! An *action* is one such operation by an operator, and its *target* is the queue that gets the
+//! messages. A *replay* sends dead letters or unroutable messages back to where they came from.
 
 use bytes::Bytes;
 use menzil_model::{Escaped, Name, QueueId};
@@ -12,15 +15,19 @@ pub enum TransferError {
     TargetDeleted,
     /// The target queue is at its length limit, whatever its overflow behaviour.
     TargetFull,
-    /// The target lacks room until messages that wait for a retry or for dead-lettering are consumed.
+    /// The target is full until its messages that wait for a retry or for dead-lettering have been
+    /// consumed.
     TargetBusy,
-    /// The message would meet a TTL or length limit of 0, and the target's consumers cannot take it now.
+    /// A TTL or length limit of 0 means that the message must be delivered at once, but the
+    /// target's consumers cannot take it now.
     ConsumersBusy,
-    /// The target would pass the message on to a full dead-letter queue.
+    /// The message would expire in the target at once, and the dead-letter queue is full.
     OnwardFull,
-    /// The broker cannot tell whether the message would be kept and no other discarded.
+    /// The broker cannot determine that the message would be kept and that no other message would
+    /// be discarded.
     Unpredictable,
-    /// The target stream would discard messages of the same action.
+    /// The target stream would exceed its size limit and discard messages that the same action has
+    /// stored.
     StreamFull,
     /// The message alone exceeds the target's limit in bytes.
     TooLarge,
@@ -30,9 +37,11 @@ pub enum TransferError {
     WouldBeTransient,
     /// The message would have a TTL of 0, and no consumer or dead-letter queue would take it.
     WouldExpire,
-    /// The message exceeds an MQTT client's Maximum Packet Size, or its topic is hidden from it.
+    /// The message exceeds an MQTT client's Maximum Packet Size, or the client may not read its
+    /// topic.
     Undeliverable,
-    /// An MQTT client has not connected since a restart or a change of leader, so its limits are unknown.
+    /// An MQTT client has not connected since a restart or a change of leader, so its limits are
+    /// unknown.
     UnknownLimits,
 }
 
@@ -65,7 +74,7 @@ pub enum TargetName {
 }
 
 impl TransferError {
-    /// Whether consumers can make room for the message.
+    /// Whether the error can go away by itself as messages are consumed.
     pub fn is_temporary(self) -> bool {
         self.is_busy() || matches!(self, Self::TargetFull | Self::OnwardFull | Self::DiskFull)
     }
@@ -75,7 +84,8 @@ impl TransferError {
         matches!(self, Self::TargetBusy | Self::ConsumersBusy)
     }
 
-    /// Whether a replay that allows full targets leaves the target out.
+    /// Whether the error is caused by a length limit. A replay that is told to skip full targets
+    /// does so for these errors.
     pub fn is_full(self) -> bool {
         matches!(self, Self::TargetFull | Self::OnwardFull | Self::TooLarge)
     }

@@ -28,15 +28,16 @@ pub enum Warning {
         /// The consumer's name.
         name: Name,
     },
-    /// A stream has too many named publishers or consumers, and dropped the stored position of the
-    /// one furthest behind.
+    /// A stream has too many named publishers or consumers, so it has dropped the stored position
+    /// of the name that was furthest behind.
     NameForgotten {
         /// The stream.
         stream: Name,
         /// The publisher or consumer.
         name: Name,
     },
-    /// A queue is kept although it is auto-delete or expires, because its consumer is locked out.
+    /// A queue is kept although it is auto-delete or has an expiry, because its consumer may be
+    /// absent involuntarily, for example after losing a permission.
     #[doc(hidden)]
     QueueOnHold {
         /// The queue.

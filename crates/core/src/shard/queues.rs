@@ -60,10 +60,16 @@ impl QueueTable {
 #[derive(Debug)]
 pub(crate) struct Queues {
     pub(crate) by_id: QueueTable,
+    /// The accounting of the memory that queued messages use.
     pub(crate) content: MessageMemory,
+    /// The references to journal records that removed entries held, until the journal is told to
+    /// release them.
     pub(crate) releases: JournalReferencesToRelease,
+    /// The memory limit that the encoded entries of all queues share.
     pub(crate) page_budget: Arc<IndexMemoryBudget>,
+    /// Message allocations that are kept for reuse.
     pub(crate) pool: MessagePool,
+    /// Acknowledgements and similar changes that are applied but not yet written to the journal.
     pub(crate) settle_batch: SettleBatch,
     /// Queues to process because their entries, consumers or deadlines changed in this call.
     pub(crate) scheduled_queues: VecDeque<(QueueId, SlotIndex)>,
@@ -78,14 +84,15 @@ pub(crate) struct Queues {
     pub(crate) counters: Counters,
     /// Whether the shard is the leader of its cluster replicas; see `Shard::set_replicated`.
     pub(crate) is_replicated: bool,
-    /// See `Shard::set_quorum_priorities`.
+    /// Whether quorum queues order their messages by priority.
     pub(crate) has_quorum_priorities: bool,
-    /// Whether a message has been queued that the next leader would lack. Exact only if replicated.
+    /// Whether a message has been queued that is not in the journal, so that the next leader would
+    /// lack it. The value is exact only if the shard is replicated.
     pub(crate) has_transient_messages: bool,
     /// Whether the current publish was resent after a change of leader. Unless the message is
     /// stored, the previous leader may already have delivered it.
     pub(crate) is_resending: bool,
-    /// See `Shard::set_arrival_time`; in seconds.
+    /// The arrival time that new entries get, in seconds since 1970, or 0 if it is unknown.
     pub(crate) arrival_second: u32,
 }
 
@@ -124,6 +131,7 @@ impl Queues {
 
     /// Like `Queues::schedule_queue`, for a queue whose slot is known.
     pub(super) fn schedule_queue_at_slot(&mut self, queue: QueueId, slot: SlotIndex) {
+        // Only an immediate repetition is skipped. Processing a queue twice is harmless.
         if self.scheduled_queues.back() != Some(&(queue, slot)) {
             self.scheduled_queues.push_back((queue, slot));
         }
@@ -133,6 +141,7 @@ impl Queues {
 /// A message that an exchange retained while a replay from that exchange was in progress.
 #[derive(Debug)]
 pub(crate) struct NewlyRetained {
+    /// The exchange's internal queue of retained messages.
     pub(crate) store: QueueId,
     pub(crate) item: QueueItem,
     pub(crate) message: Arc<Message>,

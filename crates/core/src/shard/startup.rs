@@ -1,4 +1,7 @@
 //! Starts a shard once recovery has applied its facts.
+//!
+//! A *fact* is the content of a journal record. Starting has two halves, so that a new leader in a
+//! cluster can restore the previous leader's connections between them.
 
 use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_model::{ExchangeId, Fact, Name, Table};
@@ -23,8 +26,9 @@ const PREDECLARED: [(&str, ExchangeKind, bool); 7] = [
 impl Shard {
     /// Starts an empty or recovered shard: writes its name and predeclared exchanges if they are
     /// missing, and starts its timers. Call it once, after the last [`Shard::apply`] and after
-    /// [`Shard::needs`].
+    /// [`Shard::needs`] has initialized the journal's reference counts.
     pub fn start(&mut self, now: u64, name: &Name, log: &mut dyn Log) {
+        // No client is connected yet, so the effects are discarded.
         let mut effects = Vec::new();
         let mut cx = Context {
             now,
@@ -40,10 +44,13 @@ impl Shard {
         // Reset the counters: what recovery replayed was already counted when it first happened.
         self.queues.counters = Counters::default();
         self.monitoring.clear_deleted_totals();
+        // Drop the reports of discarded messages for the same reason.
         self.take_discards();
         self.queues.releases.enable_reference_release();
-        // A follower may be promoted while its checkpoint is being prepared.
+        // A follower may be promoted while it is copying queues for a checkpoint. Abandon that
+        // copy.
         self.abandon_draft();
+        // Seed the random numbers that routing uses.
         self.targets.seed(cx.now);
         let is_new = self.name.is_empty();
         if is_new {
@@ -59,6 +66,7 @@ impl Shard {
         self.policy_applier().apply_policies_after_recovery(cx.now);
         for id in self.queues.by_id.keys().copied().collect::<Vec<_>>() {
             if let Some(queue) = self.queues.by_id.get_mut(&id) {
+                // Entries whose arrival time was not stored have arrived by now at the latest.
                 queue.bound_unknown_arrivals(self.queues.arrival_second);
                 queue.reset_counters();
                 if !queue.holds_delayed_messages() {
@@ -68,6 +76,8 @@ impl Shard {
         }
     }
 
+    /// Declares the predeclared exchanges and, in the virtual hosts that are configured for them,
+    /// the internal exchanges for events and log messages.
     fn declare_builtin_exchanges(&mut self, cx: &mut Context<'_>, virtual_host: &Name) {
         for (name, kind, internal) in PREDECLARED {
             self.declare_exchange_if_missing(cx, name, kind, internal);
@@ -102,12 +112,14 @@ impl Shard {
         self.journal_and_apply(cx, Fact::ExchangeDeclared(definition), true);
     }
 
-    /// The second half of [`Shard::start`]: does what is due, and starts the timers.
+    /// The second half of [`Shard::start`]: enforces limits, expires messages, recovers MQTT
+    /// sessions and starts the timers.
     pub(crate) fn begin_service(&mut self, cx: &mut Context<'_>) {
         self.delete_unclaimed_queues(cx);
         self.resumption.note_pending_sessions();
-        // As in `basic.consume`, deliveries to `no-ack` consumers count as transient messages. Such
-        // consumers exist here after a handoff.
+        // A crash would lose the deliveries in transit to `no-ack` consumers, so they count as
+        // transient messages. Consumers exist at this point only if the previous leader has handed
+        // them over.
         self.queues.has_transient_messages |= !self.clients.reply_consumers.is_empty()
             || self
                 .clients
@@ -129,6 +141,7 @@ impl Shard {
             }
 
             if let Some(slot) = self.queues.by_id.slot_of(&id) {
+                // Unacknowledged messages are ready again, which may exceed the length limit.
                 self.queues.suspend_if_over_limit(id, slot);
             }
             self.queues.schedule_queue(id);

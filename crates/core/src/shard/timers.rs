@@ -1,4 +1,7 @@
 //! Timer-driven work, such as message TTL and the expiry of unused queues.
+//!
+//! The same timer continues any work that an earlier call into the shard left unfinished. The
+//! shard's clock never goes back, so it can be ahead of the wall clock.
 
 use menzil_model::fact::Why;
 use menzil_model::{Fact, QueueId};
@@ -24,6 +27,9 @@ impl QueueItem {
 
 impl Shard {
     /// Returns when [`Shard::expire`] must next be called, in milliseconds since 1970.
+    ///
+    /// The result is 0 if unfinished work should continue at once, and `None` if nothing is
+    /// scheduled.
     pub fn deadline(&self) -> Option<u64> {
         if self.queues.releases.has_pending_releases()
             || self.dead_letter_state.has_pending_work()
@@ -61,7 +67,8 @@ impl Shard {
             })
     }
 
-    /// Sets how far the shard's clock is ahead of the wall clock; known only after recovery.
+    /// Sets how far the shard's clock is ahead of the wall clock. This is separate from the other
+    /// settings because it is known only after recovery.
     pub fn set_clock_lead(&mut self, lead_ms: u64) {
         self.settings.clock_lead_ms = lead_ms;
     }
@@ -105,6 +112,7 @@ impl Shard {
             .map(|(_, id)| *id)
             .collect();
         for id in due {
+            // A queue has one timer for all its deadlines, so each kind of deadline is checked.
             self.handle_session_timer(cx, id);
             self.enforce_stream_age_limit(cx, id);
             let has_expired_entries = self.expire_due_entries(cx, id);
@@ -123,6 +131,8 @@ impl Shard {
     /// Expires ready entries whose TTL has passed. Returns true if any did, since the new head may
     /// be deliverable.
     pub(crate) fn expire_due_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
+        // A store is an exchange's internal queue. Its delayed messages are routed when they are
+        // due, and its retained messages also have a maximum age.
         if id.is_store()
             && self
                 .queues
@@ -138,6 +148,7 @@ impl Shard {
         self.expire_ready_entries(cx, id) || has_dropped_retained
     }
 
+    /// Drops or dead-letters a bounded number of expired entries. Returns whether there were any.
     fn expire_ready_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
         let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return false;
@@ -146,16 +157,16 @@ impl Shard {
             return false;
         }
 
-        let room = if queue.has_dead_letter_exchange() {
+        let entries_max = if queue.has_dead_letter_exchange() {
             queue.remaining_dead_letter_slots()
         } else {
             EXPIRED_PER_CALL
         };
-        if room == 0 {
+        if entries_max == 0 {
             return false;
         }
 
-        let expired = queue.index.expired_entries(cx.now, room);
+        let expired = queue.index.expired_entries(cx.now, entries_max);
         if expired.is_empty() {
             return false;
         }
@@ -205,6 +216,7 @@ impl Queues {
         })
     }
 
+    /// Whether the queue has been unused for its `x-expires` period.
     fn is_queue_expired(&self, id: QueueId, now: u64) -> bool {
         self.by_id.get(&id).is_some_and(|queue| {
             queue.consumers.has_no_consumers()

@@ -2,6 +2,7 @@
 
 /// Whether a filter matches a topic, level by level (MQTT 5.0 §4.7).
 pub fn matches(filter: &[u8], topic: &[u8]) -> bool {
+    // A leading wildcard does not match a topic that begins with `$` (MQTT-4.7.2-1).
     if topic.first() == Some(&b'$') && matches!(filter.first(), Some(b'+' | b'#')) {
         return false;
     }

@@ -1,4 +1,8 @@
 //! The steps that import MQTT state from another broker.
+//!
+//! A session is imported with `Begin`, any number of `Enqueue` and `Subscribe` steps, and `Finish`.
+//! Until the last step it is *incomplete*, and no client can resume it. The later steps identify
+//! the session by the ID of its queue.
 
 use bytes::Bytes;
 use menzil_model::fact::Subscription;
@@ -9,7 +13,8 @@ use super::request::TopicPublish;
 /// One step of an import. Its topics and filters are well-formed.
 #[derive(Clone, Debug)]
 pub enum Step<'a> {
-    /// Retains a message, unless its topic has one. No subscriber receives it now.
+    /// Stores a retained message, unless its topic already has one. It is not delivered to current
+    /// subscribers.
     Retain(TopicPublish<'a>),
     /// Creates an incomplete session with this client identifier, unless a complete one exists.
     Begin(Bytes),
@@ -36,13 +41,13 @@ pub enum Stage {
 /// The rest of a session's state.
 #[derive(Clone, Debug)]
 pub struct Completion {
-    /// As [`crate::SessionOpen::user`].
+    /// The encoded owner of the session, as in [`crate::SessionOpen::user`].
     pub user: Name,
-    /// As [`crate::SessionOpen::exchange`].
+    /// The exchange that the session uses instead of the default MQTT exchange, if any.
     pub exchange: Option<Name>,
     /// The session expiry interval in seconds; `u32::MAX` means never.
     pub expiry: u32,
-    /// How much of that interval remains, if it has begun.
+    /// How much of the session expiry interval remains, or `None` if it has not begun.
     pub remaining_ms: Option<u64>,
     /// The packet identifiers of the client's QoS 2 messages that await PUBREL.
     pub received: Vec<u16>,

@@ -8,6 +8,9 @@
 //! `properties` are forwarded to subscribers unchanged and in order (MQTT-3.3.2-17, -18): all those
 //! of PUBLISH except the message expiry interval, the topic alias and the subscription identifier.
 //! `others` are the notes for AMQP, which begin with a byte below 0x80 when stored on their own.
+//!
+//! The first byte combines the marker 0x80, the flag 0x40 and the QoS. `others` and its length are
+//! present only if that flag is set.
 
 use menzil_model::wire::{Reader, Writer};
 

@@ -1,7 +1,12 @@
-//! Subscription options.
+//! MQTT subscription options, and the states of a stored subscription.
+//!
+//! A subscription is *suspended* while its client lacks the permission for it, and then collects no
+//! messages. It is *ended* when the client has unsubscribed but its filter is kept, so that the
+//! messages that are still queued can be checked against the permissions.
 
 /// The options of a subscription as on the wire (MQTT 5.0 §3.8.3.1). In a stored subscription, the
-/// two reserved bits say whether it is suspended because the client lost the permission for it.
+/// two reserved bits hold its state: 0x80 is set if it is suspended, and both are set if it has
+/// ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options(pub u8);
 
@@ -17,22 +22,25 @@ impl Options {
     /// No Local and Retain As Published, the options that an MQTT bridge subscribes with.
     pub const BRIDGE: Self = Self(NO_LOCAL_BIT | RETAIN_AS_PUBLISHED_BIT);
 
-    /// Marks an ended subscription that may still have queued messages, which the client has lost
-    /// the permission to read. It never resumes.
+    /// An ended subscription whose queued messages the client is not permitted to read. Unlike a
+    /// suspended subscription, it never resumes.
     pub(crate) const WITHDRAWN: Self = Self(0xC0);
 
-    /// As [`Self::WITHDRAWN`], while the client has the permission. It has the suspended bit because
-    /// it collects nothing. Needs feature level 3.
+    /// An ended subscription whose queued messages the client may still read. The suspended bit is
+    /// set because it collects no new messages. A cluster stores this value only from feature level
+    /// 3 on, when every node understands it.
     pub(crate) const ENDED: Self = Self(0xC1);
 
     const SUSPENDED: u8 = 0x80;
 
     /// The options without the reserved bits.
     pub(crate) fn without_reserved_bits(self) -> Self {
+        // `WITHDRAWN` consists of exactly the two reserved bits.
         Self(self.0 & !Self::WITHDRAWN.0)
     }
 
-    /// Whether the client has lost the permission for this subscription.
+    /// Whether the subscription collects no messages, because the client has lost the permission
+    /// for it or it has ended.
     pub fn is_suspended(self) -> bool {
         self.0 & Self::SUSPENDED != 0
     }
@@ -76,7 +84,8 @@ impl Options {
         self.0 & RETAIN_AS_PUBLISHED_BIT != 0
     }
 
-    /// Retain Handling: whether retained messages are sent when subscribing.
+    /// Retain Handling: retained messages are sent on every SUBSCRIBE (0), only for a new
+    /// subscription (1), or never (2).
     pub fn retain_handling(self) -> u8 {
         (self.0 & RETAIN_HANDLING_MASK) >> 4
     }

@@ -1,4 +1,6 @@
 //! Topic rules of which the first match decides, as in mosquitto's dynamic security plugin.
+//!
+//! A filter *covers* another filter if it matches every topic that the other matches.
 
 use bytes::Bytes;
 
@@ -7,13 +9,13 @@ use super::filter::{matches, plain_filter};
 /// The rules of one client for each operation, in the order in which they are tried.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OrderedRules {
-    /// For the topics that the client publishes to.
+    /// The rules for the topics that the client publishes to.
     pub send: Vec<OrderedRule>,
-    /// For the topics of deliveries.
+    /// The rules for the topics of messages that are delivered to the client.
     pub receive: Vec<OrderedRule>,
-    /// For the filters of SUBSCRIBE. Without a match, the subscription is refused.
+    /// The rules for the filters of SUBSCRIBE. If none matches, the subscription is refused.
     pub subscribe: Vec<OrderedRule>,
-    /// For the filters of UNSUBSCRIBE. Without a match, the subscription stays.
+    /// The rules for the filters of UNSUBSCRIBE. If none matches, the subscription is not removed.
     pub unsubscribe: Vec<OrderedRule>,
 }
 
@@ -40,8 +42,8 @@ pub enum Target {
 }
 
 impl OrderedRules {
-    /// Whether the client may have that subscription. A rule that denies a filter also denies it as
-    /// a shared subscription.
+    /// Whether the client may subscribe to `filter`. A shared subscription is checked again without
+    /// its `$share/GROUP/` prefix, so that the prefix cannot bypass a denial.
     pub fn may_subscribe(&self, filter: &[u8]) -> bool {
         decide(&self.subscribe, filter, covers) == Some(true)
             && decide(&self.subscribe, plain_filter(filter), covers) != Some(false)
@@ -63,6 +65,8 @@ impl OrderedRules {
     }
 }
 
+/// Returns whether the first rule that applies to `text`, a topic or a filter, allows it, or `None`
+/// if no rule applies. `applies` compares a rule's pattern with `text`.
 fn decide(rules: &[OrderedRule], text: &[u8], applies: fn(&[u8], &[u8]) -> bool) -> Option<bool> {
     let found = rules.iter().find(|rule| match &rule.target {
         Target::Pattern(pattern) => applies(pattern, text),
@@ -73,8 +77,8 @@ fn decide(rules: &[OrderedRule], text: &[u8], applies: fn(&[u8], &[u8]) -> bool)
     found.map(|rule| rule.allows)
 }
 
-/// Whether every level of `narrow` is within that of `wide`. Here a wildcard also covers a leading
-/// `$`.
+/// Whether the filter `wide` covers the filter `narrow`, compared level by level. Unlike in topic
+/// matching, a leading wildcard also covers a level that begins with `$`.
 pub(super) fn covers(wide: &[u8], narrow: &[u8]) -> bool {
     let is_separator = |byte: &u8| *byte == b'/';
     let mut wide = wide.split(is_separator);

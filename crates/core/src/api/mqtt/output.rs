@@ -1,4 +1,7 @@
-//! The packets that a shard sends to a session's client.
+//! The packets that a shard sends to the client of an MQTT session.
+//!
+//! An outgoing PUBLISH is called a *copy*, because each subscriber gets its own copy of a message,
+//! with its own QoS and flags. The struct `Copy` is unrelated to the standard trait.
 
 use std::sync::Arc;
 
@@ -45,7 +48,7 @@ pub enum SessionOutput {
     Subscribed {
         /// The packet identifier of the SUBSCRIBE.
         packet_id: u16,
-        /// The codes in the order of the filters.
+        /// The reason codes, in the order of the filters.
         codes: Vec<u8>,
     },
     /// UNSUBACK
@@ -139,6 +142,7 @@ impl Copy<'_> {
             expiry: self.expiry,
             message: match self.content {
                 CopyContent::Stored(message) => Arc::clone(message),
+                // With `usize::MAX`, the payload is not split into chunks.
                 CopyContent::Passing { publish, .. } => Arc::new(publish.message(usize::MAX)),
             },
         }

@@ -1,8 +1,12 @@
-//! The owner of a session.
+//! The owner of an MQTT session: the identity of the clients that may resume it.
 //!
-//! A session's journal record stores its owner as one name. A first byte that cannot occur in UTF-8
-//! distinguishes anonymous clients from a real user who has the name under which anonymous clients
-//! are listed. If the session's listener has access rules of its own, its name comes first.
+//! A session's journal record stores its owner as a single name. *Marks*, which are bytes that
+//! cannot occur in UTF-8, say what kind of owner it is. This distinguishes anonymous clients, for
+//! example, from a real user with the name under which they are listed.
+//!
+//! The stored name has up to three parts, in this order: the mark `EXTERNAL`; the mark `LISTENER`
+//! with the listener's name, if that listener has its own access rules; and the owner's mark and
+//! name.
 
 use menzil_model::Name;
 
@@ -18,7 +22,8 @@ pub enum SessionOwner {
         /// The user name that the client sent in CONNECT.
         given: Name,
     },
-    /// An authenticated user whom a file defines, or whose name is also used for anonymous clients.
+    /// An authenticated user who is defined in a configuration or password file, or whose name is
+    /// also used for anonymous clients.
     User(Name),
     /// A client identified by this name in its TLS certificate, without a user account.
     Certificate(Name),
@@ -31,9 +36,9 @@ const USER: u8 = 0xFE;
 const CERTIFICATE: u8 = 0xFD;
 /// In an encoded [`SessionOwner::Unverified`], this byte precedes each of the two names.
 const UNVERIFIED: u8 = 0xFC;
-/// Followed by the length of a listener's name, the name, and the encoded owner.
+/// The mark that is followed by the length of a listener's name, that name, and the encoded owner.
 const LISTENER: u8 = 0xFB;
-/// Precedes all of the above if the login did not depend on an internal user.
+/// The mark of a user of an external authentication backend. It precedes all other marks.
 const EXTERNAL: u8 = 0xFA;
 
 impl SessionOwner {
@@ -77,8 +82,8 @@ impl SessionOwner {
         }
     }
 
-    /// As [`SessionOwner::encode`], with the listener whose access rules apply to the session,
-    /// unless its name is empty. `None` if the two do not fit into one name.
+    /// Encodes the owner together with the listener whose access rules apply to the session. An
+    /// empty listener name is left out. Returns `None` if the result is too long for a name.
     #[doc(hidden)]
     pub fn encode_on(&self, listener: &[u8]) -> Option<Name> {
         let owner = self.encode();
@@ -107,7 +112,8 @@ impl SessionOwner {
         Name::cut(listener)
     }
 
-    /// Whether two encoded owners are the same. A user is marked only while a file defines it.
+    /// Whether two encoded owners are the same. The `USER` mark is ignored, because a user has it
+    /// only while a file defines that user, which can change during the life of a session.
     pub(crate) fn is_same(left: &Name, right: &Name) -> bool {
         split_without_user_mark(left) == split_without_user_mark(right)
     }
@@ -138,6 +144,8 @@ impl SessionOwner {
 
     /// Whether a client that logged in as `other` may resume a session of this owner.
     pub fn admits(&self, other: &Self) -> bool {
+        // Version 0.1.0 did not record whether an owner was anonymous, so an unmarked owner matches
+        // both kinds of client with that name.
         let is_unmarked = matches!(self, Self::Unmarked(_));
         self.encode() == other.encode()
             || self.name() == other.name()
@@ -150,6 +158,7 @@ impl SessionOwner {
 fn split_without_user_mark(stored: &Name) -> (&[u8], &[u8]) {
     let (listener, owner) = split_listener(stored.as_bytes());
     match owner {
+        // `EXTERNAL` is the lowest mark, so a smaller byte cannot be mistaken for one.
         [USER, name @ ..] if name.first().is_some_and(|byte| *byte < EXTERNAL) => (listener, name),
         _ => (listener, owner),
     }

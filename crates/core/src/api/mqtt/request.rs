@@ -20,7 +20,8 @@ pub enum SessionRequest {
     Restrict(Arc<TopicRights>),
     /// The connection ended.
     Leave {
-        /// Whether to publish the will: there was no DISCONNECT, or one that requests the will.
+        /// Whether to publish the will. This is true if the client sent no DISCONNECT, or a
+        /// DISCONNECT that requests the will.
         with_will: bool,
         /// A new session expiry interval, in seconds.
         expiry: Option<u32>,
@@ -29,7 +30,7 @@ pub enum SessionRequest {
     Subscribe {
         /// The packet identifier, which SUBACK repeats.
         packet_id: u16,
-        /// The subscription identifier; 0 is none.
+        /// The subscription identifier, or 0 if the packet has none.
         id: u32,
         /// The filters in order. A refused filter carries its reason code.
         filters: Vec<Filter>,
@@ -65,7 +66,7 @@ pub enum SessionRequest {
     },
 }
 
-/// CONNECT.
+/// The parameters of a CONNECT, with the results of authentication.
 #[derive(Clone, Debug)]
 pub struct SessionOpen {
     /// Whether the client resends a refused publish, as bridges and clients before MQTT 5.0 do.
@@ -141,6 +142,10 @@ impl TopicPublish<'_> {
     }
 
     /// Builds the message with an AMQP exchange, routing key and properties.
+    ///
+    /// A payload of up to `inline_bytes_max` is stored in the same allocation, and a larger one in
+    /// parts of that size. The QoS, topic and MQTT properties become the message's notes, its
+    /// internal metadata.
     pub fn message_as(
         &self,
         (exchange, routing_key, properties): (&[u8], &[u8], &[u8]),
@@ -165,7 +170,8 @@ impl TopicPublish<'_> {
             .with_notes(&notes)
     }
 
-    /// Bytes of the payload.
+    /// Returns the size of the payload. This is the same as [`Self::payload_bytes`], under the name
+    /// that AMQP messages use.
     pub fn body_bytes(&self) -> u64 {
         match self.payload {
             Body::Whole(body) => body.len() as u64,

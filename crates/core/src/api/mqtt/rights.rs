@@ -8,7 +8,8 @@ use bytes::Bytes;
 use super::filter::{matches, plain_filter, split_shared_filter};
 use super::ordered::{OrderedRules, Target, covers};
 
-/// The topic permissions of one client. An unrestricted client has none, and skips the checks.
+/// The topic permissions of one client. An unrestricted client has no `TopicRights`, so nothing is
+/// checked for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicRights {
     /// Filters of the topics that the client may receive.
@@ -17,7 +18,8 @@ pub struct TopicRights {
     pub write: Vec<Bytes>,
     /// Filters of the topics denied for both reading and writing, each with its SUBACK reason code.
     pub denied: Vec<(Bytes, u8)>,
-    /// Rules that are tried after `denied`, and before `read` and `write`.
+    /// Rules of which the first match decides. They are tried after `denied`, and before `read` and
+    /// `write`.
     #[doc(hidden)]
     pub ordered: Option<Box<OrderedRules>>,
 }
@@ -47,6 +49,8 @@ impl TopicRights {
         filters.find(|filter| matches(filter, topic))
     }
 
+    /// Whether a topic is allowed and not denied. `decided` is the result of the ordered rules; if
+    /// none of them applied, one of `filters` must match.
     fn allows_topic(&self, decided: Option<bool>, filters: &[Bytes], topic: &[u8]) -> bool {
         decided.unwrap_or_else(|| filters.iter().any(|filter| matches(filter, topic)))
             && self.denying(topic).is_none()
@@ -60,6 +64,8 @@ impl TopicRights {
     pub fn refusal(&self, filter: &[u8]) -> Option<u8> {
         let is_shared = split_shared_filter(filter).is_some();
         let wanted = plain_filter(filter);
+        // A shared subscription is denied if any of its topics is denied, and allowed only if all
+        // are allowed. For an ordinary subscription it is the other way round.
         let denies = if is_shared { overlaps } else { filter_covers };
         let allows = if is_shared { filter_covers } else { overlaps };
         if let Some((_, code)) = self.denied.iter().find(|(rule, _)| denies(rule, wanted)) {
@@ -79,12 +85,13 @@ impl TopicRights {
     }
 }
 
-/// Whether the rules let the client receive every topic that matches a filter; `None` if they deny
-/// none and do not decide on all.
+/// Returns `Some(true)` if a rule allows every topic that matches `filter`, and `Some(false)` if an
+/// earlier rule may deny one of them. Returns `None` if no rule does either.
 fn may_receive_all(ordered: &OrderedRules, filter: &[u8]) -> Option<bool> {
     let found = ordered.receive.iter().find(|rule| match &rule.target {
         Target::Pattern(pattern) if rule.allows => filter_covers(pattern, filter),
         Target::Pattern(pattern) => overlaps(pattern, filter),
+        // These rules are not compared with the filter, so to be safe only their denials count.
         Target::Literal(_) | Target::Wildcards => !rule.allows,
         Target::All => true,
     });
@@ -122,6 +129,7 @@ fn split_levels(filter: &[u8]) -> impl Iterator<Item = &[u8]> {
     filter.split(|byte| *byte == b'/')
 }
 
+/// The SUBACK reason code "Not authorized".
 const NOT_AUTHORIZED: u8 = 0x87;
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ pub struct ViewerId(pub(crate) u64);
 /// Selects the messages that a viewer sees.
 #[derive(Clone, Debug)]
 pub struct ViewerOptions {
-    /// Well-formed topic filters that are not shared.
+    /// The topic filters to watch. They must be well-formed and must not be shared subscriptions.
     pub filters: Vec<String>,
     /// The topic rules of the viewer's user; `None` allows every topic.
     pub rights: Option<Arc<TopicRights>>,
@@ -37,7 +37,7 @@ impl ViewerOptions {
 /// A copy of the start of a message. It refers to no queue entry and no journal record.
 #[derive(Clone, Debug)]
 pub struct ViewedMessage {
-    /// The encoded [`TopicNotes`].
+    /// The message's QoS, topic and MQTT properties, encoded as [`TopicNotes`].
     pub(crate) notes: Bytes,
     /// The retain flag that the message was published with.
     pub retain: bool,
@@ -50,7 +50,8 @@ pub struct ViewedMessage {
 }
 
 impl ViewedMessage {
-    /// Copies a retained message, of which at least `bytes_max` payload bytes have been read.
+    /// Copies the first `bytes_max` payload bytes of a retained message. `message` may have been
+    /// read only that far, so `payload_bytes` gives the size of the whole payload.
     pub fn of_retained(
         message: &Message,
         payload_bytes: u64,
@@ -77,12 +78,13 @@ impl ViewedMessage {
     }
 }
 
-/// The copies that a viewer has not taken before.
+/// The copies that have been buffered for a viewer since it last took them.
 #[derive(Debug)]
 pub struct ViewedMessages {
     /// The copies, oldest first.
     pub messages: Vec<ViewedMessage>,
-    /// The copies that did not fit in a buffer, since the viewer was added.
+    /// The number of copies that were dropped because a buffer was full, since the viewer was
+    /// added.
     pub dropped: u64,
 }
 
@@ -99,5 +101,6 @@ pub(crate) fn copy_start(
     start.into_boxed_slice().into()
 }
 
-/// Counted for each copy, so that a limit on bytes also limits their number.
+/// A fixed size that is counted for each copy, so that a limit on bytes also limits the number of
+/// copies.
 pub(crate) const OVERHEAD_BYTES: usize = 256;

@@ -7,6 +7,10 @@
 //! entry := 0:1 size:31 message
 //!        | 1:1 compression:3 0:4 messages:u16 uncompressed size:u32 size:u32 records
 //! ```
+//!
+//! Such a message is a *stored batch*, and its *notes* are its internal metadata. Each *entry* in
+//! it is either one message or a *sub-entry batch*: several messages that the client has packed and
+//! possibly compressed. In an entry, a number after a colon is a width in bits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,6 +19,7 @@ use bytes::Bytes;
 use menzil_model::wire::{Reader, Truncated, Writer as _};
 use menzil_model::{Message, Name};
 
+/// The first byte of the notes of a stored batch.
 const MARKER: u8 = 0x7F;
 
 /// A stored batch is closed once it reaches this size, because seeking has to read a whole batch.
@@ -33,6 +38,7 @@ pub struct StreamEntry<'a> {
     pub(crate) bytes: &'a [u8],
     /// The entry without its header.
     pub(crate) data: &'a [u8],
+    /// The number of messages in the entry.
     pub(crate) messages: u16,
     /// The compression and the uncompressed size of a sub-entry batch.
     pub(crate) sub_batch: Option<(u8, u32)>,
@@ -44,6 +50,7 @@ impl<'a> StreamEntry<'a> {
     pub fn read(reader: &mut Reader<'a>) -> Result<Self, Truncated> {
         let start = reader.rest();
         let (messages, sub_batch) = match start.first() {
+            // The highest bit marks a sub-entry batch, and the next three bits are its compression.
             Some(0x80..) => {
                 let compression = reader.u8()? >> 4 & 7;
                 (reader.u16()?, Some((compression, reader.u32()?)))
@@ -63,6 +70,8 @@ impl<'a> StreamEntry<'a> {
     }
 
     /// Validates the entry, and returns the reason if it cannot be stored.
+    ///
+    /// `bytes_max` is the configured limit on the decompressed size of a sub-entry batch, if any.
     pub(crate) fn validate(&self, bytes_max: Option<u32>) -> Result<(), &'static str> {
         match self.sub_batch {
             Some(_) if self.messages == 0 => Err("a sub-entry batch has no messages"),
@@ -95,6 +104,7 @@ pub(crate) struct BatchMetadata<'a> {
     pub(crate) entries: u64,
     /// Whether some message has no filter value.
     pub(crate) has_unfiltered: bool,
+    /// The distinct filter values of the messages, encoded as consecutive long strings.
     filter_values: &'a [u8],
 }
 
@@ -154,7 +164,8 @@ impl<'a> BatchBuilder<'a> {
         }
     }
 
-    /// Adds the messages of a stored batch, unless it has filter values or is not a batch.
+    /// Adds the messages of a stored batch. Returns `None`, and adds nothing, if `message` is not a
+    /// batch or has filter values.
     pub(crate) fn add_stored_batch(&mut self, message: &'a Message) -> Option<()> {
         let batch =
             BatchMetadata::from_message(message).filter(|batch| batch.filter_values.is_empty())?;
@@ -184,6 +195,8 @@ impl<'a> BatchBuilder<'a> {
         }
         let body = self.entries.concat();
         if body.len() <= chunk_bytes {
+            // Build a message of only notes and a body. There is no spare allocation to reuse
+            // (`None`).
             return Message::noted_into(None, &notes, &body);
         }
         let parts = body
@@ -191,6 +204,7 @@ impl<'a> BatchBuilder<'a> {
             .map(Bytes::copy_from_slice)
             .collect();
         let empty = Name::empty();
+        // An inline size limit of 0 keeps the body in its parts.
         Arc::new(Message::new(&empty, &empty, &[], parts, 0).with_notes(&notes))
     }
 }

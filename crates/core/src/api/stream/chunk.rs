@@ -1,5 +1,9 @@
 //! Chunks: consecutive stream entries that are delivered to a subscription in one frame. They are
 //! assembled when reading, so their size does not depend on how the stream was written.
+//!
+//! A stream stores either a single message of another protocol or a *batch* of stream protocol
+//! messages as one [`LoadedEntry`]. On the wire, a batch consists of several protocol entries.
+//! `Message::chunks` is unrelated to these chunks: it returns the parts of a large body.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,10 +14,12 @@ use menzil_model::wire::{Reader, Writer as _};
 use super::batch::{BatchMetadata, StreamEntry, contiguous_body};
 use crate::api::DELIVERY_OVERHEAD_BYTES;
 
-/// A smaller batch is copied into a chunk, which costs less than sending it as a part of its own.
+/// The size from which a batch is sent without being copied. For a smaller batch, the copy costs
+/// less than a separate part in a vectored write.
 const SHARED_BYTES_MIN: u64 = 4 << 10;
 
-/// From this size on, combining a batch's known checksum costs less than computing it again.
+/// The size from which a batch's checksum is cached. Combining a known checksum with the chunk's
+/// then costs less than computing it again.
 const SHARED_CHECKSUM_BYTES_MIN: usize = 16 << 10;
 
 /// The content of one `Deliver` frame.
@@ -76,8 +82,9 @@ impl Chunk {
         self.for_each_part(|part, _| out.put(&part))
     }
 
-    /// Passes the bytes of [`Chunk::write`] to `visit`, in order. Large batches are not copied. A
-    /// part may come with a cell for its checksum, which all readers of that part share.
+    /// Passes the bytes that [`Chunk::write`] would write to `visit`, in order and without copying
+    /// large batches. The second argument of `visit`, if present, caches that part's checksum for
+    /// all subscriptions.
     #[doc(hidden)]
     pub fn for_each_part(
         &self,
@@ -88,6 +95,7 @@ impl Chunk {
             ..ChunkContent::default()
         };
         let mut rest = self.entries.as_slice();
+        // If the subscriber starts inside the first batch, omit the messages before its offset.
         if let [first, others @ ..] = rest
             && self.start < self.from
             && let Some(batch) = BatchMetadata::from_message(&first.message)
@@ -107,6 +115,7 @@ impl Chunk {
                 }
                 rest = others;
             } else {
+                // Copy everything up to the next large batch into one buffer.
                 let count = rest.iter().position(LoadedEntry::is_sent_in_place);
                 let (copied, others) = rest.split_at(count.unwrap_or(rest.len()));
                 visit(copy_entries(copied, &mut content).into(), None);
@@ -116,7 +125,9 @@ impl Chunk {
         content
     }
 
-    /// Omits the entries before `from`. A sub-entry batch is not split.
+    /// Returns the body of a batch without the protocol entries before the offset `self.from`, and
+    /// adjusts `content` to match. A sub-entry batch is not split, and the last entry is always
+    /// kept.
     fn skip_entries_before_offset<'a>(
         &self,
         body: &'a [u8],
@@ -147,6 +158,7 @@ impl ChunkContent {
 
 /// Encodes small batches and messages of other protocols into one buffer.
 fn copy_entries(entries: &[LoadedEntry], content: &mut ChunkContent) -> Vec<u8> {
+    // The estimate allows for growth in the conversion to AMQP 1.0. It only sizes the buffer.
     let estimate = |entry: &LoadedEntry| entry.message.total_bytes() + 2 * DELIVERY_OVERHEAD_BYTES;
     let bytes: u64 = entries.iter().map(estimate).sum();
     let mut out = Vec::with_capacity(usize::try_from(bytes).unwrap_or_default());
@@ -163,6 +175,8 @@ fn copy_entries(entries: &[LoadedEntry], content: &mut ChunkContent) -> Vec<u8> 
     out
 }
 
+/// Appends a message of another protocol as an entry: a 32-bit size, which is filled in last, and
+/// the message in the AMQP 1.0 encoding.
 fn write_as_amqp1_entry(message: &Message, out: &mut Vec<u8>) {
     let start = out.len();
     out.put_u32(0);

@@ -18,7 +18,7 @@ pub use chunk::{Chunk, ChunkContent};
 pub enum StartOffset {
     /// At the oldest retained message.
     First,
-    /// At the newest entry.
+    /// At the newest stored entry, which may be a batch of several messages.
     Last,
     /// At the next message that is published.
     Next,

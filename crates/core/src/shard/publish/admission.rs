@@ -1,4 +1,8 @@
 //! Decides which target queues accept a published message.
+//!
+//! This check is called *admission*. It produces the *entries*, one for each accepting queue, but
+//! does not enqueue them. Two kinds of internal queue can be targets: a *store* holds an exchange's
+//! delayed or retained messages, and a *backlog* holds messages for a database.
 
 use std::sync::Arc;
 
@@ -23,9 +27,9 @@ use crate::shard::{Clients, Queues, Shard, ShardSettings};
 /// Queue entries of a publish or a transaction that are accepted but not yet enqueued.
 #[derive(Debug, Default)]
 pub(crate) struct PendingEntries {
-    /// A transaction accepts several messages before enqueueing any, so `by_queue` lists all its
-    /// entries, to give later ones the right sequences. For a single publish it lists only the
-    /// entries for queues with a length limit.
+    /// Whether the entries belong to a transaction. A transaction accepts several messages before
+    /// enqueueing any, so `by_queue` must list all its entries to give later ones the right
+    /// sequences. For a single publish it lists only the entries for queues with a length limit.
     is_transaction: bool,
     /// The bytes of the messages that must be written to the journal.
     pub(crate) durable_bytes: u64,
@@ -41,6 +45,7 @@ pub(crate) struct PendingEntries {
 #[derive(Debug, Default)]
 struct PendingQueueEntries {
     entries: SmallVec<[PendingEntry; 1]>,
+    /// The total size of the entries, as the queue's limit counts it.
     size: u64,
 }
 
@@ -112,7 +117,8 @@ pub(crate) struct AdmissionResult {
     pub(crate) companions: Vec<Fact>,
     /// Whether the message should have become an MQTT retained message but there was no room.
     pub(crate) is_not_retained: bool,
-    /// Whether viewers get a copy. Like subscribers, they get none if an atomic publish is refused.
+    /// Whether viewers (subscriptions of the HTTP API) get a copy. Like MQTT subscribers, they get
+    /// none if an atomic publish is refused.
     pub(crate) is_viewed: bool,
 }
 
@@ -147,6 +153,8 @@ impl AdmissionResult {
         chunks: Chunks,
         part: usize,
     ) -> (Fact, Vec<Fact>) {
+        // If the message is written, each entry holds one reference to its chunks. So does the MQTT
+        // retained message (`kept`), which must also be told where the message is stored.
         let mut references = if self.has_durable_entry() {
             self.entries.len()
         } else {
@@ -210,6 +218,9 @@ impl Shard {
 
 impl AdmissionChecker<'_> {
     /// Checks which targets accept the message. No entry is enqueued yet.
+    ///
+    /// With `atomic`, a refusal by one queue removes the entries of all queues. The accepted
+    /// entries are added to `pending`, where later checks need them.
     pub(crate) fn check_admission(
         &mut self,
         cx: &mut Context<'_>,
@@ -270,6 +281,7 @@ impl AdmissionChecker<'_> {
                 }
                 continue;
             }
+            // The queue is looked up again because the branch above borrows it mutably.
             let Some(queue) = self.queues.by_id.get(id) else {
                 continue;
             };
@@ -326,7 +338,7 @@ fn new_entry(
 ) -> Entry {
     let id = queue.definition.id;
     let mut offset = pending.entries_of(id).len() as u64;
-    // The TTL of a delayed message starts when it is due.
+    // A delayed message is ordered by its due time, and its TTL starts only then.
     let (at, ttl) = if queue.holds_delayed_messages() {
         offset += queue.delay_counter_offset(now);
         (now.saturating_add(publish.delay), None)

@@ -1,4 +1,7 @@
 //! Writes a large message body to the journal as several chunk records.
+//!
+//! The chunks of one body are consecutive records. The journal keeps a record while it has
+//! references, and each queue entry of the message holds one reference to every chunk.
 
 use bytes::Bytes;
 use menzil_model::fact::{Chunks, Extent};
@@ -53,6 +56,7 @@ fn reuse_body_chunks(
     chunks: Chunks,
     references: usize,
 ) -> Extent {
+    // Each call adds one reference to every chunk.
     for _ in 0..references {
         cx.log.retain_run(chunks.first, chunks.count.into());
     }

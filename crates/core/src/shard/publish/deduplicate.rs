@@ -1,5 +1,9 @@
 //! Message deduplication in queues. Duplicates are detected before anything is written, and the
 //! deduplication keys are stored in the message's record.
+//!
+//! A queue remembers the keys of its latest messages in two *windows*: one for durable messages and
+//! one for transient messages. The *original* of a duplicate is the earlier message with the same
+//! key.
 
 use menzil_model::fact::{Keys, MessageKey};
 use menzil_model::{Map, QueueId};
@@ -34,8 +38,10 @@ pub(crate) struct PendingDeduplicationKeys {
     by_window: Map<(QueueId, bool), DeduplicationKeyPositions>,
 }
 
+/// The keys that are about to be added to one window.
 #[derive(Debug, Default)]
 struct DeduplicationKeyPositions {
+    /// The number of pending keys, including repeated ones.
     count: u64,
     /// The position of each key's last occurrence among the pending messages, counted from 0.
     last: Map<MessageKey, u64>,
@@ -57,6 +63,7 @@ impl Queues {
         publish: &RoutedPublish,
     ) -> Option<MessageKey> {
         let rule = self.by_id.get(&queue)?.settings.deduplication.as_deref()?;
+        // A message that the broker moves, such as a dead letter, is never dropped as a duplicate.
         if publish.is_moved {
             return None;
         }
@@ -96,10 +103,12 @@ impl Queues {
             let count = pending.map_or(0, |positions| positions.count);
             let last = pending.and_then(|positions| positions.last.get(&key));
             if last.is_some_and(|position| count - position <= rule.size) {
-                // The original message is in the same transaction, whose commit is awaited anyway.
+                // The original is in the same transaction, whose commit is awaited anyway, so the
+                // index to wait for is 0.
                 return Some(0);
             }
             let window = queue.windows.as_ref()?.window_for_durability(is_durable);
+            // The `count` pending keys will push as many old keys out of the window.
             window.find(key, count, now, rule).map(|seen| seen.index)
         };
         let durable_original = find_in_window(true);

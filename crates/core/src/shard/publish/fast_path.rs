@@ -4,6 +4,9 @@
 //! consumer receives it from there without the entry being enqueued. It is copied only when it must
 //! be kept: in a queue or, for a transient message, among the unacknowledged entries. The result is
 //! the same as enqueueing and then delivering it.
+//!
+//! An *entry* is a message's place in a queue. A *route* holds the target queues of a publish, and
+//! a channel caches its last route.
 
 use std::sync::Arc;
 
@@ -57,6 +60,7 @@ impl<'a> FastPathPublish<'a> {
         })
     }
 
+    /// Returns an owned copy of the message. All target queues share the same copy.
     fn shared_message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
         // With a single target queue, caching the message would only add a reference count update.
         if self.route.targets.len() == 1 {
@@ -93,9 +97,13 @@ impl Shard {
             ChannelMode::Confirm { last } => Some(last + 1),
             ChannelMode::Transaction(_) => return false,
         };
+        // A blocked channel must queue the publish, and messages with identifiers from a shovel
+        // need duplicate detection.
         if channel.blocked.is_some() || channel.publish_ids.is_some() {
             return false;
         }
+        // The route is taken out of the channel so that the shard can be borrowed. It is put back
+        // below.
         let Some(mut route) = channel.route.take() else {
             return false;
         };
@@ -110,6 +118,8 @@ impl Shard {
         }
         if let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) {
             if is_published {
+                // The internal queues in which exchanges retain messages (`stores`) do not count as
+                // recipients.
                 let copies = route.targets.len() - route.stores;
                 channel.publishes.count_publish(copies, false);
                 self.topology.count_publish(route.exchange, copies, false);
@@ -151,6 +161,7 @@ impl Dispatcher<'_> {
             return false;
         }
 
+        // The message is not a duplicate, so there is no original whose record to wait for (0).
         let after = rules::confirm_waits_for(fast.origin.index, 0);
         self.queues.send_confirm(cx, key, confirm, after, true);
         if !route.is_unroutable() {
@@ -228,6 +239,7 @@ impl Dispatcher<'_> {
         else {
             return false;
         };
+        // A shovel or federation link needs a message identifier, which only normal dispatch adds.
         if consumer.ids.is_some() {
             return false;
         }
@@ -287,6 +299,8 @@ impl Dispatcher<'_> {
                 envelope: fast.route.number,
             },
         });
+        // A message over an AMQP 1.0 link's size limit ends the link, which must get no further
+        // deliveries.
         if channel.has_size_limit() {
             channel.stop_ended_link(to, cx.effects);
         }
@@ -297,6 +311,7 @@ impl Dispatcher<'_> {
             queue.delivery_counters.no_ack += 1;
             channel.delivery_counters.no_ack += 1;
             self.queues.counters.manners.no_ack += 1;
+            // The message is acknowledged and was never written, so nothing remains to be recorded.
             if fast.origin.index == 0 {
                 return true;
             }
@@ -334,6 +349,7 @@ impl Dispatcher<'_> {
     ) {
         let id = entry.queue;
         let item = fast.queue_item(entry);
+        // A message that is on disk is not kept in memory; it is read again if it is requeued.
         let message = (!item.is_on_disk()).then(|| fast.shared_message(&mut self.queues.pool));
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
             queue.memory.mark_recently_used();
@@ -399,11 +415,15 @@ impl Queues {
             entries: &entries,
         };
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
+        // Buffered acknowledgements go first, because a confirm also guarantees that they are on
+        // disk.
         rules::write_settles(&mut self.settle_batch, cx.log, is_confirmed);
         fast.origin.index = cx.log.append_published(&published, references);
         true
     }
 
+    /// Adds the entry to its queue, and schedules the queue only if the entry may cause a delivery
+    /// or needs an earlier timer.
     fn enqueue_on_fast_path(
         &mut self,
         now: u64,

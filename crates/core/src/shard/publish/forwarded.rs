@@ -1,6 +1,10 @@
 //! Duplicate detection for shovels and federation links: the identifiers of the messages that each
 //! link has stored here, and this virtual host's identity as a message source. See
 //! [`crate::forwarding`].
+//!
+//! As a destination, the shard remembers the latest identifiers of each link in a *window*. As a
+//! source, it derives identifiers from its random *identity* and from a seed that changes at each
+//! start. The period from one start to the next is an *epoch*.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,10 +25,12 @@ const LINKS_MAX: usize = 8192;
 const TOTAL_IDS_MAX: usize = 8 << 20;
 /// The maximum number of message identifiers in one record of a checkpoint.
 const IDS_PER_FACT: usize = 2048;
-/// A bit that is set in a remembered message identifier if the message is not in the journal.
+/// A bit that is set in a remembered identifier if the message is not in the journal. It reuses the
+/// position of the `RESENT` flag, which is never part of a stored identifier.
 const TRANSIENT_BIT: u64 = RESENT;
-/// A reserved shovel link id under which each start of the shard (an epoch) is stored, as two even
-/// message identifiers. A cluster member of version 0.2.0 stores them like those of any other link.
+/// A reserved link ID under which epochs are stored. Each epoch is encoded as two message
+/// identifiers, so that a cluster member of version 0.2.0, which does not know epochs, stores them
+/// like those of any link.
 const EPOCHS_LINK: u64 = u64::from_be_bytes(*b"\xffepochs\xff");
 /// The number of epochs (starts of the shard) that are remembered. A message older than all of them
 /// gets a different identifier, and may then be forwarded twice.
@@ -37,6 +43,7 @@ const FACT_BYTES: usize = 64;
 /// The identifiers of the messages that links have recently stored in this shard.
 #[derive(Debug, Default)]
 pub(crate) struct ForwardedIds {
+    /// The random number that identifies this virtual host as a source. It is created on first use.
     identity: Option<u64>,
     /// A hash seed for the identifiers of transient messages, which changes at every restart.
     transient_seed: Option<u64>,
@@ -49,6 +56,7 @@ pub(crate) struct ForwardedIds {
     clock: u64,
 }
 
+/// The window of one link.
 #[derive(Debug, Default)]
 struct RecentForwardedIds {
     /// The identifiers of one link's forwarded messages, oldest first. Shared with checkpoints.
@@ -60,6 +68,7 @@ struct RecentForwardedIds {
     resent: Set<u64>,
     /// The index of the last journal record that stored one of these message identifiers.
     index: u64,
+    /// The value of the logical clock at the last addition.
     used_at: u64,
 }
 
@@ -91,6 +100,8 @@ impl ForwardedMessageId {
 
 impl RestartEpoch {
     fn to_journal_record(self) -> Fact {
+        // Both numbers must be even, because an identifier with `TRANSIENT_BIT` is left out of
+        // checkpoints.
         Fact::Forwarded {
             link: EPOCHS_LINK,
             keep: 2 * EPOCHS_MAX,
@@ -118,6 +129,7 @@ impl ForwardedIds {
     /// journal index `index`. If the message `is_written` to the journal, call this after it is
     /// enqueued.
     pub(crate) fn remember_id(&mut self, id: ForwardedMessageId, is_written: bool, index: u64) {
+        // The identifier of a written message was already added when its record was applied.
         if !is_written {
             self.add_message_ids(index, id.link, id.keep, &[id.number | TRANSIENT_BIT]);
         }
@@ -128,6 +140,8 @@ impl ForwardedIds {
         }
     }
 
+    /// Adds identifiers to a link's window, which keeps the latest `keep` of them. `index` is the
+    /// journal index that the confirm of a resend must wait for.
     pub(crate) fn add_message_ids(&mut self, index: u64, link: u64, keep: u32, added: &[u64]) {
         if link == EPOCHS_LINK {
             return self.add_restart_epochs(added);
@@ -205,6 +219,7 @@ impl ForwardedIdsSnapshot {
         for epoch in self.epochs {
             sink(&epoch.to_journal_record());
         }
+        // Writing the least recently used link first preserves the eviction order across a restart.
         self.windows.sort_unstable_by_key(|window| window.used_at);
         for WindowSnapshot {
             link, keep, ids, ..
@@ -273,6 +288,7 @@ impl Shard {
 }
 
 impl Clients {
+    /// Handles `confirm.identify`, which announces the identifiers of the channel's next publishes.
     pub(crate) fn set_announced_message_ids(
         &mut self,
         key: ChannelKey,
@@ -286,8 +302,8 @@ impl Clients {
         }
         if let Some(channel) = self.channel(key) {
             channel.publish_ids = Some(Box::new(AnnouncedMessageIds {
-                // Remap the link id that stores the shard's restarts, so that no client writes
-                // them.
+                // A client must not write under the ID that is reserved for epochs, so that ID is
+                // changed.
                 link: if identify.link == EPOCHS_LINK {
                     EPOCHS_LINK ^ 1
                 } else {

@@ -1,4 +1,7 @@
 //! Queue length limits on publish: whether a queue is full, and which entries it drops.
+//!
+//! An *entry* is a message's place in a queue. *Pending* entries belong to the current publish or
+//! transaction: they have been accepted but are not enqueued yet.
 
 use menzil_model::fact::{Ranges, Why};
 use menzil_model::{Fact, Message, QueueId};
@@ -23,6 +26,7 @@ impl Queues {
             return false;
         };
         let added = pending.totals_of(id);
+        // The pending entries use up the consumers' capacity first.
         rules::exceeds_limit(queue, added, queue.message_size_for_limit(message))
             && self.immediate_consumer_capacity(clients, id) <= added.count
     }
@@ -54,6 +58,8 @@ impl Queues {
     /// durable. They are dropped in delivery order, so a priority queue drops its highest
     /// priorities first, as in RabbitMQ. Since a policy may lower a limit by a lot, at most
     /// `drops_max` plus the number of pending entries are dropped.
+    ///
+    /// Returns `None` if nothing is dropped.
     pub(crate) fn find_overflow_entries(
         &self,
         clients: &Clients,
@@ -125,7 +131,7 @@ impl Queues {
             return 0;
         };
 
-        let room = |recipient: &ConsumerRef| {
+        let capacity_of = |recipient: &ConsumerRef| {
             let consumer = clients
                 .consumers
                 .get_by_slot(recipient.slot, recipient.consumer)?;
@@ -134,17 +140,18 @@ impl Queues {
             }
 
             let channel = clients.channels.get(&consumer.channel)?;
-            let consumer_room = match consumer.prefetch {
+            // A prefetch limit of 0 means no limit.
+            let remaining = match consumer.prefetch {
                 0 => u64::MAX,
                 limit => limit.saturating_sub(consumer.unsettled),
             };
-            Some(consumer_room.min(channel.remaining_prefetch()))
+            Some(remaining.min(channel.remaining_prefetch()))
         };
         queue
             .consumers
             .eligible_consumers()
             .iter()
-            .filter_map(room)
+            .filter_map(capacity_of)
             .fold(0, u64::saturating_add)
     }
 }

@@ -1,6 +1,10 @@
 //! Computes and caches the route of a publish: its target queues and the relevant properties.
 //!
 //! A message is *plain* if it has no header that changes its routing, such as `CC` or `BCC`.
+//!
+//! There are two caches. Each channel keeps the route of its last publish, and the shard's *route
+//! cache* maps an exchange and a routing key to a single queue. Both are valid for one *generation*
+//! of the topology, which advances when routing may have changed.
 
 use menzil_model::{ConnectionId, ExchangeId, Name, Properties, QueueId};
 use smallvec::SmallVec;
@@ -72,6 +76,8 @@ impl Shard {
             }
             None => Box::default(),
         };
+        // Each distinct route gets a new number, which protocols use as the cache key of encoded
+        // deliveries.
         self.next_route += 1;
         route.number = self.next_route;
         route.reset_for_publish(self.topology.generation(), publish);
@@ -97,9 +103,10 @@ impl Shard {
         matched.is_complete() || self.adapt_route(key, publish, route, matched).is_some()
     }
 
-    /// Adapts a route to a plain message with other properties, or with an exchange and a routing
-    /// key that are in the route cache. Every refusal is left to [`Shard::find_route`]. Returns
-    /// `None` if the route cannot be adapted.
+    /// Adapts the channel's last route to a plain message that has other properties, or whose
+    /// exchange and routing key are in the route cache. Returns `Some(())` on success. Returns
+    /// `None`, with the route unchanged, if [`Shard::find_route`] must compute it or may refuse the
+    /// publish.
     #[inline(never)]
     fn adapt_route(
         &mut self,
@@ -109,6 +116,7 @@ impl Shard {
         matched: RouteMatch,
     ) -> Option<()> {
         let generation = self.topology.generation();
+        // `None` means that the route's target queues are still correct.
         let cached = if matched.has_same_key && route.depends_on_key_only {
             None
         } else {
@@ -172,6 +180,7 @@ impl Shard {
             strip_bcc(current_properties)
         };
         route.reply_to_properties = with_reply_to;
+        // Only the default exchange routes to direct reply-to addresses.
         if publish.exchange.is_empty() {
             self.clients.find_reply_consumers(keys.iter(), route);
         }
@@ -205,6 +214,7 @@ impl Shard {
         self.targets = targets;
         let summary = self.queues.summarize_target_queues(route);
         route.set_target_summary(summary);
+        // `Chance` means that an identical publish may be routed differently.
         if dependency == RouteDependency::Chance {
             route.mark_uncacheable();
         } else if route.depends_on_key_only
@@ -265,6 +275,7 @@ impl Router<'_> {
             targets,
         );
         let found = targets.queues().iter().chain(targets.stores());
+        // The slots are placeholders, which `summarize_target_queues` fills in.
         route
             .targets
             .extend(found.map(|queue| (*queue, SlotIndex::default())));
@@ -288,6 +299,7 @@ impl Router<'_> {
             // Route with the delay again: the caller uses `targets` to find MQTT subscribers.
             let _routed = topology.route_delayed(exchange, keys, properties, targets);
             if is_unroutable {
+                // The delay queues are left out of the route, so the message is returned.
                 return RouteDependency::Chance;
             }
         }
@@ -314,7 +326,8 @@ impl Queues {
                 continue;
             };
 
-            // Only the general path records the messages in a capture queue as unroutable.
+            // A capture queue collects unroutable messages, and only the general path records them
+            // as such.
             let is_capture_queue = queue.has_length_limit()
                 && queue
                     .definition

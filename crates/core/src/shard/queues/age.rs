@@ -6,6 +6,9 @@
 //! ```text
 //! value := queue:varint block       of a `Catalogued` fact in the section "arrivals"
 //! ```
+//!
+//! `Catalogued` is the journal's generic key-value record, and a *block* is a part of the output of
+//! `Arrivals::encode`. The *driver* is the code that calls the shard and performs its I/O.
 
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Fact, Name, QueueId};
@@ -33,8 +36,8 @@ impl OldestView {
 }
 
 impl Shard {
-    /// Sets when the entries of the following commands or facts arrive, in milliseconds since 1970.
-    /// It is 0 at first, which means that the time is unknown.
+    /// Sets the arrival time of the entries that the following commands or facts create, in
+    /// milliseconds since 1970. The initial value is 0, which means that the time is unknown.
     #[doc(hidden)]
     #[inline]
     pub fn set_arrival_time(&mut self, at: u64) {
@@ -51,7 +54,7 @@ impl Shard {
 }
 
 impl Queues {
-    /// Applies the value of a fact for which [`is_arrivals_section`] holds.
+    /// Restores one block of a queue's arrival times from the value of a checkpoint fact.
     pub(crate) fn apply_arrivals(&mut self, value: &[u8]) {
         let mut reader = Reader::new(value);
         if let Ok(id) = reader.varint()

@@ -1,4 +1,7 @@
 //! Reading queued messages from disk, and evicting them from memory.
+//!
+//! To *evict* a message is to drop its copy in memory, which is possible only if it is on disk. A
+//! transient message must be *paged out* instead, that is, written to temporary disk space.
 
 use std::sync::Arc;
 
@@ -18,9 +21,9 @@ pub(crate) const READ_MESSAGES_MAX: usize = 512;
 /// a fast consumer busy until the next read completes.
 const READ_AHEAD_MESSAGES_MAX: usize = 1024;
 
-/// Limits the message count of a read in proportion to the queue's share of memory. Small messages
-/// take several times their size in memory, so many queues would otherwise evict each other's
-/// reads.
+/// The memory that one message is assumed to take when a disk read is sized to the queue's share of
+/// memory. Small messages take several times their size, so without this limit many queues would
+/// evict the messages that the others have just read.
 const READ_BYTES_PER_MESSAGE: u64 = 512;
 const READ_MESSAGES_MIN: usize = 32;
 
@@ -29,6 +32,8 @@ const PAGE_OUT_BYTES_MIN: u64 = 64 << 10;
 
 impl Shard {
     /// Stores the messages of a completed disk read in their entries.
+    ///
+    /// A message is `None` if its record is damaged, and its entry is then dropped.
     pub(crate) fn handle_fetched_messages(
         &mut self,
         cx: &mut Context<'_>,
@@ -36,6 +41,7 @@ impl Shard {
         messages: Vec<(Sequence, Option<Arc<Message>>)>,
     ) {
         self.queues.counters.fetched += messages.len() as u64;
+        // The messages that an exchange retains are read only to replay them to a new binding.
         if matches!(id.store(), Some((_, StorePurpose::Retention))) {
             self.handle_replay_disk_read(cx, id, &messages);
             self.advance_replays(cx);
@@ -49,6 +55,7 @@ impl Shard {
         }
 
         queue.index.record_disk_read_completed();
+        // Delayed messages that a full queue refused may have waited for this read.
         if let Some(overdue) = queue.wait_lists.as_deref_mut() {
             overdue.record_disk_read_completed();
         }
@@ -144,6 +151,7 @@ impl Queues {
             return;
         };
         let bytes = self.content.disk_read_batch_bytes();
+        // The memory is divided among the queues that currently hold messages in it.
         let readers = self.content.eviction_list_len().max(1) as u64;
         let share = bytes.max(self.content.queue_memory_limit(true) / readers);
         let messages = usize::try_from(share / READ_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
@@ -154,6 +162,7 @@ impl Queues {
             READ_MESSAGES_MAX
         };
 
+        // Delayed messages are read only shortly before they are due.
         let limits = DiskReadLimits {
             messages: messages.clamp(READ_MESSAGES_MIN, messages_max),
             bytes,
@@ -217,6 +226,7 @@ impl Queues {
             } else if !self.content.skip_if_recently_used(next, &mut queue.memory) {
                 queue.index.evict_all_messages();
                 if queue.memory.has_pageable_messages(&queue.index) {
+                    // This queue is idle, so not even its next message is kept in memory (`false`).
                     self.content.page_out_messages(next, queue, false);
                 }
                 let bytes = queue.memory.measure_bytes(&queue.index);

@@ -1,6 +1,10 @@
 //! Enforces length limits after a requeue. The oldest entries are dropped, a bounded number per
 //! call, before the queue delivers again. Expired entries are removed first, so they do not count
 //! against the limit. New publishes are checked when they are enqueued.
+//!
+//! A *call* is one call into the shard, whose work is limited so that it does not hold the shard's
+//! lock for long. Unfinished queues continue in the next call, through a list that is shared with
+//! dead-lettering (`defer_queue_work`).
 
 use std::collections::BTreeMap;
 
@@ -33,25 +37,25 @@ enum LengthLimitState {
 pub(crate) struct OverLimitQueues {
     queues: BTreeMap<QueueId, LengthLimitState>,
     /// How many more entries the current call into the shard may drop for length limits.
-    drops: usize,
+    drops_left: usize,
     /// How many more deliveries the current call into the shard may requeue.
-    requeues: usize,
+    requeues_left: usize,
 }
 
 impl OverLimitQueues {
     /// Resets the number of drops and requeues allowed, for a new call into the shard.
     pub(crate) fn reset_work_budget(&mut self) {
-        self.drops = DROPPED_PER_CALL;
-        self.requeues = REQUEUES_PER_CALL;
+        self.drops_left = DROPPED_PER_CALL;
+        self.requeues_left = REQUEUES_PER_CALL;
     }
 
     /// Counts one requeue against the limit for this call into the shard. Returns false if the
     /// limit is reached.
     pub(crate) fn try_spend_requeue_budget(&mut self) -> bool {
-        if self.requeues == 0 {
+        if self.requeues_left == 0 {
             return false;
         }
-        self.requeues -= 1;
+        self.requeues_left -= 1;
         true
     }
 
@@ -110,15 +114,18 @@ impl Shard {
             self.queues.dead_letter_excess_entries(id, slot);
         } else {
             let before = queue.index.ready_count();
-            self.drop_overflow(cx, id, self.queues.over_limit.drops);
+            self.drop_overflow(cx, id, self.queues.over_limit.drops_left);
             let queue = self.queues.by_id.get_by_slot(slot, id);
             let after = queue.map_or(0, |queue| queue.index.ready_count());
             let dropped = usize::try_from(before - after).unwrap_or(usize::MAX);
-            self.queues.over_limit.drops = self.queues.over_limit.drops.saturating_sub(dropped);
+            self.queues.over_limit.drops_left =
+                self.queues.over_limit.drops_left.saturating_sub(dropped);
         }
 
         let queue = self.queues.by_id.get_by_slot(slot, id);
         let is_done = queue.is_none_or(|queue| !queue.needs_trim_to_length_limit());
+        // A queue that dead-letters needs no deferral here, because moving its dead letters
+        // schedules it again.
         if is_done {
             self.queues
                 .over_limit
@@ -152,6 +159,7 @@ impl Queues {
     /// Suspends the queue's deliveries if requeued entries have pushed it over its limit.
     pub(crate) fn suspend_if_over_limit(&mut self, id: QueueId, slot: SlotIndex) {
         let queue = self.by_id.get_by_slot(slot, id);
+        // With 0 added messages and bytes, this asks whether the queue is over its limit now.
         if queue.is_some_and(|queue| {
             queue.drops_head_on_overflow() && queue.would_exceed_length_limit(0, 0)
         }) {
@@ -161,8 +169,8 @@ impl Queues {
 }
 
 impl Queue {
-    /// Whether the queue is over its limit and can be trimmed. It cannot be while its pending dead
-    /// letters are at their limit and blocked by a queue that refuses them.
+    /// Whether the queue is over its limit and can be trimmed. Trimming is impossible while the
+    /// queue has its maximum of pending dead letters and a full target queue refuses them.
     fn needs_trim_to_length_limit(&self) -> bool {
         if !self.drops_head_on_overflow() || !self.would_exceed_length_limit(0, 0) {
             return false;

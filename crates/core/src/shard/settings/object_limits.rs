@@ -1,7 +1,8 @@
 //! Limits on the queues and exchanges of all virtual hosts together.
 //!
-//! Invariant: a shard adds its objects to the shared counts before each check and after each batch
-//! of commands, and subtracts them when it is dropped. The limits affect decisions, never `apply`.
+//! Invariant: a shard updates its share of the counts before each check and after each batch of
+//! commands, and subtracts it when it is dropped. The limits apply only to new declarations, so
+//! recovery and replication never refuse an object.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +15,8 @@ use crate::shard::Shard;
 /// The limits and counts that a node's shards share.
 #[derive(Debug)]
 pub struct ObjectLimits {
-    /// Queues, counted as for `max-queues`.
+    /// The limit on queues. As with `max-queues`, MQTT shared subscriptions count but sessions do
+    /// not.
     pub queues: ObjectLimit,
     /// Exchanges, including the predeclared ones.
     pub exchanges: ObjectLimit,
@@ -40,26 +42,28 @@ impl ObjectLimit {
         }
     }
 
-    /// Returns the count of this node's shards.
+    /// Returns the number of objects in this node's shards.
     pub fn here(&self) -> u64 {
         self.here.load(Ordering::Relaxed)
     }
 
-    /// Sets the count of the virtual hosts that other nodes lead.
+    /// Sets the number of objects in the virtual hosts that other nodes lead.
     pub fn set_elsewhere(&self, count: u64) {
         self.elsewhere.store(count, Ordering::Relaxed);
     }
 
-    fn room(&self) -> u64 {
+    /// Returns how many more objects the limit allows.
+    fn remaining(&self) -> u64 {
         let elsewhere = self.elsewhere.load(Ordering::Relaxed);
         self.limit
             .saturating_sub(self.here())
             .saturating_sub(elsewhere)
     }
 
-    /// Checks that there is room for `object` after `planned` others.
+    /// Checks that the limit allows `object`, in addition to `planned` objects that the same
+    /// request will create first.
     fn check(&self, planned: usize, object: Object) -> Result<(), Refusal> {
-        if self.room() > planned as u64 {
+        if self.remaining() > planned as u64 {
             return Ok(());
         }
         let limit = self.limit;
@@ -117,6 +121,7 @@ impl Shard {
 
     /// Updates the shared counts and returns them, if there are limits.
     pub(crate) fn count_objects(&mut self) -> Option<&ObjectLimits> {
+        // Return early, without counting, if this shard takes no part in the limits.
         self.counted_objects.as_ref()?;
         let queues = self.queue_count_for_limit();
         let exchanges = self.topology.exchange_count();
@@ -125,7 +130,8 @@ impl Shard {
         Some(&counted.limits)
     }
 
-    /// Checks that the virtual host and the cluster have room for `queue` after `planned` others.
+    /// Checks that the limits of the virtual host and the cluster allow `queue`, in addition to
+    /// `planned` queues that the same request will create first.
     pub(crate) fn check_room_for_queue(
         &mut self,
         planned: usize,
@@ -156,7 +162,7 @@ impl Shard {
             .options
             .queues_max
             .map(|limit| limit.saturating_sub(count));
-        let in_cluster = self.count_objects().map(|limits| limits.queues.room());
+        let in_cluster = self.count_objects().map(|limits| limits.queues.remaining());
         in_vhost.into_iter().chain(in_cluster).min()
     }
 }

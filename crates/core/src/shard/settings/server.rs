@@ -1,5 +1,7 @@
 //! What the server's settings add to every virtual host: defaults, disabled features, and stamps
 //! on messages.
+//!
+//! A *stamp* is a property or header, such as a timestamp, that the broker adds to a message.
 
 use std::sync::Arc;
 
@@ -19,11 +21,11 @@ const MASTER_LOCATOR: &str = "x-queue-master-locator";
 /// Defaults and restrictions from the server's settings.
 #[derive(Clone, Debug, Default)]
 pub struct ShardRules {
-    /// The acknowledgement timeout of queues that have none, except streams.
+    /// The default acknowledgement timeout, for queues that set none. It does not apply to streams.
     pub consumer_timeout_ms: Option<u64>,
     /// Policies that a new virtual host gets if the pattern matches its name.
     pub first_policies: Vec<(Pattern, PolicyDefinition)>,
-    /// The setting `disabled_features`.
+    /// The names of the features that the setting `disabled_features` turns off.
     pub disabled: Vec<String>,
     /// What is added to each published message, if anything.
     pub stamps: Option<Box<Stamps>>,
@@ -31,39 +33,43 @@ pub struct ShardRules {
     pub stamps_deliveries: bool,
     /// The limits for all virtual hosts together, if there are any.
     pub object_limits: Option<Arc<ObjectLimits>>,
-    /// The most messages in a transaction, whose commit cannot be split into slices.
+    /// The maximum number of messages in a transaction. It is limited because a commit cannot be
+    /// interrupted to serve other clients.
     pub transaction_messages_max: Option<u64>,
-    /// The most partitions of a super stream. `None` is RabbitMQ's default.
+    /// The maximum number of partitions of a super stream. `None` selects RabbitMQ's default.
     pub partitions_max: Option<usize>,
-    /// The limit of a sub-entry batch once it is decompressed, if it is below the built-in one.
+    /// The maximum decompressed size of a stream's sub-entry batch. It can only lower the built-in
+    /// limit.
     pub batch_bytes_max: Option<u32>,
     /// The virtual host that has `amq.rabbitmq.log`.
     pub log_virtual_host: Option<Name>,
-    /// Drops a large structure on another thread. With `None`, the shard frees it itself.
+    /// A function that drops a large structure on another thread. With `None`, the shard frees such
+    /// structures itself.
     pub disposer: Option<fn(Box<dyn Send>)>,
 }
 
-/// The equivalent of RabbitMQ's interceptors for incoming messages.
+/// The stamps that are added to published messages. They correspond to RabbitMQ's interceptors for
+/// incoming messages.
 #[derive(Clone, Debug)]
 pub struct Stamps {
-    /// The property `timestamp` and the header `timestamp_in_ms`.
+    /// When to set the property `timestamp` and the header `timestamp_in_ms`.
     pub timestamp: Stamp,
-    /// The header `x-routed-by`.
+    /// When to set the header `x-routed-by`.
     pub node: Stamp,
-    /// The value of that header.
+    /// The value of the header `x-routed-by`.
     pub node_name: String,
-    /// The header `x-opt-mqtt-client-id`.
+    /// When to set the header `x-opt-mqtt-client-id`.
     pub mqtt_client_id: Stamp,
 }
 
 /// When a stamp is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stamp {
-    /// Never.
+    /// The stamp is never set.
     Off,
-    /// Unless the publisher has set it.
+    /// The stamp is set unless the publisher has supplied a value.
     IfMissing,
-    /// Always.
+    /// The stamp is always set, and replaces the publisher's value.
     Overwrite,
 }
 
@@ -141,6 +147,7 @@ impl ShardRules {
         write_value(&mut content, Value::LongString(b"quorum"));
         if let Ok(arguments) = Table::copy_from(&content) {
             declare.arguments = arguments;
+            // A quorum queue is never auto-delete, so this flag would make the redeclaration fail.
             declare.auto_delete = false;
         }
     }
@@ -181,6 +188,8 @@ impl ShardSettings {
 }
 
 impl Stamps {
+    /// Returns the encoded properties `stored` with the stamps added. `client_id` is `None` unless
+    /// an MQTT client published the message.
     #[cold]
     fn add(&self, wall_clock_ms: u64, stored: &[u8], client_id: Option<&[u8]>) -> Vec<u8> {
         let mut properties = Properties::of_stored(stored);
