@@ -8,7 +8,7 @@
 //!    if any of its entries is durable. Entries of streams and ingest backlogs are always durable.
 //! 3. **Waiting.** A confirm waits for the commit of the message's record. A delivery or a QoS 0
 //!    copy waits for that record only in a replicated shard, where a new leader may discard it.
-//!    [`Queue::delivered`] adds what an entry that was enqueued or moved must wait for.
+//!    [`Queue::record_delivery`] returns the index that an enqueued entry must wait for.
 //!
 //! An *entry* is a message's place in one queue, and an *ingest backlog* is an internal queue of
 //! messages for a database.

@@ -85,7 +85,7 @@ pub enum Request {
         exchange: Name,
         /// Delete the exchange only if it is not the source of a binding.
         if_unused: bool,
-        /// No reply.
+        /// Whether the reply is omitted.
         nowait: bool,
     },
     /// `exchange.bind`
@@ -102,7 +102,7 @@ pub enum Request {
     QueuePurge {
         /// Queue name; empty means the last one declared on the channel.
         queue: Name,
-        /// No reply.
+        /// Whether the reply is omitted.
         nowait: bool,
     },
     /// `queue.delete`
@@ -113,7 +113,7 @@ pub enum Request {
         if_unused: bool,
         /// Delete the queue only if it has no ready messages.
         if_empty: bool,
-        /// No reply.
+        /// Whether the reply is omitted.
         nowait: bool,
     },
     /// `basic.qos`
@@ -132,7 +132,7 @@ pub enum Request {
     Cancel {
         /// The consumer.
         consumer_tag: Name,
-        /// No reply.
+        /// Whether the reply is omitted.
         nowait: bool,
     },
     /// `basic.publish` with its content
@@ -171,7 +171,7 @@ pub enum Request {
     },
     /// `confirm.select`
     ConfirmSelect {
-        /// No reply.
+        /// Whether the reply is omitted.
         nowait: bool,
     },
     /// `tx.select`
@@ -211,7 +211,7 @@ pub struct ExchangeDeclare {
     pub auto_delete: bool,
     /// The exchange accepts messages only from other exchanges.
     pub internal: bool,
-    /// No reply.
+    /// Whether the reply is omitted.
     pub nowait: bool,
     /// The optional arguments of the declaration.
     pub arguments: Table,
@@ -226,7 +226,7 @@ pub struct ExchangeBind {
     pub source: Name,
     /// Binding key.
     pub routing_key: Name,
-    /// No reply.
+    /// Whether the reply is omitted.
     pub nowait: bool,
     /// The arguments of the binding.
     pub arguments: Table,
@@ -246,7 +246,7 @@ pub struct QueueDeclare {
     pub exclusive: bool,
     /// The queue is deleted when its last consumer is cancelled.
     pub auto_delete: bool,
-    /// No reply.
+    /// Whether the reply is omitted.
     pub nowait: bool,
     /// The optional arguments of the declaration, such as `x-max-length`.
     pub arguments: Table,
@@ -286,7 +286,7 @@ pub struct Consume {
     pub no_ack: bool,
     /// Request exclusive access to the queue.
     pub exclusive: bool,
-    /// No reply.
+    /// Whether the reply is omitted.
     pub nowait: bool,
     /// The consumer's arguments, such as `x-priority`.
     pub arguments: Table,

@@ -42,7 +42,7 @@ pub(crate) struct Clients {
     pub(crate) consumer_timers: BTreeSet<(u64, ConsumerId)>,
     /// The acknowledgement deadlines of channels, for messages fetched with `basic.get`.
     ///
-    /// Both sets of deadlines are ordered by time, so the first element is the next one due.
+    /// Like `consumer_timers`, the set is ordered by time, so its first element is due next.
     pub(crate) channel_timers: BTreeSet<(u64, ChannelKey)>,
     /// Consumers whose acknowledgement timer starts at the end of the current call into the shard.
     pub(crate) pending_ack_timers: Vec<ConsumerId>,

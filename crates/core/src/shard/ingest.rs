@@ -11,7 +11,7 @@
 //!              | 1 << 62 if an array is to be split into several documents
 //! ```
 //!
-//! In a backlog, the `expires_at` field is therefore not an expiry time; [`Receipt`] decodes it.
+//! In a backlog, the `expires_at` field is not an expiry time; [`Receipt`] decodes it.
 //! The *driver* is the code that calls the shard and performs its I/O.
 
 use std::collections::{BTreeMap, BTreeSet};

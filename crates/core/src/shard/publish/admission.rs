@@ -281,7 +281,6 @@ impl AdmissionChecker<'_> {
                 }
                 continue;
             }
-            // The queue is looked up again because the branch above borrows it mutably.
             let Some(queue) = self.queues.by_id.get(id) else {
                 continue;
             };
