@@ -1,4 +1,5 @@
-//! AMQP clients: publishers with confirms or transactions, consumers, and one that changes a binding.
+//! AMQP clients: publishers with confirms or transactions, consumers, and one that changes a
+//! binding.
 
 mod topology;
 

@@ -1,5 +1,6 @@
-//! AMQP 0-9-1 and MQTT clients that stay connected across changes of leader (ADR 0037). They exchange bytes
-//! with the real relay and protocol session, and the shards keep records and make handoffs.
+//! AMQP 0-9-1 and MQTT clients that stay connected across changes of leader (ADR 0037). They
+//! exchange bytes with the real relay and protocol session, and the shards keep records and make
+//! handoffs.
 //!
 //! ```text
 //! application ◄─► connection (relay) ◄─► served (session) ◄─► driver (shard)

@@ -23,8 +23,8 @@ pub(in crate::cluster) struct Ledger {
     archives_checked: BTreeSet<GroupId>,
     /// The highest term in which each group had a leader.
     pub(super) terms: BTreeMap<GroupId, u64>,
-    /// The highest term whose leader may have known no other leader since it started. It cannot rule
-    /// out a restart of the whole cluster, and drops the records.
+    /// The highest term whose leader may have known no other leader since it started. It cannot
+    /// rule out a restart of the whole cluster, and drops the records.
     pub(super) restart_terms: BTreeMap<GroupId, u64>,
     /// Every AMQP delivery that a client has settled: its channel number, tag and message.
     pub(super) settled: BTreeSet<(u16, u64, MessageNumber)>,
