@@ -15,14 +15,15 @@ use crate::numbers::count;
 use crate::progress::Progress;
 use crate::report::{Row, render};
 
-/// The publisher is at most this far ahead of the consumer.
+/// The maximum number of messages by which the publisher may be ahead of the consumer.
 const BACKLOG: u32 = 10_000;
 
-/// The credit of a consumer that gets its messages settled, and of one that accepts them.
+/// The link credit of a consumer that receives pre-settled messages.
 const SETTLED_CREDIT: u32 = 2 * BACKLOG;
+/// The link credit of a consumer that accepts each message.
 const UNSETTLED_CREDIT: u32 = 200;
 
-/// The most messages without an outcome.
+/// The maximum number of published messages that may await their outcome.
 const UNCONFIRMED: u32 = 1000;
 
 const HELP: &str = "\
@@ -49,7 +50,7 @@ pub(crate) struct Options {
     /// Virtual host
     #[arg(long, default_value = "/")]
     vhost: String,
-    /// See below
+    /// The scenario to run, from the list below
     #[arg(long, value_name = "NAME", default_value = "transient", hide_possible_values = true, value_parser = ["transient", "manual-ack", "confirm"])]
     scenario: String,
     /// Number of messages
@@ -98,6 +99,8 @@ fn measure(options: &Options, address: &str) -> Result<Row, BenchError> {
     let accepts = options.scenario == "manual-ack";
     let mut publisher = Client::open(options)?;
     let mut consumer = Client::open(options)?;
+    // Attach a sending and a receiving link, each with handle 0. Messages are pre-settled unless
+    // the scenario needs their outcomes.
     publisher.attach(0, false, address, !confirms)?;
     consumer.attach(0, true, address, !accepts)?;
 
@@ -111,6 +114,7 @@ fn measure(options: &Options, address: &str) -> Result<Row, BenchError> {
         } else {
             consume(options, &mut consumer, accepts, &received)
         };
+        // Release the publisher, which would otherwise wait forever for a consumer that has failed.
         received.store(u32::MAX, Ordering::Relaxed);
         publishing
             .join()
@@ -137,6 +141,7 @@ fn publish(
     received: &AtomicU32,
 ) -> Result<(), BenchError> {
     let mut message = encoded(|out| {
+        // The first field of the header section is `durable`.
         write_list(out, code::HEADER, &[Value::Bool(confirms)]);
         write_descriptor(out, code::DATA);
         write_value(out, Value::Binary(&vec![b'm'; options.size]));
@@ -146,8 +151,8 @@ fn publish(
     let mut confirmed = 0;
     while client.sent < options.messages || (confirms && confirmed < options.messages) {
         let is_full = confirms && client.sent - confirmed >= UNCONFIRMED;
-        if client.sent == options.messages || is_full || !client.may_send() {
-            confirmed += accepted(client)?;
+        if client.sent == options.messages || is_full || !client.has_send_credit() {
+            confirmed += read_accepted_count(client)?;
             progress.count(
                 client.sent.into(),
                 Some(options.messages.into()),
@@ -168,7 +173,7 @@ fn publish(
 }
 
 /// Waits for the next frame, and returns how many messages it accepts.
-fn accepted(client: &mut Client) -> Result<u32, BenchError> {
+fn read_accepted_count(client: &mut Client) -> Result<u32, BenchError> {
     let (code::DISPOSITION, mut fields, _) = client.next("credit or outcomes")? else {
         return Ok(0);
     };
@@ -184,6 +189,8 @@ fn accepted(client: &mut Client) -> Result<u32, BenchError> {
     }
 }
 
+/// Receives all messages and checks their order. It shares its progress with the publisher through
+/// `received`.
 fn consume(
     options: &Options,
     client: &mut Client,
@@ -214,6 +221,7 @@ fn consume(
             };
             client.accept(id)?;
         }
+        // Renew the credit and report progress well before the broker or the publisher has to wait.
         if client.received.is_multiple_of(credit.min(BACKLOG / 2) / 2) {
             client.grant(0, credit)?;
             received.store(client.received, Ordering::Relaxed);

@@ -38,6 +38,8 @@ fn run(options: &Options, topology: &Topology, then: AfterStore) -> Result<Vec<R
     Ok(rows)
 }
 
+/// Publishes `messages` with confirms while no consumer is connected, and measures the broker's
+/// memory growth.
 fn store(options: &Options, topology: &Topology, messages: u64) -> Result<Row, BenchError> {
     let links = links(options, topology, Participants::Publishers)?;
     let mut engine = AmqpEngine::new(links, 0, options.backlog_max);
@@ -67,6 +69,7 @@ fn store(options: &Options, topology: &Topology, messages: u64) -> Result<Row, B
     })
 }
 
+/// Consumes the `queued` messages from every queue that has a copy of them.
 fn drain(options: &Options, topology: &Topology, queued: u64) -> Result<Row, BenchError> {
     let copies = if options.exchange.copies() {
         topology.queue_count()

@@ -20,6 +20,7 @@ const READ_BYTES: usize = 64 << 20;
 pub(crate) struct Socket {
     socket: BufWriter<TcpStream>,
     input: Vec<u8>,
+    /// The part of `input` that has been received but not yet returned to the caller.
     unread: std::ops::Range<usize>,
 }
 
@@ -97,8 +98,8 @@ impl Socket {
                 self.input.copy_within(self.unread.clone(), 0);
                 self.unread = 0..self.unread.len();
             }
-            let room = self.input.get_mut(self.unread.end..).unwrap_or_default();
-            self.unread.end += match self.socket.get_ref().read(room) {
+            let free_space = self.input.get_mut(self.unread.end..).unwrap_or_default();
+            self.unread.end += match self.socket.get_ref().read(free_space) {
                 Ok(0) => return Err(BenchError::HungUp),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     return Err(BenchError::Stalled {

@@ -1,5 +1,6 @@
-//! The scenario `beside-bulk`: a quiet publisher waits for each confirm while a bulk load runs on
-//! other queues.
+//! The scenario `beside-bulk`, which measures how a bulk load affects other clients. A second
+//! publisher, called the quiet one, sends small messages to its own queue and waits for each
+//! confirm.
 
 use crate::BenchError;
 use crate::cli::Common;

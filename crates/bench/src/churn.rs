@@ -46,6 +46,7 @@ fn run(options: &Options, topology: &Topology, resource: Churned) -> Result<Row,
         match resource {
             Churned::Connections => Connection::open(&options.target)?.close(&[]),
             Churned::Channels => {
+                // Channel 1 is already open, so channel 2 is used.
                 connection.open_channel(2)?;
                 connection.close_channel(2)?;
             }

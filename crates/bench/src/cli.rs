@@ -49,7 +49,8 @@ Columns:
   void         The generator limited the rate: it used 90 % of a core
                (saturated), or would have if a core had been free (starved)";
 
-// Options of both `amqp` and `mqtt`. Not a doc comment, which clap would use as their summary.
+// These options are shared by `amqp` and `mqtt`. This is not a doc comment, because clap would use
+// it as the summary of those commands.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Measurement")]
 pub(crate) struct Common {
@@ -88,7 +89,8 @@ impl Common {
     }
 }
 
-/// The definition of a subcommand. The last occurrence of an option wins.
+/// Builds the definition of a subcommand. The last occurrence of an option wins, so that the user
+/// can override a scenario's defaults.
 pub(crate) fn command<T: Parser>() -> Command {
     let command = T::command().args_override_self(true).next_line_help(true);
     let name = format!("menzil bench {}", command.get_name());
@@ -139,6 +141,7 @@ pub(crate) fn listed(names: &str, name: &str) -> bool {
     names.split(' ').any(|listed_name| listed_name == name)
 }
 
+/// Returns a usage error with the message `text`.
 pub(crate) fn refuse<T>(text: impl Into<String>) -> Result<T, BenchError> {
     Err(BenchError::Usage(text.into()))
 }
@@ -147,7 +150,8 @@ pub(crate) fn scenario_names<K>(scenarios: &[Scenario<K>]) -> PossibleValuesPars
     scenarios.iter().map(|scenario| scenario.name).into()
 }
 
-/// The end of `--help`: each scenario with the options it stands for, then the columns.
+/// Builds the end of `--help`: each scenario with its default options, wrapped at 80 characters,
+/// and then an explanation of the report's columns.
 pub(crate) fn after_help<K>(scenarios: &[Scenario<K>]) -> String {
     let mut lines = vec!["Scenarios:".to_owned()];
     for scenario in scenarios {
@@ -169,12 +173,12 @@ pub(crate) fn count<T: TryFrom<u64>>(
     min: u64,
     max: u64,
 ) -> impl Fn(&str) -> Result<T, String> + Clone {
-    move |text| within(parse_count(text), min, max)
+    move |text| check_range(parse_count(text), min, max)
 }
 
 /// A parser for a size, such as `1024`, `2k` (2,048) or `1MB`.
 pub(crate) fn bytes(min: u64, max: u64) -> impl Fn(&str) -> Result<usize, String> + Clone {
-    move |text| within(size::parse(text, Kilobyte::Decimal).ok(), min, max)
+    move |text| check_range(size::parse(text, Kilobyte::Decimal).ok(), min, max)
 }
 
 fn parse_count(text: &str) -> Option<u64> {
@@ -187,7 +191,7 @@ fn parse_count(text: &str) -> Option<u64> {
     number.checked_mul(scale)
 }
 
-fn within<T: TryFrom<u64>>(value: Option<u64>, min: u64, max: u64) -> Result<T, String> {
+fn check_range<T: TryFrom<u64>>(value: Option<u64>, min: u64, max: u64) -> Result<T, String> {
     value
         .filter(|value| (min..=max).contains(value))
         .and_then(|value| T::try_from(value).ok())
@@ -199,6 +203,7 @@ pub(crate) fn seconds(text: &str) -> Result<Duration, &'static str> {
         .map_err(|_| "expected a number of seconds, such as 3 or 0.5")
 }
 
+/// Parses the duration of a measurement or warm-up, which may be at most one day.
 fn run_seconds(text: &str) -> Result<Duration, &'static str> {
     let time = seconds(text)?;
     if time > Duration::from_hours(24) {

@@ -16,7 +16,7 @@ const INPUT_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX as usize;
 const INPUT_BYTES_BUSY: usize = 128 * 1024;
 const INPUT_BYTES_IDLE: usize = 2048;
 const FRAME_BYTES_MAX: u32 = 131_072;
-/// The most pipelined requests without a reply.
+/// The maximum number of pipelined requests that may await their reply.
 const CALLS_IN_FLIGHT: u64 = 1000;
 const CAPABILITIES: [&str; 4] = [
     "publisher_confirms",
@@ -50,6 +50,7 @@ impl Connection {
         properties: &[(&str, &str)],
     ) -> Result<Self, BenchError> {
         let connected = TcpStream::connect((target.host.as_str(), target.port));
+        // A TLS read decrypts within the buffer, so it needs a large one from the start.
         let input_bytes = match target.tls {
             Some(_) => INPUT_BYTES_MAX,
             None => INPUT_BYTES_IDLE,
@@ -199,7 +200,8 @@ impl Connection {
         Ok(self.stream.flush()?)
     }
 
-    /// Writes bytes that are not in the output. Returns `None` if the socket is full.
+    /// Writes `bytes` directly to the socket, bypassing the output buffer. Returns the number of
+    /// bytes written, or `None` if the socket is full.
     pub(crate) fn send(&mut self, bytes: &[u8]) -> Result<Option<usize>, BenchError> {
         Self::write(&mut self.stream, bytes)
     }
@@ -269,6 +271,7 @@ impl Connection {
                     wire::put_text_entry(table, key, value);
                 }
                 wire::put_short(table, "capabilities");
+                // `F` is the field type of a nested table, and `t` below is that of a boolean.
                 table.push(b'F');
                 wire::put_long(table, |capabilities| {
                     for name in CAPABILITIES {
@@ -337,6 +340,7 @@ impl Connection {
         }
     }
 
+    /// Reads from the socket once, and enlarges the input buffer if it is full.
     fn fill(&mut self) -> Result<(), BenchError> {
         if self.filled == self.input.len() {
             if self.filled == INPUT_BYTES_MAX {
@@ -345,12 +349,13 @@ impl Connection {
             self.input.resize(INPUT_BYTES_MAX.min(2 * self.filled), 0);
         }
 
-        let room = self.input.get_mut(self.filled..).unwrap_or_default();
+        let free_space = self.input.get_mut(self.filled..).unwrap_or_default();
         loop {
-            match self.stream.read(room) {
+            match self.stream.read(free_space) {
                 Ok(0) => return Err(BenchError::HungUp),
                 Ok(size) => {
                     self.filled += size;
+                    // A read that fills the buffer shows that the connection is not idle.
                     if self.filled == self.input.len() && self.filled < INPUT_BYTES_BUSY {
                         self.input.resize(INPUT_BYTES_BUSY, 0);
                     }

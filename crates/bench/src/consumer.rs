@@ -1,5 +1,8 @@
 //! An AMQP consumer, which counts and acknowledges deliveries, and measures their latency and
 //! order.
+//!
+//! For that purpose the publisher can write marks at the start of each body: the send time, its own
+//! number, and the number of the message.
 
 use crate::BenchError;
 use crate::connection::{Connection, fail_if_closed};
@@ -19,6 +22,7 @@ pub(crate) struct Consumer {
     marks: Marks,
     delivery_tag: u64,
     unacked: u64,
+    /// The number of body bytes of the current message that have not arrived yet.
     body_left: u64,
     /// Whether the next body frame is the first of its message.
     at_start: bool,
@@ -27,7 +31,8 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    /// Queues `basic.qos` and a `basic.consume` per queue; their answers are read under load.
+    /// Creates a consumer, and buffers `basic.qos` and one `basic.consume` for each queue. It does
+    /// not wait for the replies, which [`Self::handle`] later skips.
     pub(crate) fn attach<'a>(
         connection: &mut Connection,
         channel: u16,
@@ -75,7 +80,8 @@ impl Consumer {
         }
     }
 
-    /// Handles one frame. `now` is in nanoseconds since the run's epoch, like the timestamps.
+    /// Handles one frame, and appends any acknowledgement to `output`. `now` is in nanoseconds
+    /// since the start of the benchmark, like the timestamps in the bodies.
     #[inline]
     pub(crate) fn handle(
         &mut self,
@@ -118,6 +124,7 @@ impl Consumer {
             Kind::Heartbeat => return Ok(()),
         }
 
+        // This frame was the last one of its message.
         tally.delivered += 1;
         if let Acks::Every(batch) = self.acks {
             self.unacked += 1;

@@ -59,6 +59,8 @@ fn run(
     let until = Until::Elapsed(publisher_options.common.measured);
     let (row, deletion_time) = std::thread::scope(|scope| {
         let deletion = scope.spawn(|| {
+            // Start the deletion after a quarter of the measurement, so that the publisher is under
+            // way.
             std::thread::sleep(publisher_options.common.measured / 4);
             let start = Instant::now();
             to_delete.delete_exchange(&mut connection)?;

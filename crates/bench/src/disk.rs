@@ -52,6 +52,7 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
 fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     let scratch = Scratch::create(options)?;
     let block = vec![b'm'; BLOCK_BYTES];
+    // Allocate the whole file first, so that the test measures only overwrites.
     for index in 0..BLOCKS {
         scratch
             .file

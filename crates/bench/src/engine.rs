@@ -119,7 +119,7 @@ impl Counts {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Until {
     Elapsed(Duration),
-    /// The counters since the engine's start have reached these values.
+    /// The phase ends when the counters, taken since the engine's start, reach these values.
     Done(Counts),
 }
 
@@ -127,14 +127,16 @@ pub(crate) enum Until {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Unit {
     Published,
-    /// Confirmed or refused.
+    /// The message counts once the broker has confirmed or refused it.
     Settled,
-    /// Delivered this many times. A message that is still queued has not incurred its full cost.
+    /// The message counts once it has been delivered this many times. A message that is still
+    /// queued has not incurred its full cost.
     Delivered(u64),
 }
 
 impl Unit {
-    /// The last stage that a message reaches.
+    /// Returns the last stage that a message reaches, given its number of deliveries and whether
+    /// confirms are on.
     pub(crate) fn of(deliveries: u64, confirms: bool) -> Self {
         match deliveries {
             0 if confirms => Self::Settled,
@@ -253,8 +255,9 @@ impl<T: PartialEq> Activity<T> {
     }
 }
 
-/// Shortens `wait` to end when a message is `due`. A message that is already due but not allowed
-/// waits for input instead.
+/// Shortens `wait` so that it ends when the next message is `due`. If that time has passed, the
+/// message is held back by a window or backlog limit that only input can lift, so `wait` is
+/// unchanged.
 pub(crate) fn until_due(wait: Duration, due: Option<Duration>, now: u64) -> Duration {
     let Some(due) = due else {
         return wait;
@@ -280,7 +283,9 @@ pub(crate) struct AmqpEngine {
     backlog_max: u64,
     /// Whether publishers wait for the deliveries to catch up.
     paused: bool,
+    /// The moment from which all timestamps and due times are counted.
     epoch: Instant,
+    /// The events that the last poll reported for each link.
     ready: Vec<PollFlags>,
 }
 
@@ -308,7 +313,7 @@ impl Engine for AmqpEngine {
         }
 
         for index in 0..self.links.len() {
-            let room = self.room();
+            let publish_allowance = self.publish_allowance();
             let writable = self
                 .ready
                 .get(index)
@@ -318,7 +323,7 @@ impl Engine for AmqpEngine {
             };
             // Confirms and deliveries that were just read are answered without another poll.
             if writable || !link.blocked() {
-                link.write(clock(self.epoch), room, &mut self.tally)?;
+                link.write(clock(self.epoch), publish_allowance, &mut self.tally)?;
             }
         }
         Ok(())
@@ -346,12 +351,12 @@ impl AmqpEngine {
     /// Waits until a socket is ready, the next message is due, or `wait_max` has passed.
     fn wait(&mut self, wait_max: Duration) -> Result<(), BenchError> {
         let now = clock(self.epoch);
-        let room = self.room();
+        let publish_allowance = self.publish_allowance();
         let mut wait = wait_max;
         let mut sockets = Vec::with_capacity(self.links.len());
         for link in &self.links {
             let mut flags = PollFlags::IN;
-            if link.wants_to_write(now, room) {
+            if link.wants_to_write(now, publish_allowance) {
                 flags |= PollFlags::OUT;
             } else {
                 wait = until_due(wait, link.next_due(), now);
@@ -364,19 +369,20 @@ impl AmqpEngine {
         Ok(())
     }
 
-    /// How many more messages may be published before deliveries must catch up.
-    fn room(&mut self) -> u64 {
+    /// Returns how many more messages may be published before deliveries must catch up, and updates
+    /// `paused`. There is no limit without consumers.
+    fn publish_allowance(&mut self) -> u64 {
         let delivered = self.tally.delivered;
         let Some(done) = delivered.checked_div(self.deliveries_per_publish) else {
             return u64::MAX;
         };
-        let room = (done + self.backlog_max).saturating_sub(self.tally.published);
+        let publish_allowance = (done + self.backlog_max).saturating_sub(self.tally.published);
         self.paused = if self.paused {
-            room < self.backlog_max.div_ceil(2)
+            publish_allowance < self.backlog_max.div_ceil(2)
         } else {
-            room == 0
+            publish_allowance == 0
         };
-        if self.paused { 0 } else { room }
+        if self.paused { 0 } else { publish_allowance }
     }
 }
 
@@ -388,15 +394,18 @@ mod tests {
     fn publishers_pause_at_the_backlog_and_go_on_at_half_of_it() {
         let mut engine = AmqpEngine::new(Vec::new(), 2, 10);
         engine.tally.published = 9;
-        assert_eq!(engine.room(), 1);
+        assert_eq!(engine.publish_allowance(), 1);
         engine.tally.published = 10;
-        assert_eq!(engine.room(), 0);
+        assert_eq!(engine.publish_allowance(), 0);
         engine.tally.delivered = 8;
-        assert_eq!(engine.room(), 0);
+        assert_eq!(engine.publish_allowance(), 0);
         engine.tally.delivered = 10;
-        assert_eq!(engine.room(), 5);
+        assert_eq!(engine.publish_allowance(), 5);
         // Without consumers, there is no limit.
-        assert_eq!(AmqpEngine::new(Vec::new(), 0, 1).room(), u64::MAX);
+        assert_eq!(
+            AmqpEngine::new(Vec::new(), 0, 1).publish_allowance(),
+            u64::MAX
+        );
     }
 
     #[test]

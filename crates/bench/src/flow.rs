@@ -38,6 +38,8 @@ pub(crate) fn with_topology(
     Ok(rows)
 }
 
+/// Runs the load on a declared topology, and returns its row of the report. A timed run begins with
+/// a warm-up.
 pub(crate) fn run(options: &Options, topology: &Topology) -> Result<Row, BenchError> {
     let held = HeldMessages::take(options)?;
     let links = links(options, topology, Participants::All)?;
@@ -178,6 +180,7 @@ enum Client {
     Consumer(u64),
 }
 
+/// Opens one connection, with a channel for each of `clients`.
 fn link<'a>(
     options: &Options,
     topology: &Topology,
@@ -209,6 +212,7 @@ fn link<'a>(
     Link::new(connection, roles)
 }
 
+/// Returns the values that publishers write into each message for consumers to check.
 fn marks(options: &Options) -> Marks {
     Marks {
         stamped: options.stamped,
@@ -236,6 +240,7 @@ fn publisher(
     let addresses = topology.addresses();
     let frame_bytes_max = connection.frame_bytes_max();
     let expirations = expirations(options);
+    // A round has each distinct message once, and the publisher repeats it.
     let round = expirations
         .iter()
         .enumerate()
@@ -294,6 +299,8 @@ pub(crate) fn share(total: u64, index: u64, shares: u64) -> u64 {
     }
 }
 
+/// Creates consumer `number`. Consumers share queues if there are more consumers than queues, and
+/// otherwise each one takes several queues.
 fn consumer(
     options: &Options,
     topology: &Topology,
@@ -325,6 +332,8 @@ fn consumer(
 struct HeldMessages(Option<(Connection, Topology)>);
 
 impl HeldMessages {
+    /// Publishes the messages and receives them without acknowledging. Does nothing without
+    /// `--hold`.
     fn take(options: &Options) -> Result<Self, BenchError> {
         let messages = options.held_count;
         if messages == 0 {

@@ -59,6 +59,7 @@ impl Histogram {
     }
 }
 
+/// Returns the index of a value's bucket, from its power of two and its next [`STEP_BITS`] bits.
 fn bucket_of(value: u64) -> usize {
     if value < STEPS {
         return length(value);
@@ -67,6 +68,7 @@ fn bucket_of(value: u64) -> usize {
     length(u64::from(shift) * STEPS + (value >> shift))
 }
 
+/// Returns the largest value that falls into `bucket`.
 fn upper_bound(bucket: u64) -> u64 {
     if bucket < STEPS {
         return bucket;

@@ -69,6 +69,7 @@ pub(crate) fn declared(options: &Options, counted: Declared) -> Result<Vec<Row>,
 
 /// Raises this process's limit of open files for `count` connections, or fails if it cannot.
 pub(crate) fn allow_files(count: u64) -> Result<(), BenchError> {
+    // Leave a margin for the other files of the process.
     let wanted = count + 64;
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_none_or(|current| current >= wanted) {

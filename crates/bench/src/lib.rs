@@ -75,7 +75,8 @@ Each command has its own --help. With a broker on this machine, try:
 
 /// The definition of `menzil bench`, for shell completions and the manual page.
 pub fn command() -> clap::Command {
-    // The program `menzil` replaces this option with those that the subcommand parses.
+    // `--url` is declared here only for the help. The `menzil` program translates it into the
+    // subcommand's own connection options before they are parsed.
     let url = |help: &'static str| {
         clap::Arg::new("url")
             .long("url")
@@ -156,6 +157,8 @@ fn amqp(args: &[String]) -> Result<String, BenchError> {
     report::render(&rows, options.common.json)
 }
 
+/// Builds the error message for an unknown subcommand. If `line` seems only to lack the subcommand,
+/// the message shows the corrected command.
 fn unknown_subcommand(name: &str, line: &str) -> String {
     if let Some((before, after)) = line.split_once("--scenario disk") {
         format!(

@@ -1,4 +1,8 @@
 //! One connection under load and the publishers and consumers on its channels.
+//!
+//! A publisher keeps pre-encoded messages in a buffer called its template. A batch is a range of
+//! that template, and must be written completely before any other output. `now` is in nanoseconds
+//! since the start of the benchmark.
 
 use crate::BenchError;
 use crate::connection::{Connection, fail_if_closed};
@@ -22,10 +26,11 @@ pub(crate) enum Role {
 pub(crate) struct Link {
     connection: Connection,
     roles: Vec<Role>,
-    /// The index of the publisher whose run is being written, and the unwritten part of its
+    /// The index of the publisher whose batch is being written, and the unwritten range of its
     /// template.
-    run: Option<(usize, Range<usize>)>,
-    /// The index of the role that may begin the next run.
+    batch: Option<(usize, Range<usize>)>,
+    /// The index of the role that may begin the next batch. It rotates, so that publishers share
+    /// the socket fairly.
     next: usize,
     /// Whether the last write filled the socket.
     blocked: bool,
@@ -37,7 +42,7 @@ impl Link {
         Ok(Self {
             connection,
             roles,
-            run: None,
+            batch: None,
             next: 0,
             blocked: false,
         })
@@ -58,6 +63,8 @@ impl Link {
     pub(crate) fn read(&mut self, now: u64, tally: &mut Tally) -> Result<(), BenchError> {
         let roles = &mut self.roles;
         self.connection.read(|frame, output| {
+            // Channel 0 wraps to an index without a role, so connection methods take the `None`
+            // arms.
             let index = usize::from(frame.channel.wrapping_sub(1));
             match roles.get_mut(index) {
                 Some(Role::Consumer(consumer)) => consumer.handle(frame, now, output, tally),
@@ -68,12 +75,12 @@ impl Link {
         })
     }
 
-    pub(crate) fn wants_to_write(&self, now: u64, room: u64) -> bool {
-        self.run.is_some()
+    pub(crate) fn wants_to_write(&self, now: u64, messages_max: u64) -> bool {
+        self.batch.is_some()
             || self.connection.has_output()
             || self
                 .publishers()
-                .any(|publisher| publisher.allowed(now, room) > 0)
+                .any(|publisher| publisher.allowed(now, messages_max) > 0)
     }
 
     /// Whether writing has to wait until the socket is writable.
@@ -81,65 +88,66 @@ impl Link {
         self.blocked
     }
 
-    /// Writes the pending output and then one run of each publisher, until the socket is full. At
-    /// most `room` messages are published.
+    /// Writes the pending output and then one batch of each publisher, until the socket is full. At
+    /// most `messages_max` messages are published.
     pub(crate) fn write(
         &mut self,
         now: u64,
-        mut room: u64,
+        mut messages_max: u64,
         tally: &mut Tally,
     ) -> Result<(), BenchError> {
         self.blocked = false;
-        self.write_run()?;
+        self.write_batch()?;
         self.write_output()?;
         for _ in 0..self.roles.len() {
             if self.blocked {
                 return Ok(());
             }
-            let turn = self.next;
-            self.next = (turn + 1) % self.roles.len();
-            if let Some(Role::Publisher(publisher)) = self.roles.get_mut(turn) {
-                let messages = publisher.allowed(now, room);
+            let index = self.next;
+            self.next = (index + 1) % self.roles.len();
+            if let Some(Role::Publisher(publisher)) = self.roles.get_mut(index) {
+                let messages = publisher.allowed(now, messages_max);
                 if messages > 0 {
-                    self.run = Some((turn, publisher.begin(messages, now)));
+                    self.batch = Some((index, publisher.begin(messages, now)));
                     tally.published += messages;
-                    room = room.saturating_sub(messages);
-                    self.write_run()?;
+                    messages_max = messages_max.saturating_sub(messages);
+                    self.write_batch()?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Returns when a rate allows the next message, as a time since the epoch.
+    /// Returns when a rate limit allows the next message, as a time since the start of the
+    /// benchmark.
     pub(crate) fn next_due(&self) -> Option<Duration> {
         self.publishers().filter_map(Publisher::next_due).min()
     }
 
     /// Completes a partly sent message, and closes the connection normally.
     pub(crate) fn close(self) {
-        let rest = if let Some((index, run)) = &self.run
+        let rest = if let Some((index, batch)) = &self.batch
             && let Some(Role::Publisher(publisher)) = self.roles.get(*index)
         {
-            publisher.rest_of_message(run.clone())
+            publisher.rest_of_message(batch.clone())
         } else {
             &[]
         };
         self.connection.close(rest);
     }
 
-    fn write_run(&mut self) -> Result<(), BenchError> {
-        let Some((index, run)) = &mut self.run else {
+    fn write_batch(&mut self) -> Result<(), BenchError> {
+        let Some((index, batch)) = &mut self.batch else {
             return Ok(());
         };
         let Some(Role::Publisher(publisher)) = self.roles.get(*index) else {
             return Ok(());
         };
-        let bytes = publisher.bytes(run.clone());
+        let bytes = publisher.bytes(batch.clone());
         match self.connection.send(bytes)? {
-            Some(size) if size == bytes.len() => self.run = None,
+            Some(size) if size == bytes.len() => self.batch = None,
             Some(size) => {
-                run.start += size;
+                batch.start += size;
                 self.blocked = true;
             }
             None => self.blocked = true,

@@ -120,8 +120,8 @@ fn measure<E: Echo>(
     start: impl FnOnce(&Options, TcpStream, TcpStream) -> Result<E, BenchError>,
 ) -> Result<Row, BenchError> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let (publishing, echo_input) = pair(&listener)?;
-    let (consuming, echo_output) = pair(&listener)?;
+    let (publishing, echo_input) = connected_pair(&listener)?;
+    let (consuming, echo_output) = connected_pair(&listener)?;
     let echo = start(options, echo_input, echo_output)?;
 
     let body_bytes = match load {
@@ -161,6 +161,7 @@ fn measure<E: Echo>(
         Link::new(publishing, vec![Role::Publisher(publisher)])?,
     ];
 
+    // The echo delivers each published message once.
     let mut engine = AmqpEngine::new(links, 1, BACKLOG_MAX);
     let mut progress = Progress::new("loopback", options.quiet);
     engine.run(Until::Elapsed(options.warmup), &mut progress)?;
@@ -195,8 +196,8 @@ fn measure<E: Echo>(
     })
 }
 
-/// Both ends of a new connection.
-fn pair(listener: &TcpListener) -> Result<(TcpStream, TcpStream), BenchError> {
+/// Opens a connection to `listener`, and returns its connecting and its accepted end.
+fn connected_pair(listener: &TcpListener) -> Result<(TcpStream, TcpStream), BenchError> {
     let ours = TcpStream::connect(listener.local_addr()?)?;
     let (theirs, _) = listener.accept()?;
     Ok((ours, theirs))
@@ -209,15 +210,15 @@ trait Echo {
 }
 
 /// The echo's process, which is killed when this value is dropped.
-struct Process(Child);
+struct EchoProcess(Child);
 
-impl Echo for Process {
+impl Echo for EchoProcess {
     fn pid(&self) -> Option<u32> {
         Some(self.0.id())
     }
 }
 
-impl Drop for Process {
+impl Drop for EchoProcess {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.0.kill();
@@ -226,7 +227,11 @@ impl Drop for Process {
 }
 
 /// Starts this program again as the echo.
-fn start(options: &Options, input: TcpStream, output: TcpStream) -> Result<Process, BenchError> {
+fn start(
+    options: &Options,
+    input: TcpStream,
+    output: TcpStream,
+) -> Result<EchoProcess, BenchError> {
     // The arguments before the subcommand, such as `bench`, are passed on.
     let leading_args = std::env::args().skip(1).take_while(|w| w != "loopback");
     let echo = Command::new(std::env::current_exe()?)
@@ -235,7 +240,7 @@ fn start(options: &Options, input: TcpStream, output: TcpStream) -> Result<Proce
         .stdin(OwnedFd::from(input))
         .stdout(OwnedFd::from(output))
         .spawn()?;
-    let echo = Process(echo);
+    let echo = EchoProcess(echo);
     if let Some((core, _)) = options.cores {
         pin(Some(&echo), core)?;
     }
@@ -243,7 +248,7 @@ fn start(options: &Options, input: TcpStream, output: TcpStream) -> Result<Proce
 }
 
 /// Pins the single-threaded echo to a core, or the current thread if `echo` is `None`.
-fn pin(echo: Option<&Process>, core: usize) -> Result<(), BenchError> {
+fn pin(echo: Option<&EchoProcess>, core: usize) -> Result<(), BenchError> {
     let pid = echo.map(|echo| rustix::process::Pid::from_child(&echo.0));
     let mut set = CpuSet::new();
     set.set(core);
@@ -284,6 +289,8 @@ fn echo(mut input: &TcpStream, mut output: &TcpStream) -> Result<(), BenchError>
 
     let mut bytes = vec![0; ECHO_BYTES];
     let mut unwritten = 0..0;
+    // Edge-triggered events are reported only once, so readiness is remembered until an operation
+    // would block.
     let mut readable = false;
     let mut writable = false;
     let mut ended = false;
@@ -394,8 +401,8 @@ mod tests {
     #[test]
     fn an_echo_gives_back_every_byte_in_order() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (mut ours, input) = pair(&listener).unwrap();
-        let (output, mut back) = pair(&listener).unwrap();
+        let (mut ours, input) = connected_pair(&listener).unwrap();
+        let (output, mut back) = connected_pair(&listener).unwrap();
         let thread = std::thread::spawn(move || echo(&input, &output).unwrap());
         let sent: Vec<u8> = (0..10 << 20)
             .map(|n: u32| n.to_le_bytes()[n as usize % 3])
@@ -412,8 +419,8 @@ mod tests {
     #[test]
     fn an_end_that_comes_with_the_last_bytes_is_not_missed() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (mut ours, input) = pair(&listener).unwrap();
-        let (output, mut back) = pair(&listener).unwrap();
+        let (mut ours, input) = connected_pair(&listener).unwrap();
+        let (output, mut back) = connected_pair(&listener).unwrap();
         ours.write_all(b"last").unwrap();
         drop(ours);
         // The data and the close both arrive before the echo's first read.

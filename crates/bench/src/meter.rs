@@ -10,15 +10,17 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-const FOLDER_EVERY: Duration = Duration::from_millis(200);
+const DIRECTORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A measurement in progress, with the readings from its start.
 pub(crate) struct Meter {
     pid: Option<u32>,
+    /// The broker's resource use at the start, if its process is known.
     before: Option<Usage>,
+    /// The load generator's own resource use at the start.
     generator: GeneratorUsage,
     start: Instant,
-    folder: Option<FolderWatch>,
+    folder: Option<DirectorySampler>,
     device: Option<Device>,
 }
 
@@ -42,7 +44,7 @@ impl Meter {
     /// given.
     pub(crate) fn of(pid: Option<u32>, data_dir: Option<&Path>) -> Result<Self, BenchError> {
         let before = pid.map(Usage::of).transpose()?;
-        let folder = data_dir.map(FolderWatch::start);
+        let folder = data_dir.map(DirectorySampler::start);
         let device = data_dir.and_then(Device::of);
         Ok(Self {
             pid,
@@ -63,7 +65,7 @@ impl Meter {
             pid: self.pid,
             before: self.before,
             after: self.pid.map(Usage::of).transpose()?,
-            folder: self.folder.map(FolderWatch::stop),
+            folder: self.folder.map(DirectorySampler::stop),
             device_written: self.device.and_then(|device| device.written_since()),
         })
     }
@@ -82,7 +84,8 @@ impl Reading {
         Ok(self)
     }
 
-    /// A row with these readings in it.
+    /// Converts the measurement into a row of the report. The caller adds the counts and the
+    /// description of the load.
     pub(crate) fn row(self, scenario: String) -> Row {
         Row {
             scenario,
@@ -119,17 +122,17 @@ impl Device {
         let major = rustix::fs::major(id);
         let minor = rustix::fs::minor(id);
         let stat = PathBuf::from(format!("/sys/dev/block/{major}:{minor}/stat"));
-        let before = written(&stat)?;
+        let before = read_bytes_written(&stat)?;
         Some(Self { stat, before })
     }
 
     fn written_since(&self) -> Option<u64> {
-        Some(written(&self.stat)?.saturating_sub(self.before))
+        Some(read_bytes_written(&self.stat)?.saturating_sub(self.before))
     }
 }
 
 /// Syncs all file systems, and returns the bytes written to a device according to its `stat` file.
-fn written(stat: &Path) -> Option<u64> {
+fn read_bytes_written(stat: &Path) -> Option<u64> {
     const SECTOR_BYTES: u64 = 512;
     const SECTORS_WRITTEN_FIELD: usize = 6;
     rustix::fs::sync();
@@ -143,13 +146,13 @@ fn written(stat: &Path) -> Option<u64> {
 }
 
 /// A thread that samples a directory's size to find its peak.
-struct FolderWatch {
+struct DirectorySampler {
     stop: Sender<()>,
     thread: JoinHandle<u64>,
     dir: PathBuf,
 }
 
-impl FolderWatch {
+impl DirectorySampler {
     fn start(dir: &Path) -> Self {
         let (stop, stopped) = channel();
         let watched = dir.to_owned();
@@ -157,7 +160,7 @@ impl FolderWatch {
             let mut peak = 0;
             loop {
                 peak = peak.max(folder_bytes(&watched));
-                match stopped.recv_timeout(FOLDER_EVERY) {
+                match stopped.recv_timeout(DIRECTORY_SAMPLE_INTERVAL) {
                     Err(RecvTimeoutError::Timeout) => {}
                     Ok(()) | Err(RecvTimeoutError::Disconnected) => return peak,
                 }
@@ -171,6 +174,7 @@ impl FolderWatch {
     }
 
     fn stop(self) -> Folder {
+        // Dropping the sender ends the sampling thread.
         drop(self.stop);
         let peak = self.thread.join().unwrap_or(0);
         let end = folder_bytes(&self.dir);
@@ -206,7 +210,7 @@ mod tests {
         std::fs::create_dir_all(dir.join("below")).unwrap();
         std::fs::write(dir.join("one"), [0; 10]).unwrap();
         std::fs::write(dir.join("below/two"), [0; 20]).unwrap();
-        let watch = FolderWatch::start(&dir);
+        let watch = DirectorySampler::start(&dir);
         let folder = watch.stop();
         assert_eq!((folder.end_bytes, folder.peak_bytes), (30, 30));
         std::fs::remove_dir_all(&dir).unwrap();

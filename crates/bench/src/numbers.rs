@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-/// A count as a fraction's part. Counts here stay far below 2^53.
 #[expect(
     clippy::cast_precision_loss,
     reason = "figures are shown with three digits"

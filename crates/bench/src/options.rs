@@ -9,12 +9,14 @@ use crate::uri::Target;
 use clap::{Parser, ValueEnum};
 use std::path::PathBuf;
 
+/// The maximum number of publishers, and also of consumers.
 const LINKS_MAX: u64 = 2000;
+/// The maximum number of queues, and also of bindings.
 const DECLARED_MAX: u64 = 2_000_000;
-/// The `x-delay` header is a signed 32-bit integer.
+/// The longest delay in milliseconds, because the `x-delay` header is a signed 32-bit integer.
 const DELAY_MAX: u64 = (1 << 31) - 1;
 
-/// Where publishers send to.
+/// The type of the exchange to which publishers send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ExchangeKind {
     Default,
@@ -44,7 +46,8 @@ impl ExchangeKind {
         }
     }
 
-    /// Whether more than one kind of binding matches a message.
+    /// Whether the exchange's bindings are patterns, so that different bindings can match one
+    /// message.
     pub(crate) fn has_patterns(self) -> bool {
         matches!(self, Self::Topic | Self::Headers)
     }
@@ -55,7 +58,7 @@ impl ExchangeKind {
     }
 }
 
-/// How a consumer settles what it gets.
+/// How a consumer acknowledges its deliveries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Acks {
     /// The broker settles on delivery.
@@ -191,7 +194,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     pub(crate) common: Common,
 
-    // Derived from the options above.
+    // The remaining fields are not options. `from_args` computes them from the options above.
     #[arg(skip = Scenario::unnamed(Kind::Flow))]
     pub(crate) scenario: Scenario<Kind>,
     #[arg(skip)]
@@ -237,6 +240,8 @@ impl Options {
     /// Parses and checks the arguments, on top of their scenario's defaults.
     pub(crate) fn from_args(args: &[String]) -> Result<Self, BenchError> {
         let (mut options, matches) = cli::parse::<Self>(args)?;
+        // The first parse found the scenario. Parse again with its defaults in front, so that the
+        // user's options override them.
         if let Some(scenario) = Scenario::find(SCENARIOS, options.scenario_name.as_deref()) {
             (options, _) = cli::parse::<Self>(&scenario.before(args))?;
             options.scenario = scenario;
@@ -247,6 +252,8 @@ impl Options {
         Ok(options)
     }
 
+    /// Computes the fields whose defaults depend on other options, and turns a window or rate of 0
+    /// into `None`.
     fn derive(&mut self) {
         self.queue_count = self.matches.unwrap_or(self.queue_count);
         self.binding_count = self.bindings.unwrap_or(self.queue_count);
@@ -262,7 +269,8 @@ impl Options {
         let prefetch_default = if self.acks == Acks::Auto { 0 } else { 200 };
         self.prefetch_count = self.prefetch.unwrap_or(prefetch_default);
         if self.expiration.is_some() {
-            // Expired messages would count as a backlog for ever.
+            // Turn the backlog limit off, because expired messages are never delivered. Half of the
+            // maximum leaves space for additions without overflow.
             self.backlog_max = u64::MAX / 2;
         }
         self.window = self.window.filter(|window| *window > 0);

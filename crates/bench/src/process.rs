@@ -12,9 +12,11 @@ const BUSY_SHARE: f64 = 0.9;
 /// The counters of a process at one moment.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Usage {
-    /// User and system time of all its threads, ended ones included.
+    /// The user and system time of all threads, including those that have ended. Its resolution is
+    /// one clock tick.
     pub(crate) cpu_seconds: f64,
-    /// The same with nanosecond resolution, but without threads that have ended.
+    /// The CPU time according to the scheduler. It has nanosecond resolution, but excludes threads
+    /// that have ended.
     pub(crate) scheduled_seconds: f64,
     pub(crate) resident_bytes: u64,
     /// The peak resident memory, if the kernel reports it.
@@ -36,10 +38,10 @@ impl Usage {
         Ok(Self {
             cpu_seconds: float(ticks) / float(rustix::param::clock_ticks_per_second()),
             scheduled_seconds: float(scheduled_nanos(pid)) / 1e9,
-            resident_bytes: labelled(&status, "VmRSS:").unwrap_or(0) * 1024,
-            resident_bytes_peak: labelled(&status, "VmHWM:").map(|kib| kib * 1024),
-            dirtied_bytes: labelled(&io, "write_bytes:"),
-            passed_bytes: labelled(&io, "wchar:"),
+            resident_bytes: number_after_label(&status, "VmRSS:").unwrap_or(0) * 1024,
+            resident_bytes_peak: number_after_label(&status, "VmHWM:").map(|kib| kib * 1024),
+            dirtied_bytes: number_after_label(&io, "write_bytes:"),
+            passed_bytes: number_after_label(&io, "wchar:"),
         })
     }
 
@@ -58,12 +60,13 @@ impl Usage {
     }
 }
 
+/// Sums the CPU time of a process's threads, which is the first number in each `schedstat` file.
 fn scheduled_nanos(pid: u32) -> u64 {
     fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten()
         .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("schedstat")).ok())
-        .filter_map(|text| labelled(&text, ""))
+        .filter_map(|text| number_after_label(&text, ""))
         .sum()
 }
 
@@ -71,6 +74,7 @@ fn scheduled_nanos(pid: u32) -> u64 {
 /// may contain spaces and parentheses.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(')')?;
+    // `utime` and `stime` are the 12th and 13th fields after the name.
     let mut fields = after_name.split_ascii_whitespace().skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;
@@ -78,7 +82,7 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
 }
 
 /// Parses the number after `label` in the first line that starts with it.
-fn labelled(text: &str, label: &str) -> Option<u64> {
+fn number_after_label(text: &str, label: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(label))?;
     line.split_ascii_whitespace().next()?.parse().ok()
 }
@@ -102,6 +106,7 @@ pub(crate) struct Share {
 
 impl GeneratorUsage {
     pub(crate) fn now() -> Self {
+        // The file begins with the time spent running and the time spent waiting for a core.
         let schedule = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
         let mut fields = schedule.split_ascii_whitespace();
         let mut nanos = || Some(Duration::from_nanos(fields.next()?.parse().ok()?));
@@ -128,7 +133,9 @@ impl GeneratorUsage {
 }
 
 impl Share {
-    /// Returns the reason that the result is void, if the generator limited the rate.
+    /// Returns why the result is invalid, if the generator rather than the broker limited the rate.
+    /// The generator is "saturated" if it used nearly a whole core, and "starved" if it would have
+    /// done so with a free core.
     pub(crate) fn void(self) -> Option<&'static str> {
         if self.cpu >= BUSY_SHARE {
             Some("saturated")
@@ -150,7 +157,7 @@ mod tests {
         assert_eq!(cpu_ticks(stat), Some(100));
         assert_eq!(cpu_ticks("42 (a"), None);
         assert_eq!(
-            labelled("a: 1\nwrite_bytes: 4096\n", "write_bytes:"),
+            number_after_label("a: 1\nwrite_bytes: 4096\n", "write_bytes:"),
             Some(4096)
         );
     }

@@ -43,9 +43,11 @@ pub(crate) struct Progress {
     terminal: bool,
     interval: Duration,
     shown: ShownRates,
+    /// The condition that ends the current phase.
     until: Option<Until>,
     began: Instant,
     printed_at: Instant,
+    /// The counters at the last update, from which the rates are computed.
     counts: Counts,
     /// Whether the terminal shows a line that has to be cleared.
     line_open: bool,
@@ -118,6 +120,7 @@ impl Progress {
     pub(crate) fn end(&mut self) {
         if self.line_open {
             self.line_open = false;
+            // Return to the start of the line and erase it.
             let _ = write!(std::io::stderr(), "\r\x1b[K");
         }
     }

@@ -1,7 +1,9 @@
 //! An AMQP publisher, which writes pre-encoded messages within its window, rate and backlog limits.
 //!
 //! A *round* has each distinct message once, for example one for each queue. The *template* holds
-//! as many rounds as fit into 64 KiB. A *run* is a range of the template that is sent at once.
+//! as many rounds as fit into 64 KiB. A *batch* is a range of the template that is sent at once.
+//!
+//! Times named `now` are in nanoseconds since the *epoch*, which is the start of the benchmark.
 
 use crate::BenchError;
 use crate::connection::{Connection, fail_if_closed};
@@ -16,7 +18,8 @@ pub(crate) const TEMPLATE_BYTES: usize = 64 * 1024;
 /// The size of the timestamp at the start of a body.
 pub(crate) const STAMP_BYTES: usize = 8;
 
-/// The limits on a publisher's sending.
+/// The limits on a publisher's sending. The MQTT publisher uses them too, with another type of
+/// window.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Limits<Window = Option<u64>> {
     /// The maximum number of unconfirmed messages; `None` publishes without confirms.
@@ -38,7 +41,8 @@ impl<Window> Limits<Window> {
         limit.saturating_sub(submitted)
     }
 
-    /// When the rate allows the message after `submitted`, since the epoch.
+    /// Returns the time since the epoch at which the rate allows one more message after
+    /// `submitted`, or `None` without a rate limit.
     pub(crate) fn next_due(&self, submitted: u64) -> Option<Duration> {
         let (rate, publishers) = self.rate?;
         let due = (u128::from(submitted) + 1) * u128::from(publishers) * 1_000_000_000;
@@ -64,9 +68,9 @@ pub(crate) struct Marks {
 pub(crate) struct Publisher {
     template: Vec<u8>,
     message_bytes: usize,
-    /// Whether all messages are equal, so that every run can begin at the template's start.
+    /// Whether all messages are equal, so that every batch can begin at the template's start.
     uniform: bool,
-    /// Which message of the template the next run begins with.
+    /// Which message of the template the next batch begins with.
     cursor: u64,
     /// The parts of each message that are overwritten.
     offsets: Offsets,
@@ -95,6 +99,7 @@ impl Publisher {
         for publish in round {
             let before = template.len();
             let written = publish.put(&mut template);
+            // All messages have the same layout, so the offsets of the first apply to each.
             if before == 0 {
                 offsets = written;
             }
@@ -131,19 +136,20 @@ impl Publisher {
         })
     }
 
-    /// Whether its messages are confirmed.
+    /// Whether the publisher's channel is in confirm mode.
     pub(crate) fn confirms(&self) -> bool {
         self.limits.window.is_some()
     }
 
-    /// Returns how many messages the next run may have. `room` is what the backlog limit allows.
-    pub(crate) fn allowed(&self, now: u64, room: u64) -> u64 {
+    /// Returns how many messages the next batch may have. `backlog_allowance` is what the backlog
+    /// limit allows.
+    pub(crate) fn allowed(&self, now: u64, backlog_allowance: u64) -> u64 {
         let copies = count(self.template.len() / self.message_bytes) - self.cursor;
         let window = self.limits.window.map_or(copies, |size| {
             size.saturating_sub(self.unconfirmed.outstanding())
         });
         let limit = self.limits.allowed(self.submitted, now);
-        copies.min(window).min(limit).min(room)
+        copies.min(window).min(limit).min(backlog_allowance)
     }
 
     /// Returns when the rate allows the next message, as a time since the epoch.
@@ -155,7 +161,7 @@ impl Publisher {
     /// template.
     pub(crate) fn begin(&mut self, messages: u64, now: u64) -> Range<usize> {
         let start = length(self.cursor) * self.message_bytes;
-        let run = start..start + length(messages) * self.message_bytes;
+        let batch = start..start + length(messages) * self.message_bytes;
         if !self.uniform {
             let template_messages = count(self.template.len() / self.message_bytes);
             self.cursor = (self.cursor + messages) % template_messages;
@@ -164,24 +170,25 @@ impl Publisher {
             self.unconfirmed.submit(messages, now);
         }
         if self.offsets.body.is_some() || self.offsets.delay.is_some() {
-            self.mark(run.clone(), now);
+            self.mark(batch.clone(), now);
         }
+        // With `--real-messages`, each message gets its own IDs and headers.
         if let Some(values) = &self.offsets.real {
-            let bytes = self.template.get_mut(run.clone()).unwrap_or_default();
+            let bytes = self.template.get_mut(batch.clone()).unwrap_or_default();
             values.vary(bytes.chunks_exact_mut(self.message_bytes));
         }
         self.submitted += messages;
-        run
+        batch
     }
 
-    pub(crate) fn bytes(&self, run: Range<usize>) -> &[u8] {
-        self.template.get(run).unwrap_or_default()
+    pub(crate) fn bytes(&self, batch: Range<usize>) -> &[u8] {
+        self.template.get(batch).unwrap_or_default()
     }
 
-    /// Returns the bytes that complete a partly written message. `run` is the unwritten range.
-    pub(crate) fn rest_of_message(&self, run: Range<usize>) -> &[u8] {
-        let end = run.start.next_multiple_of(self.message_bytes);
-        self.bytes(run.start..end.min(run.end))
+    /// Returns the bytes that complete a partly written message. `batch` is the unwritten range.
+    pub(crate) fn rest_of_message(&self, batch: Range<usize>) -> &[u8] {
+        let end = batch.start.next_multiple_of(self.message_bytes);
+        self.bytes(batch.start..end.min(batch.end))
     }
 
     /// Handles a frame from the broker, and counts its confirms.
@@ -203,6 +210,7 @@ impl Publisher {
         };
 
         let multiple = bits & 1 == 1;
+        // With timestamps, the consumer records the latency instead.
         let record_latency = !self.marks.stamped;
         let settled = self.unconfirmed.settle(tag, multiple, |sent, messages| {
             if record_latency {
@@ -217,9 +225,9 @@ impl Publisher {
         Ok(())
     }
 
-    /// Writes the delay, timestamp and numbers into each message of a run.
-    fn mark(&mut self, run: Range<usize>, now: u64) {
-        let messages = self.template.get_mut(run).unwrap_or_default();
+    /// Writes the delay, timestamp and numbers into each message of a batch.
+    fn mark(&mut self, batch: Range<usize>, now: u64) {
+        let messages = self.template.get_mut(batch).unwrap_or_default();
         let messages = messages.chunks_exact_mut(self.message_bytes);
         for (message_number, message) in (self.submitted..).zip(messages) {
             let mut stamp = now;

@@ -21,7 +21,9 @@ pub(crate) struct Row {
     pub(crate) done: u64,
     pub(crate) counts: Counts,
     pub(crate) latency: Option<Latency>,
+    /// The broker's resource use, if its process ID was given.
     pub(crate) broker: Option<Cost>,
+    /// The load generator's own use of the CPU.
     pub(crate) generator: Option<Share>,
     /// The total body size of the messages in `done`.
     pub(crate) body_bytes: Option<u64>,
@@ -62,7 +64,9 @@ pub(crate) struct Cost {
     pub(crate) resident_after: u64,
     /// The peak resident memory since the broker started.
     pub(crate) resident_peak: Option<u64>,
+    /// The bytes of page cache that the broker modified.
     pub(crate) dirtied_bytes: Option<u64>,
+    /// The bytes that the broker passed to `write` and similar calls.
     pub(crate) passed_bytes: Option<u64>,
 }
 
@@ -100,16 +104,17 @@ impl Row {
         ratio(float(self.done), self.seconds)
     }
 
-    fn per_done(&self, whole: f64) -> Option<f64> {
+    /// Divides `whole` by the number of completed operations. Returns `None` if there were none.
+    fn per_operation(&self, whole: f64) -> Option<f64> {
         (self.done > 0).then(|| whole / float(self.done))
     }
 
     fn cpu_per_million(&self) -> Option<f64> {
-        self.per_done(self.broker?.cpu_seconds * 1e6)
+        self.per_operation(self.broker?.cpu_seconds * 1e6)
     }
 
-    fn written_per_done(&self) -> Option<f64> {
-        self.per_done(float(self.device_written?))
+    fn written_per_operation(&self) -> Option<f64> {
+        self.per_operation(float(self.device_written?))
     }
 
     fn written_per_body_byte(&self) -> Option<f64> {
@@ -123,9 +128,10 @@ impl Row {
     }
 
     fn generator_micros_per_done(&self) -> Option<f64> {
-        self.per_done(self.generator?.cpu_seconds * 1e6)
+        self.per_operation(self.generator?.cpu_seconds * 1e6)
     }
 
+    /// Returns why the result is invalid, if the load generator limited the rate.
     fn void(&self) -> Option<&'static str> {
         self.generator.and_then(Share::void)
     }
@@ -168,7 +174,8 @@ impl Row {
             ("B/B", self.written_per_body_byte().map(two_decimals)),
             (
                 "B each",
-                self.written_per_done().map(|bytes| format!("{bytes:.0}")),
+                self.written_per_operation()
+                    .map(|bytes| format!("{bytes:.0}")),
             ),
             (
                 "folder MiB",
@@ -208,6 +215,7 @@ pub(crate) fn render(rows: &[Row], as_json: bool) -> Result<String, BenchError> 
 /// characters is transposed.
 fn table(rows: &[Row], columns: Option<usize>) -> String {
     let lines = table_lines(rows);
+    // The first two columns describe the scenario and are aligned left.
     let text = aligned(&lines, 2);
     let width = text.lines().map(|line| line.chars().count()).max();
     if columns.is_none_or(|columns| width.unwrap_or(0) <= columns) {
@@ -310,7 +318,7 @@ fn grouped_rate(rate: f64) -> String {
     whole.parse().map_or(whole, grouped)
 }
 
-/// A rate in three digits: `950`, `1.20 k`, `34.5 k`, `1.20 M`.
+/// Formats a rate with three significant digits, such as `950`, `34.5 k` or `1.20 M`.
 pub(crate) fn human(rate: f64) -> String {
     let (value, unit) = if rate >= 1e6 {
         (rate / 1e6, " M")
@@ -366,7 +374,7 @@ mod tests {
         assert_eq!(grouped_rate(row.per_second()), "500,000");
         assert_eq!(row.cpu_per_million(), Some(0.5));
         assert_eq!(row.written_per_body_byte(), Some(2.5));
-        assert_eq!(row.written_per_done(), Some(250.0));
+        assert_eq!(row.written_per_operation(), Some(250.0));
         assert_eq!(row.growth_per_item(), Some(2048.0));
         assert_eq!(row.generator_micros_per_done(), Some(1.9));
         let nothing = Row::default();

@@ -96,7 +96,7 @@ impl<K: Copy> Scenario<K> {
             .find(|scenario| Some(scenario.name) == name)
     }
 
-    /// The scenario's options followed by the user's, which therefore override them.
+    /// Returns the scenario's options followed by the user's `args`, which therefore override them.
     pub(crate) fn before(self, args: &[String]) -> Vec<String> {
         let defaults = self.options.split_whitespace().map(str::to_owned);
         defaults.chain(args.iter().cloned()).collect()

@@ -12,9 +12,9 @@ use crate::numbers::count;
 use crate::progress::Progress;
 use crate::report::{Row, render};
 
-/// The publisher is at most this far ahead of the consumer.
+/// The maximum number of messages by which the publisher may be ahead of the consumer.
 const BACKLOG: u32 = 10_000;
-/// The most messages without a receipt.
+/// The maximum number of published messages that may await their receipt.
 const UNCONFIRMED: u32 = 1000;
 
 const HELP: &str = "\
@@ -39,7 +39,7 @@ pub(crate) struct Options {
     /// Virtual host
     #[arg(long, default_value = "/")]
     vhost: String,
-    /// See below
+    /// The scenario to run, from the list below
     #[arg(long, value_name = "NAME", default_value = "transient", hide_possible_values = true, value_parser = ["transient", "manual-ack", "confirm"])]
     scenario: String,
     /// Number of messages
@@ -65,7 +65,8 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let destination = format!("destination:/queue/bench.{:x}", fastrand::u64(..));
     let mut publisher = connect(&options)?;
     let mut consumer = connect(&options)?;
-    // With `confirm`, the consumer only makes the broker delete the queue at the end.
+    // In the `confirm` scenario the consumer reads no messages. It subscribes only so that the
+    // auto-delete queue is deleted when it disconnects.
     let mode = match options.scenario.as_str() {
         "confirm" => "client\nprefetch-count:1",
         "manual-ack" => "client-individual\nprefetch-count:200",
@@ -90,6 +91,7 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
         } else {
             consume(&options, &mut consumer, acknowledges, &received)
         };
+        // Release the publisher, which would otherwise wait forever for a consumer that has failed.
         received.store(u32::MAX, Ordering::Relaxed);
         let published = publishing.join().unwrap_or(Err(BenchError::HungUp));
         published.and(consumed)
@@ -116,7 +118,8 @@ fn connect(options: &Options) -> Result<Socket, BenchError> {
     Ok(socket)
 }
 
-/// Reads the next frame, which must have that command. No body of this load contains NUL.
+/// Reads the next frame, and fails unless its command is `command`. The frame ends at the first
+/// NUL, because no body in this benchmark contains one.
 fn expect<'a>(socket: &'a mut Socket, command: &str) -> Result<&'a [u8], BenchError> {
     let frame = socket.read_until_nul(command)?.trim_ascii_start();
     if frame.starts_with(command.as_bytes()) {
@@ -128,8 +131,9 @@ fn expect<'a>(socket: &'a mut Socket, command: &str) -> Result<&'a [u8], BenchEr
     Err(std::io::Error::other(reason).into())
 }
 
-/// Returns the last four bytes of a message's body, which encode 28 bits of its number without NUL.
-fn mark(number: u32) -> [u8; 4] {
+/// Encodes the low 28 bits of a message's number as the last four bytes of its body. Each byte has
+/// its high bit set, so that none is NUL.
+fn encode_number(number: u32) -> [u8; 4] {
     [0, 7, 14, 21].map(|shift| (number >> shift).to_le_bytes()[0] | 0x80)
 }
 
@@ -167,7 +171,7 @@ fn publish(
             if confirms {
                 write!(frame, "persistent:true\nreceipt:{sent}\n")?;
             }
-            for part in [&b"\n"[..], &filler, &mark(sent), b"\0"] {
+            for part in [&b"\n"[..], &filler, &encode_number(sent), b"\0"] {
                 frame.extend_from_slice(part);
             }
             socket.write(&frame)?;
@@ -178,6 +182,8 @@ fn publish(
     socket.flush()
 }
 
+/// Receives all messages and checks their order. It shares its progress with the publisher through
+/// `received`.
 fn consume(
     options: &Options,
     socket: &mut Socket,
@@ -187,7 +193,7 @@ fn consume(
     let mut ack = Vec::new();
     for number in 0..options.messages {
         let message = expect(socket, "MESSAGE")?;
-        if !message.ends_with(&mark(number)) {
+        if !message.ends_with(&encode_number(number)) {
             return Err(BenchError::Misordered(1));
         }
         if acknowledges {

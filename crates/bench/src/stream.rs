@@ -114,6 +114,8 @@ impl Read for Stream {
         // larger by one record, which an earlier read may have begun.
         let (plaintext, ciphertext) = buffer.split_at_mut(buffer.len().midpoint(RECORD_BYTES));
         let mut filled = 0;
+        // A partial TLS record yields no plaintext. Keep reading, because a result of 0 would mean
+        // the end of the stream.
         while filled == 0 {
             let size = self.socket.read(ciphertext)?;
             if size == 0 {
@@ -123,10 +125,10 @@ impl Read for Stream {
             while session.read_tls(&mut rest)? > 0 {
                 let state = session.process_new_packets().map_err(io::Error::other)?;
                 let end = filled + state.plaintext_bytes_to_read();
-                let room = plaintext
+                let destination = plaintext
                     .get_mut(filled..end)
                     .ok_or(ErrorKind::OutOfMemory)?;
-                session.reader().read_exact(room)?;
+                session.reader().read_exact(destination)?;
                 filled = end;
                 if state.peer_has_closed() {
                     return Ok(filled);
@@ -145,9 +147,11 @@ impl Write for Stream {
         let Some(session) = &mut self.session else {
             return self.socket.write(bytes);
         };
-        send(session, &mut self.socket)?;
+        // Accept no new plaintext until the earlier ciphertext is sent.
+        send_ciphertext(session, &mut self.socket)?;
         let size = session.writer().write(bytes)?;
-        match send(session, &mut self.socket) {
+        // The session has accepted the bytes, so a full socket is no longer an error.
+        match send_ciphertext(session, &mut self.socket) {
             Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
             Ok(()) | Err(_) => Ok(size),
         }
@@ -155,14 +159,18 @@ impl Write for Stream {
 
     /// Sends as much waiting ciphertext as the socket takes.
     fn flush(&mut self) -> io::Result<()> {
-        match self.session.as_mut().map(|tls| send(tls, &mut self.socket)) {
+        match self
+            .session
+            .as_mut()
+            .map(|tls| send_ciphertext(tls, &mut self.socket))
+        {
             Some(Err(error)) if error.kind() != ErrorKind::WouldBlock => Err(error),
             Some(_) | None => Ok(()),
         }
     }
 }
 
-fn send(session: &mut ClientConnection, socket: &mut TcpStream) -> io::Result<()> {
+fn send_ciphertext(session: &mut ClientConnection, socket: &mut TcpStream) -> io::Result<()> {
     while session.wants_write() {
         match session.write_tls(socket) {
             Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error),

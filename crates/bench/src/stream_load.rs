@@ -14,13 +14,14 @@ use crate::report::{Row, render};
 /// The start of a message: an AMQP 1.0 data section, whose size follows.
 const DATA_SECTION: [u8; 4] = [0x00, 0x53, 0x75, 0xB0];
 
-/// Chunks that the broker may send ahead.
+/// The initial credit of a subscription: the number of chunks that the broker may send ahead.
 const CREDIT: u16 = 16;
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
-/// The key, version, publisher ID and message count of a `Publish` frame.
+/// The size of the key, version, publisher ID and message count of a `Publish` frame.
 const PUBLISH_HEADER_BYTES: usize = 9;
-/// The publishing ID, size and data section header of a published message.
+/// The size of what precedes each published body: the publishing ID, the length and the data
+/// section header.
 const MESSAGE_OVERHEAD_BYTES: usize = 20;
 const CHUNK_HEADER_BYTES: usize = 48;
 const SUBSCRIPTION_ID: u8 = 0;
@@ -169,10 +170,12 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
         let create = Frame::request(key::CREATE).text(name).bytes(EMPTY_MAP);
         client.call(create, "Create (the stream must not exist)")?;
         let declare = Frame::request(key::DECLARE_PUBLISHER).bytes(&[publisher]);
+        // An empty publisher name turns deduplication off.
         client.call(declare.text("").text(name), "DeclarePublisher")?;
     }
 
     let size = u32::try_from(options.size).unwrap_or_default();
+    // Each message begins with its length, which includes the 8-byte header of the data section.
     let head = [(size + 8).to_be_bytes(), DATA_SECTION, size.to_be_bytes()].concat();
     let padding = vec![b'm'; options.size - 8];
     let total = options.messages * u64::from(options.streams);
@@ -185,7 +188,7 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
         let batch = options.batch.min(options.messages - first);
         for publisher in 0..options.streams {
             while sent + batch > confirmed + options.window {
-                confirmed += confirms(&mut client)?;
+                confirmed += read_confirms(&mut client)?;
             }
             let entries = u32::try_from(batch).unwrap_or_default().to_be_bytes();
             let mut frame = Frame::new(key::PUBLISH).bytes(&[publisher]).bytes(&entries);
@@ -204,7 +207,7 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
     }
 
     while confirmed < total {
-        confirmed += confirms(&mut client)?;
+        confirmed += read_confirms(&mut client)?;
     }
     progress.end();
     let counts = Counts {
@@ -216,7 +219,7 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
 }
 
 /// Waits for the next frame, and returns how many messages it confirms.
-fn confirms(client: &mut Client) -> Result<u64, BenchError> {
+fn read_confirms(client: &mut Client) -> Result<u64, BenchError> {
     match client.next("confirms")? {
         // The publisher ID and a count take 5 bytes, and each publishing ID takes 8.
         (key::PUBLISH_CONFIRM, content) => Ok(count(content.len().saturating_sub(5) / 8)),
@@ -238,6 +241,7 @@ fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
     let received = std::thread::scope(|scope| {
         let mut threads = Vec::new();
         for client in others {
+            // Only the first reader prints progress.
             threads.push(scope.spawn(move || read(options, name, client, true)));
         }
         let mut received = read(options, name, first, options.quiet)?;
@@ -281,7 +285,8 @@ fn read(options: &Options, name: &str, mut client: Client, quiet: bool) -> Resul
         let (key::DELIVER, content) = client.next("messages")? else {
             continue;
         };
-        let (first, messages) = numbers(content).ok_or(BenchError::Malformed("a short chunk"))?;
+        let (first, messages) =
+            first_number_and_count(content).ok_or(BenchError::Malformed("a short chunk"))?;
         if first != received {
             return Err(BenchError::Misordered(messages));
         }
@@ -297,8 +302,9 @@ fn read(options: &Options, name: &str, mut client: Client, quiet: bool) -> Resul
     Ok(received)
 }
 
-/// The number in the first message of a `Deliver` frame, and the count of its messages.
-fn numbers(content: &[u8]) -> Option<(u64, u64)> {
+/// Returns the number in the first message of a `Deliver` frame, and the count of its messages.
+/// Returns `None` if the frame is too short.
+fn first_number_and_count(content: &[u8]) -> Option<(u64, u64)> {
     // The chunk follows the one-byte subscription ID, and has its message count at offset 4. A body
     // follows 12 bytes of entry size and data section header.
     let messages = u32::from_be_bytes(*content.get(1 + 4..)?.first_chunk()?);

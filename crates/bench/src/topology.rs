@@ -39,7 +39,7 @@ pub(crate) struct Topology {
     queue_count: u64,
     /// The number of queues that get every message and have no consumer.
     dead_queue_count: u64,
-    /// Bindings that match no message.
+    /// The number of bindings that match no message.
     non_matching_count: u64,
     /// Whether the run itself adds and removes non-matching bindings.
     churns_bindings: bool,
@@ -153,9 +153,10 @@ impl Topology {
         connection.call_all(reached, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
             self.put_binding(out, name_at(&queues, index), &self.matching(index, &queues));
         })?;
+        // With `--reach`, each queue's routing key is also bound to the queues that follow it.
         for key in 0..self.queue_count {
             // The first queue of each key was bound above.
-            let further = self.reached_by(key) - 1;
+            let further = self.queue_count_for_key(key) - 1;
             connection.call_all(further, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
                 let queue = self.queue((key + 1 + index) % self.queue_count);
                 self.put_binding(out, &queue, &Binding::key(&self.queue(key)));
@@ -176,7 +177,8 @@ impl Topology {
 
     /// Returns the number of queues that are bound with `key`. If the queue count allows it, the
     /// number varies by up to two around `reach`.
-    fn reached_by(&self, key: u64) -> u64 {
+    fn queue_count_for_key(&self, key: u64) -> u64 {
+        // The deviations from -2 to 2 cancel out over five keys, so the average stays `reach`.
         let uneven = self.reach > 2
             && self.reach + 2 <= self.queue_count
             && self.queue_count.is_multiple_of(5);
@@ -193,11 +195,11 @@ impl Topology {
         connection: &mut Connection,
         indexes: std::ops::Range<u64>,
     ) -> Result<(), BenchError> {
-        let elsewhere = self.elsewhere();
+        let non_matching_queue = self.non_matching_queue();
         let first = indexes.start;
         let bindings = indexes.end - indexes.start;
         connection.call_all(bindings, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
-            self.put_binding(out, &elsewhere, &self.non_matching(first + index));
+            self.put_binding(out, &non_matching_queue, &self.non_matching(first + index));
         })
     }
 
@@ -211,7 +213,7 @@ impl Topology {
         connection
             .call(id::QUEUE_UNBIND, id::QUEUE_UNBIND_OK, |out| {
                 out.extend_from_slice(wire::RESERVED);
-                wire::put_short(out, &self.elsewhere());
+                wire::put_short(out, &self.non_matching_queue());
                 wire::put_short(out, &self.exchange());
                 wire::put_short(out, &binding.key);
                 put_arguments(out, &binding.arguments);
@@ -279,14 +281,15 @@ impl Topology {
     /// of the queue for non-matching bindings.
     fn all_queues(&self) -> Vec<String> {
         let dead = (0..self.dead_queue_count).map(|index| format!("{}.dead.{index}", self.name));
-        let has_elsewhere =
+        let has_non_matching_queue =
             self.kind.has_patterns() || self.non_matching_count > 0 || self.churns_bindings;
-        let elsewhere = has_elsewhere.then(|| self.elsewhere());
+        let non_matching_queue = has_non_matching_queue.then(|| self.non_matching_queue());
         let alive = (0..self.queue_count).map(|index| self.queue(index));
-        alive.chain(dead).chain(elsewhere).collect()
+        alive.chain(dead).chain(non_matching_queue).collect()
     }
 
-    fn elsewhere(&self) -> String {
+    /// Returns the name of the queue to which the non-matching bindings lead.
+    fn non_matching_queue(&self) -> String {
         format!("{}.elsewhere", self.name)
     }
 
@@ -441,10 +444,13 @@ mod tests {
     #[test]
     fn keys_reach_as_many_queues_as_asked_on_average() {
         let uneven = topology("--exchange direct --queues 25 --reach 6");
-        let reached: Vec<u64> = (0..25).map(|key| uneven.reached_by(key)).collect();
+        let reached: Vec<u64> = (0..25).map(|key| uneven.queue_count_for_key(key)).collect();
         assert_eq!(reached.iter().sum::<u64>(), 25 * 6);
         assert_eq!(reached[..5], [4, 5, 6, 7, 8]);
-        assert_eq!(topology("--exchange direct --queues 3").reached_by(2), 1);
+        assert_eq!(
+            topology("--exchange direct --queues 3").queue_count_for_key(2),
+            1
+        );
     }
 
     #[test]
@@ -471,6 +477,10 @@ mod tests {
     #[test]
     fn churned_bindings_of_a_direct_exchange_have_their_queue() {
         let topology = topology("--scenario churn-bindings --exchange direct");
-        assert!(topology.all_queues().contains(&topology.elsewhere()));
+        assert!(
+            topology
+                .all_queues()
+                .contains(&topology.non_matching_queue())
+        );
     }
 }

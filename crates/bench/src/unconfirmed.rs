@@ -1,38 +1,39 @@
 //! Tracks unconfirmed publishes by delivery tag.
 //!
-//! Messages that are written together form a run, so that a cumulative confirm costs one step for
-//! each run instead of each message. Tags that are confirmed out of order are kept in a separate
+//! Messages that are written together form a batch, so that a cumulative confirm costs one step for
+//! each batch instead of each message. Tags that are confirmed out of order are kept in a separate
 //! set.
 
 use std::collections::{BTreeSet, VecDeque};
 
 /// Messages that were written at one moment.
 #[derive(Debug, Clone, Copy)]
-struct Run {
+struct Batch {
     /// The delivery tag of the last message.
     last: u64,
-    /// The send time, in nanoseconds since the run's epoch.
+    /// The send time, in nanoseconds since the start of the benchmark.
     sent: u64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Unconfirmed {
-    runs: VecDeque<Run>,
+    batches: VecDeque<Batch>,
     /// All tags up to this one are settled.
     settled: u64,
+    /// The delivery tag of the last published message.
     submitted: u64,
-    /// Settled tags past `settled`.
-    ahead: BTreeSet<u64>,
+    /// The tags above `settled` that were settled out of order.
+    settled_out_of_order: BTreeSet<u64>,
 }
 
 impl Unconfirmed {
     pub(crate) fn outstanding(&self) -> u64 {
-        self.submitted - self.settled - crate::numbers::count(self.ahead.len())
+        self.submitted - self.settled - crate::numbers::count(self.settled_out_of_order.len())
     }
 
     pub(crate) fn submit(&mut self, messages: u64, now: u64) {
         self.submitted += messages;
-        self.runs.push_back(Run {
+        self.batches.push_back(Batch {
             last: self.submitted,
             sent: now,
         });
@@ -41,59 +42,60 @@ impl Unconfirmed {
     /// Settles `tag`, or with `multiple` all tags up to it, where 0 means all tags. Returns the
     /// number of newly settled messages, so a repeated or unknown tag counts for nothing.
     ///
-    /// Calls `each` with the send time and the number of the settled messages of each run.
+    /// Calls `on_settled` with the send time and the number of the settled messages of each batch.
     pub(crate) fn settle(
         &mut self,
         tag: u64,
         multiple: bool,
-        mut each: impl FnMut(u64, u64),
+        mut on_settled: impl FnMut(u64, u64),
     ) -> u64 {
         let before = self.outstanding();
         if multiple {
             let last = if tag == 0 { self.submitted } else { tag };
-            self.advance(last.min(self.submitted), &mut each);
+            self.advance(last.min(self.submitted), &mut on_settled);
         } else if tag == self.settled + 1 && tag <= self.submitted {
-            self.advance(tag, &mut each);
+            self.advance(tag, &mut on_settled);
         } else if tag > self.settled && tag <= self.submitted {
-            let is_new = self.ahead.insert(tag);
-            let run = self.runs.partition_point(|run| run.last < tag);
-            if is_new && let Some(run) = self.runs.get(run) {
-                each(run.sent, 1);
+            let is_new = self.settled_out_of_order.insert(tag);
+            let batch = self.batches.partition_point(|batch| batch.last < tag);
+            if is_new && let Some(batch) = self.batches.get(batch) {
+                on_settled(batch.sent, 1);
             }
         }
 
-        while self.ahead.first() == Some(&(self.settled + 1)) {
-            self.ahead.pop_first();
+        // If a gap has closed, extend `settled` over the tags that follow it.
+        while self.settled_out_of_order.first() == Some(&(self.settled + 1)) {
+            self.settled_out_of_order.pop_first();
             self.settled += 1;
         }
         while self
-            .runs
+            .batches
             .front()
-            .is_some_and(|run| run.last <= self.settled)
+            .is_some_and(|batch| batch.last <= self.settled)
         {
-            self.runs.pop_front();
+            self.batches.pop_front();
         }
         before - self.outstanding()
     }
 
     /// Settles all tags up to `last`, and reports those that were not settled out of order.
-    fn advance(&mut self, last: u64, each: &mut impl FnMut(u64, u64)) {
+    fn advance(&mut self, last: u64, on_settled: &mut impl FnMut(u64, u64)) {
         while self.settled < last
-            && let Some(run) = self.runs.front().copied()
+            && let Some(batch) = self.batches.front().copied()
         {
-            let end = run.last.min(last);
+            let end = batch.last.min(last);
             let mut messages = end.saturating_sub(self.settled);
-            if !self.ahead.is_empty() {
-                let rest = self.ahead.split_off(&(end + 1));
-                messages -= crate::numbers::count(self.ahead.len());
-                self.ahead = rest;
+            if !self.settled_out_of_order.is_empty() {
+                let rest = self.settled_out_of_order.split_off(&(end + 1));
+                messages -= crate::numbers::count(self.settled_out_of_order.len());
+                self.settled_out_of_order = rest;
             }
             if messages > 0 {
-                each(run.sent, messages);
+                on_settled(batch.sent, messages);
             }
             self.settled = end.max(self.settled);
-            if run.last <= end {
-                self.runs.pop_front();
+            if batch.last <= end {
+                self.batches.pop_front();
             }
         }
     }
@@ -125,7 +127,7 @@ mod tests {
         unconfirmed.submit(1, 8);
         assert_eq!(settle(&mut unconfirmed, 7, true), 1);
         assert_eq!(sent, [7, 7, 7, 7, 9, 9, 8]);
-        assert!(unconfirmed.runs.is_empty() && unconfirmed.ahead.is_empty());
+        assert!(unconfirmed.batches.is_empty() && unconfirmed.settled_out_of_order.is_empty());
     }
 
     /// All orders of settling five tags, each alone or with all before it, against a plain set.

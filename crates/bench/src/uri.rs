@@ -18,7 +18,7 @@ pub(crate) struct Target {
     pub(crate) virtual_host: String,
     /// Whether the scheme is `amqps`.
     secure: bool,
-    /// Set by [`Self::load_tls`].
+    /// The TLS configuration for `amqps`. It is `None` until [`Self::load_tls`] is called.
     pub(crate) tls: Option<Tls>,
 }
 

@@ -230,6 +230,7 @@ pub(crate) fn put_ack(out: &mut Vec<u8>, channel: u16, delivery_tag: u64, multip
     let [t0, t1, t2, t3, t4, t5, t6, t7] = delivery_tag.to_be_bytes();
     let multiple = u8::from(multiple);
     out.extend_from_slice(&[
+        // This is a method frame (type 1) of 13 bytes, with class 60 and method 80.
         1, c0, c1, 0, 0, 0, 13, 0, 60, 0, 80, t0, t1, t2, t3, t4, t5, t6, t7, multiple, FRAME_END,
     ]);
 }
@@ -265,9 +266,10 @@ pub(crate) struct Publish<'a> {
     /// The `headers` property, which is omitted if it is empty.
     pub(crate) headers: &'a [(&'static str, String)],
     pub(crate) persistent: bool,
-    /// Whether it is mandatory and has the properties of [`real`].
+    /// Whether the message imitates that of an application (`--real-messages`). It is then
+    /// mandatory and has the properties of [`real`].
     pub(crate) real: bool,
-    /// Whether the last of the headers is `x-delay`, to be filled in.
+    /// Whether the message has an `x-delay` header, whose value the publisher fills in.
     pub(crate) delayed: bool,
     /// The `expiration` property, which is omitted if it is empty.
     pub(crate) expiration: &'a str,
@@ -276,7 +278,8 @@ pub(crate) struct Publish<'a> {
 }
 
 impl Publish<'_> {
-    /// Appends `basic.publish` with header and body frames. The offsets are those in `out`.
+    /// Appends `basic.publish` with its header and body frames. Returns the offsets in `out` of the
+    /// parts that the publisher overwrites.
     pub(crate) fn put(&self, out: &mut Vec<u8>) -> Offsets {
         let mut offsets = Offsets {
             real: self.real.then(real::Values::default),
@@ -286,6 +289,7 @@ impl Publish<'_> {
             out.extend_from_slice(RESERVED);
             put_short(out, self.exchange);
             put_short(out, self.routing_key);
+            // The lowest bit is the `mandatory` flag.
             out.push(u8::from(self.real));
         });
         put_frame(out, FRAME_HEADER, self.channel, |out| {
@@ -306,6 +310,8 @@ impl Publish<'_> {
         offsets
     }
 
+    /// Appends the property flags and then the properties, in the order that the specification
+    /// defines.
     fn put_properties(&self, out: &mut Vec<u8>, offsets: &mut Offsets) {
         const REAL: u16 =
             FLAG_CONTENT_TYPE | FLAG_CORRELATION_ID | FLAG_MESSAGE_ID | FLAG_TIMESTAMP;

@@ -8,7 +8,7 @@ use super::Options;
 use crate::BenchError;
 use crate::blocking::Socket;
 
-/// The window that the broker is given. It is renewed with every grant of credit.
+/// The session window that the broker is given, in transfers. Every grant of credit renews it.
 const WINDOW: u32 = 1 << 30;
 
 const FRAME_HEADER_BYTES: usize = 8;
@@ -23,9 +23,9 @@ pub(super) struct Client {
     pub(super) socket: Socket,
     /// The number of transfers sent.
     pub(super) sent: u32,
-    /// The first transfer that the broker's window excludes.
+    /// The number of the first transfer that is beyond the broker's session window.
     window_end: u32,
-    /// The first delivery that the credit of the sending link excludes.
+    /// The number of the first delivery that is beyond the credit of the sending link.
     credit_end: u32,
     pub(super) received: u32,
 }
@@ -44,6 +44,7 @@ pub(super) fn number(value: Value<'_>) -> Option<u32> {
 }
 
 impl Client {
+    /// Connects, authenticates with SASL PLAIN, and begins a session.
     pub(super) fn open(options: &Options) -> Result<Self, BenchError> {
         let socket = Socket::connect(&options.connect, 5672)?;
         let mut client = Self {
@@ -68,6 +69,7 @@ impl Client {
         }
 
         client.exchange_headers(*b"AMQP\0\x01\0\0")?;
+        // RabbitMQ and Menzil take the virtual host from the `hostname` field.
         let host = format!("vhost:{}", options.vhost);
         client.send(
             code::OPEN,
@@ -168,11 +170,13 @@ impl Client {
         self.send_encoded(AMQP_FRAME, &disposition, &[])
     }
 
-    pub(super) fn may_send(&self) -> bool {
+    pub(super) fn has_send_credit(&self) -> bool {
         self.sent < self.window_end.min(self.credit_end)
     }
 
-    /// Grants credit on the link with that handle, the only one that receives.
+    /// Grants credit on the link with `handle`, which must be the session's only receiving link.
+    /// The fields of the `flow` are the session's next transfer ID and window in each direction,
+    /// and then the link's handle, delivery count and credit.
     pub(super) fn grant(&mut self, handle: u32, credit: u32) -> Result<(), BenchError> {
         let fields = [
             self.received,
@@ -196,6 +200,8 @@ impl Client {
     ) -> Result<(), BenchError> {
         let [source, target] = [code::SOURCE, code::TARGET]
             .map(|end| encoded(|out| write_list(out, end, &[Value::string(address)])));
+        // Management requests need this property, which pairs a request link with its response
+        // link.
         let paired = encoded(|out| write_map(out, [(Value::symbol("paired"), Value::Bool(true))]));
         let fields = [
             Value::string(address),       // name
@@ -224,10 +230,13 @@ impl Client {
         path: &str,
         body: Value<'_>,
     ) -> Result<(), BenchError> {
+        // Link 0 sends the request and link 1 receives the one response. Both messages are
+        // pre-settled.
         self.attach(0, false, "/management", true)?;
         self.attach(1, true, "/management", true)?;
         self.grant(1, 1)?;
         let request = encoded(|out| {
+            // The fields are `message-id`, `user-id`, `to`, `subject` and `reply-to`.
             let properties = [
                 Value::U64(1),
                 Value::Null,
@@ -255,8 +264,9 @@ impl Client {
         }
     }
 
-    /// Skips frames until the performative `wanted`, and returns its first `N` fields. Fields of
-    /// another type than `ubyte` are returned as null.
+    /// Skips frames until the performative `wanted`, and returns its first `N` fields. Only `ubyte`
+    /// fields, such as the SASL outcome code, are kept. Others become null, so that the result does
+    /// not borrow the input.
     fn expect<const N: usize>(&mut self, wanted: u16) -> Result<[Value<'static>; N], BenchError> {
         loop {
             let (code, fields, _) = self.next("an answer")?;

@@ -43,7 +43,7 @@ pub(super) fn measure(address: SocketAddr, room: &Room) -> Result<Infallible, Be
     let client_id = format!("sensor-{}", place.replace('/', "-"));
     let link = connect(address, &client_id, Session::Clean)?;
     let mut packet_id = 0;
-    repeat(link, |out| {
+    send_periodically(link, |out| {
         let mut send = |name: &str, retain, payload: Value| {
             packet_id = packet_id % u16::MAX + 1;
             put_publish(
@@ -75,7 +75,7 @@ pub(super) fn measure(address: SocketAddr, room: &Room) -> Result<Infallible, Be
 pub(super) fn watch(address: SocketAddr) -> Result<Infallible, BenchError> {
     let mut link = connect(address, "dashboard", Session::Clean)?;
     link.subscribe(&["sensors/#".to_owned()], 0)?;
-    repeat(link, |_| ())
+    send_periodically(link, |_| ())
 }
 
 /// Leaves a persistent session in which alerts accumulate, up to the broker's session limit.
@@ -98,9 +98,13 @@ fn connect(address: SocketAddr, client_id: &str, session: Session) -> Result<Lin
 }
 
 /// Sends what `produce` appends, once per interval, and discards the input.
-fn repeat(mut link: Link, mut produce: impl FnMut(&mut Vec<u8>)) -> Result<Infallible, BenchError> {
+fn send_periodically(
+    mut link: Link,
+    mut produce: impl FnMut(&mut Vec<u8>),
+) -> Result<Infallible, BenchError> {
     link.set_nonblocking()?;
     let mut input = Vec::new();
+    // Reading requires counters and a time, but the demo measures nothing.
     let mut tally = Tally::new();
     loop {
         link.read(&mut input, 0, &mut tally)?;

@@ -1,5 +1,8 @@
 //! An AMQP client of the demo. It publishes JSON on channel 1, with confirms, and has one further
 //! channel for each consumer.
+//!
+//! The client works in ticks: once every [`TICK`], it handles some deliveries and publishes new
+//! messages.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -20,20 +23,22 @@ const PUBLISHING_CHANNEL: u16 = 1;
 const PREFETCH: u16 = 20;
 /// Only the start of a larger body is kept. The demo's own bodies are far smaller.
 const BODY_BYTES_MAX: usize = 4096;
-/// `content_type`, `headers`, `delivery_mode`, `message_id`, `timestamp` and `app_id`.
+/// The property flags of every published message: `content_type`, `headers`, `delivery_mode`,
+/// `message_id`, `timestamp` and `app_id`.
 const PROPERTY_FLAGS: u16 = 1 << 15 | 1 << 13 | 1 << 12 | 1 << 7 | 1 << 6 | 1 << 3;
 
 /// One application of the shop.
 pub(super) struct Service {
     /// The connection name.
     pub(super) name: &'static str,
-    /// The queues that it consumes; a repeated name gives several consumers.
+    /// The queues that the service consumes from. A repeated name gives a queue several consumers.
     pub(super) queues: &'static [&'static str],
-    /// How many deliveries it handles in one tick.
+    /// The maximum number of deliveries that the service handles in one tick.
     pub(super) capacity: usize,
-    /// Handles a delivery. A body that is not JSON is null.
+    /// Handles the body of a delivery, and appends any messages to publish. A body that is not JSON
+    /// is passed as `null`.
     pub(super) handle: fn(&Value, &mut Vec<Message>) -> Outcome,
-    /// Adds the messages of one tick.
+    /// Appends the messages that the service publishes on its own in one tick.
     pub(super) produce: fn(&mut Vec<Message>),
 }
 
@@ -70,6 +75,8 @@ impl Service {
             connection.flush()?;
             thread::sleep(TICK);
             connection.read(|frame, _| receive(frame, &mut deliveries))?;
+            // Produce nothing while the broker is not reading, so that the output buffer stays
+            // bounded.
             if connection.has_output() {
                 continue;
             }
@@ -117,7 +124,7 @@ impl Service {
                     &format!("{}-{}", self.name, channel - PUBLISHING_CHANNEL),
                 );
                 out.push(wire::NO_FLAGS);
-                wire::put_long(out, |_| ());
+                wire::put_long(out, |_| ()); // No arguments.
             });
         }
         connection.set_nonblocking()?;
@@ -125,7 +132,8 @@ impl Service {
     }
 }
 
-/// Adds a frame to the deliveries, whose number the prefetch count limits.
+/// Starts or continues a delivery with `frame`. The prefetch count bounds the length of
+/// `deliveries`.
 fn receive(frame: Frame<'_>, deliveries: &mut VecDeque<Delivery>) -> Result<(), BenchError> {
     let mut fields = Fields(frame.payload);
     let latest = deliveries
@@ -146,8 +154,8 @@ fn receive(frame: Frame<'_>, deliveries: &mut VecDeque<Delivery>) -> Result<(), 
             delivery.missing = fields.u32().and_then(|_class_and_weight| fields.u64());
         }
         (Kind::Body, Some(delivery)) => {
-            let room = BODY_BYTES_MAX - delivery.body.len();
-            delivery.body.extend(frame.payload.iter().take(room));
+            let free_bytes = BODY_BYTES_MAX - delivery.body.len();
+            delivery.body.extend(frame.payload.iter().take(free_bytes));
             let size = count(frame.payload.len());
             delivery.missing = delivery.missing.map(|bytes| bytes.saturating_sub(size));
         }

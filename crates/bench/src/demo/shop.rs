@@ -75,6 +75,8 @@ pub(super) const SERVICES: &[Service] = &[
 
 /// Publishes about 7 orders a second, and some cancellations and reminders.
 fn checkout(out: &mut Vec<Message>) {
+    // The rate varies with two sine waves, whose periods are in seconds. `happens` gives at most
+    // one event for each call, so three calls share the rate.
     let per_second = 7.0 + 1.5 * wave(240.0) + wave(53.0);
     for _ in 0..3 {
         if happens(per_second / 3.0) {
@@ -93,6 +95,7 @@ fn checkout(out: &mut Vec<Message>) {
     }
 }
 
+/// Publishes orders with a misspelt routing key (`orders.` for `order.`).
 fn mobile_checkout(out: &mut Vec<Message>) {
     if happens(0.7) {
         out.push(message("orders", "orders.created", new_order()));

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 /// The most concurrent handshakes. It is below brokers' usual listen backlog of 100 or more,
 /// because a client that finds the backlog full waits for a second.
-const OPEN_MAX: usize = 64;
+const HANDSHAKES_MAX: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const EVENTS_AT_ONCE: usize = 256;
 
@@ -75,6 +75,7 @@ struct Connector<'a> {
     open: Vec<Option<Client>>,
     /// The unused slots of `open`.
     free: Vec<usize>,
+    /// The number of clients that have started to connect.
     begun: u64,
     outcome: Outcome,
 }
@@ -89,8 +90,8 @@ pub(crate) fn run(
         options,
         plan,
         poll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
-        open: (0..OPEN_MAX).map(|_| None).collect(),
-        free: (0..OPEN_MAX).collect(),
+        open: (0..HANDSHAKES_MAX).map(|_| None).collect(),
+        free: (0..HANDSHAKES_MAX).collect(),
         begun: 0,
         outcome: Outcome {
             held: Vec::new(),
@@ -115,7 +116,7 @@ pub(crate) fn run(
             connector.advance(length(data.u64()));
         }
         activity.update(connector.finished());
-        if activity.idle_for() >= TIMEOUT && connector.free.len() < OPEN_MAX {
+        if activity.idle_for() >= TIMEOUT && connector.free.len() < HANDSHAKES_MAX {
             connector.give_up();
         }
         let finished = connector.finished();
@@ -159,6 +160,7 @@ impl Connector<'_> {
         }
     }
 
+    /// Starts the next client's connection and buffers its CONNECT. A slot must be free.
     fn begin(&mut self) -> Result<(), BenchError> {
         let number = self.begun;
         let began = Instant::now();
@@ -220,11 +222,13 @@ impl Connector<'_> {
         Ok(stream)
     }
 
+    /// Continues the handshake in `slot` after an event, and frees the slot if it has succeeded or
+    /// failed.
     fn advance(&mut self, slot: usize) {
         let Some(mut client) = self.open.get_mut(slot).and_then(Option::take) else {
             return;
         };
-        match self.exchange(&mut client) {
+        match self.continue_handshake(&mut client) {
             Ok(false) => {
                 if let Some(open) = self.open.get_mut(slot) {
                     *open = Some(client);
@@ -243,7 +247,7 @@ impl Connector<'_> {
     }
 
     /// Writes and reads as much as possible. Returns true once the client's handshake is complete.
-    fn exchange(&mut self, client: &mut Client) -> Result<bool, BenchError> {
+    fn continue_handshake(&mut self, client: &mut Client) -> Result<bool, BenchError> {
         if !client.flush()? {
             return Ok(false);
         }
@@ -334,6 +338,7 @@ impl Client {
             match Connection::write(&self.stream, rest) {
                 Ok(Some(size)) => self.written += size,
                 Ok(None) => return Ok(false),
+                // The TCP connection is still being established.
                 Err(BenchError::Io(error)) if error.kind() == ErrorKind::NotConnected => {
                     return Ok(false);
                 }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 /// Missing deliveries count as lost after this time without progress.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A shorter wait needs a timer that is more precise than a millisecond.
+/// Waits below this length use a timer that is more precise than a millisecond.
 const FINE_WAIT: Duration = Duration::from_millis(100);
 const EVENTS_AT_ONCE: usize = 256;
 
@@ -32,7 +32,7 @@ pub(crate) struct MqttEngine {
     next: usize,
     /// The number of deliveries for each publish, or 0 without subscribers.
     deliveries_per_publish: u64,
-    /// Deliveries that may be missing before publishers pause.
+    /// The number of outstanding deliveries at which publishers pause.
     backlog_max: u64,
     /// The expected deliveries of messages that were published before this engine started.
     stored_deliveries: u64,
@@ -42,11 +42,13 @@ pub(crate) struct MqttEngine {
     paused: bool,
     /// Whether publishing has ended.
     stopped: bool,
+    /// The moment from which all timestamps and due times are counted.
     epoch: Instant,
     poll: OwnedFd,
     /// For each link, whether `epoll` reports when it is writable.
     watched: Vec<bool>,
     events: Vec<Event>,
+    /// The read buffer that all connections share.
     input: Vec<u8>,
 }
 
@@ -80,7 +82,7 @@ impl Engine for MqttEngine {
             if link.has_output() && (!link.blocked || flags.contains(EventFlags::OUT)) {
                 link.flush()?;
             }
-            self.watch(index)?;
+            self.update_write_interest(index)?;
         }
         self.events = events;
         self.publish()
@@ -88,7 +90,7 @@ impl Engine for MqttEngine {
 
     fn after_step(&mut self, activity: &Activity<Counts>) {
         if self.paused && activity.idle_for() >= IDLE_TIMEOUT {
-            self.presumed_lost += self.behind();
+            self.presumed_lost += self.outstanding_deliveries();
         }
     }
 }
@@ -143,6 +145,8 @@ impl MqttEngine {
         progress: &mut Progress,
     ) -> Result<(), BenchError> {
         self.stopped = true;
+        // Wait again for the deliveries that were presumed lost, so that the final count includes
+        // those that never arrive.
         self.presumed_lost = 0;
         self.wait_for_all(idle_timeout, progress)
     }
@@ -175,7 +179,10 @@ impl MqttEngine {
 
         // The caller may have queued packets, such as a SUBSCRIBE.
         self.flush_all()?;
-        while self.behind() > 0 || self.unacknowledged() > 0 || self.unwritten() {
+        while self.outstanding_deliveries() > 0
+            || self.unacknowledged() > 0
+            || self.has_pending_output()
+        {
             let left = idle_timeout.saturating_sub(activity.idle_for());
             if left.is_zero() {
                 break;
@@ -192,7 +199,7 @@ impl MqttEngine {
     /// `None` for QoS 0 without subscribers, where a loss cannot be detected.
     pub(crate) fn lost(&self) -> Option<u64> {
         if self.deliveries_per_publish > 0 {
-            Some(self.behind())
+            Some(self.outstanding_deliveries())
         } else {
             let confirms = self.all_publishers().any(Publisher::confirms);
             confirms.then(|| self.unacknowledged())
@@ -223,7 +230,7 @@ impl MqttEngine {
     }
 
     /// Returns the number of deliveries that are still awaited.
-    fn behind(&self) -> u64 {
+    fn outstanding_deliveries(&self) -> u64 {
         self.expected()
             .saturating_sub(self.tally.delivered + self.presumed_lost)
     }
@@ -237,28 +244,29 @@ impl MqttEngine {
             if let Some(link) = self.links.get_mut(index).filter(|link| !link.blocked) {
                 link.flush()?;
             }
-            self.watch(index)?;
+            self.update_write_interest(index)?;
         }
         Ok(())
     }
 
-    fn unwritten(&self) -> bool {
+    fn has_pending_output(&self) -> bool {
         self.links.iter().any(Link::has_output)
     }
 
-    /// Sends one run of each publisher. Each call starts with a different publisher.
+    /// Sends one batch of messages from each publisher. Each call starts with a different
+    /// publisher, for fairness.
     fn publish(&mut self) -> Result<(), BenchError> {
         let publisher_count = self.publishers.len();
-        for turn in 0..publisher_count {
-            let room = self.room();
-            if room == 0 {
+        for offset in 0..publisher_count {
+            let publish_allowance = self.publish_allowance();
+            if publish_allowance == 0 {
                 break;
             }
-            let position = (self.next + turn) % publisher_count;
+            let position = (self.next + offset) % publisher_count;
             let index = self.publishers.get(position).copied().unwrap_or_default();
             if let Some(link) = self.links.get_mut(index).filter(|link| !link.blocked) {
-                self.tally.published += link.publish(clock(self.epoch), room)?;
-                self.watch(index)?;
+                self.tally.published += link.publish(clock(self.epoch), publish_allowance)?;
+                self.update_write_interest(index)?;
             }
         }
         self.next = self.next.wrapping_add(1) % publisher_count.max(1);
@@ -266,7 +274,7 @@ impl MqttEngine {
     }
 
     /// Registers a socket for writability while it is blocked, and unregisters it afterwards.
-    fn watch(&mut self, index: usize) -> Result<(), BenchError> {
+    fn update_write_interest(&mut self, index: usize) -> Result<(), BenchError> {
         let (Some(link), Some(watched)) = (self.links.get(index), self.watched.get_mut(index))
         else {
             return Ok(());
@@ -299,8 +307,8 @@ impl MqttEngine {
     }
 
     fn time_until_publish(&mut self, wait_max: Duration) -> Duration {
-        let room = self.room();
-        if room == 0 {
+        let publish_allowance = self.publish_allowance();
+        if publish_allowance == 0 {
             return wait_max;
         }
         let now = clock(self.epoch);
@@ -313,7 +321,7 @@ impl MqttEngine {
             let Some(publisher) = link.publisher() else {
                 continue;
             };
-            if publisher.allowed(now, room) > 0 {
+            if publisher.allowed(now, publish_allowance) > 0 {
                 return Duration::ZERO;
             }
             wait = until_due(wait, publisher.next_due(), now);
@@ -321,24 +329,25 @@ impl MqttEngine {
         wait
     }
 
-    /// How many more messages may be published before deliveries must catch up.
-    fn room(&mut self) -> u64 {
+    /// Returns how many more messages may be published before deliveries must catch up. Publishers
+    /// pause at `backlog_max`, and resume when half of it is delivered.
+    fn publish_allowance(&mut self) -> u64 {
         if self.stopped {
             return 0;
         }
         if self.deliveries_per_publish == 0 {
             return u64::MAX;
         }
-        let behind = self.behind();
+        let outstanding_deliveries = self.outstanding_deliveries();
         self.paused = if self.paused {
-            behind > self.backlog_max / 2
+            outstanding_deliveries > self.backlog_max / 2
         } else {
-            behind >= self.backlog_max
+            outstanding_deliveries >= self.backlog_max
         };
         if self.paused {
             return 0;
         }
-        (self.backlog_max - behind).div_ceil(self.deliveries_per_publish)
+        (self.backlog_max - outstanding_deliveries).div_ceil(self.deliveries_per_publish)
     }
 }
 
@@ -350,27 +359,32 @@ mod tests {
     fn publishers_pause_at_the_backlog_and_go_on_at_half_of_it() {
         let mut engine = MqttEngine::new(Vec::new(), 2, 20).unwrap();
         engine.tally.published = 9;
-        assert_eq!(engine.room(), 1);
+        assert_eq!(engine.publish_allowance(), 1);
         engine.tally.published = 10;
-        assert_eq!(engine.room(), 0);
+        assert_eq!(engine.publish_allowance(), 0);
         engine.tally.delivered = 8;
-        assert_eq!(engine.room(), 0);
+        assert_eq!(engine.publish_allowance(), 0);
         engine.tally.delivered = 10;
-        assert_eq!(engine.room(), 5);
+        assert_eq!(engine.publish_allowance(), 5);
         assert_eq!((engine.lost(), engine.surplus()), (Some(10), 0));
         engine.tally.delivered = 23;
         assert_eq!((engine.lost(), engine.surplus()), (Some(0), 3));
         // Without subscribers, there is no limit.
-        assert_eq!(MqttEngine::new(Vec::new(), 0, 1).unwrap().room(), u64::MAX);
+        assert_eq!(
+            MqttEngine::new(Vec::new(), 0, 1)
+                .unwrap()
+                .publish_allowance(),
+            u64::MAX
+        );
     }
 
     #[test]
     fn what_is_refused_or_given_up_is_not_waited_for() {
         let mut engine = MqttEngine::new(Vec::new(), 1, 20).unwrap();
         engine.tally.published = 20;
-        assert_eq!(engine.room(), 0);
+        assert_eq!(engine.publish_allowance(), 0);
         engine.tally.nacked = 5;
         engine.presumed_lost = 15;
-        assert_eq!(engine.room(), 20);
+        assert_eq!(engine.publish_allowance(), 20);
     }
 }

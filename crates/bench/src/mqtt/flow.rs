@@ -42,6 +42,7 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
         ..row
     };
 
+    // Any delivery beyond the expected number is a duplicate.
     let surplus = engine.surplus();
     engine.close();
     if surplus > 0 {
@@ -73,7 +74,8 @@ pub(super) fn phase(
     Ok(row)
 }
 
-/// Describes the load for the report.
+/// Describes the load for the report. `window` is the limit on unacknowledged publishes, and
+/// `granted` is the lowest QoS that the broker granted.
 pub(super) fn setup(options: &Options, window: Option<u16>, granted: Option<u8>) -> String {
     let mut parts = vec![version(options).to_owned()];
     parts.push(match granted {
@@ -141,6 +143,7 @@ pub(super) fn filters(options: &Options, names: &Names, number: u64) -> Vec<Stri
     let mut filters: Vec<String> = (0..options.filter_count)
         .map(|index| names.other(number * options.filter_count + index))
         .collect();
+    // With `--apart`, the subscribers divide the topics among themselves.
     let matching = if options.apart {
         let step = length(options.subscriber_count);
         let numbers = (number..options.topic_count).step_by(step);
@@ -199,6 +202,7 @@ fn check_limits(options: &Options, connack: Connack) -> Result<(), BenchError> {
     Ok(())
 }
 
+/// Creates publisher `number` with its share of the messages.
 fn publisher(
     options: &Options,
     names: &Names,
@@ -231,6 +235,8 @@ fn publisher(
         },
     };
 
+    // Publishers start at evenly spaced topics. For retained messages each starts where the
+    // previous one ends, so that every topic is written exactly once.
     let cycle = TopicCycle {
         first: if retained {
             (0..number)

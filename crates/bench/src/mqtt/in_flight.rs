@@ -31,7 +31,7 @@ impl InFlight {
         }
     }
 
-    /// How many more may be sent.
+    /// Returns how many more publishes may be sent before the window is full.
     pub(crate) fn free(&self) -> u64 {
         count(self.free.len())
     }

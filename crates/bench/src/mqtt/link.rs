@@ -2,6 +2,8 @@
 //!
 //! All connections read into one shared buffer. A connection keeps only the start of an incomplete
 //! packet, so that thousands of idle connections use little memory.
+//!
+//! A publisher sends its messages in batches, each a range of its buffer of pre-encoded packets.
 
 use super::options::Options;
 use super::publisher::Publisher;
@@ -42,8 +44,8 @@ pub(crate) struct Link {
     output: Vec<u8>,
     /// How much of `output` the kernel has taken.
     written: usize,
-    /// The part of the publisher's current run that has not been written yet.
-    run: Option<Range<usize>>,
+    /// The part of the publisher's current batch that has not been written yet.
+    batch: Option<Range<usize>>,
     /// Whether the last write filled the socket.
     pub(crate) blocked: bool,
 }
@@ -74,7 +76,7 @@ impl Link {
             partial: Vec::new(),
             output: Vec::new(),
             written: 0,
-            run: None,
+            batch: None,
             blocked: false,
         };
         connect.put(&mut link.output);
@@ -186,21 +188,21 @@ impl Link {
 
     /// Whether anything waits for the socket to take it.
     pub(crate) fn has_output(&self) -> bool {
-        self.run.is_some() || self.written < self.output.len() || self.stream.has_output()
+        self.batch.is_some() || self.written < self.output.len() || self.stream.has_output()
     }
 
-    /// Writes as much pending output as the socket accepts. The rest of a run goes first, so that
+    /// Writes as much pending output as the socket accepts. The rest of a batch goes first, so that
     /// no reply is written into the middle of a packet.
     pub(crate) fn flush(&mut self) -> Result<(), BenchError> {
         self.blocked = false;
-        if let (Some(run), Role::Publisher(publisher)) = (&mut self.run, &self.role) {
-            let bytes = publisher.bytes(run.clone());
+        if let (Some(batch), Role::Publisher(publisher)) = (&mut self.batch, &self.role) {
+            let bytes = publisher.bytes(batch.clone());
             match Connection::write(&mut self.stream, bytes)? {
-                Some(size) if size == bytes.len() => self.run = None,
-                Some(size) => run.start += size,
+                Some(size) if size == bytes.len() => self.batch = None,
+                Some(size) => batch.start += size,
                 None => {}
             }
-            if self.run.is_some() {
+            if self.batch.is_some() {
                 self.blocked = true;
                 return Ok(());
             }
@@ -221,7 +223,8 @@ impl Link {
         Ok(())
     }
 
-    /// Sends the publisher's next run if its limits allow one, and returns the number of messages.
+    /// Sends the publisher's next batch if its limits allow one, and returns the number of
+    /// messages. `room` is the most messages that the backlog limit allows.
     pub(crate) fn publish(&mut self, now: u64, room: u64) -> Result<u64, BenchError> {
         if self.has_output() {
             return Ok(0);
@@ -231,7 +234,7 @@ impl Link {
         };
         let messages = publisher.allowed(now, room);
         if messages > 0 {
-            self.run = Some(publisher.begin(messages, now));
+            self.batch = Some(publisher.begin(messages, now));
             self.flush()?;
         }
         Ok(messages)
@@ -258,8 +261,8 @@ impl Link {
     fn send_disconnect(&mut self) -> Result<(), BenchError> {
         self.stream.socket.set_nonblocking(false)?;
         self.stream.socket.set_write_timeout(Some(CLOSE_TIMEOUT))?;
-        if let (Some(run), Role::Publisher(publisher)) = (&self.run, &self.role) {
-            let rest = publisher.rest_of_message(run.clone());
+        if let (Some(batch), Role::Publisher(publisher)) = (&self.batch, &self.role) {
+            let rest = publisher.rest_of_message(batch.clone());
             self.stream.write_all(rest)?;
         }
         let rest = self.output.get(self.written..).unwrap_or_default();
@@ -316,6 +319,7 @@ impl Link {
     /// Copies the incomplete packet into `input`, and reads more after it. Returns the total size.
     fn fill(&mut self, input: &mut Vec<u8>) -> Result<usize, BenchError> {
         let kept = self.partial.len();
+        // Grow the buffer for a packet that is larger than one read.
         let wanted = INPUT_BYTES.max(2 * kept);
         if input.len() < wanted {
             input.resize(wanted, 0);

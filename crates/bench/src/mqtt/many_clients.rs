@@ -1,5 +1,8 @@
 //! The MQTT scenarios with many clients: idle connections, offline sessions and a reconnection
 //! storm.
+//!
+//! A letter in each client identifier tells the kind of client: `i` for idle, `d` for a durable
+//! session, and `c` for the initial check.
 
 use super::connector::{self, Outcome, Plan};
 use super::flow;
@@ -61,6 +64,7 @@ pub(super) fn connections(options: &Options) -> Result<Vec<Row>, BenchError> {
 /// Creates persistent sessions that subscribe and disconnect.
 pub(super) fn sessions(options: &Options) -> Result<Vec<Row>, BenchError> {
     let names = Names::of(options.name.as_deref());
+    // These clients disconnect at once, so a fixed limit of open files is enough.
     allow_files(1000)?;
     probe(options, &names)?;
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
@@ -104,6 +108,7 @@ pub(super) fn storm(options: &Options) -> Result<Vec<Row>, BenchError> {
         )));
     }
 
+    // Close all sockets without a DISCONNECT, as in a network failure.
     drop(before.held);
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
@@ -190,6 +195,7 @@ fn delete_sessions(
     connector::run(&unpaced, plan, progress).map(drop)
 }
 
+/// Completes a row of the report with the outcome of the connections.
 fn row(options: &Options, outcome: &Outcome, unit: &'static str, row: Row) -> Row {
     let mut parts = vec![flow::version(options).to_owned()];
     match options.filter_count {

@@ -47,8 +47,8 @@ impl Names {
         format!("$share/{}{group}/{filter}", self.0)
     }
 
-    /// Returns a client identifier. With a random run name, it has at most 23 letters and digits
-    /// (MQTT-3.1.3-5).
+    /// Returns a client identifier. `role` is a letter that distinguishes kinds of clients. With a
+    /// random run name, the identifier has at most 23 letters and digits (MQTT-3.1.3-5).
     pub(crate) fn client(&self, role: char, number: u64) -> String {
         format!("b{}{role}{number}", self.0)
     }

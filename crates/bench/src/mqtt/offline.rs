@@ -51,6 +51,7 @@ pub(super) fn delete_sessions(options: &Options, names: &Names) -> Result<(), Be
 
 fn run(options: &Options, names: &Names, granted: u8) -> Result<Vec<Row>, BenchError> {
     let (links, window) = flow::publishers(options, names, Payload::Message)?;
+    // No deliveries are expected yet, so the backlog limit of 1 has no effect.
     let mut engine = MqttEngine::new(links, 0, 1)?;
     let mut progress = Progress::new("store", options.common.quiet);
     let stored = flow::phase(&mut engine, options, Unit::Settled, &mut progress)?;

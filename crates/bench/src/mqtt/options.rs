@@ -14,6 +14,7 @@ use menzil_parse::amqp_url::split_address;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
+/// The maximum number of publishers, and also of subscribers.
 const LINKS_MAX: u64 = 2000;
 const CONNECTIONS_MAX: u64 = 500_000;
 const TLS_PORT: u16 = 8883;
@@ -128,7 +129,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     pub(crate) common: Common,
 
-    // Derived from the options above.
+    // The remaining fields are not options. `from_args` computes them from the options above.
     #[arg(skip = Scenario::unnamed(Kind::Flow))]
     pub(crate) scenario: Scenario<Kind>,
     #[arg(skip)]
@@ -168,6 +169,8 @@ impl Options {
     pub(crate) fn from_args(args: &[String]) -> Result<Self, BenchError> {
         let (mut options, mut matches) = cli::parse::<Self>(args)?;
         let given = cli::given::<Self>(&matches);
+        // The first parse found the scenario. Parse again with its defaults in front, so that the
+        // user's options override them.
         if let Some(scenario) = Scenario::find(SCENARIOS, options.scenario_name.as_deref()) {
             (options, matches) = cli::parse::<Self>(&scenario.before(args))?;
             options.scenario = scenario;
@@ -203,6 +206,7 @@ impl Options {
         Ok(())
     }
 
+    /// Computes the effective QoS levels, and turns a rate of 0 into no limit.
     fn derive(&mut self, matches: &ArgMatches) {
         // Of `--qos` and `--pub-qos` or `--sub-qos`, the later one wins.
         let effective_qos = |id, specific: Option<u8>| match specific {
@@ -275,7 +279,7 @@ impl Options {
 
     /// Refuses an option that the user gave and that has no effect on this run.
     fn check_unused(&self, given: &[String]) -> Result<(), BenchError> {
-        const ALWAYS: &str =
+        const COMMON_OPTIONS: &str =
             "scenario connect tls ca-file user password version name pid data-dir json quiet";
         let used = match self.scenario.kind {
             Kind::Flow if self.offline => {
@@ -296,7 +300,7 @@ impl Options {
             if name == "window" && self.publish_qos == 0 {
                 return refuse("--window has no effect with QoS 0; add --qos 1 or --qos 2");
             }
-            if !listed(ALWAYS, name) && !listed(used, name) {
+            if !listed(COMMON_OPTIONS, name) && !listed(used, name) {
                 let scenario = self.scenario.name;
                 return refuse(format!("--{name} has no effect in scenario {scenario}"));
             }

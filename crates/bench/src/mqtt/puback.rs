@@ -30,6 +30,7 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
 fn run(options: &Options, names: &Names, label: &str) -> Result<Row, BenchError> {
     let messages = options.common.message_count.unwrap_or(1);
     let (links, _) = flow::publishers(options, names, Payload::Message)?;
+    // No deliveries are expected, so the backlog limit of 1 has no effect.
     let mut engine = MqttEngine::new(links, 0, 1)?;
     let mut progress = Progress::new(label, options.common.quiet);
     let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;

@@ -1,8 +1,8 @@
 //! An MQTT publisher, which writes pre-encoded messages within its window, rate and backlog limits.
 //!
-//! The *template* holds as many copies of the message as fit into 64 KiB. A *run* is a range of the
-//! template that is sent at once, after its packet identifiers, topic numbers and timestamps have
-//! been filled in.
+//! The *template* holds as many copies of the message as fit into 64 KiB. A *batch* is a range of
+//! the template that is sent at once, after its packet identifiers, topic numbers and timestamps
+//! have been filled in.
 
 use super::in_flight::InFlight;
 use super::names::{NUMBER_BYTES, number_bytes};
@@ -69,7 +69,7 @@ impl Publisher {
         }
     }
 
-    /// Whether its messages are acknowledged.
+    /// Whether the broker acknowledges this publisher's messages, as it does with QoS 1 and 2.
     pub(crate) fn confirms(&self) -> bool {
         self.id_at.is_some()
     }
@@ -79,8 +79,9 @@ impl Publisher {
         self.in_flight.outstanding()
     }
 
-    /// Returns how many messages the next run may have. `room` is what the backlog limit allows.
-    pub(crate) fn allowed(&self, now: u64, room: u64) -> u64 {
+    /// Returns how many messages the next batch may have. `backlog_allowance` is what the backlog
+    /// limit allows.
+    pub(crate) fn allowed(&self, now: u64, backlog_allowance: u64) -> u64 {
         let copies = count(self.template.len() / self.message_bytes);
         let window = if self.confirms() {
             self.in_flight.free()
@@ -88,10 +89,10 @@ impl Publisher {
             copies
         };
         let limit = self.limits.allowed(self.submitted, now);
-        copies.min(window).min(limit).min(room)
+        copies.min(window).min(limit).min(backlog_allowance)
     }
 
-    /// Returns when the rate allows the next message, as a time since the epoch.
+    /// Returns when the rate allows the next message, as a time since the start of the benchmark.
     pub(crate) fn next_due(&self) -> Option<Duration> {
         self.limits.next_due(self.submitted)
     }
@@ -99,8 +100,8 @@ impl Publisher {
     /// Prepares the next `messages` messages, counts them as sent, and returns their range in the
     /// template.
     pub(crate) fn begin(&mut self, messages: u64, now: u64) -> Range<usize> {
-        let run = 0..length(messages) * self.message_bytes;
-        let part = self.template.get_mut(run.clone()).unwrap_or_default();
+        let batch = 0..length(messages) * self.message_bytes;
+        let part = self.template.get_mut(batch.clone()).unwrap_or_default();
         let id_at = self.id_at;
         let number_at = self.number_at;
         let stamp_at = self.stamp_at;
@@ -121,17 +122,17 @@ impl Publisher {
         } else {
             self.submitted += messages;
         }
-        run
+        batch
     }
 
-    pub(crate) fn bytes(&self, run: Range<usize>) -> &[u8] {
-        self.template.get(run).unwrap_or_default()
+    pub(crate) fn bytes(&self, batch: Range<usize>) -> &[u8] {
+        self.template.get(batch).unwrap_or_default()
     }
 
-    /// Returns the bytes that complete a partly written message. `run` is the unwritten range.
-    pub(crate) fn rest_of_message(&self, run: Range<usize>) -> &[u8] {
-        let end = run.start.next_multiple_of(self.message_bytes);
-        self.bytes(run.start..end.min(run.end))
+    /// Returns the bytes that complete a partly written message. `batch` is the unwritten range.
+    pub(crate) fn rest_of_message(&self, batch: Range<usize>) -> &[u8] {
+        let end = batch.start.next_multiple_of(self.message_bytes);
+        self.bytes(batch.start..end.min(batch.end))
     }
 
     /// Handles a packet from the broker, and appends any reply to `output`.
@@ -160,6 +161,7 @@ impl Publisher {
         } else {
             tally.confirmed += 1;
         }
+        // With timestamps, the subscriber records the latency instead.
         if self.stamp_at.is_none() {
             tally.latency.record(now.saturating_sub(sent), 1);
         }
@@ -205,10 +207,10 @@ mod tests {
         let mut publisher = publisher(1, 2, limits);
         assert_eq!(publisher.allowed(0, 100), 3);
         assert_eq!(publisher.allowed(0, 2), 2);
-        let run = publisher.begin(3, 77);
+        let batch = publisher.begin(3, 77);
         let topic = |number| format!("bench/x/000/000/00{number}");
         assert_eq!(
-            messages(publisher.bytes(run)),
+            messages(publisher.bytes(batch)),
             [(1, topic(0), 77), (2, topic(1), 77), (3, topic(0), 77)]
         );
         assert_eq!(publisher.allowed(0, 100), 0);
@@ -219,8 +221,8 @@ mod tests {
             .handle(ack(&[0x40, 2, 0, 2]), 99, &mut output, &mut tally)
             .unwrap();
         assert_eq!((tally.confirmed, publisher.outstanding()), (1, 2));
-        let run = publisher.begin(1, 100);
-        assert_eq!(messages(publisher.bytes(run)), [(2, topic(1), 100)]);
+        let batch = publisher.begin(1, 100);
+        assert_eq!(messages(publisher.bytes(batch)), [(2, topic(1), 100)]);
         assert!(output.is_empty());
     }
 

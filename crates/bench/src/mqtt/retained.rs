@@ -37,6 +37,7 @@ pub(super) fn measure(options: &Options, then: AfterStore) -> Result<Vec<Row>, B
 fn publish(options: &Options, names: &Names, payload: Payload) -> Result<Row, BenchError> {
     let total = options.retained_count;
     let (links, window) = flow::publishers(options, names, payload)?;
+    // No deliveries are expected, so the backlog limit of 1 has no effect.
     let mut engine = MqttEngine::new(links, 0, 1)?;
     let label = if payload == Payload::Clear {
         "clear"
@@ -81,6 +82,7 @@ fn read(options: &Options, names: &Names) -> Result<Row, BenchError> {
     link.role = flow::subscriber(options);
     // The SUBACK is not awaited, because retained messages may arrive before it.
     link.queue_subscribe(&names.all(), options.subscribe_qos);
+    // Each message is delivered once. The backlog limit has no effect without publishers.
     let mut engine = MqttEngine::new(vec![link], 1, 1)?;
     engine.drain(options.retained_count, IDLE_TIMEOUT, &mut progress)?;
     let reading = meter.stop()?;

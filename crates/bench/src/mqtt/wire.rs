@@ -104,7 +104,8 @@ impl<'a> Packet<'a> {
     }
 }
 
-/// The payload behind the properties of a PUBLISH.
+/// Returns the payload of a PUBLISH. `rest` is what follows the packet identifier, which in MQTT
+/// 5.0 begins with the properties.
 pub(crate) fn payload(rest: &[u8], version: Version) -> Result<&[u8], BenchError> {
     if version == Version::V311 {
         return Ok(rest);
@@ -188,7 +189,7 @@ pub(crate) struct Connack {
     /// The reason code, which is 0 for success.
     pub(crate) code: u8,
     pub(crate) session_present: bool,
-    /// Publishes that may be unacknowledged.
+    /// The broker's Receive Maximum, which limits the number of unacknowledged publishes.
     pub(crate) receive_max: u16,
     pub(crate) qos_max: u8,
 }
@@ -321,6 +322,8 @@ pub(crate) struct Publish<'a> {
 }
 
 impl Publish<'_> {
+    /// Appends the packet with a packet identifier of 0, no properties, and a payload of filler
+    /// bytes.
     pub(crate) fn put(self, out: &mut Vec<u8>) {
         let first = first::PUBLISH | self.qos << 1 | u8::from(self.retain);
         put_packet(out, first, |body| {
@@ -379,13 +382,15 @@ pub(crate) fn put_subscribe<'a>(
     });
 }
 
-/// Appends an acknowledgement, or a PUBREL.
+/// Appends a PUBACK, PUBREC, PUBREL or PUBCOMP. `first` is the packet's first byte.
 #[inline]
 pub(crate) fn put_ack(out: &mut Vec<u8>, first: u8, id: u16) {
     let [high, low] = id.to_be_bytes();
     out.extend_from_slice(&[first, 2, high, low]);
 }
 
+/// Appends a packet: its first byte, its remaining length as a variable byte integer, and the body
+/// that `fill` writes.
 fn put_packet(out: &mut Vec<u8>, first: u8, fill: impl FnOnce(&mut Vec<u8>)) {
     let mut body = Vec::new();
     fill(&mut body);

@@ -30,6 +30,8 @@ impl Options {
                 "too many queues for one consumer each; set --consumers to {LINKS_MAX} or less"
             ));
         }
+        // A consumer could never complete a batch that exceeds its prefetch count. A prefetch count
+        // of 0 means no limit.
         if let Acks::Every(batch) = self.acks
             && (1..batch).contains(&u64::from(self.prefetch_count))
         {
@@ -72,6 +74,8 @@ impl Options {
         if self.exchange.copies() && queues > 10_000 {
             return refuse("a message can go to at most 10000 queues; lower --queues");
         }
+        // A publisher cycles through 256 expirations with one queue each, so further queues would
+        // get no messages.
         if self.expiration.is_some() && queues > 256 {
             return refuse("--expiration needs --queues 256 or fewer");
         }
@@ -155,7 +159,8 @@ impl Options {
     }
 }
 
-/// The options of the scenarios that use only a few.
+/// Returns the space-separated names of the options that a kind of scenario uses, or `None` if it
+/// uses nearly all of them.
 fn only_options(kind: Kind) -> Option<&'static str> {
     Some(match kind {
         Kind::Flow | Kind::Backlog(_) => return None,

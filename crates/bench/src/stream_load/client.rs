@@ -92,7 +92,7 @@ impl Client {
         self.0.write(&frame)
     }
 
-    /// Sends a request and waits for its success.
+    /// Sends a request and waits for a successful response. `what` names the request in errors.
     pub(super) fn call(&mut self, request: Frame, what: &'static str) -> Result<(), BenchError> {
         self.send(request)?;
         loop {
@@ -109,10 +109,12 @@ impl Client {
     /// Reads the next frame, and returns its key and content. A `Close` frame is an error.
     pub(super) fn next(&mut self, awaited: &str) -> Result<(u16, &[u8]), BenchError> {
         let size = self.0.read_size(awaited)?;
+        // A frame begins with its key and version, of two bytes each.
         let [high, low, _, _, content @ ..] = self.0.read(size, awaited)? else {
             return Err(BenchError::Malformed("a frame without a key"));
         };
         match (u16::from_be_bytes([*high, *low]), content) {
+            // The content is a correlation ID, a code, and a reason with its two-byte length.
             (key::CLOSE, [_, _, _, _, high, low, _, _, text @ ..]) => Err(BenchError::Closed {
                 code: u16::from_be_bytes([*high, *low]),
                 text: String::from_utf8_lossy(text).into_owned(),

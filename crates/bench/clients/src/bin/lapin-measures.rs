@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 
 /// The most unconfirmed messages on a connection. Few clients allow more.
 const WINDOW: usize = 1000;
-/// Messages published and not delivered yet.
+/// The maximum number of messages that may be published but not yet delivered.
 const BACKLOG: usize = 10_000;
 const BODY: [u8; 100] = [b'm'; 100];
 const TRANSIENT: u8 = 1;
@@ -31,6 +31,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 struct Load {
     uri: String,
+    /// The duration of each measurement.
     time: Duration,
     queue_type: Option<String>,
     queue: ShortString,
@@ -103,7 +104,7 @@ impl Load {
         Ok(())
     }
 
-    async fn confirming(&self) -> Result<Channel, Failure> {
+    async fn open_confirm_channel(&self) -> Result<Channel, Failure> {
         let channel = self.channel().await?;
         channel
             .confirm_select(ConfirmSelectOptions::default())
@@ -131,7 +132,7 @@ impl Load {
     async fn confirm_rate(self: Arc<Self>, connections: u32, mode: u8) -> Result<f64, Failure> {
         let mut channels = Vec::new();
         for _ in 0..connections {
-            channels.push(self.confirming().await?);
+            channels.push(self.open_confirm_channel().await?);
         }
         let start = Instant::now();
         let tasks: Vec<_> = channels
@@ -145,6 +146,8 @@ impl Load {
         Ok(f64::from(confirmed) / start.elapsed().as_secs_f64())
     }
 
+    /// Publishes with at most [`WINDOW`] unconfirmed messages until the time is up. Returns the
+    /// number of confirmed messages.
     async fn pipeline(
         self: Arc<Self>,
         channel: Channel,
@@ -169,11 +172,12 @@ impl Load {
 
     /// Measures the median time in µs from the publish of one persistent message to its confirm.
     async fn confirm_p50(&self) -> Result<f64, Failure> {
-        let channel = self.confirming().await?;
+        let channel = self.open_confirm_channel().await?;
         let start = Instant::now();
         let mut times = Vec::new();
         while start.elapsed() < self.time {
             let sent = Instant::now();
+            // The first wait is for the send, and the second for the confirm.
             acknowledged(self.publish(&channel, PERSISTENT).await?.await?)?;
             times.push(sent.elapsed());
         }
@@ -215,7 +219,7 @@ impl Load {
         median_micros(times)
     }
 
-    /// Delivered messages per second, published on one connection and consumed on another.
+    /// Measures delivered messages per second, published on one connection and consumed on another.
     async fn end_to_end_rate(self: &Arc<Self>) -> Result<f64, Failure> {
         let mut consumer = self.consumer().await?;
         let channel = self.channel().await?;
@@ -224,6 +228,7 @@ impl Load {
         let publisher_permits = permits.clone();
         let publisher = tokio::spawn(async move {
             while let Ok(permit) = publisher_permits.acquire().await {
+                // The consumer returns this permit when the message is delivered.
                 permit.forget();
                 let _unconfirmed = load.publish(&channel, TRANSIENT).await?;
             }
@@ -248,6 +253,7 @@ impl Load {
     }
 }
 
+/// Returns a count of 1 for an ack, and an error for anything else.
 fn acknowledged(confirmation: Confirmation) -> Result<u32, Failure> {
     match confirmation {
         Confirmation::Ack(_) => Ok(1),
