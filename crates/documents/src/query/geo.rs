@@ -54,7 +54,7 @@ pub(super) struct Near {
 }
 
 impl Point {
-    /// Reads a point from `[lon, lat]`, a GeoJSON point, or an object with `lon` and `lat`.
+    /// Reads a point from `[lon, lat]`, a `GeoJSON` point, or an object with `lon` and `lat`.
     fn of(value: &Value) -> Option<Self> {
         Self::of_pair(value)
             .or_else(|| Self::of_geojson(value))

@@ -71,7 +71,7 @@ impl Polygon {
         })
     }
 
-    /// Parses the rings of one GeoJSON polygon and projects them. Returns `None` if they are
+    /// Parses the rings of one polygon and projects them. Returns `None` if they are
     /// invalid or do not fit in one hemisphere.
     fn spherical(rings: &Value) -> Option<Self> {
         let rings: Vec<_> = rings

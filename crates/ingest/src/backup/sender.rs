@@ -235,7 +235,7 @@ impl<'a> Sender<'a> {
         let catalog = node.catalog.read();
         let replicas = catalog.groups.iter().filter_map(|([name], group)| {
             Some(Vhost {
-                // Any index serves to find the local replica's shard, so 0 is used.
+                // Fact 0 always counts as applied, so this finds the shard of any local replica.
                 id: cluster.engine().locate(GroupId(group.id), 0)?.shard,
                 name: name.clone(),
             })
