@@ -164,7 +164,7 @@ pub(crate) async fn maintain(node: Arc<Node>) {
         // A review may wait for a quorum, which must not delay the limits.
         if !shards.is_empty() && reviewing.as_ref().is_none_or(JoinHandle::is_finished) {
             let node = Arc::clone(&node);
-            // The guard makes a manual clock wait for this background work.
+            // The guard lets a test wait for this background work.
             let round = node.clock.begin_round();
             reviewing = Some(tokio::task::spawn_blocking(move || {
                 review_all(&node);

@@ -24,7 +24,7 @@ pub fn queues(shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
     in_pages(shard, Shard::view_queues)
 }
 
-/// Returns a short summary of each queue.
+/// Returns the first entry and the dead-letter settings of each queue.
 pub(crate) fn heads(shard: &ShardDriver) -> impl Iterator<Item = menzil_core::QueueHead> {
     in_pages(shard, Shard::view_heads)
 }

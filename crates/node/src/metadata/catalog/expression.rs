@@ -95,7 +95,7 @@ impl Expression {
                 Some(value) if !has_wildcard(value) => hex_escaped(value),
                 _ => NEVER_MATCHES.to_owned(),
             };
-            text = replaced(&text, variable, &format!("(?:{literal})"));
+            text = replace_variable(&text, variable, &format!("(?:{literal})"));
         }
         Self {
             text,
@@ -119,7 +119,7 @@ fn not_logged() -> Arc<Once> {
 }
 
 /// Replaces a variable by a group. Between `\Q` and `\E`, the quotation is closed around it.
-fn replaced(text: &str, variable: &str, group: &str) -> String {
+fn replace_variable(text: &str, variable: &str, group: &str) -> String {
     let mut parts = text.split(variable);
     let mut result = parts.next().unwrap_or_default().to_owned();
     for part in parts {

@@ -37,7 +37,7 @@ fn check(watermarks: &mut Watermarks, node: &Node) {
         .saturating_add(node.settings.segment_bytes.0)
         .saturating_mul(2);
     let alarm_bytes = (!alarms.is_raised(Alarm::Memory)).then_some(memory_limit);
-    // The heap is trimmed down to the level at which throttling would end.
+    // The heap is trimmed while memory use is above the level at which throttling would end.
     let memory_used = watermarks
         .trimmer
         .resident_bytes(memory_near - margin_while_raised(memory_near), alarm_bytes);

@@ -81,6 +81,8 @@ impl CommitMarks {
         }
     }
 
+    /// Returns the barrier that delays replies until this node has proved that it still leads. A
+    /// single node needs none.
     #[inline]
     pub(crate) fn barrier(&self) -> Barrier {
         self.leadership()
