@@ -1,5 +1,10 @@
 //! In a cluster, brings each request to the nodes that can answer it.
 //!
+//! The module `forward` sends a request to another node, `here` runs it on the node that leads its
+//! virtual hosts, and `gather` collects the responses of several nodes. The catalog is the store of
+//! users, permissions, virtual hosts and parameters. Every node has a copy of it. A live stream is
+//! a response that repeats some requests and sends their results to the console.
+//!
 //! ```text
 //! client ─► dispatch ─► the handler, for the catalog and for this node
 //!              ├──────► forward ─► here ─► the handler, on a virtual host's leader
@@ -53,11 +58,13 @@ pub(crate) fn around(admin: &Admin, handlers: Router) -> Router {
         admin: admin.clone(),
         handlers,
     };
+    // Register the services that answer forwarded requests and permission checks of other nodes.
     forward::serve(&dispatcher, cluster);
     super::delegate::serve(admin, cluster);
     Router::new().fallback(dispatch).with_state(dispatcher)
 }
 
+/// Decides which nodes answer a request, and holds this node's own handlers.
 #[derive(Clone)]
 struct Dispatcher {
     admin: Admin,
@@ -69,8 +76,10 @@ async fn dispatch(State(dispatcher): State<Dispatcher>, request: Request) -> Rep
     dispatcher.check_catalog(&parts).await?;
     let (rule, name) = rule::classify(&parts.method, &parts.uri);
     if rule != Rule::Local {
+        // This authenticates the request, and stores the caller in its extensions.
         Caller::from_request_parts(&mut parts, &dispatcher.admin).await?;
-        // The node that answers may run an earlier release, or may not be sent the body.
+        // The route's checks run here as well, because the node that answers may run an earlier
+        // release, or may not be sent the body.
         if let Some(route) = Route::find(&parts.method, parts.uri.path()) {
             body = route.admit(&dispatcher.admin, &mut parts, body).await?;
         }
@@ -87,6 +96,8 @@ async fn dispatch(State(dispatcher): State<Dispatcher>, request: Request) -> Rep
     }
 }
 
+/// Sends a request to the node with this name. The local handler answers if the name is unknown or
+/// is that of this node.
 async fn to_node(dispatcher: &Dispatcher, name: &str, mut parts: Parts, body: Content) -> Reply {
     let cluster = dispatcher.cluster()?;
     let Some(other) = cluster
@@ -101,6 +112,7 @@ async fn to_node(dispatcher: &Dispatcher, name: &str, mut parts: Parts, body: Co
     if matches("/api/nodes/{node}/maintenance", parts.uri.path()) {
         parts.uri = Uri::from_static("/api/maintenance");
     }
+    // The list of virtual hosts is empty, because the node need not lead any.
     dispatcher
         .ask(other.id, &[], &parts, &mut Some(body))
         .await
@@ -113,6 +125,7 @@ async fn to_leader(dispatcher: &Dispatcher, vhost: &str, parts: Parts, body: Con
     let cluster = dispatcher.cluster()?;
     let deadline = Instant::now() + wait_timeout(&parts);
     if vhost.len() > Name::BYTES_MAX {
+        // No virtual host has such a name, so the local handler reports the error.
         return Ok(dispatcher.call(parts, body).await);
     }
     let vhosts = [Name::cut(vhost.as_bytes())];
@@ -127,9 +140,11 @@ async fn to_leader(dispatcher: &Dispatcher, vhost: &str, parts: Parts, body: Con
             leader => leader?,
         };
         if let Some(mut response) = dispatcher.ask(leader, &vhosts, &parts, &mut body).await {
+            // Count the leader's processor time towards the live stream that asked, if any.
             here::charge_for(response.headers_mut());
             return Ok(response);
         }
+        // The body is gone once the request was sent. A change may then have been applied.
         if body.is_none() && !parts.method.is_safe() {
             return Err(NotLeader.into());
         }
@@ -181,6 +196,7 @@ impl Dispatcher {
         cluster.ok_or_else(|| ApiError::internal("this node is not in a cluster"))
     }
 
+    /// Runs the request with this node's handlers.
     async fn call(&self, parts: Parts, body: Content) -> Response {
         let mut handlers = self.handlers.clone();
         let Ok(response) = handlers.call(Request::from_parts(parts, body)).await;
@@ -214,7 +230,8 @@ impl Dispatcher {
         (response.status() != here::DEPOSED).then_some(response)
     }
 
-    /// Fails with 503 if this node may have missed the deletion of a user or a permission.
+    /// Fails with 503 if this node may have missed the deletion of a user or a permission. The
+    /// check does not apply to the control socket (the owner) or to diagnostic routes.
     async fn check_catalog(&self, parts: &Parts) -> Result<(), ApiError> {
         let is_owner = matches!(parts.extensions.get(), Some(Peer::Owner))
             || caller_of(parts).is_ok_and(|caller| caller.identity.is_owner);

@@ -1,5 +1,8 @@
 //! Reads messages that wait outside of queues: delayed messages, and those of an MQTT session.
 //!
+//! Both kinds of backlog are stored in internal queues, which are read with a cursor. The extractor
+//! `Change` holds the caller and the shard, which is the state of the path's virtual host.
+//!
 //! A caller sees only the messages that it could also receive. Conditions apply after that check,
 //! so a search reveals nothing about the others.
 
@@ -38,16 +41,17 @@ struct BacklogPage {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct BacklogMessage {
     id: String,
-    /// Of a delayed message.
+    /// When the message is due. Only a delayed message has this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     due_at: Option<String>,
-    /// Of a session's message.
+    /// The MQTT topic. Only a session's message has this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     topic: Option<String>,
     /// The QoS with which the session receives it.
     #[serde(skip_serializing_if = "Option::is_none")]
     qos: Option<u8>,
-    /// A session has sent it without an acknowledgement, or it is due and a queue refused it.
+    /// Whether a session has sent the message without an acknowledgement, or a queue has refused it
+    /// when it was due.
     attempted: bool,
     #[serde(flatten)]
     message: QueueMessage,
@@ -92,6 +96,7 @@ pub(crate) async fn delayed(
     let store = change.shard.inspect(|shard| {
         let exchange = shard.topology().view_exchange(name.as_bytes())?;
         let store = QueueId::store_of(exchange.definition.id, StorePurpose::Delay);
+        // The internal queue exists only if the exchange delays messages.
         shard.next_arrival(store).map(|_| store)
     });
     let store = store.ok_or_else(|| missing_object("delayed exchange", name.as_bytes(), &vhost))?;
@@ -130,6 +135,7 @@ pub(crate) async fn of_session(
             session_access(&change.node, &change.caller, Tag::Monitoring)(session)
         })
         .ok_or_else(|| missing_object("MQTT session", id, &text(&change.shard.name)))?;
+    // Permissions refer to a session by RabbitMQ's two queue names. Either is sufficient.
     let [qos1, qos0] = [1, 0].map(|qos| format!("mqtt-subscription-{client_id}qos{qos}"));
     let may_read = change
         .may(Subject::Queue(qos1.as_bytes(), Right::Read))
@@ -156,6 +162,7 @@ fn respond(page: &BacklogPage) -> Reply {
     ok_with_payloads(page, page.messages.iter().map(|item| &item.message.payload))
 }
 
+/// Returns a cursor at the first ready message of a queue, which loads whole bodies.
 pub(super) fn cursor_of(change: &Change, queue: QueueId) -> Cursor {
     Cursor {
         node: Arc::clone(&change.node),
@@ -206,6 +213,7 @@ fn page(
                 Ok(false) => page.withheld += 1,
                 Err(error) => failure = Some(error),
             }
+            // Continue until the page is full. Each of the two scans gets half of the size limit.
             failure.is_none() && found < count && bytes < MESSAGES_BYTES_MAX / 2
         });
         page.scanned += progress.scanned;
@@ -217,6 +225,7 @@ fn page(
     }
 
     page.messages.sort_by_key(|item| item.sequence);
+    // A message that changed its state between the two scans was found twice.
     page.messages.dedup_by_key(|item| item.sequence);
     // If more than `count` messages were found, the page ends with the last one that fits.
     if let Some([kept, _, ..]) = page.messages.get(count - 1..) {
@@ -235,6 +244,7 @@ fn backlog_message(
     format: Format,
 ) -> BacklogMessage {
     let sequence = entry.sequence().0;
+    // Only the entries of a session have a QoS, which distinguishes them from delayed messages.
     let qos = entry.qos();
     let due_at = || timestamp(cursor.shard.to_system_time(&cursor.node, entry.due_at()));
     BacklogMessage {

@@ -1,5 +1,8 @@
 //! `/api/exchanges/{vhost}/{name}/capture`: keeps an exchange's unroutable messages in a queue.
 //!
+//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! host.
+//!
 //! A capture is three ordinary objects with one name: a fanout exchange, a queue bound to it, and a
 //! layered policy that makes the exchange the alternate. The policy is set last and cleared first,
 //! so no message is sent to a capture that is incomplete.
@@ -23,11 +26,14 @@ use crate::http::request::fields::Short;
 use crate::http::request::read_request::text;
 use crate::policies;
 
+// The message TTL and the length limits of a capture's queue.
 const TTL_MS: i64 = 24 * 3600 * 1000;
 const MESSAGES_MAX: i64 = 100_000;
 const BYTES_MAX: i64 = 1 << 30;
-/// High enough that a policy which is added later does not usually displace the capture.
+/// The lowest priority of a capture's policy. It is high enough that a policy which is added later
+/// does not usually displace the capture.
 const PRIORITY_MIN: i64 = 1_000_000;
+const IS_OPERATOR_POLICY: bool = false;
 
 /// The capture of an exchange's unroutable messages.
 #[derive(Serialize)]
@@ -44,6 +50,7 @@ pub(crate) struct Capture {
 }
 
 impl Capture {
+    /// Derives the state of an exchange's capture from the current topology.
     pub(crate) fn of(shard: &Shard, exchange: &Name) -> Self {
         let name = capture_name(exchange);
         let topology = shard.topology();
@@ -51,7 +58,7 @@ impl Capture {
         let alternate = definition.and_then(|definition| topology.alternate_of(definition.id));
         let is_argument = definition
             .is_some_and(|definition| definition.arguments.find(b"alternate-exchange").is_some());
-        let exists =
+        let alternate_exists =
             alternate.is_some_and(|alternate| topology.exchange(alternate.as_bytes()).is_some());
         let queue = shard.view_queue(name.as_bytes());
         let is_reserved = ["amq.rabbitmq.", CAPTURE_PREFIX]
@@ -66,7 +73,7 @@ impl Capture {
             )
         } else if is_reserved {
             Some(format!("clients do not publish to exchange '{exchange}'"))
-        } else if exists && let Some(other) = other_alternate {
+        } else if alternate_exists && let Some(other) = other_alternate {
             Some(format!(
                 "exchange '{exchange}' already has the alternate exchange '{other}'; bind a queue \
                  to that exchange, or capture its unroutable messages"
@@ -80,6 +87,7 @@ impl Capture {
             None
         };
 
+        // A trial routing through the capture's fanout exchange shows whether it is bound.
         let is_bound = topology
             .probe(&name, &Name::empty(), None)
             .is_some_and(|probe| probe.is_routed);
@@ -124,9 +132,10 @@ pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>
         if !state().active {
             set_policy(&node, &shard, &exchange)?;
         }
+        // The new policy has no effect if another one outranks it, so the state is read again.
         let capture = state();
         if !capture.active {
-            policies::clear(&node, &shard, &capture.queue, false)?;
+            policies::clear(&node, &shard, &capture.queue, IS_OPERATOR_POLICY)?;
             return Err(ApiError::bad_request(format_args!(
                 "another policy of exchange '{exchange}' has the highest possible priority; lower it"
             )));
@@ -152,7 +161,12 @@ pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>)
     let checked_exchange = exchange.clone();
     blocking(move || {
         check_capture(&owner, &driver.name, &checked_exchange)?;
-        Ok(policies::clear(&node, &driver, &policy, false)?)
+        Ok(policies::clear(
+            &node,
+            &driver,
+            &policy,
+            IS_OPERATOR_POLICY,
+        )?)
     })
     .await?;
     set_creator(&change, &exchange, None).await?;
@@ -176,6 +190,8 @@ pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>)
     ok(&state())
 }
 
+/// Records the user who started a capture, so that the capture stops when that user loses a
+/// permission. `None` removes the record.
 async fn set_creator(
     change: &Change,
     exchange: &Name,
@@ -207,6 +223,7 @@ async fn execute_all(change: Change, requests: Vec<Request>) -> Result<(), ApiEr
     change.execute(work).await
 }
 
+/// Returns the requests that declare a capture's queue and exchange, and bind them.
 fn declarations(name: &Name) -> [Request; 3] {
     // A quorum queue's delivery limit would drop messages that several replays leave behind.
     let limits = TableBuilder::new()
@@ -224,6 +241,7 @@ fn declarations(name: &Name) -> [Request; 3] {
             auto_delete: false,
             nowait: false,
             arguments: limits.build(),
+            // Only a server-named queue needs randomness.
             entropy: 0,
         }),
         Request::ExchangeDeclare(ExchangeDeclare {
@@ -257,6 +275,7 @@ fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), A
         .into_iter()
         .find(|policy| !policy.is_operator && Some(&policy.name) == applied.as_ref());
     let priority = current.map_or(0, |policy| policy.priority.saturating_add(1));
+    // Build a regular expression that matches only the name of this exchange.
     let mut pattern = String::from("^");
     for character in text(exchange).chars() {
         if r"\.+*?()|[]{}^$".contains(character) {
@@ -271,6 +290,7 @@ fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), A
         priority: Some(json!(priority.max(PRIORITY_MIN))),
         definition: Some(json!({"alternate-exchange": name, "layered": true})),
     };
-    let set = policies::set(node, shard, &name, false, &parts)?;
+    let set = policies::set(node, shard, &name, IS_OPERATOR_POLICY, &parts)?;
+    // Only the conversion of validation errors is needed here, not the description.
     crate::http::objects::policies::described(shard, set).map(drop)
 }

@@ -1,4 +1,7 @@
 //! Finds the queues that hold dead letters, and groups a queue's dead letters by cause.
+//!
+//! A dead letter is a message with an `x-death` header. The head of a queue is its first ready
+//! message, and its sources are the queues whose dead-letter exchange routes to it.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -39,7 +42,8 @@ struct DeadLetterQueue {
 }
 
 impl DeadLetterQueue {
-    fn is_holding(&self) -> bool {
+    /// Returns whether the queue may hold dead letters, which is assumed if its head was not read.
+    fn may_hold_dead_letters(&self) -> bool {
         self.has_dead_letters != Some(false)
     }
 }
@@ -60,7 +64,7 @@ impl Listed for DeadLetterQueue {
             "messages_ready" => json!(self.messages_ready),
             "consumers" => json!(self.consumers),
             "sources" => json!(self.sources),
-            "is_holding" => json!(self.is_holding()),
+            "is_holding" => json!(self.may_hold_dead_letters()),
             _ => return None,
         })
     }
@@ -104,7 +108,7 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
         for shard in &request.shards {
             queues.extend(queues_of(&request.node, shard, &mut reads_left));
         }
-        queues.sort_by_key(|queue| Reverse((queue.is_holding(), queue.messages_ready)));
+        queues.sort_by_key(|queue| Reverse((queue.may_hold_dead_letters(), queue.messages_ready)));
         request.query.list(queues)
     };
     request.answer(move |request, _| work(request)).await
@@ -129,17 +133,22 @@ pub(crate) async fn groups(
     query: Query,
 ) -> Reply {
     let mut cursor = scan::open(&change, &name).await?;
+    // The cause is in the headers, so no bodies are loaded.
     cursor.body_bytes = 0;
     scan::read(cursor, move |cursor| {
         scan::seek(cursor, &query)?;
-        ok(&grouped(cursor))
+        ok(&group_by_cause(cursor))
     })
     .await
 }
 
+/// Returns the dead-letter queues of a virtual host, ordered by name. Each head that is read from
+/// disk decrements `reads_left`.
 fn queues_of(node: &Node, shard: &ShardDriver, reads_left: &mut usize) -> Vec<DeadLetterQueue> {
     let mut heads = peek::heads_with_sources(shard);
     heads.retain(|(queue, sources)| *sources > 0 || queue.head.is_some());
+    // Disk reads are limited, so the likeliest queues come first: those with sources, and then
+    // those without consumers.
     heads.sort_unstable_by_key(|(queue, sources)| (*sources == 0, queue.consumers > 0));
     let mut queues = Vec::new();
     for (queue, sources) in heads {
@@ -172,6 +181,7 @@ fn has_dead_letters(
     if let Some(message) = head.content() {
         return Some(LastDeath::of(message).is_some());
     }
+    // The message is not in memory. Read it from disk, with 0 bytes of its body.
     *reads_left = reads_left.checked_sub(1)?;
     let message = peek::read(node, shard, vec![head.clone()], 0)
         .pop()?
@@ -179,7 +189,8 @@ fn has_dead_letters(
     Some(LastDeath::of(&message).is_some())
 }
 
-fn grouped(cursor: &mut Cursor) -> DeadLetterGroups {
+/// Scans from the cursor, and counts the dead letters of each cause.
+fn group_by_cause(cursor: &mut Cursor) -> DeadLetterGroups {
     #[derive(Default)]
     struct Tally {
         count: u64,
@@ -188,6 +199,7 @@ fn grouped(cursor: &mut Cursor) -> DeadLetterGroups {
         from_clients: u64,
     }
     let mut tallies = BTreeMap::<DeadLetterCause, Tally>::new();
+    // The batch size is unlimited. The scan stops when the closure returns false.
     let progress = scan::walk(cursor, u64::MAX, |_, message| {
         if let Some(death) = LastDeath::of(message) {
             let tally = tallies.entry(DeadLetterCause::of(&death)).or_default();

@@ -1,5 +1,8 @@
 //! `/api/delays`: lists and cancels delayed messages.
 //!
+//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! host.
+//!
 //! A page is listed with the shard locked for one exchange at a time, and routing keys are read from
 //! the journal afterwards. A message that becomes due in between is listed without its key.
 
@@ -19,7 +22,8 @@ use crate::http::request::change::{Change, existing_shard, missing};
 use crate::http::request::read_request::{ReadRequest, text};
 use crate::http::response::list::Lazy;
 
-/// Messages per page. Messages that share an ID in several exchanges may exceed it.
+/// The maximum number of messages on a page. A page can exceed it to keep together the messages of
+/// several exchanges that share an ID.
 const LISTED_MAX: usize = 1000;
 
 /// The maximum number of messages in one cancel request.
@@ -70,9 +74,9 @@ struct DelayedMessage {
     due_at: String,
     due_in_ms: u64,
     exchange: String,
-    /// A string, because it has more digits than a JSON number can hold.
+    /// The message ID. It is a string, because it has more digits than a JSON number can hold.
     id: String,
-    /// It is due and waits for a full queue.
+    /// Whether the message is due and waits for a full queue.
     refused: bool,
     /// Null if the message is not in the journal.
     routing_key: Option<String>,
@@ -135,10 +139,10 @@ pub(crate) async fn list(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    let change = enter(node, caller, &vhost)?;
+    let change = open_vhost(node, caller, &vhost)?;
     let name = query.all("exchange").next();
     if let Some(name) = name {
-        check(&change, name, &[Right::Read]).await?;
+        require_any_right(&change, name, &[Right::Read]).await?;
     }
     let after = query.number("after")?.unwrap_or(0);
     let limit = query.number("limit")?;
@@ -150,7 +154,7 @@ pub(crate) async fn list(
     }
     blocking(move || {
         let user = restricted_user(&change);
-        ok(&page_of(
+        ok(&build_page(
             &change.node,
             &change.shard,
             user.as_ref(),
@@ -174,8 +178,8 @@ pub(crate) async fn cancel(
     Path((vhost, exchange)): Path<(String, String)>,
     Body(body): Body<Cancellation>,
 ) -> Reply {
-    let change = enter(node, caller, &vhost)?;
-    check(&change, &exchange, &[Right::Write, Right::Configure]).await?;
+    let change = open_vhost(node, caller, &vhost)?;
+    require_any_right(&change, &exchange, &[Right::Write, Right::Configure]).await?;
     let number = |id: &Value| id.as_u64().or_else(|| id.as_str()?.parse().ok());
     let ids: Option<Vec<u64>> = body.ids.iter().map(number).collect();
     let ids = ids.ok_or_else(|| ApiError::bad_request("ids: expected non-negative integers"))?;
@@ -201,7 +205,7 @@ struct RestrictedUser<'a> {
 impl RestrictedUser<'_> {
     /// Returns whether topic permissions allow the message. For a topic exchange, the result is
     /// false if the routing key cannot be read.
-    fn may(&self, entry: &DelayEntry, right: Right) -> Result<bool, ApiError> {
+    fn has_topic_right(&self, entry: &DelayEntry, right: Right) -> Result<bool, ApiError> {
         let shard = &self.change.shard;
         let exchange = entry.exchange.as_bytes();
         let kind = shard.inspect(|shard| Some(shard.topology().exchange(exchange)?.routes_as()));
@@ -230,6 +234,7 @@ impl RestrictedUser<'_> {
             ))
         })?;
         let mut cursor = cursor_of(self.change, queue);
+        // Only the routing key is needed, so the body is not loaded.
         cursor.body_bytes = 0;
         let message = [EntryState::Ready, EntryState::Unacknowledged]
             .into_iter()
@@ -264,9 +269,11 @@ fn check_keys(change: &Change, exchange: &str, ids: &[u64]) -> Result<Set<u64>, 
     read_keys(&change.node, shard, &mut listed);
     let mut permitted = Set::default();
     for entry in &listed {
-        if user.may(entry, Right::Write)? {
+        if user.has_topic_right(entry, Right::Write)? {
             permitted.insert(entry.delay.id.0);
         } else if DelayEntry::find(shard, &name, entry.delay.id.0).is_some() {
+            // The second lookup excludes a message whose key was unreadable only because the
+            // message has left the exchange meanwhile.
             return Err(ApiError::not_authorised(format_args!(
                 "nothing was cancelled: message {} needs the topic permission to write its \
                  routing key to exchange {exchange:?}",
@@ -277,8 +284,9 @@ fn check_keys(change: &Change, exchange: &str, ids: &[u64]) -> Result<Set<u64>, 
     Ok(permitted)
 }
 
-/// As the extractor of [`Change`], but an unknown virtual host is named in the error.
-fn enter(node: Arc<Node>, caller: Caller, vhost: &str) -> Result<Change, ApiError> {
+/// Checks the caller's access to a virtual host. Unlike the extractor of [`Change`], it names an
+/// unknown virtual host in the error.
+fn open_vhost(node: Arc<Node>, caller: Caller, vhost: &str) -> Result<Change, ApiError> {
     existing_shard(&node, vhost)?;
     let shard = caller.shard(&node, vhost)?;
     Ok(Change {
@@ -305,7 +313,11 @@ async fn has_any_right(
 }
 
 /// Fails with 401 unless the caller has one of the permissions.
-async fn check(change: &Change, exchange: &str, rights: &[Right]) -> Result<(), ApiError> {
+async fn require_any_right(
+    change: &Change,
+    exchange: &str,
+    rights: &[Right],
+) -> Result<(), ApiError> {
     if has_any_right(change, exchange.as_bytes(), rights).await? {
         return Ok(());
     }
@@ -316,6 +328,7 @@ async fn check(change: &Change, exchange: &str, rights: &[Right]) -> Result<(), 
     )))
 }
 
+/// A delayed message with its exchange. The routing key is `None` until [`read_keys`] has read it.
 struct DelayEntry {
     exchange: Name,
     delay: Delay,
@@ -323,6 +336,7 @@ struct DelayEntry {
 }
 
 impl DelayEntry {
+    /// Looks up a delayed message by listing the first one that follows the preceding ID.
     fn find(shard: &ShardDriver, exchange: &Name, id: u64) -> Option<Self> {
         let after = Sequence(id.checked_sub(1)?);
         let delay = shard.list_delays(exchange.as_bytes(), after, 1)?.pop()?;
@@ -334,6 +348,7 @@ impl DelayEntry {
     }
 }
 
+/// Returns a page of the delayed messages that follow the ID `after`, without permission checks.
 pub(crate) fn page(
     node: &Node,
     vhost: &str,
@@ -343,7 +358,7 @@ pub(crate) fn page(
 ) -> Result<DelayPage, ApiError> {
     let shard = &existing_shard(node, vhost)?;
     let exchanges = exchanges_of(shard, exchange)?;
-    page_of(node, shard, None, &exchanges, after, limit)
+    build_page(node, shard, None, &exchanges, after, limit)
 }
 
 /// Returns the delayed exchange with the given name, or all of them.
@@ -358,7 +373,9 @@ fn exchanges_of(shard: &ShardDriver, name: Option<&str>) -> Result<Vec<DelaySumm
     Ok(exchanges)
 }
 
-fn page_of(
+/// Merges the messages of `exchanges` into one page, ordered by ID. If `user` is given, the page
+/// omits the messages whose routing keys that user may not read.
+fn build_page(
     node: &Node,
     shard: &ShardDriver,
     user: Option<&RestrictedUser<'_>>,
@@ -396,7 +413,7 @@ fn page_of(
     let next = if has_more { listed.last() } else { None };
     let mut delays = Vec::new();
     for entry in &listed {
-        if user.map_or(Ok(true), |user| user.may(entry, Right::Read))? {
+        if user.map_or(Ok(true), |user| user.has_topic_right(entry, Right::Read))? {
             delays.push(delayed_message(node, shard, entry, now));
         }
     }
@@ -442,6 +459,7 @@ fn delayed_message(
 /// Fills in the routing keys from the journal, reading each record once.
 fn read_keys(node: &Node, shard: &ShardDriver, listed: &mut [DelayEntry]) {
     let mut by_record: Vec<&mut DelayEntry> = listed.iter_mut().collect();
+    // A message that is not in the journal has the index 0.
     by_record.retain(|entry| entry.delay.origin.index > 0);
     by_record.sort_by_key(|entry| entry.delay.origin.index);
     let mut indexes: Vec<_> = by_record
@@ -476,16 +494,17 @@ pub(crate) fn cancel_all(
     let shard = &existing_shard(node, vhost)?;
     check_count(ids)?;
     let exchange = name.as_bytes();
+    // Listing zero messages only tests whether the delayed exchange exists.
     if shard.list_delays(exchange, Sequence(0), 0).is_none() {
         return Err(no_exchange(name, vhost));
     }
     let mut cancelled = Vec::new();
     let mut absent = Vec::new();
     for chunk in ids.chunks(CANCELLED_AT_ONCE) {
-        let mut touched = FlushList::new();
+        let mut to_flush = FlushList::new();
         let mut batch = shard.batch(node);
         for id in chunk {
-            let is_cancelled = batch.cancel_delay(exchange, Sequence(*id), &mut touched);
+            let is_cancelled = batch.cancel_delay(exchange, Sequence(*id), &mut to_flush);
             let list = if is_cancelled {
                 &mut cancelled
             } else {
@@ -494,7 +513,7 @@ pub(crate) fn cancel_all(
             list.push(id.to_string());
         }
         drop(batch);
-        node.flush(&mut touched);
+        node.flush(&mut to_flush);
     }
     node.log.sync_blocking(&shard.marks)?;
     if !cancelled.is_empty() {

@@ -1,5 +1,9 @@
 //! Streams the messages of a queue or stream as lines of JSON.
 //!
+//! The export alternates between reading a chunk into memory and sending it. A chunk consists of
+//! runs, which are the batches of messages that one read of the queue returns. The extractor
+//! `Change` holds the caller and the shard, which is the state of the path's virtual host.
+//!
 //! Invariant: the response ends normally only if it is complete.
 
 use std::io;
@@ -37,28 +41,32 @@ const CHUNK_SCANNED_MAX: u64 = 10_000;
 struct Export {
     change: Change,
     name: Short,
+    /// Accounts for the memory of the chunk in the node's budget for responses.
     reader: Arc<Reader>,
     selection: Selection,
     /// How many more messages may be read; 0 at the end of the selection.
     remaining: u64,
+    /// Whether at least one run has been read.
     has_begun: bool,
     chunk: Answer,
     /// Whether a last line reports the messages that could not be examined.
     reports_missing: bool,
     /// How many of the messages that were ready at the start have not been examined.
     unexamined: u64,
+    /// The queue's [`destroyed_count`] when the export began.
     destroyed_at_start: u64,
 }
 
-/// The response's body.
+/// The body of the response, as a state machine that sends one chunk and then reads the next.
 enum Lines {
     Sending(Box<Export>),
     Reading(Pin<Box<dyn Future<Output = io::Result<Box<Export>>> + Send>>),
     Ended,
 }
 
-/// A line whose payload is encoded later.
+/// One exported message. Its payload is encoded only while the response is sent.
 struct Line<'a> {
+    /// Menzil's own metadata about the message, such as its durability.
     mark: Mark,
     head: MessageLine<'a>,
     payload: Payload,
@@ -128,7 +136,8 @@ pub(crate) async fn export(
 }
 
 impl Export {
-    /// Reads a chunk in a turn. It fails unless the caller may still read the queue.
+    /// Waits until the memory budget allows loading messages, and reads the next chunk. Fails if
+    /// the caller may no longer read the queue.
     async fn with_next_chunk(mut self: Box<Self>) -> Result<Box<Self>, ApiError> {
         self.chunk = Answer::default();
         self.reader.take_turn().await?;
@@ -138,6 +147,7 @@ impl Export {
             .map_err(ApiError::internal)??;
         export.reader.keep(export.chunk.memory_bytes());
         let change = &export.change;
+        // The chunk must reveal no message whose publish is not committed.
         change.node.log.sync(&change.shard.marks).await?;
         change.caller.revalidate(&change.node)?;
         selection::check_may_read(change, &export.name).await?;
@@ -197,6 +207,7 @@ impl Export {
                 .shard
                 .inspect(|shard| shard.view_queue_by_id(id));
             let missing = self.unexamined;
+            // If the queue was deleted, all missing messages count as destroyed.
             let destroyed = queue
                 .as_ref()
                 .map_or(u64::MAX, destroyed_count)
@@ -242,6 +253,7 @@ impl Export {
                 exchange: message.exchange(),
                 routing_key: message.routing_key(),
                 properties: Properties::of_stored(message.properties()),
+                // The body is written from `payload` instead.
                 body: &[],
             },
             payload: Payload::compact(message),

@@ -1,4 +1,8 @@
 //! Imports the lines of an export into a queue.
+//!
+//! Each line is one message as JSON. The body is read, parsed and stored in batches. A long import
+//! can span several requests, which pass on their progress as `import_position`. The extractor
+//! `Change` holds the caller and the shard, which is the state of the path's virtual host.
 
 mod position;
 mod result;
@@ -23,7 +27,7 @@ use crate::http::request::fields::Short;
 use crate::http::response::error::HadNoEffect;
 use crate::message_lines;
 
-/// The largest integer that every JSON parser reads exactly.
+/// The limit of `first_line`, which is the largest integer that every JSON parser reads exactly.
 const FIRST_LINE_MAX: u64 = 1 << 53;
 
 /// Turns the lines of one request into publishes.
@@ -31,6 +35,7 @@ const FIRST_LINE_MAX: u64 = 1 << 53;
 struct Parser {
     node: Arc<Node>,
     queue: Name,
+    /// The client's ID for this import, by which repeated lines are recognized.
     import_id: Option<u64>,
     first_line: u64,
 }
@@ -73,6 +78,7 @@ pub(crate) async fn import_messages(
     let allows_discard = query.condition("allow_discard")?;
     let mut upload = Upload::new(&change, request.into_body());
     let mut result = resume(&change, &query, queue, parser.first_line)?;
+    // A random ID tells the destination which messages belong to this request.
     let action = (entropy() >> u64::BITS) as u64;
     let mut number = parser.first_line;
     loop {
@@ -137,6 +143,7 @@ fn resume(
 fn respond(result: &MessagesImported) -> Reply {
     let mut response = ok(result)?;
     if result.affected == 0 {
+        // This marker tells the audit trail that the request changed nothing.
         response.extensions_mut().insert(HadNoEffect);
     }
     Ok(response)
@@ -155,6 +162,7 @@ fn with_progress(error: ApiError, stored: u64, line: u64) -> ApiError {
     ApiError::unavailable(reason).after_acting()
 }
 
+/// Checks for write permission on the default exchange, and returns the destination queue.
 async fn check_destination(change: &Change, name: &Short) -> Result<QueueId, ApiError> {
     let may_write = change.may(Subject::exchange(b"", Right::Write)).await?;
     allowed(
@@ -176,6 +184,7 @@ async fn store(
     mut result: MessagesImported,
 ) -> Result<MessagesImported, ApiError> {
     let work = move |mut client: Client| async move {
+        // The client counts its waits for the destination here, across the lines of the batch.
         let mut waits = 0;
         for (number, publish) in lines {
             if result.has_stopped() {
@@ -256,8 +265,9 @@ impl Parser {
     }
 }
 
-/// Returns an upper bound of a message's stored size. The import header is larger than the envelope
-/// and the metadata that are stored from it.
+/// Returns an upper bound of a message's stored size. The exchange, routing key and metadata need
+/// not be added, because the properties carry them in a header that is larger than their stored
+/// form.
 fn stored_bytes_max(publish: &Publish) -> u64 {
     publish
         .body

@@ -14,10 +14,12 @@ use crate::http::prelude::*;
 /// The maximum number of conditions on headers and properties in one filter.
 const FIELDS_MAX: usize = 16;
 
-/// A message matches if it meets all conditions.
+/// The conditions of a search. A message matches if it meets all of them.
 pub(crate) struct Filter {
+    /// A topic pattern, such as `order.*`, that the routing key must match.
     key: Option<String>,
     fields: Vec<FieldCondition>,
+    /// Text that the body must contain.
     body: Option<String>,
     size: RangeInclusive<u64>,
     cause: Option<DeadLetterCause>,
@@ -57,6 +59,7 @@ impl FieldCondition {
 }
 
 impl Filter {
+    /// Parses the conditions from the query options of a request.
     pub(crate) fn of(query: &Query) -> Result<Self, ApiError> {
         let mut fields = Vec::new();
         for (option, parent) in [("header", "/headers"), ("property", "")] {
@@ -105,7 +108,8 @@ impl Filter {
         }
     }
 
-    /// Returns whether a delivery can change the result of [`Filter::matches`].
+    /// Returns whether a condition refers to a header that counts deliveries. A delivery of a
+    /// message can then change the result of [`Filter::matches`].
     pub(crate) fn reads_delivery_counts(&self) -> bool {
         self.fields.iter().any(|field| {
             matches!(
@@ -115,18 +119,24 @@ impl Filter {
         })
     }
 
-    /// Returns whether a message meets all conditions. `counted`, if given, is the message's
+    /// Returns whether a message meets all conditions. `properties_with_counts`, if given, is the message's
     /// properties with its delivery counts added.
-    pub(crate) fn matches(&self, message: &Message, counted: Option<&[u8]>, size: u64) -> bool {
+    pub(crate) fn matches(
+        &self,
+        message: &Message,
+        properties_with_counts: Option<&[u8]>,
+        size: u64,
+    ) -> bool {
         let has_cause = |cause: &DeadLetterCause| {
             LastDeath::of(message).is_some_and(|death| DeadLetterCause::of(&death) == *cause)
         };
-        let has_key = |pattern: &String| is_match(pattern.as_bytes(), message.routing_key());
+        let has_key =
+            |pattern: &String| matches_topic_pattern(pattern.as_bytes(), message.routing_key());
         let has_text = |text: &String| body_contains(message, text.as_bytes());
         self.size.contains(&size)
             && self.key.as_ref().is_none_or(has_key)
             && self.cause.as_ref().is_none_or(has_cause)
-            && self.has_fields(counted.unwrap_or_else(|| message.properties()))
+            && self.has_fields(properties_with_counts.unwrap_or_else(|| message.properties()))
             && self.body.as_ref().is_none_or(has_text)
     }
 
@@ -139,10 +149,13 @@ impl Filter {
     }
 }
 
-/// Searches the parts of a body, and the places where they meet, without joining them.
+/// Returns whether the body contains `text`. A body is stored in parts, which are searched without
+/// joining them.
 fn body_contains(message: &Message, text: &[u8]) -> bool {
     let finder = memmem::Finder::new(text);
     let overlap = text.len().saturating_sub(1);
+    // A match can span several parts. This buffer carries the last `overlap` bytes of the earlier
+    // parts, and is searched together with the start of the next part.
     let mut boundary = Vec::new();
     message.body_parts().any(|part| {
         let (start, rest) = part.split_at(overlap.min(part.len()));
@@ -164,7 +177,7 @@ fn words(key: &[u8]) -> Vec<&[u8]> {
 }
 
 /// Returns whether a routing key matches the binding key of a topic exchange.
-fn is_match(pattern: &[u8], key: &[u8]) -> bool {
+fn matches_topic_pattern(pattern: &[u8], key: &[u8]) -> bool {
     let key = words(key);
     // The numbers of words of the key that the pattern so far can match, in ascending order.
     let mut ends = vec![0];

@@ -1,4 +1,9 @@
-//! Publishes and gets messages.
+//! The HTTP routes that publish a message to an exchange and get messages from a queue.
+//!
+//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! host.
+//!
+//! Both run through an in-process client that has the caller's permissions.
 
 use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
@@ -67,7 +72,7 @@ pub(crate) async fn publish(
     let body = read_body(&change.node, request, MESSAGES_BYTES_MAX).await?;
     exchanges::find(&change.shard, &name).map_err(|_| missing("exchange_not_found"))?;
     let node = Arc::clone(&change.node);
-    let publish = blocking(move || publish_of(&node, &name, body::parse(&body)?)).await?;
+    let publish = blocking(move || build_publish(&node, &name, body::parse(&body)?)).await?;
     let work = |mut client: Client| async move {
         client.publish(publish).await?;
         client.next().await
@@ -84,7 +89,9 @@ pub(crate) async fn publish(
     ok(&PublishResult { routed: true })
 }
 
-fn publish_of(node: &Node, exchange: &Short, message: NewMessage) -> Result<Publish, ApiError> {
+/// Decodes a message and checks its size. The publish is mandatory, so that the broker returns an
+/// unroutable message.
+fn build_publish(node: &Node, exchange: &Short, message: NewMessage) -> Result<Publish, ApiError> {
     let settings = &node.settings;
     let payload = match message.payload_encoding {
         PayloadEncoding::String => message.payload.into_bytes(),
@@ -164,6 +171,7 @@ pub(crate) async fn get(
     } else {
         "messages.consumed"
     };
+    // The audit record is written only if the request gets at least one message.
     let record = PendingRecord::new(
         &change.node,
         &change.caller,
@@ -171,6 +179,8 @@ pub(crate) async fn get(
         Some(&vhost),
         name.as_bytes(),
     );
+    // The reader accounts for the memory of the response. A response with removed messages holds
+    // their only copy, so it must pass a further limit before anything is removed.
     let reader = budget::reader()?;
     if settle != Settle::Requeue {
         budget::removal::admit_get(&reader)?;
@@ -179,6 +189,8 @@ pub(crate) async fn get(
     let node = Arc::clone(&change.node);
     let marks = change.shard.marks.clone();
     let count_max = wanted.count.0.min(MESSAGES_MAX);
+    // The messages leave the task through a channel, so that they are available even if the commit
+    // fails afterwards.
     let (sender, settled) = tokio::sync::oneshot::channel();
     let work = move |mut client: Client| async move {
         let mut messages = Vec::new();
@@ -193,6 +205,7 @@ pub(crate) async fn get(
         if settle != Settle::Requeue && count_max > 0 {
             client.note_reader(&name.name());
         }
+        // Charge the fetched messages to the memory budget for responses.
         reader.keep(bytes);
         if !messages.is_empty()
             && let Some(mut record) = record
@@ -211,7 +224,8 @@ pub(crate) async fn get(
 
     let committed = change.execute(work).await;
     let messages = settled.await.unwrap_or_default();
-    // A removal whose commit is unknown may have left the only copy here.
+    // After a failed commit, the messages may have been removed nevertheless. They are returned
+    // instead of the error, because this could be their only copy.
     if settle == Settle::Requeue || messages.is_empty() {
         committed?;
     }

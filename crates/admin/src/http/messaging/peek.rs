@@ -1,4 +1,8 @@
 //! Shows the messages of a queue without consuming them.
+//!
+//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! host. These routes use it only to read. An entry is a message's place in a queue, and a cursor
+//! reads the entries that are in one state, such as ready.
 
 use axum::http::header;
 use axum::response::IntoResponse as _;
@@ -29,7 +33,8 @@ struct PeekedMessage {
     /// Identifies the message in this queue. A transient message gets a new ID when the leader changes.
     id: String,
     state: MessageState,
-    /// The channel that has not acknowledged it. Absent if it waits to be dead-lettered.
+    /// The channel that holds the unacknowledged message. Absent if the message waits to be
+    /// dead-lettered.
     #[serde(skip_serializing_if = "Option::is_none")]
     holder: Option<MessageHolder>,
     /// When it arrived in this queue, to the second. Null if that is unknown.
@@ -58,7 +63,7 @@ enum MessageState {
 struct MessageHolder {
     connection: String,
     channel: String,
-    /// Null after `basic.get`.
+    /// The tag of the consumer, or null if the message was fetched with `basic.get`.
     consumer_tag: Option<String>,
 }
 
@@ -93,7 +98,7 @@ struct Options {
     key: Option<String>,
     /// Only messages with this header: `NAME` or `NAME=VALUE`. May be repeated.
     header: Option<Vec<String>>,
-    /// The same for a property, such as `message_id=42`.
+    /// Only messages with this property, such as `message_id=42`. May be repeated.
     property: Option<Vec<String>>,
     /// Only bodies that contain this text.
     contains: Option<String>,
@@ -118,7 +123,7 @@ pub(crate) async fn list(
 ) -> Reply {
     let cursor = scan::open(&change, &name).await?;
     scan::read(cursor, move |cursor| {
-        let found = matching(cursor, &query)?.messages;
+        let found = scan_matching(cursor, &query)?.messages;
         ok_with_payloads(&found, payloads(&found))
     })
     .await
@@ -134,7 +139,7 @@ pub(crate) async fn search(
 ) -> Reply {
     let cursor = scan::open(&change, &name).await?;
     scan::read(cursor, move |cursor| {
-        let found = matching(cursor, &query)?;
+        let found = scan_matching(cursor, &query)?;
         ok_with_payloads(&found, payloads(&found.messages))
     })
     .await
@@ -155,7 +160,7 @@ pub(crate) async fn show(
     cursor.body_bytes = format.truncate.unwrap_or(u64::MAX);
     scan::read(cursor, move |cursor| {
         let (entry, message) = find(cursor, id)?;
-        let mut found = [peeked(cursor, &entry, &message, format)];
+        let mut found = [describe_message(cursor, &entry, &message, format)];
         add_holders(cursor, &mut found);
         ok_with_payloads(&found.first(), payloads(&found))
     })
@@ -188,7 +193,8 @@ fn payloads(messages: &[PeekedMessage]) -> impl Iterator<Item = &Payload> {
     messages.iter().map(|item| &item.message.payload)
 }
 
-fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError> {
+/// Scans the queue for one page of the messages that match the query. Blocks the thread.
+fn scan_matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError> {
     let format = format_of(query)?;
     let filter = Filter::of(query)?;
     let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
@@ -203,14 +209,20 @@ fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError>
     }
 
     cursor.body_bytes = filter.body_bytes_needed(format);
+    // Without a filter every message matches, so no more than `count` need to be read.
     let batch_size = if filter.is_empty() { count } else { u64::MAX };
     let start = cursor.clone();
     let mut messages = Vec::new();
     let mut bytes = 0;
+    // The scan continues while the closure returns true.
     let progress = scan::walk(cursor, batch_size, |entry, message| {
-        let counted = entry.counted_properties(message);
-        if filter.matches(message, counted.as_deref(), entry.body_bytes()) {
-            let item = peeked(&start, entry, message, format);
+        let properties_with_counts = entry.counted_properties(message);
+        if filter.matches(
+            message,
+            properties_with_counts.as_deref(),
+            entry.body_bytes(),
+        ) {
+            let item = describe_message(&start, entry, message, format);
             bytes += item.message.payload.bytes() + message.properties().len();
             messages.push(item);
         }
@@ -239,13 +251,15 @@ fn find(cursor: &mut Cursor, id: u64) -> Result<(PeekedEntry, Arc<Message>), Api
         .ok_or_else(|| missing(&format!("message {id} is not in the queue")))
 }
 
-fn peeked(
+/// Converts a message for the response. Its `message_count` is the number of ready messages that
+/// follow it.
+fn describe_message(
     cursor: &Cursor,
     entry: &PeekedEntry,
     message: &Message,
     format: Format,
 ) -> PeekedMessage {
-    let counted = entry.counted_properties(message);
+    let properties_with_counts = entry.counted_properties(message);
     let (state, message_count) = match cursor.state {
         EntryState::Ready => (MessageState::Ready, entry.behind),
         EntryState::Unacknowledged => (MessageState::Unacknowledged, 0),
@@ -266,7 +280,7 @@ fn peeked(
             message_count,
             payload_bytes: entry.body_bytes(),
             redelivered: entry.is_redelivered(),
-            ..QueueMessage::of(message, counted.as_deref(), format)
+            ..QueueMessage::of(message, properties_with_counts.as_deref(), format)
         },
         sequence: entry.sequence(),
     }

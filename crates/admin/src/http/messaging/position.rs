@@ -1,4 +1,7 @@
-//! Where a move, copy, replay or deletion continues, and which messages it began with.
+//! The continuation token of an action on messages: a move, copy, replay or deletion.
+//!
+//! An action can take many requests. Each response has a [`Position`] as `next`, which the client
+//! sends back as `after`. Its text is a list of numbers, in which `{n}` stands for n repetitions:
 //!
 //! ```text
 //! source-destination-after-end-moment{4}-examined-unexamined-checked{2}-skipped-destroyed
@@ -21,17 +24,22 @@ use crate::http::prelude::*;
 /// A position must fit in the body of a request, beside the IDs.
 const TEXT_BYTES_MAX: usize = 512 << 10;
 
+/// The progress of an action, and the entries (messages in the source queue) that it began with.
 pub(super) struct Position {
     pub(super) source: QueueId,
     /// The destination queue, or 0 for a replay or deletion.
     pub(super) destination: QueueId,
     /// The work continues after this entry.
     pub(super) after: Sequence,
+    /// The arrival number or stream offset of the first message that is too new to be selected.
     pub(super) end: u64,
+    /// Identifies the source queue and the state of its log when the action began.
     pub(super) began: Moment,
+    /// How many messages the requests so far have examined.
     pub(super) examined: u64,
     /// How many of the messages that were ready at the start no request has examined.
     pub(super) unexamined: u64,
+    /// What the action has added to its destination so far, or would have added in a dry run.
     pub(super) checked: DryRunTotals,
     /// How many of the examined messages were skipped.
     pub(super) skipped: u64,
@@ -41,6 +49,7 @@ pub(super) struct Position {
     pub(super) offset: u64,
     /// The targets that were full earlier in a replay.
     pub(super) full: FullTargets,
+    /// The ranges of the entries that were ready at the start, in ascending order.
     pub(super) ready: Arc<[Range]>,
 }
 
@@ -95,7 +104,8 @@ impl Position {
         selection.ready = Some(Arc::clone(&self.ready));
     }
 
-    /// Of the entries behind `previous` and up to this position, keeps only those that were counted.
+    /// Narrows the selection to the messages that a dry run has counted. The entries after
+    /// `previous` and up to `self.after` are replaced by `counted`, and all others are kept.
     pub(super) fn keep_counted(
         &mut self,
         previous: Sequence,
@@ -123,6 +133,7 @@ impl Position {
         Ok(())
     }
 
+    /// Returns the ranges of `ready`, cut off after the entry `last`.
     fn ready_through(&self, last: Sequence) -> impl Iterator<Item = Range> {
         self.ready
             .iter()
@@ -133,7 +144,8 @@ impl Position {
             })
     }
 
-    /// Returns the start of a selection of the messages before this position.
+    /// Returns a position that starts again and selects only the messages examined so far. A client
+    /// uses it to act on exactly what a dry run has counted.
     pub(super) fn examined_part(&self) -> Self {
         Self {
             after: Sequence(0),
@@ -178,6 +190,7 @@ impl Position {
         let (pairs, []) = rest.as_chunks::<2>() else {
             return None;
         };
+        // Each range is encoded as its distance from the previous range, and its length.
         let mut last = Sequence(0);
         let ranges = pairs.iter().map(|&[distance, length]| {
             let first = Sequence(last.0.checked_add(distance)?);

@@ -1,4 +1,9 @@
 //! Replays captured messages and dead letters.
+//!
+//! A replay moves messages out of a queue and back to where they were meant to go. A captured
+//! message is an unroutable one that an alternate exchange kept. A target is a queue, stream or
+//! session that receives a replayed message. The extractor `Change` holds the caller and the shard,
+//! which is the state of the path's virtual host.
 
 mod refusal;
 
@@ -43,7 +48,8 @@ pub(crate) struct Replay {
     allow_transient: Option<bool>,
     /// Leave out full targets, if another keeps the message, and let a stream discard messages of this replay.
     allow_full: Option<bool>,
-    /// The shared check of options has refused every value but false.
+    /// A replay has no dry run. The route's check of options has already refused every value but
+    /// false.
     #[serde(rename = "dry_run")]
     #[cfg_attr(test, schema(ignore))]
     _dry_run: Option<bool>,
@@ -156,10 +162,12 @@ pub(crate) async fn replay(
         check_capture_queue(&change, &name).await?;
     }
     let (mut selection, mut position) = open(&change, &name, &body).await?;
-    let named = selection::resolve(&selection.cursor, body.ids.as_deref()).await?;
-    let absent = named.as_ref().map_or(0, |named| named.absent);
-    let is_whole_queue = named.is_none();
-    selection.ids = named.map(|named| named.sequences.into());
+    let resolved_ids = selection::resolve(&selection.cursor, body.ids.as_deref()).await?;
+    let absent = resolved_ids
+        .as_ref()
+        .map_or(0, |resolved_ids| resolved_ids.absent);
+    let is_whole_queue = resolved_ids.is_none();
+    selection.ids = resolved_ids.map(|resolved_ids| resolved_ids.sequences.into());
 
     let target = body.target();
     let options = body.options();
@@ -178,6 +186,8 @@ pub(crate) async fn replay(
         count,
         full: std::mem::take(&mut position.full),
         is_administrator: caller.require_administrator().is_ok(),
+        // A replay can run for long, so it calls this to get the caller's current identity. `None`
+        // means that the login is no longer valid.
         login: Box::new(move || {
             caller.revalidate(&node).ok()?;
             caller.identity.renewed(&node.users, &node.clock)
@@ -188,6 +198,7 @@ pub(crate) async fn replay(
 
     if let Err(error) = check_not_interrupted(&outcome) {
         let mut response = error.into_response();
+        // The audit trail must still learn how many messages were replayed.
         response.extensions_mut().insert(PartialCount {
             field: "replayed",
             count: outcome.replayed,
@@ -204,6 +215,8 @@ pub(crate) async fn replay(
         outcome.next = None;
     }
     let unexamined = position.unexamined.saturating_sub(outcome.scanned());
+    // A message that was no longer ready counts as skipped if the request named its ID, and as
+    // missing if the request covers the whole queue.
     let skipped = if is_whole_queue {
         outcome.unwanted
     } else {
@@ -246,8 +259,8 @@ pub(crate) async fn replay(
     })
 }
 
-/// Fails if the replay was interrupted. Released clients would take any result for a complete
-/// replay.
+/// Fails if the replay was interrupted. This must be an error, because clients of earlier releases
+/// treat every successful response as a complete replay.
 fn check_not_interrupted(outcome: &Replayed) -> Result<(), ApiError> {
     let Some(cause) = outcome.interruption else {
         return Ok(());
@@ -298,9 +311,10 @@ async fn open(
     name: &Short,
     body: &Replay,
 ) -> Result<(Selection, Position), ApiError> {
-    // This refuses a stream.
+    // The cursor is opened only for its checks, which refuse a stream.
     scan::open(change, name).await?;
     let resumed = body.after.as_deref().map(Position::parse).transpose()?;
+    // A resumed position already has the ranges of the messages that were ready at the start.
     let requeued = if resumed.is_some() {
         Requeued::Include
     } else {
@@ -311,6 +325,7 @@ async fn open(
     check_not_exclusive(&queue)?;
     let position = match resumed {
         Some(position) => position,
+        // A replay has no single destination, which the queue ID 0 expresses.
         None => Position::start(&selection, QueueId(0), &queue)?,
     };
     if !position.began.is_of(&change.shard, queue.definition.id) {

@@ -1,4 +1,7 @@
 //! Opens a queue for reading, and walks through its messages within a budget.
+//!
+//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! host.
 
 use menzil_core::{EntryState, PeekedEntry, Right, Subject};
 use menzil_model::{Escaped, Message, Sequence};
@@ -67,7 +70,7 @@ pub(crate) fn seek(cursor: &mut Cursor, query: &Query) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// As [`in_turn`], with a cursor.
+/// Runs `work` with the cursor on a blocking thread, as [`in_turn`] describes.
 pub(crate) async fn read(
     mut cursor: Cursor,
     work: impl FnOnce(&mut Cursor) -> Reply + Send + 'static,
@@ -77,7 +80,8 @@ pub(crate) async fn read(
     in_turn(&node, &marks, move || work(&mut cursor)).await
 }
 
-/// Runs `work` on a blocking thread, and ends the request's turn. Like a delivery, the response is
+/// Runs `work` on a blocking thread, and ends the request's turn, which is its permission to load
+/// messages into memory. The response is charged to the memory budget. Like a delivery, it is
 /// returned only once what it reveals is on disk.
 pub(crate) async fn in_turn(
     node: &Node,
@@ -101,9 +105,10 @@ pub(crate) fn walk(
     let mut scanned = 0;
     let mut bytes = 0;
     loop {
-        let run = cursor.next_run(usize::try_from(batch_size).unwrap_or(usize::MAX));
+        let batch = cursor.next_run(usize::try_from(batch_size).unwrap_or(usize::MAX));
+        // An empty batch also means that the end of the queue is reached.
         let mut is_last = true;
-        for peeked in run {
+        for peeked in batch {
             scanned += 1;
             let message = peeked.message.as_deref();
             bytes += message.map_or(0, Message::total_bytes);

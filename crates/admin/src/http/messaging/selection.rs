@@ -1,4 +1,10 @@
-//! Opens the messages of a queue or stream that a request moves, copies, exports or deletes.
+//! Selects the messages of a queue or stream that a request moves, copies, exports or deletes.
+//!
+//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! host.
+//!
+//! A selection is a cursor with a filter and a fixed end, so it excludes messages that arrive
+//! later.
 
 use std::collections::BTreeSet;
 
@@ -37,6 +43,7 @@ impl MessageConditions {
     /// Converts the conditions to a filter. An empty condition is refused, because ignoring it, as
     /// a search does, would select every message.
     pub(super) fn filter(&self) -> Result<Filter, ApiError> {
+        // The conditions are encoded as a query string, so that they share the parser of `…/scan`.
         let given = json!(self);
         let mut pairs = Vec::new();
         for (name, value) in given.as_object().into_iter().flatten() {
@@ -62,7 +69,7 @@ impl MessageConditions {
 
 /// The messages that a list of IDs names.
 pub(super) struct ResolvedIds {
-    /// In ascending order.
+    /// The positions of the messages in their queue, in ascending order.
     pub(super) sequences: Vec<Sequence>,
     /// The number of IDs that name no message of the queue.
     pub(super) absent: u64,
@@ -100,7 +107,8 @@ pub(super) enum Requeued {
     Exclude,
 }
 
-/// Selects the messages that are ready now and match the filter. Requires read permission.
+/// Selects the messages that are ready now and match the filter. Returns the selection with the
+/// state of the queue at the same moment. Requires read permission.
 pub(super) async fn open(
     change: &Change,
     name: &Short,
@@ -119,11 +127,12 @@ pub(super) async fn open(
     let (next_arrival, ready, queue) =
         found.ok_or_else(|| missing_object("queue", name.as_bytes(), &text(&change.shard.name)))?;
     if queue.owner.is_some() {
-        // This refuses an exclusive queue of another user.
+        // The queue is exclusive. A cursor is opened only for its check that the queue belongs to a
+        // connection of the caller.
         scan::open(change, name).await?;
     }
-    let is_wanted = move |message: &Message, counted: Option<&[u8]>, size: u64| {
-        filter.matches(message, counted, size)
+    let is_wanted = move |message: &Message, properties_with_counts: Option<&[u8]>, size: u64| {
+        filter.matches(message, properties_with_counts, size)
     };
     let stream = queue.stream.as_ref();
     let selection = Selection {

@@ -1,4 +1,8 @@
 //! `/api/message-traces`: starts and stops traces, and finds the stories of messages (ADR 0039).
+//!
+//! A trace follows the messages of an exchange, a queue or a topic filter for a limited time. A
+//! story is the record of the steps that one traced message took through the broker. The extractor
+//! `Change` holds the caller and the shard, which is the state of the path's virtual host.
 
 mod reader;
 mod search;
@@ -56,7 +60,7 @@ pub(crate) struct TraceRequest {
 struct TraceState {
     kind: TraceTarget,
     name: String,
-    /// Who started it.
+    /// The user who started the trace.
     user: String,
     started_at: String,
     ends_at: String,
@@ -110,7 +114,7 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
             let records = request
                 .shards
                 .iter()
-                .map(|shard| record(request, shard, &search));
+                .map(|shard| read_record(request, shard, &search));
             let vhosts = records
                 .filter_map(Result::transpose)
                 .collect::<Result<_, _>>()?;
@@ -138,8 +142,9 @@ pub(crate) async fn start(change: Change, Body(body): Body<TraceRequest>) -> Rep
         )));
     };
     blocking(move || {
-        let (kind, name) = permitted(&change, body.kind, &body.name)?;
+        let (kind, name) = authorize_trace(&change, body.kind, &body.name)?;
         let object = check_target(&change, kind, name)?;
+        // First end the traces whose object was deleted or whose creator has lost the permission.
         traces::review(&change.node, &change.shard)?;
         let now = change.shard.system_time_ms(&change.node);
         let mut trace = MessageTrace {
@@ -151,8 +156,10 @@ pub(crate) async fn start(change: Change, Body(body): Body<TraceRequest>) -> Rep
             creator: None,
             object: None,
         };
+        // These two fields are stored only once every node of the cluster can read them.
         if change.node.has_feature_level(feature_level::RELEASE_0_4) {
-            // The rights of a backend's user are unknown after the login, so it is not a creator.
+            // A trace ends when its creator loses the permission. A user of an external backend is
+            // not recorded as the creator, because that user's rights are unknown after the login.
             let owner = Owner::present(&change.node.users, &change.caller.identity);
             trace.creator = owner.creator().ok().flatten();
             trace.object = object;
@@ -166,7 +173,8 @@ pub(crate) async fn start(change: Change, Body(body): Body<TraceRequest>) -> Rep
     .await
 }
 
-/// Stops a message trace. Its stories are kept, and continue. Needs the same permissions as a start.
+/// Stops a message trace. The messages that it already follows are still recorded. Needs the same
+/// permissions as starting a trace.
 ///
 /// Only an administrator stops the trace of another user.
 #[cfg_attr(test, utoipa::path(delete, path = "/api/message-traces/{vhost}", tag = "messages", params(
@@ -178,7 +186,8 @@ pub(crate) async fn stop(change: Change, query: Query) -> Reply {
     let target = TraceTarget::deserialize(json!(query.text("kind")))
         .map_err(|_| ApiError::bad_request("kind: expected exchange, queue or topic"))?;
     blocking(move || {
-        let (kind, name) = permitted(&change, target, query.text("name").unwrap_or_default())?;
+        let (kind, name) =
+            authorize_trace(&change, target, query.text("name").unwrap_or_default())?;
         let now = change.shard.system_time_ms(&change.node);
         let is_administrator = change.caller.has(Tag::Administrator);
         let may_stop =
@@ -199,8 +208,9 @@ pub(crate) async fn stop(change: Change, query: Query) -> Reply {
     .await
 }
 
-/// Validates a trace's name, and checks the caller's permissions on it. Blocks the thread.
-fn permitted<'n>(
+/// Validates a trace's name, and checks the caller's permissions on it. Returns the kind and the
+/// name as they are stored, where the default exchange has an empty name. Blocks the thread.
+fn authorize_trace<'n>(
     change: &Change,
     target: TraceTarget,
     name: &'n str,
@@ -215,6 +225,7 @@ fn permitted<'n>(
         TraceTarget::Exchange => (TraceKind::Exchange, name),
         TraceTarget::Queue => (TraceKind::Queue, name),
         TraceTarget::Topic => {
+            // A filter of any depth is accepted, but not that of a shared subscription.
             let filter = TopicFilter::parse(name.as_bytes(), TextPolicy::Any, u16::MAX);
             if !filter.is_ok_and(|filter| filter.group().is_none()) {
                 return Err(ApiError::bad_request(
@@ -230,7 +241,7 @@ fn permitted<'n>(
 }
 
 /// Checks that the exchange or queue exists, and is not exclusive to another user. Returns its
-/// identifier.
+/// identifier, or `None` for a topic filter.
 fn check_target(change: &Change, kind: TraceKind, name: &str) -> Result<Option<u64>, ApiError> {
     let shard = &*change.shard;
     let name = name.as_bytes();
@@ -258,7 +269,7 @@ fn check_target(change: &Change, kind: TraceKind, name: &str) -> Result<Option<u
 
 /// Returns the traces and stories of a virtual host, or `None` if it has no traces or the caller
 /// has no access to it. Blocks the thread.
-fn record(
+fn read_record(
     request: &ReadRequest,
     shard: &ShardDriver,
     search: &Search,

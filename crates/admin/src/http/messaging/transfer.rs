@@ -1,4 +1,9 @@
 //! Moves, copies and deletes the messages of a queue, in requests of limited duration.
+//!
+//! All three actions are called transfers here. The first request fixes the selection, which is the
+//! set of messages to act on. Each response has a `Position`, from which the next request
+//! continues. The extractor `Change` holds the caller and the shard, which is the state of the
+//! path's virtual host.
 
 use menzil_core::{ActionStep, QueueView, Right, Subject, TransferError, TransferTarget};
 use menzil_model::{Escaped, QueueId, Sequence};
@@ -63,8 +68,8 @@ struct TransferResult {
     missing: u64,
     /// The reasons for `skipped` other than delivery, such as a purge or an unreadable message.
     skipped_details: Vec<String>,
-    /// Ready messages in the source afterwards. After a first request with a `count` of 0, the work
-    /// covers none but these.
+    /// The number of ready messages in the source afterwards. If the first request has a `count` of
+    /// 0, the following requests act only on these messages.
     remaining: u64,
     /// Messages of the source that were left because they are unacknowledged or wait for a retry.
     unacknowledged: u64,
@@ -75,7 +80,7 @@ struct TransferResult {
     counted: Option<String>,
     /// Why the work stopped before its end.
     stopped: Option<StopCause>,
-    /// The same as a sentence, with what to do about it.
+    /// A sentence that says why the work stopped and what to do about it.
     reason: Option<String>,
 }
 
@@ -128,7 +133,7 @@ struct Prepared {
     position: Position,
     /// The source, at the moment at which the selection was opened.
     source: QueueView,
-    /// The IDs that name no message, if no earlier request has counted them.
+    /// The number of requested IDs that name no message, or 0 if another request reports them.
     absent: u64,
     /// Whether every ready message of a classic or quorum queue is examined.
     is_whole_queue: bool,
@@ -181,6 +186,7 @@ pub(crate) async fn delete_messages(
     transfer(change, &name, body, Kind::Delete).await
 }
 
+/// Executes one request of a transfer, and responds with its counts and the next position.
 async fn transfer(change: Change, name: &Short, body: TransferRequest, kind: Kind) -> Reply {
     let resumed = body.after.as_deref().map(Position::parse).transpose()?;
     let Prepared {
@@ -204,6 +210,7 @@ async fn transfer(change: Change, name: &Short, body: TransferRequest, kind: Kin
     outcome.scanned += absent;
     let unexamined = position.unexamined.saturating_sub(outcome.scanned);
     let is_finished = outcome.next.is_none() && outcome.stopped.is_none();
+    // A message that was ready at the start and was never examined has left the queue meanwhile.
     let missing = if is_whole_queue && is_finished {
         unexamined.min(count_max - outcome.affected)
     } else {
@@ -212,6 +219,7 @@ async fn transfer(change: Change, name: &Short, body: TransferRequest, kind: Kin
     outcome.skipped += absent + missing;
 
     let is_preview = body.dry_run == Some(true) && count_max > 0 && source.stream.is_none();
+    // A request with a count of 0 reports the queue as it was when the selection was fixed.
     let source_after = if body.count == Some(0) {
         Some(source)
     } else {
@@ -236,6 +244,8 @@ async fn transfer(change: Change, name: &Short, body: TransferRequest, kind: Kin
         reached.keep_counted(previous, &outcome.counted)?;
     }
     if kind == Kind::Delete && body.dry_run != Some(true) {
+        // The transfer's own deletions must not be reported as messages that something else
+        // removed.
         reached.destroyed += outcome.affected;
     }
 
@@ -301,7 +311,8 @@ async fn prepare(
     let sent_bytes = match &mut resumed {
         _ if body.dry_run == Some(true) => 0,
         Some(position) => {
-            // A request whose response was lost may have stored what the stream has gained.
+            // If a response was lost, the position lacks what that request stored. Everything that
+            // a destination stream has gained since is therefore attributed to this transfer.
             position.checked.bytes += change
                 .shard
                 .inspect(|shard| shard.stream_bytes_from(position.destination, position.offset));
@@ -309,7 +320,7 @@ async fn prepare(
         }
         None => 0,
     };
-    let action = action_of(
+    let action = build_action(
         change,
         &queue,
         body,
@@ -331,17 +342,20 @@ async fn prepare(
         ));
     }
     position.restrict(&mut selection);
-    // A count must include the messages that consumers may return before it is confirmed.
+    // A copy removes nothing, so it can include messages that were delivered meanwhile. A dry run
+    // must count them, because consumers may requeue them before the real transfer.
     selection.includes_delivered = kind == Kind::Copy || body.dry_run == Some(true);
     selection.needs_messages = needs_messages;
     selection.cursor.body_bytes = if needs_bodies { u64::MAX } else { 0 };
 
-    let named = selection::resolve(&selection.cursor, body.ids.as_deref()).await?;
-    let absent = match &named {
-        Some(named) if position.after == Sequence(0) && body.count != Some(0) => named.absent,
+    let resolved_ids = selection::resolve(&selection.cursor, body.ids.as_deref()).await?;
+    let absent = match &resolved_ids {
+        Some(resolved_ids) if position.after == Sequence(0) && body.count != Some(0) => {
+            resolved_ids.absent
+        }
         Some(_) | None => 0,
     };
-    selection.ids = named.map(|named| named.sequences.into());
+    selection.ids = resolved_ids.map(|resolved_ids| resolved_ids.sequences.into());
     let is_whole_queue = body.ids.is_none() && !selection.is_stream;
     let work = Transfer {
         selection,
@@ -397,7 +411,9 @@ fn check_source(queue: &QueueView, body: &TransferRequest, kind: Kind) -> Result
     )))
 }
 
-async fn action_of(
+/// Validates the destination and the permission to write to it, and returns the action to apply to
+/// each message.
+async fn build_action(
     change: &Change,
     source: &QueueView,
     body: &TransferRequest,
@@ -457,6 +473,8 @@ fn stopped_at_once(stop: TransferStop, name: &Short, body: &TransferRequest) -> 
     result_of(outcome, name, body)
 }
 
+/// Converts an outcome to a result. The fields that depend on the position or on the source queue
+/// are left empty for the caller to fill in.
 fn result_of(outcome: Transferred, name: &Short, body: &TransferRequest) -> TransferResult {
     let to = body.to.as_ref().map(Short::as_bytes).unwrap_or_default();
     let skipped_details = skipped_details(&outcome, to);

@@ -1,4 +1,7 @@
-//! Asks several nodes for their parts of one answer.
+//! Sends a request to several nodes of a cluster, and merges their responses.
+//!
+//! The response of one node is called a part. The type `Parts` is unrelated: it is the head of the
+//! HTTP request.
 //!
 //! Invariant: each virtual host is asked of one node only, and an answer that lacks a virtual host
 //! or a node says so.
@@ -25,11 +28,12 @@ use super::{
 use crate::http::prelude::*;
 use crate::http::response::list::Part;
 
+/// The response header that names the nodes that did not answer.
 const MISSING_NODES: &str = "menzil-missing-nodes";
 /// How long a node that is alive may take for its part.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 const PART_BYTES_MAX: usize = 1 << 30;
-/// Proxies limit the size of a response's headers.
+/// The length after which a header's list of names is cut off, because proxies limit header sizes.
 const NAMES_BYTES_MAX: usize = 1024;
 
 #[derive(Default)]
@@ -53,6 +57,8 @@ pub(super) async fn answer(dispatcher: &Dispatcher, merge: Merge, mut parts: Par
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
         let elected = || check_elected(&dispatcher.admin.node, cluster, &vhosts);
+        // Wait for running elections. A virtual host that still has no leader is reported as
+        // missing.
         let _ = cluster.wait_for(remaining, elected).await;
         let gathered = ask_all(dispatcher, cluster, merge, vhosts, &parts).await;
         if gathered.missing_nodes.is_empty() || !merge.is_by_vhost() || Instant::now() >= deadline {
@@ -61,7 +67,9 @@ pub(super) async fn answer(dispatcher: &Dispatcher, merge: Merge, mut parts: Par
         sleep(RETRY_PAUSE).await;
     };
 
-    // Only this node can describe itself, and the catalog describes every virtual host.
+    // Ask this node again, for no virtual host, in two cases. If its part failed, the fields that
+    // describe the node itself are still needed. And `/api/vhosts` lists even the unreachable
+    // virtual hosts, from their stored definitions.
     let me = &cluster.peers.me().name;
     let lists_vhosts = parts.uri.path() == "/api/vhosts" && !gathered.missing_vhosts.is_empty();
     if merge.is_by_vhost() && (lists_vhosts || gathered.missing_nodes.contains(me)) {
@@ -74,6 +82,7 @@ pub(super) async fn answer(dispatcher: &Dispatcher, merge: Merge, mut parts: Par
         }
     }
 
+    // Count the processor time that each part reports as this task's.
     for (_, part) in &mut gathered.parts {
         here::charge_for(part.headers_mut());
     }
@@ -101,6 +110,7 @@ fn check_elected(node: &Node, cluster: &Cluster, vhosts: &[Name]) -> Result<(), 
     Ok(())
 }
 
+/// Groups the virtual hosts by leader, and requests the parts of all nodes concurrently.
 async fn ask_all(
     dispatcher: &Dispatcher,
     cluster: &Cluster,
@@ -150,6 +160,8 @@ async fn ask_all(
     gathered
 }
 
+/// Requests one node's part, without a request body. Returns `None` if the node is unreachable, is
+/// too slow, responds with 503, or does not lead all of `vhosts`.
 async fn ask_one(
     dispatcher: &Dispatcher,
     node: NodeId,
@@ -168,8 +180,10 @@ async fn ask_one(
 }
 
 impl Gathered {
+    /// Builds the response from the parts, with headers that name what is missing.
     async fn merged(mut self, merge: Merge, query: Query) -> Reply {
-        // Only one node has the connection, and any node can refuse a request.
+        // Some parts are returned unmerged. For a request about one connection (`Owner`), that is
+        // the part of the node that found it. For other requests, it is the first error.
         let is_final = |status: StatusCode| match merge {
             Merge::Owner => status != StatusCode::NOT_FOUND,
             Merge::List(_)

@@ -1,4 +1,7 @@
 //! The outcome of each line of an import.
+//!
+//! Each line holds one message. A line that can never be stored fails alone, and the import
+//! continues. A failure that would also affect later lines stops the import.
 
 use menzil_core::{ImportedLine, TransferError};
 use menzil_model::Name;
@@ -19,18 +22,18 @@ pub(super) struct MessagesImported {
     /// The part of `affected` for which this request may have discarded a message. Absent if it is 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     incomplete: Option<u64>,
-    /// Pass it with the following lines of the same import.
+    /// The value of `import_position` for the request with the following lines of this import.
     #[cfg_attr(test, schema(value_type = String))]
     pub(super) import_position: Position,
     /// Lines that were not imported, including those from `stopped_line` on.
     failed: u64,
-    /// The first 1,000 lines that failed alone.
+    /// The first 1,000 lines that failed without stopping the import.
     failures: Vec<FailedLine>,
     /// Why the import stopped before its end.
     stopped: Option<ImportStop>,
     /// The line at which it stopped. Neither it nor any later one was imported by this request.
     stopped_line: Option<u64>,
-    /// Why it stopped as a sentence, with what to do about it.
+    /// A sentence that says why the import stopped and what to do about it.
     reason: Option<String>,
 }
 
@@ -68,6 +71,7 @@ impl MessagesImported {
         }
     }
 
+    /// Counts a stored message of at most `bytes` bytes, and advances the import's position.
     pub(super) fn add_stored(&mut self, bytes: u64, line: ImportedLine) {
         if line.is_incomplete {
             *self.incomplete.get_or_insert(0) += 1;
@@ -137,6 +141,7 @@ impl MessagesImported {
     }
 }
 
+/// Returns the cause with which an error stops the import, or `None` if only its line fails.
 fn stop_of(error: TransferError) -> Option<ImportStop> {
     match error {
         TransferError::TargetDeleted => Some(ImportStop::DestinationDeleted),

@@ -11,20 +11,22 @@ use crate::http::request::body::{BYTES_PER_SECOND_MIN, TIMEOUT};
 use crate::http::request::body_memory::Reservation;
 use crate::http::request::change::Change;
 
-/// A batch ends with the line that reaches either limit. Other clients wait for its commit.
+/// A batch ends with the line that reaches either of these limits. Batches are small, because other
+/// clients wait while one is committed.
 const BATCH_BYTES: usize = 256 << 10;
 const BATCH_LINES_MAX: usize = 512;
 
 /// The maximum size of a line without its payload.
 const METADATA_BYTES_MAX: usize = 4 << 20;
-/// JSON writes a control character as `\u0000`.
+/// The most bytes that one byte of a payload takes in JSON, where it can be written as `\u0000`.
 const ESCAPE_BYTES_MAX: usize = 6;
 
+/// Reads the body of an import request, which has one message on each line.
 pub(super) struct Upload<'a> {
     change: &'a Change,
     body: axum::body::Body,
     /// The received bytes that are not in a batch yet.
-    rest: Bytes,
+    unread: Bytes,
     has_ended: bool,
 }
 
@@ -42,7 +44,7 @@ impl<'a> Upload<'a> {
         Self {
             change,
             body,
-            rest: Bytes::new(),
+            unread: Bytes::new(),
             has_ended: false,
         }
     }
@@ -56,23 +58,25 @@ impl<'a> Upload<'a> {
             bytes: 0,
             started_at: Instant::now(),
         };
-        while !batch.is_full() && self.fill(&batch).await? {
+        while !batch.is_full() && self.wait_for_data(&batch).await? {
             self.read_line(&mut batch).await?;
         }
         self.change.caller.revalidate(&self.change.node)?;
         Ok((!batch.lines.is_empty()).then_some(batch))
     }
 
+    /// Appends the next line to the batch. A refused line is still read to its end, and is appended
+    /// as an error. The function itself fails only if the body cannot be read.
     async fn read_line(&mut self, batch: &mut Batch) -> Result<(), ApiError> {
         let mut line: Result<_, ApiError> = Ok(Vec::new());
-        while self.fill(batch).await? {
-            let end = self.rest.iter().position(|byte| *byte == b'\n');
+        while self.wait_for_data(batch).await? {
+            let end = self.unread.iter().position(|byte| *byte == b'\n');
             let piece = self
-                .rest
-                .split_to(end.map_or(self.rest.len(), |index| index + 1));
+                .unread
+                .split_to(end.map_or(self.unread.len(), |index| index + 1));
             batch.bytes += piece.len();
             line = line.and_then(|mut text| {
-                self.check_room(text.len() + piece.len())?;
+                self.check_line_allowed(text.len() + piece.len())?;
                 batch.reservation.grow(&piece)?;
                 text.extend_from_slice(&piece);
                 Ok(text)
@@ -86,7 +90,7 @@ impl<'a> Upload<'a> {
     }
 
     /// Fails if the line is too long, or if the node blocks publishers.
-    fn check_room(&self, line_bytes: usize) -> Result<(), ApiError> {
+    fn check_line_allowed(&self, line_bytes: usize) -> Result<(), ApiError> {
         let Change { node, caller, .. } = self.change;
         let payload_bytes_max = node
             .settings
@@ -111,8 +115,8 @@ impl<'a> Upload<'a> {
     }
 
     /// Waits until there is something to read. Returns false at the end of the body.
-    async fn fill(&mut self, batch: &Batch) -> Result<bool, ApiError> {
-        while self.rest.is_empty() && !self.has_ended {
+    async fn wait_for_data(&mut self, batch: &Batch) -> Result<bool, ApiError> {
+        while self.unread.is_empty() && !self.has_ended {
             let mut stopping = self.change.node.stopping.subscribe();
             let frame = tokio::select! {
                 biased;
@@ -123,7 +127,7 @@ impl<'a> Upload<'a> {
             };
             match frame.map_err(|_| too_slow())? {
                 Some(frame) => {
-                    self.rest = frame
+                    self.unread = frame
                         .map_err(ApiError::bad_request)?
                         .into_data()
                         .unwrap_or_default();
@@ -131,7 +135,7 @@ impl<'a> Upload<'a> {
                 None => self.has_ended = true,
             }
         }
-        Ok(!self.rest.is_empty())
+        Ok(!self.unread.is_empty())
     }
 }
 
@@ -142,6 +146,8 @@ impl Batch {
             || self.lines.last().is_some_and(Result::is_err)
     }
 
+    /// Returns the time by which more data must arrive. The client must keep up a minimum average
+    /// rate, and may never pause for longer than `TIMEOUT`.
     fn deadline(&self) -> Instant {
         let allowance = Duration::from_secs(self.bytes as u64 / BYTES_PER_SECOND_MIN);
         (self.started_at + allowance).min(Instant::now()) + TIMEOUT

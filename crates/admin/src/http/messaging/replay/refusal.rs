@@ -1,4 +1,7 @@
 //! Explains why a replay left messages in their queue.
+//!
+//! A replay sends dead letters or captured unroutable messages on again. A target is a queue,
+//! stream or session that would receive one. A message is refused if a target could lose it.
 
 use menzil_core::{ReplayOptions, ReplayRefusal, ReplayTarget, TargetName, TransferError};
 use menzil_model::Escaped;
@@ -15,6 +18,8 @@ pub(super) struct RefusedReplay {
 }
 
 impl RefusedReplay {
+    /// Describes a refusal, and names the request option that would override it. `shows_clients`
+    /// says whether the caller may see MQTT client identifiers.
     pub(super) fn new(
         refusal: &ReplayRefusal,
         options: ReplayOptions,
@@ -29,12 +34,13 @@ impl RefusedReplay {
             ),
             None => refusal.error.describe(b""),
         };
-        // The only target of a message cannot be left out.
+        // `allow_full` skips a full target, which helps only if an exchange can route the message
+        // to others. It also lets a stream discard messages.
         let can_relax =
             to == ReplayTarget::Exchange || matches!(refusal.target, Some(TargetName::Stream(_)));
-        let lacks_room = refusal.error.is_full() || refusal.error == TransferError::StreamFull;
+        let is_full = refusal.error.is_full() || refusal.error == TransferError::StreamFull;
         let option = match refusal.error {
-            _ if lacks_room && can_relax && !options.allows_full => Some("allow_full"),
+            _ if is_full && can_relax && !options.allows_full => Some("allow_full"),
             TransferError::WouldBeTransient | TransferError::UnknownLimits => {
                 Some("allow_transient")
             }
@@ -72,6 +78,8 @@ pub(super) fn describe(target: &TargetName, shows_clients: bool) -> String {
     format!("{kind} '{}'", Escaped(name))
 }
 
+/// Returns the problem and its remedy, as the rest of a sentence that begins with the target's
+/// name.
 fn advice(error: TransferError, target: &TargetName) -> &'static str {
     let is_mqtt = matches!(
         target,

@@ -1,4 +1,7 @@
 //! Removes from a story what its reader could not learn by consuming messages.
+//!
+//! A story is the record of the steps that one traced message took through the broker. A place is
+//! the queue, stream, session or other object in which a step happened.
 
 use menzil_core::story::{Binding, Bindings, Detail, Place, PlaceKind, Story, TraceKind};
 use menzil_core::{Object, Right, Subject};
@@ -11,7 +14,8 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use crate::http::mqtt::retained_payloads::{TopicReader, is_allowed};
 use crate::http::prelude::*;
 
-/// The current permissions of a caller in one virtual host. Its checks block.
+/// Checks the current permissions of a caller in one virtual host. A check can block the thread
+/// while it asks an authorization backend.
 pub(super) struct StoryReader<'a> {
     node: &'a Node,
     caller: &'a Caller,
@@ -32,6 +36,7 @@ impl<'a> StoryReader<'a> {
         }
     }
 
+    /// Returns whether the caller has the permission that `subject` describes.
     pub(super) fn may(&self, subject: Subject<'_>) -> Result<bool, Denial> {
         is_allowed(self.topics.owner.check(self.vhost, subject))
     }
@@ -50,8 +55,8 @@ impl<'a> StoryReader<'a> {
         !self.may_use(owner)
     }
 
-    /// Returns whether the caller may read a queue with this owner. A user of the data directory's
-    /// socket may read every queue.
+    /// Returns whether the caller may read a queue that is exclusive to the connection `owner`, if
+    /// any. A user of the control socket (`is_owner`) may read every queue.
     fn may_use(&self, owner: Option<ConnectionId>) -> bool {
         let is_own = |id| connection(self.node, id).is_some_and(|view| self.caller.owns(&view));
         self.caller.identity.is_owner || owner.is_none_or(is_own)

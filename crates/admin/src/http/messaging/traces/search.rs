@@ -1,4 +1,6 @@
 //! Finds stories by an identifier or a header, without holding the virtual host's lock.
+//!
+//! A story is the record of the steps that one traced message took through the broker.
 
 use menzil_core::story::Envelope;
 use menzil_model::{Properties, Value as Field};
@@ -30,6 +32,7 @@ pub(super) struct Parameters {
     limit: Option<u64>,
 }
 
+/// The conditions and the page size of a search, parsed from the query.
 pub(super) struct Search {
     text: Option<String>,
     /// The trace ID that the text is or contains.
@@ -46,6 +49,7 @@ impl Search {
             )));
         };
         let text = query.text("search");
+        // A `traceparent` has the form `VERSION-TRACE_ID-PARENT_ID-FLAGS`.
         let digits =
             text.and_then(|text| text.split('-').find(|part| part.len() == TRACE_ID_DIGITS));
         let before = query.number("before")?.unwrap_or(u64::MAX);
@@ -79,6 +83,8 @@ impl Search {
                     continue;
                 };
                 if found.len() as u64 == self.limit {
+                    // A further match exists. The cursor is exclusive, so the next page starts with
+                    // this match.
                     return Ok((found, Some(message.id + 1)));
                 }
                 found.push(TracedMessage::of(&story, hidden));

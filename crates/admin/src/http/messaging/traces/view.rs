@@ -1,4 +1,6 @@
 //! The story of a traced message as the HTTP API shows it.
+//!
+//! A story is the record of the steps that one traced message took through the broker.
 
 use menzil_base::log::timestamp;
 use menzil_core::Object;
@@ -18,11 +20,11 @@ pub(super) struct TracedMessage {
     id: String,
     exchange: String,
     routing_key: String,
-    /// The MQTT topic, if it has one.
+    /// The MQTT topic of the message, if it has one.
     topic: Option<String>,
     message_id: Option<String>,
     correlation_id: Option<String>,
-    /// The trace ID of its `traceparent`.
+    /// The trace ID in the message's `traceparent`.
     trace_id: Option<String>,
     /// Its headers or MQTT user properties, up to 1 KiB.
     #[cfg_attr(test, schema(value_type = Object))]
@@ -32,7 +34,7 @@ pub(super) struct TracedMessage {
     waiting: bool,
     /// Sentences that say what the story lacks; empty if it is complete.
     incomplete: Vec<String>,
-    /// In the order of time.
+    /// The steps of the story, oldest first.
     steps: Vec<TracedStep>,
 }
 
@@ -50,7 +52,7 @@ struct TracedStep {
     /// `queue`, `stream`, `session`, `shared_subscription`, `exchange` or `collection`.
     #[serde(skip_serializing_if = "Option::is_none")]
     object_type: Option<&'static str>,
-    /// Its name or client identifier.
+    /// The name of the object in which the step happened, or the client identifier of a session.
     #[serde(skip_serializing_if = "Option::is_none")]
     object: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -82,12 +84,14 @@ struct TracedBinding {
 }
 
 impl TracedMessage {
-    /// `hidden` is the number of steps that were removed for lack of permissions.
+    /// Converts a story for a response. `hidden` is the number of steps that were removed from it
+    /// because the caller may not read them.
     pub(super) fn of(story: &Story, hidden: usize) -> Self {
         let message = &story.envelope;
         let properties = Properties::of_stored(&message.properties);
         let headers = Table::copy_from(properties.headers.unwrap_or_default());
         let mut steps: Vec<_> = story.steps.iter().collect();
+        // A confirm that still waits for its commit has no time yet, and is sorted last.
         steps.sort_by_key(|step| time(step).unwrap_or(u64::MAX));
         Self {
             id: message.id.to_string(),
@@ -100,7 +104,7 @@ impl TracedMessage {
             headers: json_of(&headers.unwrap_or_default()),
             body_bytes: message.body_bytes,
             waiting: story.is_waiting,
-            incomplete: gaps(story, hidden),
+            incomplete: describe_gaps(story, hidden),
             steps: steps
                 .iter()
                 .map(|step| TracedStep::of(message, step))
@@ -110,7 +114,7 @@ impl TracedMessage {
 }
 
 /// Describes what is missing from a story.
-fn gaps(story: &Story, hidden: usize) -> Vec<String> {
+fn describe_gaps(story: &Story, hidden: usize) -> Vec<String> {
     let steps = story.omitted_steps;
     let headers = story.envelope.omitted_headers;
     let has_publish = story
@@ -171,6 +175,7 @@ impl TracedBinding {
             Object::Queue(name) => ("queue", text(name)),
             Object::Exchange(name) => ("exchange", text(name)),
         };
+        // The route to an alternate exchange has no binding key and no arguments.
         let condition = binding.condition.as_ref();
         Self {
             source: text(&binding.source),
