@@ -1,6 +1,12 @@
 //! Carries one request to another node, with streaming bodies.
 //!
 //! ```text
+//! node ── envelope: the caller and the virtual hosts ──► other node
+//!      ◄── one byte: whether it leads them all ──
+//!      ── HTTP/1.1 request ──►   ◄── response ──
+//! ```
+//! Invariant: nothing of the request is sent before the other node has agreed, so a refused request
+//! can go to the next leader. A response whose node is lost ends with an error, never short.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
