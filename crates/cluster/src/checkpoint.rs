@@ -19,6 +19,7 @@ use crate::record::{Record, Start};
 #[derive(Debug)]
 pub struct CheckpointPosition {
     pub(crate) shard: ShardId,
+    /// The journal's state at this position, which is needed to install the checkpoint.
     pub(crate) freeze: Freeze,
     pub(crate) start: Start,
     /// The last entry whose records the checkpoint does not keep.
@@ -32,6 +33,7 @@ pub struct Checkpoint {
     pub(crate) content: Option<Content>,
 }
 
+/// The frozen state, which [`Checkpoint::install`] consumes.
 #[derive(Debug)]
 pub(crate) enum Content {
     Shard(Box<Frozen>),
@@ -39,7 +41,8 @@ pub(crate) enum Content {
 }
 
 impl Checkpoint {
-    /// A leader's checkpoint; see [`crate::Proposal::request_cut`].
+    /// Creates a leader's checkpoint from its frozen shard. `cut` is the position in the log that
+    /// was requested with [`crate::Proposal::request_cut`].
     pub fn new(cut: CheckpointPosition, frozen: Frozen) -> Self {
         Self {
             cut,
@@ -65,7 +68,7 @@ pub fn write_checkpoint_fact(fact: &Fact, payload: &mut Vec<u8>) {
     push_fact(payload, |out| fact.encode(out));
 }
 
-/// The beginning of a payload.
+/// Returns a new payload that has `record` as its first item.
 pub(crate) fn header(record: &Record) -> Vec<u8> {
     let mut payload = Vec::new();
     push_fact(&mut payload, |out| record.encode(out));

@@ -1,4 +1,7 @@
 //! Pending changes to the reference counts of journal records, by fact index.
+//!
+//! The journal keeps a record while a queue refers to it. The changes are collected here and
+//! applied only after their Raft entry is committed.
 
 use menzil_core::Log;
 use menzil_journal::{Disk, Journal};
@@ -25,6 +28,7 @@ impl Counts {
         self.added.is_empty() && self.removed.is_empty()
     }
 
+    /// Adds `references` to each of `records` consecutive records, from the fact index `first` on.
     pub(crate) fn add(&mut self, first: u64, records: u64, references: u32) {
         push(&mut self.added, first, records, references);
     }

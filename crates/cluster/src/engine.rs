@@ -1,5 +1,9 @@
 //! The replication engine, which holds all replicas of a node and passes messages and ticks to
 //! them.
+//!
+//! A *group* is the Raft group of one virtual host or of the catalog. The *host* is the server or
+//! simulator that drives the engine. A *turn* is one call of [`Engine::turn`], which does the
+//! pending work. A *claim* is a node's announcement that it leads a group.
 
 mod forced;
 mod groups;
@@ -72,8 +76,9 @@ pub enum Event {
     },
     /// Release what waited for [`Leadership::committed`] or [`Leadership::take_cut`].
     Committed(Arc<Leadership>),
-    /// Prepare the transfer of a virtual host; see [`Engine::set_prepares_transfers`]. An optional
-    /// one comes from [`Engine::transfer`]. Any other is planned again if it is cancelled.
+    /// The host must prepare to transfer a virtual host's leadership; see
+    /// [`Engine::set_prepares_transfers`]. A transfer is optional if it was requested with
+    /// [`Engine::transfer`]. Any other transfer is planned again if the host cancels it.
     TransferPlanned {
         leadership: Arc<Leadership>,
         to: NodeId,
@@ -95,8 +100,8 @@ pub enum Event {
         group: GroupId,
         node: NodeId,
     },
-    /// The catalog is committed up to the fact index `through`. The facts are its changes, or all of
-    /// its entries.
+    /// The catalog is committed up to the fact index `through`. If `is_whole` is set, `facts` holds
+    /// the complete catalog. Otherwise it holds the changes since the previous event.
     Catalog {
         facts: Vec<Fact>,
         is_whole: bool,
@@ -123,8 +128,9 @@ pub enum Warning {
 pub struct Engine<D: Disk> {
     shared: Shared<D>,
     replicas: BTreeMap<GroupId, Replica<D>>,
+    /// The membership that the catalog specifies for each group.
     placements: BTreeMap<GroupId, Placement>,
-    /// The catalog has never had this group or a higher one.
+    /// The lowest group ID that the catalog has not assigned yet.
     next_group: GroupId,
     /// Shards without a replica, until the journal has removed them.
     vacant: BTreeMap<ShardId, Vacant>,
@@ -137,12 +143,14 @@ pub struct Engine<D: Disk> {
     syncing: BTreeSet<GroupId>,
     own_claims: Vec<crate::Claim>,
     has_view_changed: bool,
+    /// How far this node has caught up since it started.
     start: Start,
 }
 
 /// A shard of the journal that belongs to no replica.
 #[derive(Clone, Copy)]
 struct Vacant {
+    /// This node's last vote in the shard's former group, if that must be remembered.
     tombstone: Option<Tombstone>,
     /// The journal no longer counts its references.
     is_released: bool,
@@ -157,6 +165,8 @@ impl<D: Disk> Engine<D> {
         now_ms: u64,
     ) -> Result<(), ReplicaError> {
         if self.shared.nodes.note_message(from) {
+            // The sender counted as lost until now, so it needs this node's status and claims, and
+            // may lack entries.
             self.shared.now_ms = now_ms;
             self.ping(from);
             self.wake_leaders();
@@ -233,6 +243,8 @@ impl<D: Disk> Engine<D> {
         }
 
         self.take_signals();
+        // Nodes that are leaving the cluster stay in the catalog's group until the other groups
+        // have removed them. That interim membership overrides the placement.
         let catalog = self.catalog_with_leavers();
         if catalog.is_some() {
             self.wake(GroupId::CATALOG);
@@ -255,6 +267,7 @@ impl<D: Disk> Engine<D> {
             self.ping_all();
         }
         if self.shared.ticks.is_multiple_of(CLAIMS_EVERY_TICKS) {
+            // The result is not needed: the call also records whether this node has caught up.
             self.behind_since_start();
             self.shared.has_new_claims = true;
         } else if self
@@ -294,9 +307,9 @@ impl<D: Disk> Engine<D> {
             let has_more = replica
                 .turn(&mut self.shared)
                 .map_err(|error| error.in_group(group))?;
-            set_membership(&mut self.dirty, group, has_more);
-            set_membership(&mut self.awake, group, !replica.timers.is_quiet);
-            set_membership(&mut self.syncing, group, replica.is_syncing());
+            insert_or_remove(&mut self.dirty, group, has_more);
+            insert_or_remove(&mut self.awake, group, !replica.timers.is_quiet);
+            insert_or_remove(&mut self.syncing, group, replica.is_syncing());
         }
         if std::mem::take(&mut self.shared.has_new_claims) {
             self.send_claims();
@@ -337,7 +350,7 @@ impl<D: Disk> Engine<D> {
         }
     }
 
-    /// Ends all leaderships, before the host stops turning.
+    /// Ends all leaderships. The host calls this before it stops calling [`Engine::turn`].
     pub fn resign(&mut self) {
         for replica in self.replicas.values_mut() {
             replica.demote(&mut self.shared);
@@ -416,7 +429,7 @@ impl<D: Disk> Engine<D> {
     }
 }
 
-fn set_membership(groups: &mut BTreeSet<GroupId>, group: GroupId, is_member: bool) {
+fn insert_or_remove(groups: &mut BTreeSet<GroupId>, group: GroupId, is_member: bool) {
     if is_member {
         groups.insert(group);
     } else {

@@ -4,7 +4,8 @@
 //! summary := first_fact count time_ms flags [members]     the entry's context; numbers are varints
 //! facts   := (length:u32be fact)*                         the entry's data
 //! ```
-//! An entry takes one fact index more than it has facts, for its trailer in the journal.
+//! An entry takes one fact index more than it has facts, for its trailer in the journal. The
+//! *trailer* is the journal record that follows the facts and stores the summary.
 
 use menzil_model::wire::{Reader, Truncated, Writer};
 
@@ -19,6 +20,7 @@ const LENGTH_BYTES: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) first_fact: u64,
+    /// The number of facts in the entry.
     pub(crate) count: u64,
     /// The group's time when the entry was proposed.
     pub(crate) time_ms: u64,

@@ -15,6 +15,7 @@ use crate::record::{Record, Start, Vote};
 #[derive(Debug, Default)]
 pub struct Logs(BTreeMap<ShardId, Extent>);
 
+/// The part of one shard's log that has been read so far.
 #[derive(Debug, Default)]
 struct Extent {
     offsets: Offsets,
@@ -71,6 +72,7 @@ impl Logs {
 }
 
 impl Extent {
+    /// Updates the extent from the replication record at the journal index `index`.
     fn follow(&mut self, index: u64, record: Record) {
         match record {
             Record::Start(start) => {
@@ -89,7 +91,7 @@ impl Extent {
     }
 }
 
-/// A record, or the first item of a checkpoint.
+/// Returns the position and payload of a record, or of the first item of a checkpoint.
 fn first_item<'a>(dumped: &Dumped<'a>) -> Option<(Position, &'a [u8])> {
     if let Dumped::Checkpoint {
         shard,
@@ -109,7 +111,7 @@ fn first_item<'a>(dumped: &Dumped<'a>) -> Option<(Position, &'a [u8])> {
     None
 }
 
-/// A replication record as one line of text. `None` for a fact.
+/// Describes a replication record in one line of text. Returns `None` if the payload is a fact.
 pub fn describe_record(payload: &[u8]) -> Option<String> {
     Some(match Record::decode(payload).transpose()? {
         Ok(Record::Trailer {

@@ -15,6 +15,7 @@ use crate::group::{GroupId, NodeId};
 use crate::offsets::Offsets;
 use crate::proposal::{Buffer, Proposal};
 
+/// The state that a leader's shard shares with the replication engine.
 pub struct Leadership {
     pub group: GroupId,
     pub term: u64,
@@ -27,13 +28,17 @@ pub struct Leadership {
     pub clock_offset_ms: i64,
     /// By how much the group's time is ahead of the clocks of a majority.
     pub clock_lead_ms: u64,
+    /// The facts that were appended and are not yet proposed to Raft.
     pub(crate) buffer: Mutex<Buffer>,
     pub(crate) appended: AtomicU64,
     pub(crate) committed: AtomicU64,
     pub(crate) is_paused: AtomicBool,
+    /// Whether new facts are discarded. Earlier facts may still be committed.
     pub(crate) is_over: AtomicBool,
+    /// Whether the commit index has stopped for good.
     pub(crate) has_ended: AtomicBool,
     pub(crate) has_room: AtomicBool,
+    /// The position in the log for a requested checkpoint, once it is committed.
     pub(crate) cut: Mutex<Option<CheckpointPosition>>,
     pub(crate) approved_voters: Mutex<Option<Vec<NodeId>>>,
     pub(crate) signal: Arc<Signal>,
@@ -47,7 +52,8 @@ pub struct Leadership {
 pub struct LogPosition {
     /// The leader's term.
     pub term: u64,
-    /// The number of facts, plus a constant of the group.
+    /// The number of facts in the log, plus an offset that is fixed for the group. It is meant only
+    /// for comparisons.
     pub facts: u64,
 }
 
@@ -55,6 +61,8 @@ impl LogPosition {
     /// Returns the position after the entry with the Raft index `entry`, whose trailer has the fact
     /// index `fact`.
     pub(crate) fn new(term: u64, entry: u64, fact: u64) -> Self {
+        // Each entry uses one fact index for its trailer, so subtracting the entries leaves the
+        // facts.
         let facts = fact.wrapping_sub(entry);
         Self { term, facts }
     }
@@ -115,8 +123,8 @@ impl Leadership {
         self.is_over.load(Ordering::Acquire)
     }
 
-    /// Whether the commit index has stopped for good. Only after [`crate::Engine::close_log`] is
-    /// that later than [`Leadership::is_over`].
+    /// Whether the commit index has stopped for good. This normally becomes true together with
+    /// [`Leadership::is_over`], but after [`crate::Engine::close_log`] it becomes true later.
     pub fn has_ended(&self) -> bool {
         self.has_ended.load(Ordering::Acquire)
     }
@@ -155,8 +163,8 @@ impl Leadership {
         }
     }
 
-    /// An index whose commit shows that everything so far is committed, and that this node was
-    /// still the leader after this call.
+    /// Requests a new entry, and returns a fact index in it. The commit of that index shows that
+    /// all earlier facts are committed, and that this node was still the leader after this call.
     pub fn sync(&self) -> u64 {
         let index = self.appended() + 1;
         self.propose().reach(index);
@@ -195,7 +203,8 @@ impl Barrier {
         is_used: false,
     };
 
-    /// The index that a reply waits for.
+    /// Returns the fact index that a reply must wait for: the later of `after`, on which the reply
+    /// itself depends, and the barrier's index.
     #[inline]
     pub fn after(&mut self, after: u64) -> u64 {
         if after >= self.index {

@@ -1,6 +1,8 @@
 //! A replica's Raft log, which is stored in the journal: one record for each fact, then a trailer.
 //!
-//! Memory holds a slot for every entry that is kept, and the data of the newest ones.
+//! Memory holds a slot for every entry that is kept, and the data of the newest ones. Three kinds
+//! of index appear here. The *Raft index* numbers entries, the *fact index* numbers facts and
+//! trailers identically on all replicas, and the *journal index* numbers this node's records.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -33,7 +35,7 @@ pub(crate) struct Slot {
     /// The journal index of its trailer.
     pub(crate) record: u64,
     pub(crate) bytes: u64,
-    /// The bytes that the journal had written before it.
+    /// The total bytes that the journal had written before this entry, which measures its age.
     pub(crate) written: u64,
     pub(crate) data: Option<Bytes>,
 }
@@ -55,14 +57,17 @@ pub(crate) struct Slots {
 pub(crate) struct EntryId {
     pub(crate) index: u64,
     pub(crate) term: u64,
+    /// The fact index of the entry's trailer.
     pub(crate) fact: u64,
     pub(crate) time_ms: u64,
 }
 
+/// The storage of one Raft instance.
 pub(crate) struct Log<D: Disk> {
     pub(crate) journal: Arc<Journal<D>>,
     pub(crate) shard: ShardId,
     pub(crate) slots: Slots,
+    /// The vote and membership with which Raft starts.
     pub(crate) initial: RaftState,
     /// Followers that need entries which are gone.
     pub(crate) snapshots_wanted: RefCell<Vec<NodeId>>,
@@ -77,6 +82,7 @@ impl Slot {
 }
 
 impl Slots {
+    /// Creates an empty log that continues after `point`.
     pub(crate) fn after(point: &crate::entry::Point, offsets: Offsets) -> Self {
         Self {
             before: EntryId {
@@ -114,6 +120,7 @@ impl Slots {
         usize::try_from(index.checked_sub(self.first_index())?).ok()
     }
 
+    /// Returns the ID of the entry at a Raft index, which may be the last trimmed entry.
     pub(crate) fn at(&self, index: u64) -> Option<EntryId> {
         if index == self.before.index {
             return Some(self.before);
@@ -153,7 +160,8 @@ impl Slots {
         Ok(())
     }
 
-    /// Drops the data of the entries up to that index, and what exceeds the limit.
+    /// Drops the cached data of the entries up to `through`, and then of the oldest remaining
+    /// entries until the cache fits in [`CACHE_BYTES_MAX`].
     pub(crate) fn evict(&mut self, through: u64) {
         self.drop_data(through);
         while self.cached_bytes > CACHE_BYTES_MAX && self.cached_from < self.last_index() {
@@ -224,6 +232,8 @@ impl<D: Disk> Log<D> {
             commit: commit.min(index),
             summary: summary.clone(),
         };
+        // The facts request no sync of their own, because the trailer's sync covers them. No record
+        // gets references before the entry is committed.
         let mut batch = self.journal.batch();
         for fact in facts(&entry.data) {
             batch.append_lazy(self.shard, Class::Message, |out| {
@@ -352,7 +362,8 @@ impl<D: Disk> raft::Storage for Log<D> {
             return Err(StorageError::Compacted.into());
         }
         if !context.can_async() {
-            // Raft wants these entries for itself, and looks only at their types.
+            // Only a request for entries to send may be answered later. In the other requests, Raft
+            // looks only at the entries' types, so their data need not be read.
             let mut entries = (low..high)
                 .zip(self.slots.from(low))
                 .map(|(index, slot)| Entry {

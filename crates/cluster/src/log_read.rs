@@ -1,7 +1,8 @@
 //! Reads entries that are no longer in memory, outside the engine, so that a slow disk delays no
 //! ping or heartbeat.
 //!
-//! Invariant: a replica has one read at a time, of at most one message's size for each member.
+//! Invariant: a replica runs one read at a time. For each member, the read covers at most the
+//! entries that fit in one Raft message.
 
 use std::collections::BTreeMap;
 

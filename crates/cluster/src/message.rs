@@ -24,12 +24,13 @@ pub(crate) enum Body {
     Missing(GroupId),
 }
 
+/// A Raft message, with its group and the fields that Menzil adds.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Envelope {
     pub(crate) group: GroupId,
-    /// From a leader: every member has the log up to this index.
+    /// The Raft index up to which every member has the log. Only a leader's value is used.
     pub(crate) floor: u64,
-    /// From a leader: this is its last heartbeat until something happens.
+    /// Whether this is the leader's last heartbeat before the idle group stops its timers.
     pub(crate) is_quiet: bool,
     /// See [`Message::is_bulk`]. It is not sent.
     pub(crate) is_bulk: bool,
@@ -39,6 +40,7 @@ pub(crate) struct Envelope {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Ping {
     pub(crate) time_ms: u64,
+    /// Whether the sender's disk can take more messages.
     pub(crate) has_room: bool,
     pub(crate) is_draining: bool,
     /// Release 0.2 ignores this flag, and never sets it.
@@ -61,7 +63,7 @@ const RAFT_TYPES: [MessageType; 9] = [
 const PING: u8 = 32;
 const CLAIMS: u8 = 33;
 const MISSING: u8 = 34;
-/// The third flag of a ping.
+/// The bit for a memory alarm in a ping's flags. The two lower bits come from [`flags`].
 const MEMORY_ALARM: u8 = 4;
 
 impl Message {
@@ -101,7 +103,7 @@ impl Message {
         }
     }
 
-    /// The messages of a frame from that node; `None` if it is malformed.
+    /// Decodes the messages in a frame from the node `from`. Returns `None` if it is malformed.
     pub fn decode_all(from: NodeId, frame: &Bytes) -> Option<Vec<Self>> {
         let mut reader = Reader::new(frame);
         let mut messages = Vec::new();
@@ -161,6 +163,8 @@ impl Envelope {
 
     fn encode(&self, out: &mut Vec<u8>) {
         let raft = &self.raft;
+        // A type's code is its position in `RAFT_TYPES`. Other types get a code that receivers
+        // reject.
         let known = (0..)
             .zip(RAFT_TYPES)
             .find(|(_, msg_type)| *msg_type == raft.msg_type);
@@ -203,6 +207,7 @@ impl Envelope {
             context: frame.slice_ref(reader.short_string()?),
             ..eraftpb::Message::default()
         };
+        // Entry indexes are not sent, because they follow consecutively after `raft.index`.
         for number in 1..=reader.varint()? {
             raft.entries.push(Entry {
                 entry_type: match reader.u8()? {

@@ -1,5 +1,8 @@
 //! The state of the cluster's nodes as this node sees it: liveness, alarms, clocks and claims of
 //! leadership.
+//!
+//! A node is *lost* if its connection has closed or it has been silent for the node timeout. A
+//! *claim* is a node's announcement that it leads a group.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +14,7 @@ pub(crate) struct Nodes {
     pub(crate) me: NodeId,
     pub(crate) resources: Resources,
     pub(crate) is_draining: bool,
-    /// See [`crate::Engine::set_outdated`].
+    /// The nodes that have not been upgraded yet, which are chosen last as leaders.
     pub(crate) outdated: Vec<NodeId>,
     others: BTreeMap<NodeId, Peer>,
 }
@@ -41,7 +44,7 @@ impl Nodes {
         }
     }
 
-    /// Sets the cluster's nodes. One that is not listed stays known while it is alive.
+    /// Sets the cluster's nodes. An unlisted node is kept if it is still alive.
     pub(crate) fn set(&mut self, nodes: &[NodeId]) {
         self.others
             .retain(|id, peer| nodes.contains(id) || peer.silence.is_some());
@@ -62,11 +65,13 @@ impl Nodes {
                 .is_some_and(|peer| peer.silence.is_some())
     }
 
+    /// Whether the node's disk can take more messages.
     pub(crate) fn has_room(&self, node: NodeId) -> bool {
         if node == self.me {
             return self.resources.has_room;
         }
-        // Without a live majority the leader steps down, which tells clients more than a nack.
+        // A lost node counts as having space, so that its loss causes no nacks. If a majority is
+        // lost, the leader steps down instead.
         !self.is_alive(node) || self.ping(node).is_none_or(|ping| ping.has_room)
     }
 

@@ -1,7 +1,8 @@
 //! The replicas of a node that has left its cluster: after the loss of a majority, or in a backup.
 //!
-//! Every complete entry counts, because a node learns of a commit only later. An entry that was
-//! never committed holds requests that got no answer, and those may take effect.
+//! Every complete entry is applied, even if it is not known to be committed, because a follower
+//! learns of a commit only later. That is safe: an uncommitted entry holds only requests that got
+//! no answer, and such requests may take effect.
 
 use menzil_core::{Shard, ShardSettings};
 use menzil_journal::{Disk, Journal, StorageError};
@@ -23,6 +24,7 @@ pub struct Offline {
     replicas: Vec<Stored>,
     /// Shards whose replica a snapshot has replaced.
     replaced: Vec<ShardId>,
+    /// The highest shard ID in use.
     last_shard: u32,
 }
 
@@ -68,7 +70,8 @@ impl Offline {
     }
 
     /// Writes another node's replica of a group into `journal`, in place of this node's. Returns the
-    /// name of its virtual host. Finish the journal afterwards, and open it again to use the replica.
+    /// name of its virtual host. Finish the journal afterwards, and open it again to use the
+    /// replica. The name is `None` for the catalog, or if the other node has no such replica.
     pub fn import<D: Disk>(
         &mut self,
         journal: &Journal<D>,
@@ -99,7 +102,8 @@ impl Offline {
             }
         };
 
-        // The replica is copied as a snapshot, without a network in between.
+        // The replica is copied as a snapshot, without a network in between. The sender's term is
+        // unused and therefore 0, and there is no other replica to ask for a damaged record.
         let settings = ShardSettings::default();
         let mut outgoing = Outgoing::of_checkpoint(&payload, stored.shard, 0, &settings)?;
         self.last_shard += 1;
@@ -107,6 +111,7 @@ impl Offline {
         while let Some(piece) = outgoing.next_piece(other_journal, &mut |_| RecordCopy::Unknown)? {
             incoming.add_piece(journal, &piece)?;
         }
+        // A snapshot stores each record at its fact index, so the copy has no offsets.
         start.offsets = Offsets::default();
         write(journal, incoming.shard, &Record::Start(start));
 
@@ -174,7 +179,7 @@ impl Offline {
     }
 }
 
-/// Appends an entry with one fact, and moves `start` behind it.
+/// Appends an entry with one fact, and advances `start` to the end of that entry.
 fn append_entry<D: Disk>(journal: &Journal<D>, shard: ShardId, start: &mut Start, fact: &Fact) {
     let record = journal.append(shard, Class::Message, 0, |out| fact.encode(out));
     let summary = Summary {
@@ -196,6 +201,7 @@ fn append_entry<D: Disk>(journal: &Journal<D>, shard: ShardId, start: &mut Start
     write(journal, shard, &trailer);
 }
 
+/// Appends a replication record without references.
 fn write<D: Disk>(journal: &Journal<D>, shard: ShardId, record: &Record) {
     journal.append(shard, Class::Topology, 0, |out| record.encode(out));
 }

@@ -28,13 +28,15 @@ impl Offsets {
         fact + self.offset_of(fact)
     }
 
-    /// The fact at a journal index, if the log goes that far. `None` for a vote or a superseded record.
+    /// Returns the fact index of a journal record, or `None` for a vote or a superseded record. The
+    /// caller must check that the log reaches that fact.
     pub(crate) fn fact_of(&self, record: u64) -> Option<u64> {
         let fact = record - self.last_offset(|run| run.first_fact + run.offset <= record);
         (self.record_of(fact) == record).then_some(fact)
     }
 
-    /// Notes where an entry begins. It supersedes the facts from there on.
+    /// Records that an entry's first fact, `fact`, is at the journal index `record`. The entry
+    /// supersedes any earlier mapping from that fact on.
     pub(crate) fn note(&mut self, fact: u64, record: u64) {
         self.0
             .truncate(self.0.partition_point(|run| run.first_fact < fact));

@@ -1,5 +1,10 @@
 //! The buffer in which a leader collects facts into Raft entries.
 //!
+//! Facts are appended to the *open* entry. *Sealing* ends that entry and queues it for the engine.
+//! Each entry takes one more fact index for its *trailer*, the journal record that ends it. A
+//! client's *progress* is a fact that says how much of its input was executed, so that its
+//! connection can continue on the next leader.
+//!
 //! Invariant: every fact index is given out here, including those of trailers, and the engine takes
 //! entries only between two batches of commands.
 //!
@@ -20,8 +25,8 @@ use crate::counts::Counts;
 use crate::entry::push_fact;
 use crate::leadership::Leadership;
 
-/// The size from which even an entry with progress takes no further message. With the largest
-/// message, the entry still fits in a frame between nodes.
+/// The entry size at which a batch is split even if batches are to be kept whole. It leaves enough
+/// space for the largest message in a frame between nodes.
 const WHOLE_BATCH_BYTES_MAX: usize = 64 << 20;
 
 /// An entry that is not proposed yet.
@@ -30,6 +35,7 @@ pub(crate) struct Draft {
     pub(crate) first_fact: u64,
     pub(crate) count: u64,
     pub(crate) data: Vec<u8>,
+    /// The changes of reference counts that take effect when the entry is committed.
     pub(crate) counts: Counts,
     pub(crate) ends_batch: bool,
 }
@@ -41,6 +47,7 @@ pub(crate) struct Buffer {
     pub(crate) urgency: Urgency,
     /// The fact index after which a checkpoint is wanted.
     pub(crate) cut_after: Option<u64>,
+    /// Whether the last fact was a chunk of a large message body.
     is_after_chunk: bool,
     /// The shard records progress, so entries end only between batches.
     keeps_batches_whole: bool,
@@ -76,7 +83,8 @@ impl Buffer {
         self.open.first_fact + self.open.count - 1
     }
 
-    /// Ends the open entry, even if it is empty.
+    /// Ends the open entry, even if it is empty. `ends_batch` says whether the entry ends at the
+    /// end of a batch of commands.
     pub(crate) fn seal(&mut self, ends_batch: bool) {
         // The trailer of the sealed entry takes one fact index.
         let next = Draft {
@@ -95,9 +103,11 @@ impl Buffer {
 pub struct Proposal<'a> {
     leadership: &'a Leadership,
     buffer: MutexGuard<'a, Buffer>,
+    /// The buffer's urgency at the start of the batch. The engine is notified if it rises.
     urgency_before: Urgency,
+    /// Whether the engine must be woken for a sealed entry or a checkpoint request.
     must_signal: bool,
-    /// The batch was split although it may have progress.
+    /// Whether the batch was too large to be kept in one entry.
     is_split: bool,
     bytes: u64,
 }
@@ -149,6 +159,7 @@ impl<'a> Proposal<'a> {
         if self.buffer.urgency != Urgency::Never {
             self.buffer.seal(true);
         }
+        // Discard the result of any earlier request.
         self.leadership.take_cut();
         self.buffer.cut_after = Some(self.buffer.appended());
         self.must_signal = true;
@@ -165,6 +176,8 @@ impl<'a> Proposal<'a> {
         let is_after_chunk = std::mem::replace(&mut self.buffer.is_after_chunk, is_chunk);
         let length = self.buffer.open.data.len();
         if self.buffer.keeps_batches_whole && self.bytes > 0 {
+            // Split only before a new message, which is a fact with references that follows no
+            // chunk.
             if length >= WHOLE_BATCH_BYTES_MAX && references > 0 && !is_after_chunk {
                 self.mark_split(true);
                 self.seal(false);
@@ -181,6 +194,7 @@ impl<'a> Proposal<'a> {
         self.must_signal = true;
     }
 
+    /// Appends the fact that marks the start (`true`) or the end (`false`) of a split batch.
     #[cold]
     fn mark_split(&mut self, is_split: bool) {
         self.is_split = is_split;

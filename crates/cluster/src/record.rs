@@ -40,6 +40,7 @@ pub(crate) struct Vote {
     pub(crate) node: NodeId,
 }
 
+/// The starting position of a replica: its vote, and how much of the log its state includes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Start {
     pub(crate) group: GroupId,
@@ -48,8 +49,8 @@ pub(crate) struct Start {
     pub(crate) offsets: Offsets,
 }
 
-/// What is left of a replica of a group that still exists. It keeps the node from founding the
-/// group again, and from voting twice in a term.
+/// The record that remains after a replica is dropped. It keeps the node from creating an empty
+/// replica of the group again, and from voting twice in a term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tombstone {
     pub(crate) group: GroupId,
@@ -133,6 +134,7 @@ impl Record {
         }
     }
 
+    /// Decodes the fields that follow `tag`. Returns `None` if the tag is unknown.
     fn decode_fields(tag: u8, reader: &mut Reader<'_>) -> Result<Option<Self>, Truncated> {
         Ok(Some(match tag {
             TRAILER => Self::Trailer {

@@ -1,5 +1,8 @@
 //! Rebuilds a node's replicas from its journal.
 //!
+//! The journal stores a Raft entry as one record for each fact, followed by a *trailer* with the
+//! entry's index and term and the commit index at that time.
+//!
 //! Entries are applied as far as a trailer says that they were committed; Raft decides on the rest.
 //! Invariant: no record of a log is skipped. A replica that lacks one refuses the start.
 
@@ -30,14 +33,16 @@ pub struct Recovery {
 
 /// The role of a shard, according to the records that were replayed so far.
 enum ShardRole {
-    /// A shard of a single node, which a first member adopts.
+    /// A shard that was written outside a cluster. It becomes a replica when this node founds one.
     Single(State),
     /// A snapshot that has not become a replica yet.
     Staged(State),
     Replica(Box<Replaying>),
+    /// An unused shard, with the last vote of its former replica if that must be remembered.
     Vacant(Option<Tombstone>),
 }
 
+/// A replica whose records are being replayed.
 struct Replaying {
     stored: Stored,
     /// Facts without a trailer so far, by journal index.
@@ -78,6 +83,7 @@ impl Recovery {
                 ShardRole::Replica(replica) => recovered
                     .replicas
                     .push((replica.stored, replica.needs_checkpoint)),
+                // A shard without a name holds no virtual host.
                 ShardRole::Single(State::Shard(state)) if state.name().is_empty() => {
                     recovered.vacant.insert(shard, None);
                 }
@@ -93,6 +99,7 @@ impl Recovery {
         recovered
     }
 
+    /// Returns an empty, unreplicated shard, whose group has the same number as the shard.
     fn single(&self, shard: ShardId) -> ShardRole {
         ShardRole::Single(State::new(GroupId(shard.0.into()), &self.settings))
     }
@@ -139,6 +146,7 @@ impl Recovery {
             Some(Record::Retired(tombstone)) => ShardRole::Vacant(tombstone),
             Some(Record::Start(start)) => {
                 let state = load(start.group, start.point.fact)?;
+                // `start` takes the state from the map, and a staged state needs no new checkpoint.
                 self.shards.insert(shard, ShardRole::Staged(state));
                 return self.start(Position { shard, index }, start);
             }
@@ -161,6 +169,8 @@ impl Recovery {
                 state.apply(index, payload)?;
             }
             (None, None) => {
+                // This is the first fact of an unknown shard. Create the shard, and then apply the
+                // fact.
                 self.shards.insert(shard, self.single(shard));
                 return self.replay_record(position, payload);
             }
@@ -256,6 +266,7 @@ impl Stored {
         }
     }
 
+    /// Applies the entries up to the Raft index `last`, and drops their cached data.
     pub(crate) fn apply_through(&mut self, last: u64) -> Result<(), ReplicaError> {
         while self.applied.point.index < last {
             let slot = self.slots.get(self.applied.point.index + 1);

@@ -1,6 +1,7 @@
 //! Rebuilds the state of a former leader from its checkpoint and its committed log.
 //!
-//! A leader applies facts before they are committed, and nothing is ever undone.
+//! A leader applies facts before they are committed, and cannot undo them. Its state may therefore
+//! contain facts that the next leader lacks, and must be discarded.
 
 use menzil_core::ShardSettings;
 use menzil_journal::{Disk, Journal};
@@ -42,6 +43,7 @@ impl Reload {
         let stored = journal
             .read_checkpoint(shard)
             .map_err(ReplicaError::ReadCheckpoint)?;
+        // `covered` is the journal index of the last record that the checkpoint includes.
         let (covered, payload) = stored.unwrap_or_default();
         let (_, facts) = crate::checkpoint::split(&payload)?;
         state.load(self.checkpoint_fact, facts)?;

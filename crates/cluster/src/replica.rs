@@ -1,5 +1,8 @@
 //! A replica, which is one group on this node: its Raft instance, its log and its state.
 //!
+//! The *host* is the server or simulator that drives the engine. A *turn* is one pass over a
+//! replica's pending work. A *trailer* is the journal record that ends a Raft entry.
+//!
 //! # States
 //!
 //! ```text
@@ -75,18 +78,21 @@ const HASH_MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 pub(crate) struct Replica<D: Disk> {
     pub(crate) group: GroupId,
     pub(crate) node: RawNode<Log<D>>,
+    /// The journal's appended and synced indexes for this replica's shard.
     marks: Arc<Marks>,
     /// The last vote that was appended to the journal.
     pub(crate) vote: Vote,
     /// The membership that Raft uses.
     pub(crate) members: Members,
-    /// The membership that it would use after a restart, which depends on the trailers on disk.
+    /// The membership that Raft would use after a restart, according to the trailers on disk.
     saved_members: Members,
     /// The commit index at the last change of membership.
     changed_at: u64,
     /// The membership before a removal, until an entry is committed without the removed node.
     before_removal: Option<Members>,
+    /// Recent commit indexes, from which the lag of followers is measured.
     commits: lag::Commits,
+    /// The followers whose appends use the connection for large entries.
     bulk: bulk::BulkFollowers,
     pub(crate) rebuilds: rebuild::Rebuilds,
     /// The last entry that is committed and on this node's disk.
@@ -98,7 +104,8 @@ pub(crate) struct Replica<D: Disk> {
     has_housekeeping: bool,
     pub(crate) lead: Option<lead::Lead>,
     /// Whether this replica, or one that has voted for it, has had a leader since its process
-    /// started.
+    /// started. If so, the group was not restarted as a whole, and a new leader keeps the transient
+    /// state.
     has_had_leader: bool,
     /// The last term in which this node was promoted, or 0.
     promoted_term: u64,
@@ -106,6 +113,7 @@ pub(crate) struct Replica<D: Disk> {
     pub(crate) checkpointed: u64,
     /// Every member has the log up to this index, as the leader last said.
     floor: u64,
+    /// The output of Raft that waits for a sync of the journal, oldest first.
     unsynced: VecDeque<ready::Unsynced>,
     pub(crate) timers: election::Timers,
     /// The progress of snapshots for the followers that have needed one.
@@ -122,7 +130,7 @@ pub(crate) struct Applied {
     pub(crate) record: u64,
     /// The last fact index that ended a batch of commands.
     pub(crate) batch_end: u64,
-    /// The term of the last entry before those of the point's term, or 0 if it is not known.
+    /// The term that precedes `point.term` in the log, or 0 if it is not known.
     previous_term: u64,
 }
 
@@ -156,7 +164,8 @@ pub(crate) struct Shared<D: Disk> {
     pub(crate) needs_approval: bool,
     /// See [`crate::Engine::set_prepares_transfers`].
     pub(crate) prepares_transfers: bool,
-    /// False during [`crate::Engine::turn_without_waiting`].
+    /// Whether the turn may block on a shard's proposal buffer. It is false during
+    /// [`crate::Engine::turn_without_waiting`].
     pub(crate) may_wait: bool,
 }
 
@@ -301,7 +310,8 @@ impl<D: Disk> Replica<D> {
         self.handle_ready(shared)?;
         let has_more = self.apply(shared)?;
 
-        // A promotion needs the whole log to be applied, so it comes next.
+        // A promotion needs the whole log to be applied, so it comes next. A node that has already
+        // led a virtual host in this term may first need a new election.
         self.leave_used_term(shared);
         self.promote(shared);
 

@@ -24,9 +24,10 @@ use crate::offsets::Offsets;
 use crate::record::Record;
 use crate::state::State;
 
+/// The target size of a piece, which is the unit in which a snapshot is sent.
 const PIECE_BYTES: usize = 1 << 20;
 const RECORDS_AT_ONCE: usize = 4096;
-/// Bytes of records in one cold file.
+/// The bytes of received records that are collected before they are written as one journal file.
 const FILE_BYTES: usize = 32 << 20;
 
 const BEGIN: u8 = 1;
@@ -45,7 +46,8 @@ pub enum RecordCopy {
 }
 
 impl RecordCopy {
-    /// The outcome of asking all other replicas. A message may be dropped only if it is `Damaged`.
+    /// Combines the answers of all other replicas. The result is `Damaged` only if every answer is,
+    /// and only then may the message be dropped.
     pub fn best(answers: impl IntoIterator<Item = Self>) -> Self {
         let mut outcome = Self::Damaged;
         for answer in answers {
@@ -75,6 +77,7 @@ pub struct Outgoing {
     state: VecDeque<Vec<u8>>,
     /// The fact indexes of the records that remain to be sent, as ascending, disjoint ranges.
     runs: VecDeque<std::ops::Range<u64>>,
+    /// How many records the next read takes. It adapts to the records' sizes.
     records_at_once: usize,
     /// The number of records that no replica can read.
     lost: u64,
@@ -82,7 +85,7 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Reads the shard's checkpoint, which should be new.
+    /// Starts a snapshot from the shard's checkpoint, which the caller should have just written.
     pub fn open<D: Disk>(
         journal: &Journal<D>,
         SnapshotSource { shard, term }: SnapshotSource,
@@ -123,7 +126,8 @@ impl Outgoing {
         })
     }
 
-    /// The next piece; `None` after the last. `fetch_copy` gets a damaged record from other replicas.
+    /// Returns the next piece, or `None` after the last one. If a record is unreadable,
+    /// `fetch_copy` is called with its fact index to get it from other replicas.
     pub fn next_piece<D: Disk>(
         &mut self,
         journal: &Journal<D>,
@@ -155,7 +159,9 @@ impl Outgoing {
             .iter()
             .map(|fact| self.offsets.locate(FactIndex(*fact)));
 
-        // Sizes are unknown before the read. What exceeds the piece is read again for the next.
+        // Sizes are unknown before the read, so records beyond four times the piece size are left
+        // for the next piece. In `read`, such a record is `None`, and an unreadable one is
+        // `Some(None)`.
         let mut read = vec![None; facts.len()];
         let mut bytes = 0;
         journal.visit_payloads(self.shard, records, &mut |position, record| {
@@ -216,8 +222,10 @@ pub struct Incoming {
     pub(crate) shard: ShardId,
     settings: ShardSettings,
     begin: Option<Begin>,
+    /// The checkpoint's encoded facts, until all have arrived and are decoded into `state`.
     facts: Vec<u8>,
     state: Option<State>,
+    /// The records that are not written yet, each with its fact index.
     records: Vec<(u64, Vec<u8>)>,
     records_bytes: usize,
     received: u64,
@@ -338,6 +346,7 @@ impl Incoming {
         let missing = journal.recount(self.shard, || {
             state.start_following(journal, self.shard, &Offsets::default())
         });
+        // Every needed record must have arrived, or have been reported as lost by the sender.
         if self.received + lost != needed || missing > 0 && lost == 0 {
             return Err(SnapshotError::MissingRecords);
         }

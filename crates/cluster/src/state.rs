@@ -68,7 +68,8 @@ impl State {
         facts(data).try_for_each(|fact| self.apply(index, fact))
     }
 
-    /// Visits the records that the state refers to; see [`Shard::needs`].
+    /// Calls `each` for every range of records that the state refers to, with its first fact index,
+    /// its length and the references to each record.
     pub(crate) fn needs(&self, each: &mut dyn FnMut(u64, u64, u32)) {
         if let Self::Shard(shard) = self {
             shard.needs(each);
@@ -88,6 +89,7 @@ impl State {
         if let Self::Shard(shard) = self {
             shard.start_following();
         }
+        // The bound 0 allows every record to get its first reference.
         counts.flush(journal, shard, offsets, 0)
     }
 }

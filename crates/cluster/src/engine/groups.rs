@@ -1,5 +1,10 @@
 //! Creates, replaces and retires replicas.
 //!
+//! Each replica is stored in one shard of the journal. The *founders* of a group are its first
+//! voters, which start with an empty log. To *retire* a replica is to drop it and mark its shard as
+//! vacant. A *tombstone* keeps the last vote of a retired replica. A *claim* is a leader's
+//! announcement of its group's members.
+//!
 //! Invariant: a node's vote in a group outlives its replica, and a node founds a group only once.
 
 use std::collections::BTreeMap;
@@ -19,7 +24,8 @@ use crate::snapshot::{Incoming, Staged};
 use crate::state::State;
 
 impl<D: Disk> Engine<D> {
-    /// Sets the groups that the catalog has. Any other below `next_group` has been deleted.
+    /// Sets the groups that the catalog lists, and creates or retires replicas to match. An
+    /// unlisted group with an ID below `next_group` has been deleted.
     pub fn set_groups(
         &mut self,
         placements: BTreeMap<GroupId, Placement>,
@@ -72,6 +78,7 @@ impl<D: Disk> Engine<D> {
         if !placement.founders.contains(&me) || self.last_vote(group).is_some() {
             return Ok(());
         }
+        // A new group starts in term 1, at fact index 0 and time 0.
         let start = Start {
             group,
             vote: Vote::default().at_least(1),
@@ -84,14 +91,17 @@ impl<D: Disk> Engine<D> {
         stored
             .state
             .start_following(&self.shared.journal, shard, &Offsets::default());
+        // Only the first founder stands for election at once, which avoids a split vote.
         self.add(stored, placement.founders.first() == Some(&me))
     }
 
+    /// Appends the record that makes `shard` a replica, and returns that replica.
     pub(super) fn write_start(&self, shard: ShardId, start: Start, state: State) -> Stored {
         let record = self.write(shard, &Record::Start(start.clone()));
         Stored::new(shard, record, start, state)
     }
 
+    /// Appends a replication record without references, and returns its journal index.
     fn write(&self, shard: ShardId, record: &Record) -> u64 {
         let encode = |out: &mut Vec<u8>| record.encode(out);
         self.shared
@@ -203,6 +213,7 @@ impl<D: Disk> Engine<D> {
         if let Some(mut replica) = self.replicas.remove(&group) {
             replica.demote(&mut self.shared);
             if let Some(dispose) = self.shared.options.shard.rules.disposer {
+                // Freeing a large state takes time, so the host's disposer does it.
                 dispose(Box::new(replica.state.take()));
             }
             self.vacate(replica.shard(), tombstone);
@@ -271,6 +282,7 @@ impl<D: Disk> Engine<D> {
             offsets: Offsets::default(),
         };
         let stored = self.write_start(shard, start, staged.state);
+        // The new replica carries the vote, so the group needs no tombstone.
         self.retire(group, None);
         for vacant in self.vacant.values_mut() {
             vacant
@@ -278,7 +290,8 @@ impl<D: Disk> Engine<D> {
                 .take_if(|tombstone| tombstone.group == group);
         }
 
-        // Responses wait for this record, so the old replica has none after them.
+        // Raft responses wait for the new shard's last record. Appending one here ensures that the
+        // old replica's retirement is on disk before the new replica responds.
         self.write(shard, &Record::Vote(vote));
         if let State::Catalog(table) = &stored.state {
             self.shared.events.push(Event::Catalog {
@@ -288,6 +301,7 @@ impl<D: Disk> Engine<D> {
             });
         }
         self.shared.counters.snapshots_installed += 1;
+        // The group has a leader, so the new replica is not a candidate.
         self.add(stored, false)
     }
 }

@@ -46,8 +46,9 @@ impl<D: Disk> Engine<D> {
         }
     }
 
-    /// Makes a follower of a virtual host drop its replica and get a new one. False unless this node
-    /// leads, no other change of members is under way, and a majority without it has caught up.
+    /// Makes a follower of a virtual host drop its replica and get a new one. Returns whether the
+    /// rebuild has started. It starts only if this node leads, no other change of members is under
+    /// way, and a majority without that follower has caught up.
     pub fn rebuild(&mut self, group: GroupId, node: NodeId) -> bool {
         self.schedule_turn(group);
         let replica = self.replicas.get_mut(&group);
@@ -55,7 +56,7 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Records how many bytes of disk space a follower needs, until it has caught up. Returns true
-    /// if no need was recorded before.
+    /// if no need was recorded before. Passing `None` removes the recorded need.
     pub fn set_space_needed(&mut self, group: GroupId, node: NodeId, bytes: Option<u64>) -> bool {
         let Some(replica) = self.replicas.get_mut(&group) else {
             return false;

@@ -56,6 +56,7 @@ impl<D: Disk> Engine<D> {
             engine.vacant.insert(shard, vacant);
         }
         for (shard, state) in singles {
+            // `true` says that the adopted replica needs a checkpoint.
             replicas.push((engine.adopt(shard, state), true));
         }
 
@@ -73,6 +74,8 @@ impl<D: Disk> Engine<D> {
             engine.resume(stored)?;
         }
 
+        // All replicas have registered their references, so the journal now knows which records are
+        // unused.
         engine.shared.journal.needs_known();
         engine.save(unsaved)?;
         Ok(engine)
@@ -142,6 +145,7 @@ impl<D: Disk> Engine<D> {
                 .state
                 .start_following(&self.shared.journal, stored.shard, &stored.slots.offsets);
         self.shared.counters.records_missing += missing;
+        // The replica carries this node's vote, so the tombstones that kept it are obsolete.
         for vacant in self.vacant.values_mut() {
             vacant
                 .tombstone
@@ -154,12 +158,14 @@ impl<D: Disk> Engine<D> {
                 through: stored.applied.point.fact,
             });
         }
+        // The group may have a leader, so a restarted replica is not a candidate.
         self.add(stored, false)
     }
 
     /// Writes the checkpoints from which these replicas can be reloaded.
     fn save(&mut self, groups: Vec<GroupId>) -> Result<(), ReplicaError> {
         let journal = Arc::clone(&self.shared.journal);
+        // A replica can be frozen only when its records are on disk, so write them first.
         journal.step().map_err(ReplicaError::Storage)?;
         for group in groups {
             if let Some(mut checkpoint) = self.freeze(group) {

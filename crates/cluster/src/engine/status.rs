@@ -1,4 +1,7 @@
 //! The status and the counters that an engine reports.
+//!
+//! A *claim* is a node's announcement that it leads a group. It lists the group's members, and
+//! those of them that are behind.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +17,7 @@ use crate::state::State;
 /// Ticks that a node which has just got the catalog waits to hear of the other groups' leaders.
 const CLAIMS_TIMEOUT_TICKS: u64 = 100;
 
-/// How far a node has come since its start.
+/// How far this node has caught up with the cluster since it started.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Start {
     WithoutCatalog,
@@ -86,8 +89,8 @@ impl<D: Disk> Engine<D> {
         self.shared.nodes.has_alarm(node)
     }
 
-    /// The groups whose leaders do not count this node as caught up. Once there are none, it stays
-    /// empty until the next start.
+    /// Returns the groups whose leaders do not count this node as caught up, and records the
+    /// progress. Once the node has caught up in all groups, the result stays empty until a restart.
     pub fn behind_since_start(&mut self) -> Vec<GroupId> {
         let me = self.shared.nodes.me;
         let now = self.shared.ticks;
@@ -130,6 +133,7 @@ impl<D: Disk> Engine<D> {
         self.shared.nodes.clock_offset_ms(node)
     }
 
+    /// Returns a handle that reads the number of uncommitted bytes without locking the engine.
     pub fn uncommitted(&self) -> Uncommitted {
         Uncommitted(Arc::clone(&self.shared.signal))
     }
@@ -137,12 +141,12 @@ impl<D: Disk> Engine<D> {
     /// Whether this node is still Raft's leader of a group that another voter could take.
     pub fn is_handing_over(&self) -> bool {
         let nodes = &self.shared.nodes;
-        let is_fit =
+        let can_take_over =
             |id: &NodeId| *id != nodes.me && nodes.is_alive(*id) && !nodes.is_draining(*id);
         self.replicas
             .values()
             .filter(|replica| replica.is_raft_leader())
-            .any(|replica| replica.members.voters.iter().any(is_fit))
+            .any(|replica| replica.members.voters.iter().any(can_take_over))
     }
 
     /// Whether a group that this node leads lacks a majority with disk space.
@@ -159,6 +163,7 @@ impl<D: Disk> Engine<D> {
     /// The newest claim for each group that this node or a live one leads.
     pub fn claims(&self) -> BTreeMap<GroupId, Claim> {
         let mut claims: Vec<&Claim> = self.shared.nodes.claims().chain(&self.own_claims).collect();
+        // Later items replace earlier ones in the map, so the highest term wins.
         claims.sort_by_key(|claim| claim.term);
         claims
             .into_iter()
@@ -166,7 +171,8 @@ impl<D: Disk> Engine<D> {
             .collect()
     }
 
-    /// Whether the group has a live leader, and this replica has applied what that last reported.
+    /// Whether the group has a live leader, and this replica has applied the index that the leader
+    /// last reported.
     pub fn is_current(&self, group: GroupId) -> bool {
         self.replicas.get(&group).is_some_and(|replica| {
             let claimed = self.shared.nodes.claimed_index(group);

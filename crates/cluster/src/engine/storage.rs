@@ -1,4 +1,8 @@
 //! The engine's part of checkpoints, reloads, reads of the log and outgoing snapshots.
+//!
+//! The host does the disk I/O outside the engine, so a replica may have been replaced when a result
+//! comes back. The methods detect that by comparing journal shards. To *freeze* a state is to copy
+//! it for a checkpoint, and the *cut* is that checkpoint's position in the log.
 
 use menzil_core::{Frozen, Shard};
 use menzil_journal::{CheckpointError, Disk, Journal};
@@ -17,7 +21,9 @@ use crate::state::State;
 /// A shard without a replica, whose files are to be set free.
 pub struct VacantShard {
     shard: ShardId,
+    /// This node's last vote in the former group. The shard is kept while it has a tombstone.
     tombstone: Option<Tombstone>,
+    /// Whether the shard's references to journal records have already been dropped.
     is_released: bool,
 }
 
@@ -165,10 +171,12 @@ impl<D: Disk> Engine<D> {
         Ok(())
     }
 
-    /// The shard and term for [`crate::Outgoing::open`], while this node leads the group. Until
-    /// [`Engine::end_snapshot`], its later checkpoints set nothing free.
+    /// Returns the shard and term for [`crate::Outgoing::open`], or `None` if this node does not
+    /// lead the group. Until [`Engine::end_snapshot`], the group's checkpoints free no records,
+    /// unless disk space is low.
     pub fn snapshot_source(&mut self, group: GroupId) -> Option<SnapshotSource> {
         let replica = self.replicas.get_mut(&group)?;
+        // While a snapshot is being sent, this tells the journal to keep the log.
         replica.trim(&self.shared);
         replica.is_raft_leader().then(|| SnapshotSource {
             shard: replica.shard(),
@@ -217,6 +225,7 @@ impl VacantShard {
     pub fn release<D: Disk>(&self, journal: &Journal<D>) -> Result<bool, CheckpointError> {
         let shard = self.shard;
         if !self.is_released {
+            // Keep none of the log, and reset the reference counts by recounting nothing.
             journal.keep_log(shard, u64::MAX);
             journal.recount(shard, || ());
         }

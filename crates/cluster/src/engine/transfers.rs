@@ -27,13 +27,14 @@ impl<D: Disk> Engine<D> {
         self.shared.nodes.outdated = nodes;
     }
 
-    /// Hands a group to a voter that has caught up and has no alarm, or plans that. False if this
-    /// node cannot do that now.
+    /// Starts or plans a transfer of the group's leadership to `to`, which must be a voter that has
+    /// caught up and has no alarm. Returns false if the transfer is not possible now.
     pub fn transfer(&mut self, group: GroupId, to: NodeId) -> bool {
         self.schedule_turn(group);
         if self.shared.nodes.has_alarm(to) {
             return false;
         }
+        // `true` marks the transfer as optional, so it is not planned again if it is cancelled.
         self.replicas
             .get_mut(&group)
             .is_some_and(|replica| replica.plan_transfer(to, true, &mut self.shared))

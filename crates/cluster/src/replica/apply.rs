@@ -1,5 +1,8 @@
 //! Applies committed entries. A follower applies their facts. A leader has applied the facts
 //! already, and only advances its commit index. Both then update the journal's reference counts.
+//!
+//! *Housekeeping* is work that applied facts leave behind in a shard. It is spread over several
+//! turns, which are calls of [`crate::Engine::turn`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,6 +20,8 @@ use crate::state::{State, decode};
 const TURN_BYTES: u64 = 1 << 20;
 
 impl<D: Disk> Replica<D> {
+    /// Whether committed entries can be applied now. They cannot while the replica waits for a read
+    /// of the log, or reloads its state.
     pub(super) fn can_apply(&self) -> bool {
         let is_able = match self.state {
             Some(_) => !self.is_reading(),
@@ -76,6 +81,7 @@ impl<D: Disk> Replica<D> {
                 self.applied.batch_end,
             );
             self.applied.advance(slot);
+            // A requested checkpoint belongs to one exact entry, so check after each of them.
             self.cut_if_due(shared);
         }
     }
@@ -87,6 +93,7 @@ impl<D: Disk> Replica<D> {
         let first = self.applied.point.index + 1;
         let slots = log.limited_range(first, self.committed, TURN_BYTES);
         let data = log.data_of(first, &slots);
+        // Only facts after the last complete batch can get their first reference.
         let new_after = self.applied.batch_end;
 
         let mut counts = Counts::default();

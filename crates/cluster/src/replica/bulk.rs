@@ -12,8 +12,8 @@ use crate::group::NodeId;
 
 /// The largest append that is not bulk traffic.
 const SMALL_BYTES_MAX: usize = 8 << 10;
-/// The least time for which appends follow a large one. A large append can overtake a small one,
-/// so a group must not change connections often.
+/// The minimum time for which small appends stay on the bulk connection after a large one. Each
+/// change of connection can reorder appends, so a group must not change often.
 const STAY_TICKS: u64 = 20;
 
 /// The followers that get a group's appends as bulk traffic, with the tick of the last large one.

@@ -1,7 +1,7 @@
 //! A replica's timers, which start elections and detect that a group is idle.
 //!
-//! An idle group stops ticking. Its followers rely on the pings of the leader's node, and start an
-//! election when those stop.
+//! An idle group becomes *quiet*: it gets no ticks and sends no heartbeats. Its followers rely on
+//! the pings of the leader's node, and start an election when those stop.
 
 use menzil_journal::Disk;
 use raft::StateRole;
@@ -42,6 +42,7 @@ impl<D: Disk> Replica<D> {
         self.timers.idle_ticks = 0;
     }
 
+    /// Advances the timers by one tick. `intended` is the membership that the catalog specifies.
     pub(crate) fn tick(&mut self, intended: Option<&Members>, shared: &mut Shared<D>) {
         if self.is_raft_leader() {
             return self.tick_leader(intended, shared);
@@ -51,6 +52,7 @@ impl<D: Disk> Replica<D> {
         }
         let timeout = self.timers.timeout_ticks;
         let raft = &mut self.node.raft;
+        // Replace Raft's own random timeout by the one derived from the seed.
         raft.set_randomized_election_timeout(timeout);
 
         // A replica that may not campaign yet stays at its timeout, and campaigns as soon as it
@@ -89,6 +91,7 @@ impl<D: Disk> Replica<D> {
         self.timers.idle_ticks += 1;
         if self.timers.idle_ticks >= IDLE_TICKS {
             self.timers.is_quiet = true;
+            // This last heartbeat tells the followers to become quiet too.
             self.node.ping();
         }
     }
@@ -157,7 +160,7 @@ impl<D: Disk> Replica<D> {
         if election.in_ticks == 0 && raft.state != StateRole::Candidate && self.may_campaign() {
             election.in_ticks = ELECTION_RETRY_TICKS;
             election.tries -= 1;
-            // A campaign has no errors.
+            // The result is ignored, because starting a campaign cannot fail.
             let _ = self.node.campaign();
         }
         self.timers.early_election = Some(election);

@@ -5,6 +5,9 @@
 //! rollback a term can have a second leader, so it also carries a fingerprint of the entry, as an
 //! append does of the entry that it follows. Release 0.2 ignores both fields and sends 0.
 //!
+//! The term travels in the Raft message's `log_term` field, and the fingerprint in `reject_hint`,
+//! which Raft itself uses only in rejections.
+//!
 //! Invariant: a leader counts no acknowledgement of an entry that differs from its own, and a node
 //! stops rather than give up an entry that it has committed.
 
@@ -28,8 +31,10 @@ impl<D: Disk> Replica<D> {
         let kind = message.msg_type;
         let term = self.node.raft.term;
         if message.term < term {
+            // A message from an earlier term proves nothing, and Raft handles it as stale.
             return Ok(true);
         }
+        // A heartbeat's commit index never exceeds what this node has acknowledged.
         if kind == MessageType::MsgHeartbeat && message.commit > self.last_index() {
             return Err(ReplicaError::OlderCopy);
         }
@@ -77,7 +82,8 @@ impl<D: Disk> Replica<D> {
             if is_acknowledgement(response) {
                 response.log_term = self.term_at(response.index).unwrap_or(0);
             } else if is_vote(response) {
-                // A repeated vote must not count the leader that it has elected.
+                // If a leader is already known, this is a repeated vote. That leader resulted from
+                // this election, so it does not show that the group had a leader before.
                 let is_first = self.node.raft.leader_id == raft::INVALID_ID;
                 response.reject_hint = (self.has_had_leader && is_first).into();
             }
@@ -115,7 +121,8 @@ impl<D: Disk> Replica<D> {
     /// rollback.
     fn check_append(&self, append: &eraftpb::Message) -> Result<bool, ReplicaError> {
         let committed = self.node.raft.raft_log.committed;
-        // A leader of release 0.2 continues after an acknowledged entry that it does not have.
+        // A leader of release 0.2 does not detect that it lacks an acknowledged entry. It sends the
+        // following entries with 0 as the previous term.
         let is_missing = append.log_term == 0 && (1..=committed).contains(&append.index);
         if is_missing
             || self.has_other_fingerprint(append)
@@ -177,7 +184,8 @@ impl<D: Disk> Replica<D> {
             || self.has_other_fingerprint(response)
     }
 
-    /// Names the last entry that both nodes have committed, so that the follower can compare it.
+    /// Sends an empty append that names the last entry that both nodes have committed. The follower
+    /// compares that entry with its own, and stops if they differ.
     fn send_common_commit(&mut self, to: u64, follower_commit: u64) {
         let commit = self.node.raft.raft_log.committed;
         let index = commit.min(follower_commit);

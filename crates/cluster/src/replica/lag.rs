@@ -10,7 +10,7 @@ use crate::group::NodeId;
 
 /// A follower has caught up if it has what was committed a second ago.
 const CAUGHT_UP_TICKS: u64 = 20;
-/// A follower that is no further behind than this is worth waiting for.
+/// The maximum lag of a follower that a leadership transfer still waits for.
 const NEAR_TICKS: u64 = 100;
 
 /// For each recent tick with a commit, the commit index before it.
@@ -43,6 +43,7 @@ impl<D: Disk> Replica<D> {
         self.is_within(CAUGHT_UP_TICKS, node, shared)
     }
 
+    /// Whether a live follower lags by at most [`NEAR_TICKS`].
     pub(super) fn is_near(&self, node: NodeId, shared: &Shared<D>) -> bool {
         self.is_within(NEAR_TICKS, node, shared)
     }

@@ -1,5 +1,10 @@
 //! Promotion, proposals and demotion.
 //!
+//! *Promotion* hands the state of an elected replica to the host, which is the server that drives
+//! the engine, and *demotion* ends that leadership. In between, the shard appends facts to an
+//! *open* entry in a buffer. *Sealing* turns the open entry into a draft that is ready to be
+//! proposed to Raft.
+//!
 //! Invariant: facts are proposed only in the term in which they were decided, and without gaps. If
 //! Raft would not take one, the leadership ends.
 
@@ -139,6 +144,7 @@ impl<D: Disk> Replica<D> {
             Some(State::Shard(shard)) => Some(shard),
             Some(State::Catalog(_)) | None => None,
         };
+        // Transient state survives a change of leader, but not a restart of the whole group.
         if self.has_had_leader
             && let Some(shard) = &mut shard
         {
@@ -180,6 +186,7 @@ impl<D: Disk> Replica<D> {
         let mut buffer = leadership.buffer.lock();
         leadership.is_over.store(true, Ordering::Release);
         leadership.has_ended.store(true, Ordering::Release);
+        // Sealing the open entry includes its bytes in the sum that is subtracted below.
         buffer.seal(true);
         let buffered: usize = buffer.sealed.drain(..).map(|draft| draft.data.len()).sum();
         drop(buffer);
@@ -205,6 +212,7 @@ impl<D: Disk> Replica<D> {
     /// the proposal is postponed.
     pub(super) fn propose(&mut self, urgency_min: Urgency, shared: &mut Shared<D>) -> bool {
         let Some(lead) = &self.lead else { return true };
+        // The limit on uncommitted entries does not apply to the call from a tick.
         let has_window = urgency_min < Urgency::Now || lead.proposed.len() < UNCOMMITTED_ENTRIES;
         self.propose_with(None, shared, |buffer| {
             has_window && buffer.urgency >= urgency_min
@@ -252,6 +260,7 @@ impl<D: Disk> Replica<D> {
             entries: entries.into(),
             ..eraftpb::Message::default()
         };
+        // A requested checkpoint position may be committed already.
         self.cut_if_due(shared);
         if has_entries {
             self.wake();
@@ -262,7 +271,8 @@ impl<D: Disk> Replica<D> {
         true
     }
 
-    /// Updates [`Leadership::has_room`].
+    /// Records whether a live majority has disk space. If no voter is known to lack space, the
+    /// result is true even without a live majority, so that lost nodes do not look like full disks.
     pub(super) fn update_room(&self, shared: &Shared<D>) {
         if let Some(lead) = &self.lead {
             let has_room = self
@@ -286,7 +296,8 @@ impl<D: Disk> Replica<D> {
             .filter_map(|id| Some((id, raft.prs().get(id)?)))
     }
 
-    /// Returns this leader's claim, with the Raft index that it has applied.
+    /// Returns the claim by which this node announces its leadership to other nodes, with the Raft
+    /// index that it has applied. Returns `None` if the replica is not promoted.
     pub(crate) fn claim(&self, shared: &Shared<D>) -> Option<(Claim, u64)> {
         let followers = self.followers().map(|(id, _)| id);
         let claim = Claim {

@@ -2,6 +2,9 @@
 //!
 //! A node joins as a learner and votes once it has caught up. A voter leaves only after its
 //! replacement votes, and never if the rest would lack a live majority.
+//!
+//! The *intended* membership is the one that the catalog specifies. A *claim* is the leader's
+//! periodic announcement of the group's members to all nodes.
 
 use menzil_journal::Disk;
 use raft::eraftpb::{ConfChange, ConfChangeType};
@@ -16,11 +19,14 @@ impl<D: Disk> Replica<D> {
         if self.lead.is_none() || intended.voters.is_empty() || self.members.is_same(intended) {
             return false;
         }
+        // Wait for the previous change, and for a follower that is dropping its replica for a
+        // rebuild.
         if self.node.raft.has_pending_conf() || self.rebuilds.dropping.is_some() {
             return true;
         }
         if let Some(next) = self.next_members(intended, shared) {
             if next.voters == self.members.voters || self.is_approved(intended, shared) {
+                // The closure makes any buffered facts precede the change.
                 self.propose_with(Some(next), shared, |_| true);
             }
             return true;
@@ -32,8 +38,8 @@ impl<D: Disk> Replica<D> {
             && self.transfer_to_best(|id| intended.voters.contains(&id), shared)
     }
 
-    /// Proposes an empty entry, whose trailer records that the last change is committed. Returns
-    /// whether that is not on disk yet.
+    /// Makes the commit of the last membership change durable, by requesting an empty entry. Each
+    /// entry is stored with the current commit index. Returns true until that is on disk.
     pub(super) fn save_members(&self) -> bool {
         let is_unsaved = self.members != self.saved_members
             || self.before_removal.is_some() && self.last_index() <= self.changed_at;
@@ -62,6 +68,7 @@ impl<D: Disk> Replica<D> {
         }
     }
 
+    /// Whether the voters may change to the intended ones; see [`crate::Engine::require_approval`].
     fn is_approved(&self, intended: &Members, shared: &Shared<D>) -> bool {
         let approved = self
             .lead

@@ -13,6 +13,7 @@ impl<D: Disk> Replica<D> {
         self.node.store().reads.borrow().is_running
     }
 
+    /// Drops the data of the previous read, and asks the host to read the entries that are wanted.
     pub(super) fn request_reads(&mut self, shared: &mut Shared<D>) {
         let group = self.group;
         let shard = self.shard();
@@ -78,6 +79,8 @@ impl<D: Disk> Replica<D> {
 
     /// Sends until the follower's window is full, or the next entry has to be read.
     fn send_entries(&mut self, to: NodeId) {
+        // Raft does not report whether it sent anything, so stop when the next index stays the
+        // same.
         let mut tried = None;
         while let Some(next) = self
             .node

@@ -1,5 +1,8 @@
 //! Passes messages to Raft, and carries out what it asks for.
 //!
+//! Raft returns its output in numbered batches of the type `Ready`. A group is *quiet* while it is
+//! idle and sends no heartbeats.
+//!
 //! Invariant: a vote or a response leaves only after everything that the replica had appended by
 //! then is on disk. A leader's entries leave at once, unless its term is not on disk.
 
@@ -23,13 +26,15 @@ const ENTRY_OVERHEAD_BYTES: u64 = 512;
 
 /// One of Raft's `Ready`s that waits for the disk.
 pub(super) struct Unsynced {
+    /// The number of the last `Ready` that this sync completes.
     number: u64,
     /// The journal index that it waits for.
     record: u64,
     has_vote: bool,
-    /// A new membership that its trailers show to be committed.
+    /// A new membership whose commit is recorded by these writes.
     members: Option<Members>,
     pub(super) since_tick: u64,
+    /// The messages to send after the sync.
     messages: Vec<eraftpb::Message>,
 }
 
@@ -75,6 +80,7 @@ impl<D: Disk> Replica<D> {
         if is_from_leader {
             self.floor = envelope.floor;
         }
+        // The responses to a leader's last heartbeat must not wake the quiet group again.
         if kind != MessageType::MsgHeartbeatResponse || !self.is_raft_leader() {
             self.wake();
         }
@@ -84,8 +90,9 @@ impl<D: Disk> Replica<D> {
         Ok(())
     }
 
-    /// Wakes the quiet leader of a learner that is behind, as after a quick restart. A voter does
-    /// that by standing for election. Returns whether it did.
+    /// Answers a leader's announcement that it has applied `index`, if this node is a learner that
+    /// is behind and knows no leader, as after a quick restart. The answer wakes a quiet leader,
+    /// which a voter would do by standing for election. Returns whether an answer was queued.
     pub(crate) fn answer_claim(&mut self, claim: &Claim, index: u64) -> bool {
         let raft = &self.node.raft;
         let is_due = raft.leader_id == raft::INVALID_ID
@@ -121,9 +128,12 @@ impl<D: Disk> Replica<D> {
         if bytes == 0 {
             return true;
         }
+        // Add the entries that Raft has accepted but the journal has not received yet.
         let log = &self.node.raft.raft_log;
         let accepted = log.unstable_entries().iter().map(|entry| entry.data.len());
         let bytes = bytes + accepted.sum::<usize>() as u64;
+        // The entries must fit in the journal's reserved space with a margin of 25%, unless the
+        // disk has enough space to allocate more.
         !journal.is_reserve_exhausted()
             && journal.pending_bytes() < PENDING_BYTES_MAX
             && (journal.has_reserve(bytes + bytes / 4)
@@ -165,6 +175,7 @@ impl<D: Disk> Replica<D> {
                     messages: held,
                 });
             } else if let Some(last) = self.unsynced.back_mut() {
+                // This `Ready` needs no sync, but must not be reported before the earlier ones.
                 last.number = ready.number();
             }
 

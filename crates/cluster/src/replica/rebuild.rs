@@ -4,7 +4,8 @@
 //! leader:    removes it ─► commits without it ─► claim ─┐              ┌─► adds it as a learner
 //! follower:                                             └─► drops it ──┘
 //! ```
-//! These are ordinary changes of membership, so an interruption leaves nothing to repair.
+//! These are ordinary changes of membership, so an interruption leaves nothing to repair. A *claim*
+//! is the leader's announcement of the group's members.
 //!
 //! Invariant: a follower drops its replica only when it is no member, and a majority of the
 //! remaining voters has every committed entry.

@@ -1,5 +1,8 @@
 //! How much of the log a replica keeps: checkpoints, the entries that slow followers still need, and
 //! snapshots for those that are too far behind.
+//!
+//! Log sizes are measured in the bytes that the node's whole journal has written since an entry was
+//! appended. A *cut* is the position in the log at which a checkpoint is taken.
 
 use menzil_journal::{Disk, Space};
 
@@ -68,7 +71,9 @@ impl<D: Disk> Replica<D> {
     fn last_unneeded(&self, shared: &Shared<D>) -> u64 {
         let limit = shared.options.log_bytes;
         if shared.journal.space() == Space::Full || !shared.nodes.resources.has_room {
-            // Followers that are only a moment behind must not need a snapshot.
+            // The disk is short of space, so give up all entries that are checkpointed and were
+            // written before the last tick. Newer ones stay, so that a slight lag causes no
+            // snapshot.
             return self
                 .floor()
                 .max(self.last_older_than(0, shared).min(self.checkpointed));
@@ -77,25 +82,27 @@ impl<D: Disk> Replica<D> {
         // The log for a member that is absent or out of space is given up before it causes a disk
         // alarm here.
         let nodes = &shared.nodes;
-        let spare = self.last_older_than(nodes.resources.spare_bytes, shared);
-        let given_up = |id: NodeId| match (nodes.is_alive(id), nodes.has_room(id)) {
+        let last_beyond_spare_space = self.last_older_than(nodes.resources.spare_bytes, shared);
+        let last_dropped_for = |id: NodeId| match (nodes.is_alive(id), nodes.has_room(id)) {
             (true, true) => 0,
-            (true, false) => spare.min(self.checkpointed),
-            (false, _) => spare,
+            (true, false) => last_beyond_spare_space.min(self.checkpointed),
+            (false, _) => last_beyond_spare_space,
         };
         if !self.is_raft_leader() {
+            // A follower also keeps entries for the other followers, because it may become the
+            // leader.
             let leader = self.node.raft.leader_id;
-            let given_up_for_all = self
+            let last_dropped_for_all = self
                 .members
                 .all()
                 .filter(|id| *id != nodes.me && *id != leader)
-                .map(given_up)
+                .map(last_dropped_for)
                 .min()
                 .unwrap_or(0);
             return self
                 .floor
                 .max(self.last_older_than(limit, shared))
-                .max(given_up_for_all);
+                .max(last_dropped_for_all);
         }
 
         let unneeded_by_follower = self.followers().map(|(id, progress)| {
@@ -107,7 +114,7 @@ impl<D: Disk> Replica<D> {
             progress
                 .matched
                 .max(self.last_older_than(kept_bytes, shared))
-                .max(given_up(id))
+                .max(last_dropped_for(id))
         });
         unneeded_by_follower.min().unwrap_or(u64::MAX)
     }
@@ -117,6 +124,7 @@ impl<D: Disk> Replica<D> {
     pub(crate) fn trim(&mut self, shared: &Shared<D>) -> u64 {
         let is_sending = self.snapshots.values().any(SnapshotState::is_sending);
         if is_sending && shared.journal.space() == Space::Ample {
+            // Keep the whole log, because the snapshot may refer to any of its records.
             shared.journal.keep_log(self.shard(), 0);
             return 0;
         }
@@ -161,6 +169,7 @@ impl<D: Disk> Replica<D> {
     /// Handles a node's report that it has no replica. A member gets a snapshot.
     pub(crate) fn note_missing(&mut self, node: NodeId) {
         if !self.is_raft_leader() || !self.members.contains(node) {
+            // If the node was removed for a rebuild, it has now dropped its replica.
             self.rebuilds.dropping.take_if(|(id, _)| *id == node);
             return;
         }
@@ -223,6 +232,7 @@ impl<D: Disk> Replica<D> {
         self.wake();
     }
 
+    /// Counts down each follower's pause by one tick.
     pub(super) fn count_snapshot_pauses(&mut self) {
         // A snapshot that is being sent keeps its records, even if the receiver is no member now.
         self.snapshots

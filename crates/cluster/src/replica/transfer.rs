@@ -1,4 +1,6 @@
-//! Gives the leadership to another voter, at once or after the host has prepared that.
+//! Transfers the leadership of a group to another voter. A transfer either starts at once, or is
+//! *planned*: the host, which is the server that drives the engine, first moves its clients' state
+//! and then completes or cancels the transfer.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,6 +26,7 @@ impl<D: Disk> Replica<D> {
         let persisted = self.node.raft.raft_log.persisted;
         let is_draining = shared.nodes.is_draining;
         if is_stalled {
+            // A planned transfer would wait for the stalled disk, so this one starts at once.
             let best =
                 self.best_successor(|_, other| is_draining || other.matched > persisted, shared);
             return best.is_some_and(|to| self.transfer(to, shared)) || self.is_planned();
@@ -40,14 +43,16 @@ impl<D: Disk> Replica<D> {
         if !shared.has_lasting_alarm() || !self.members.has_quorum(has_room) {
             return false;
         }
-        let fit: Vec<_> = self
+        let without_alarm: Vec<_> = self
             .members
             .all()
             .filter(|id| !nodes.has_alarm(*id))
             .collect();
-        self.transfer_to_best(|id| fit.contains(&id), shared)
+        self.transfer_to_best(|id| without_alarm.contains(&id), shared)
     }
 
+    /// Starts or plans a transfer, which is not optional, to the best voter that satisfies
+    /// `is_candidate`. Returns whether it did.
     pub(super) fn transfer_to_best(
         &mut self,
         is_candidate: impl Fn(NodeId) -> bool,
@@ -88,6 +93,7 @@ impl<D: Disk> Replica<D> {
     }
 
     /// As [`Replica::transfer`], but lets a host that has asked for it prepare the transfer.
+    /// Returns whether a transfer to `to` has started or is planned.
     pub(crate) fn plan_transfer(
         &mut self,
         to: NodeId,
@@ -100,7 +106,8 @@ impl<D: Disk> Replica<D> {
         if !self.can_take_over(to, shared) {
             return false;
         }
-        // A leader that is not promoted yet waits for that, because its host may have a handoff.
+        // An elected leader must be promoted first, because its host may hold client state from the
+        // previous leader that it has to import.
         let Some(lead) = &mut self.lead else {
             return false;
         };
@@ -131,7 +138,8 @@ impl<D: Disk> Replica<D> {
         (self.members.voters.contains(&to) && self.is_near(to, shared)).then_some(to)
     }
 
-    /// See [`crate::Engine::close_log`].
+    /// Proposes all buffered facts, and makes the leadership discard later ones. Returns the end of
+    /// the log, or `None` if the leadership has ended.
     pub(crate) fn close_log(&mut self, shared: &mut Shared<D>) -> Option<ClosedLog> {
         self.propose_with(None, shared, |_| true);
         let leadership = &self.lead.as_ref()?.leadership;
@@ -145,17 +153,18 @@ impl<D: Disk> Replica<D> {
         })
     }
 
-    /// See [`crate::Engine::complete_transfer`].
+    /// Transfers to the planned successor. If that node can no longer take over, cancels the plan
+    /// and returns false.
     pub(crate) fn complete_transfer(&mut self, shared: &mut Shared<D>) -> bool {
         let successor = self.successor(shared);
         match successor {
-            Some(to) => self.give_to(to, shared),
+            Some(to) => self.start_raft_transfer(to, shared),
             None => self.cancel_transfer(shared),
         }
         successor.is_some()
     }
 
-    /// See [`crate::Engine::cancel_transfer`].
+    /// Drops the plan. If the log is already closed, the leadership ends.
     pub(crate) fn cancel_transfer(&mut self, shared: &mut Shared<D>) {
         match &mut self.lead {
             Some(lead) if !lead.leadership.is_over() => {
@@ -181,11 +190,11 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Ends the leadership and asks another voter to take over. False if it cannot.
+    /// Ends the leadership and asks `to` to take over. Returns false if that node cannot.
     fn transfer(&mut self, to: NodeId, shared: &mut Shared<D>) -> bool {
         let can_take_over = self.can_take_over(to, shared);
         if can_take_over {
-            self.give_to(to, shared);
+            self.start_raft_transfer(to, shared);
         }
         can_take_over
     }
@@ -197,7 +206,8 @@ impl<D: Disk> Replica<D> {
             && self.node.raft.lead_transferee.is_none()
     }
 
-    fn give_to(&mut self, to: NodeId, shared: &mut Shared<D>) {
+    /// Proposes all buffered facts, starts Raft's transfer, and ends the leadership.
+    fn start_raft_transfer(&mut self, to: NodeId, shared: &mut Shared<D>) {
         self.propose_with(None, shared, |_| true);
         self.node.transfer_leader(to);
         self.demote(shared);

@@ -53,7 +53,8 @@ pub(crate) use promotion::{report_loss, start_shard, take_clients};
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
 
-/// Answers other nodes, and completes drains.
+/// Enables planned transfers, registers the services that other nodes call during a move, and
+/// starts the task that completes drains.
 pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
     cluster.engine().set_prepares_transfers(true);
     apply_feature_level(node);
@@ -73,8 +74,8 @@ pub(crate) fn apply_feature_level(node: &Node) {
     }
 }
 
-/// Returns how long a move waits for the connections in each of their two steps. A tunnel's answer
-/// takes longer than the node timeout only if its node counts as lost.
+/// Returns how long a move waits for the connections to quiesce, and again to suspend. It is at
+/// least the node timeout, because a client of another node may need that long to answer.
 fn step_timeout(node: &Node, connections: usize) -> Duration {
     const BASE_MS_MIN: u64 = 1000;
     const EXTRA_MS_MAX: u64 = 5000;

@@ -1,6 +1,8 @@
 //! Collects the answers of the connections in the two steps of a move: quiesce and suspend.
 //!
-//! The connections work at the same time and share one deadline. Whichever misses it is left out.
+//! In a move, a virtual host changes its leader and keeps its connections. A connection *quiesces*
+//! by no longer executing input, and *suspends* by encoding its protocol state. The connections
+//! share one deadline in each step, and a late connection is left out of the move.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -37,6 +37,7 @@ pub fn interrupt_in_process_clients(node: &Node) {
 }
 
 /// Lets each drain close connections once the leaderships have moved. Runs until the server stops.
+/// A drain is *deferred* while it waits for those moves.
 pub(super) async fn complete_drains(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else { return };
     let drains = async {
@@ -57,6 +58,7 @@ async fn wait_for_moves(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> 
     let mut moved_at = Instant::now();
     let mut progressed_at = moved_at;
     let mut led_min = usize::MAX;
+    // A node that holds a leader's exported state may be about to lead that virtual host.
     let may_lead_next = || !node.moves.handoffs.lock().is_empty();
     while is_wanted() {
         if node.moves.running.load(Ordering::Acquire) > 0 {
@@ -85,7 +87,8 @@ async fn wait_for_moves(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> 
     }
 }
 
-/// Completes when the tunnels of the shards that have moved have passed on their last output.
+/// Completes when the tunnels of the shards that have moved have passed on their last output. A
+/// tunnel carries a client of another node, and a shard that has moved is marked as deleted.
 async fn tunnels_ended(node: &Node) {
     let is_ending = |connection: &Arc<ConnectionHandle>| {
         connection.tunnel_origin.is_some()

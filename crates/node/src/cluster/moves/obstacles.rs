@@ -1,4 +1,7 @@
 //! Finds the virtual hosts that a rebalance must not move, because the move would lose messages.
+//!
+//! A *move* transfers a virtual host's leadership together with a *handoff*, which holds its
+//! transient messages and client state. An *obstacle* is a reason why no handoff can be made.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +23,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The groups that cannot move, each with the reason.
 type Obstacles = Vec<(u64, String)>;
 
+/// Registers the service that answers [`ask_obstacles`] from other nodes.
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
     cluster.peers.answer(SERVICE, move |_, groups: Vec<u64>| {
@@ -88,7 +92,8 @@ fn find(node: &Node, groups: &[u64]) -> Obstacles {
 /// The approximate size of the shard's handoff, or why there can be none. Blocks the thread.
 pub(super) fn estimate(node: &Node, shard: &ShardDriver) -> Result<u64, String> {
     if !shard.inspect(Shard::is_resumable) {
-        // The end of a batch starts the replication of transient objects, if there is room.
+        // An empty batch is run, because the end of any batch starts the replication of transient
+        // objects if the disk has space.
         shard.with_batch(node, |_, _| ());
     }
     // A shard that was exported is empty, and its move is already under way.

@@ -1,4 +1,6 @@
-//! One move, on the old leader.
+//! The old leader's side of a move, which transfers a virtual host to a successor and keeps its
+//! connections open. The *handoff* is the state that the log lacks: transient messages and the
+//! protocol state of connections. The parent module describes the steps.
 //!
 //! Invariant: every step has a time limit, and however the move ends, the engine's plan is completed
 //! or cancelled. The old leader keeps a copy of the handoff, in case it is elected again.
@@ -25,17 +27,17 @@ use crate::driver::{Node, fetcher};
 /// How long the successor may take to accept, which includes its wait for memory.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 const OFFER_RETRY_AFTER: Duration = Duration::from_millis(50);
-/// How long new clients and HTTP requests that only read may take. No connection pauses yet.
+/// How long the move waits for clients that are being admitted and for read-only HTTP requests.
 const ADMISSION_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long HTTP requests and the connections that cannot follow may take to execute their input.
 /// No other connection pauses yet.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A handoff must be sent at this rate, apart from a fixed time.
+/// The lowest expected transfer rate, from which the time limit for a handoff is computed.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 20;
 
-/// See [`menzil_cluster::Event::TransferPlanned`].
+/// A leadership transfer that the replication engine has asked this node to prepare.
 pub(crate) struct Plan {
     pub(crate) leadership: Arc<Leadership>,
     pub(crate) to: NodeId,
@@ -79,7 +81,7 @@ impl Move {
         }
 
         // Everything that may refuse the move comes first, while no client is affected.
-        let _turn = node.moves.turns.acquire().await;
+        let _permit = node.moves.turns.acquire().await;
         let (bytes, _reserved) = match self.blocking(obstacles::estimate).await {
             Some(Ok(bytes)) => (bytes, node.moves.sending.reserve(bytes).await),
             Some(Err(reason)) => return self.give_up(cluster, &Refusal::Refused(reason)).await,
@@ -101,7 +103,8 @@ impl Move {
         }
     }
 
-    /// Connects to the successor. `None` if it can no longer take over.
+    /// Asks the successor to accept a handoff of `bytes`, and retries after I/O failures. Returns
+    /// the connection or the refusal, or `None` if the successor can no longer take over.
     async fn offer(&self, cluster: &Cluster, bytes: u64) -> Option<Result<Successor, Refusal>> {
         let Plan { leadership, to, .. } = &self.plan;
         let deadline = Instant::now() + OFFER_TIMEOUT;
@@ -125,6 +128,7 @@ impl Move {
         if !cluster.engine().confirm_transfer(&self.plan.leadership) {
             return;
         }
+        // `false` requests no second attempt, so the plan decides whether the leader stays.
         if self.report_failure(cluster, refusal, false) {
             self.transfer_without_handoff(cluster).await;
         } else {
@@ -132,6 +136,7 @@ impl Move {
         }
     }
 
+    /// Transfers the leadership with only the log. Transient messages are lost.
     async fn transfer_without_handoff(&mut self, cluster: &Cluster) {
         self.finish_input(ConnectionHandle::can_resume).await;
         let record = |node: &Node, shard: &ShardDriver| {
@@ -143,8 +148,8 @@ impl Move {
         self.settle(cluster, true);
     }
 
-    /// Locks new clients out, which stops expiry. Then waits for HTTP requests, and closes the
-    /// connections that would not survive the transfer.
+    /// Stops admitting clients, which also suspends expiry in the shard. Then waits for HTTP
+    /// requests, and closes the connections for which `survives` is false.
     async fn finish_input(&self, survives: fn(&ConnectionHandle) -> bool) {
         self.plan.leadership.pause_admission();
         let _ = timeout(ADMISSION_TIMEOUT, self.shard.admissions_ended()).await;
@@ -157,6 +162,7 @@ impl Move {
     async fn close_connections(&self, survives: fn(&ConnectionHandle) -> bool) {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         let close = move |_: &Node, shard: &ShardDriver| shard.close_for_transfer(survives);
+        // `close_for_transfer` returns true while such connections remain.
         while self.blocking(close).await == Some(true) && Instant::now() < deadline {
             sleep(CLOSE_CHECK_INTERVAL).await;
         }
@@ -296,8 +302,8 @@ impl Move {
         sent.unwrap_or_else(|| Err(io::Error::from(io::ErrorKind::HostUnreachable).into()))
     }
 
-    /// Completes or cancels the engine's plan. Returns whether the successor was asked to take
-    /// over.
+    /// Completes the engine's plan if `transfers` is true, and cancels it otherwise. Returns
+    /// whether the successor was asked to take over.
     fn settle(&mut self, cluster: &Cluster, transfers: bool) -> bool {
         debug_assert!(!self.is_settled, "a move is settled twice");
         self.is_settled = true;
@@ -309,6 +315,7 @@ impl Move {
     }
 
     /// Logs and counts a refusal. Returns whether the leadership is to be transferred regardless.
+    /// If `retries` is true, this node stays the leader so that the move can be tried again.
     fn report_failure(&self, cluster: &Cluster, refusal: &Refusal, retries: bool) -> bool {
         let stays = retries || self.plan.is_optional && !matches!(refusal, Refusal::Disabled);
         let group = self.plan.leadership.group;

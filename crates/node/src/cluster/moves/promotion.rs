@@ -1,5 +1,8 @@
 //! Starts the shard of a new leader, from a handoff or else from the clients' records.
 //!
+//! A *handoff* holds the transient messages and connection state that the previous leader sent in a
+//! planned move. *Promotion* is the moment at which an elected node starts to serve.
+//!
 //! Invariant: a handoff is used at most once, and only by the leadership that directly follows the
 //! log for which it was made.
 
@@ -21,7 +24,7 @@ use crate::driver::shard_driver::ShardDriver;
 /// How long a handoff waits for the next leader's promotion.
 const KEEP_MAX: Duration = Duration::from_mins(1);
 
-/// A handoff that waits for this node's promotion, until this is dropped.
+/// A guard for a handoff that waits for this node's promotion. Dropping it discards the handoff.
 pub(super) struct StoredHandoff<'a> {
     node: &'a Node,
     group: GroupId,
@@ -165,6 +168,7 @@ pub(crate) fn take_clients(
         moved,
         pending: shard.inspect(Shard::pending_clients),
     };
+    // The hook spawns tasks, so it needs the runtime's context.
     let _context = cluster.runtime.enter();
     hook(node, promotion);
 }
