@@ -22,7 +22,7 @@ pub struct Audit {
     /// User who performed the action
     #[arg(long, value_name = "USER")]
     by: Option<String>,
-    /// Such as queue.purged, or queue for all of its kind
+    /// Action (queue.purged) or kind of object (queue)
     #[arg(long, value_name = "NAME")]
     action: Option<String>,
     /// Name of the queue, user or other object
@@ -31,10 +31,10 @@ pub struct Audit {
     /// Virtual host [default: all]
     #[arg(long, value_name = "NAME")]
     vhost: Option<String>,
-    /// ISO 8601 time (UTC), or an age such as 30m or 7d
+    /// Start time: ISO 8601 (UTC), or an age such as 7d
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Only actions before this time
+    /// Show only actions before this time
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
     /// Records per page [default: 100; all with --csv]
@@ -62,6 +62,7 @@ impl Audit {
         let route = self.route();
         let client = self.server.named_or_local()?;
         let answer = client.send(client.request("GET", &route), &[])?;
+        // A paged response has the records in `items`. Any other response is a plain array.
         let records = items(answer.get("items").unwrap_or(&answer));
         if self.json {
             json_lines(records);
@@ -76,6 +77,7 @@ impl Audit {
                 .into_iter()
                 .chain(records.iter().map(row))
                 .collect();
+            // The indexes name the columns that are aligned left.
             print(&indented_table(&rows, &[0, 1, 2, 3, 4, 5, 6, 7]));
         }
         let [page, pages] = ["page", "page_count"].map(|name| field(&answer, name).as_u64());
@@ -91,6 +93,8 @@ impl Audit {
         warn_of_missing_records(&client)
     }
 
+    /// Builds the path and query of the request. `--all` and `--csv` fetch all records at once,
+    /// unless the user asks for a page or a limit.
     fn route(&self) -> String {
         let is_paged = self.limit.is_some() || self.page.is_some() || !(self.all || self.csv);
         let page = is_paged.then(|| self.page.unwrap_or(1).to_string());
@@ -131,6 +135,7 @@ fn cell(value: &Value) -> String {
     safe(&joined(pairs, " "))
 }
 
+/// Prints the records as CSV. Every cell is marked as text (`false`), not as a number.
 fn print_csv(records: &[Value]) -> csv::Result<()> {
     let mut writer = CsvWriter::new(std::io::stdout().lock(), QuoteStyle::Necessary);
     writer.row(COLUMNS.iter().map(|name| Cell::new(name, false)))?;
@@ -140,6 +145,7 @@ fn print_csv(records: &[Value]) -> csv::Result<()> {
     Ok(writer.flush()?)
 }
 
+/// Warns if the server records nothing, or has evicted old records to stay within its limit.
 fn warn_of_missing_records(client: &Client) -> Result<(), Error> {
     let status = client.get(&["audit", "status"])?;
     if field(&status, "enabled").as_bool() == Some(false) {

@@ -1,4 +1,8 @@
 //! The client of the management API.
+//!
+//! It reaches a server over HTTP or HTTPS, or over the control socket, which is a Unix socket in
+//! the server's data directory and needs no login. In the methods below, `names` are the unencoded
+//! segments of the path after `/api/`, and a body of `&[]` is empty.
 
 mod amqp;
 mod listeners;
@@ -30,7 +34,7 @@ pub struct Client {
     agent: Agent,
     /// The URL up to `/api`.
     base: String,
-    /// The server's URL or socket path for messages, without a password.
+    /// The server's URL or socket path, as error messages show it. It contains no password.
     place: String,
     authorization: Option<String>,
     /// The server's data directory, if the client uses its control socket.
@@ -49,7 +53,8 @@ pub(crate) fn path(names: &[&str]) -> String {
     encoded.collect::<Vec<_>>().join("/")
 }
 
-/// The virtual hosts and nodes that a cluster's answer leaves out, such as `virtual hosts a, b`.
+/// Describes the virtual hosts and nodes that a cluster's response leaves out, such as `virtual
+/// hosts a, b`. Returns `None` if the response is complete.
 fn missing_parts(headers: &HeaderMap) -> Option<String> {
     let missing = [
         ("menzil-missing-vhosts", "virtual hosts"),
@@ -100,7 +105,7 @@ impl Client {
         self.send(self.request("POST", &target), content)
     }
 
-    /// The answer to a GET of the route with those path segments.
+    /// Sends a `GET` request, and returns the parsed response.
     pub fn get(&self, names: &[&str]) -> Result<Value, Error> {
         self.send(self.request("GET", &path(names)), &[])
     }
@@ -154,8 +159,11 @@ impl Client {
         )
     }
 
-    /// Identifies the leadership of a queue's virtual host. Every restart and every change of leader
-    /// gives another result. It is part of the position that an import without lines returns.
+    /// Returns a token that identifies the current leadership of a queue's virtual host. The token
+    /// changes with every restart and every change of leader.
+    ///
+    /// The method sends an empty import, which stores nothing. The token is the second of the
+    /// hyphen-separated parts of the response's `import_position`.
     #[doc(hidden)]
     pub fn leadership(&self, vhost: &str, queue: &str) -> Result<String, Error> {
         let request = self.request("POST", &path(&["queues", vhost, queue, "import"]));
@@ -180,6 +188,7 @@ impl Client {
         std::io::read_to_string(body).map_err(|error| self.unreachable(&error.into()))
     }
 
+    /// Starts a request with the client's credentials. `path` is the encoded text after `/api/`.
     pub(crate) fn request(&self, method: &str, path: &str) -> Builder {
         let request = Request::builder()
             .method(method)
@@ -197,7 +206,8 @@ impl Client {
         self.json(self.answer(request, body)?)
     }
 
-    /// As [`Client::send`] for a `GET`, but it returns what the answer lacks instead of warning.
+    /// Sends a `GET` request. Returns the parsed response and, if it is incomplete, a description
+    /// of the missing virtual hosts and nodes. Unlike [`Client::send`], it prints no warning.
     pub(crate) fn get_partial(&self, target: &str) -> Result<(Value, Option<String>), Error> {
         let response = self.response(self.request("GET", target), &[])?;
         let missing = missing_parts(response.headers());
@@ -215,6 +225,7 @@ impl Client {
         Ok((head.headers, body.into_reader()))
     }
 
+    /// Reads a sequence of JSON values, and returns the last one, or null if the body is empty.
     fn json(&self, mut body: impl Read) -> Result<Value, Error> {
         let mut bytes = Vec::new();
         let read = body.read_to_end(&mut bytes);
@@ -228,13 +239,14 @@ impl Client {
         })
     }
 
-    /// The body of a successful response, as it arrives.
+    /// Sends a request, and returns a reader that streams the body of the successful response.
     pub(crate) fn answer(&self, request: Builder, body: &[u8]) -> Result<impl Read + use<>, Error> {
         let response = self.response(request, body)?;
         self.warn_if_incomplete(response.headers());
         Ok(response.into_body().into_reader())
     }
 
+    /// Sends a request, and turns any status other than 2xx into an error.
     fn response(&self, request: Builder, body: &[u8]) -> Result<Response<Body>, Error> {
         let request = request
             .body(body)
@@ -254,7 +266,7 @@ impl Client {
         }
         let bytes = response.body_mut().read_to_vec().unwrap_or_default();
         let error_body = serde_json::from_slice(&bytes).unwrap_or_default();
-        let mut error = self.refused(response.status(), &path, &error_body);
+        let mut error = self.refusal_error(response.status(), &path, &error_body);
         error.status = Some(response.status().as_u16());
         Err(error)
     }
@@ -273,6 +285,7 @@ impl Client {
         }
     }
 
+    /// Converts an error response into an error with an exit code and, where possible, advice.
     fn refused(&self, status: StatusCode, path: &str, error_body: &Value) -> Error {
         let reason = field(error_body, "reason");
         let reason = if reason.is_null() {
@@ -314,6 +327,7 @@ impl Client {
         error
     }
 
+    /// Converts a transport failure into an error that suggests the likely fix.
     fn unreachable(&self, error: &ureq::Error) -> Error {
         let place = &self.place;
         if matches!(error, ureq::Error::Timeout(_)) {
@@ -324,7 +338,7 @@ impl Client {
         if let ureq::Error::Io(error) = error
             && let Some(reason) = menzil_tls::CaValidityError::of_io(error)
         {
-            return Error::unanswered(format!("the certificate of {place} is refused: {reason}"));
+            return Error::unanswered(format!("the certificate of {place} is refusal_error: {reason}"));
         }
         let reason = error.to_string();
         let reason = reason.trim_start_matches("io: ");

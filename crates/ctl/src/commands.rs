@@ -1,7 +1,7 @@
 //! `menzil stats`, `doctor`, `policy`, `delays`, `definitions` and `documents`.
 //!
-//! They take the connection flags of `menzil ctl`, and share its code where a verb does the same
-//! job. Their output and their exit code on failure (1) are their own.
+//! These commands take the connection flags of `menzil ctl`, and share code with its subcommands.
+//! Unlike `menzil ctl`, they do not imitate rabbitmqctl's output, and they exit with 1 on failure.
 
 pub(crate) mod definitions;
 mod delays;

@@ -1,7 +1,11 @@
 //! Selects the broker of `menzil publish`, `menzil consume` and `menzil bench`.
 //!
-//! Invariant: an AMQP address that the API reports is used only after the API has listed a
-//! connection made to it. Behind a port mapping or a tunnel, it may belong to another broker.
+//! The user gives either an AMQP URL or the location of the management API, which then reports the
+//! addresses of the AMQP listeners.
+//!
+//! Behind a port mapping or a tunnel, a reported address may belong to another broker. An address
+//! is therefore used only after it is *verified*: the command opens a probe connection with a
+//! random name, and the API must list that connection.
 
 use std::fmt::Write as _;
 use std::hash::{BuildHasher as _, RandomState};
@@ -25,7 +29,8 @@ const TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a new connection may be missing from the API's list.
 const LISTING_DELAY: Duration = Duration::from_secs(1);
 const RABBITMQ_LISTING_DELAY: Duration = Duration::from_secs(12);
-const FIX: &str =
+/// The advice in errors for which no AMQP listener could be verified.
+const NAME_LISTENER_HINT: &str =
     "name the AMQP listener with --url amqp://USER:PASSWORD@HOST:PORT or MENZIL_AMQP_URL";
 
 /// The flags that select an AMQP broker.
@@ -97,7 +102,7 @@ impl Endpoint {
 }
 
 impl AmqpTarget {
-    /// For a command that parses these flags itself.
+    /// Creates a target for a command that parses these flags itself.
     pub fn new(url: Option<&str>, vhost: Option<&str>, ca_file: Option<&str>) -> Self {
         Self {
             urls: url.into_iter().map(str::to_owned).collect(),
@@ -107,9 +112,12 @@ impl AmqpTarget {
         }
     }
 
-    /// The listener of the server that `--url` or a variable names, or `None` if none is named.
+    /// Returns the listener of the server that `--url` or an environment variable names, or `None`
+    /// if no server is named.
+    ///
     /// `protocol` is `amqp`, or another name in the API's list of listeners, such as `mqtt/ssl`.
-    /// The latter is taken on the host at which the AMQP listener was verified.
+    /// Only AMQP listeners can be verified, so the listener of another protocol must be on the same
+    /// host as the verified one. `connect` opens the probe connection, as in [`Self::urls`].
     pub fn named_endpoint<C>(
         mut self,
         protocol: &str,
@@ -164,6 +172,7 @@ impl AmqpTarget {
         Ok(Some(endpoint))
     }
 
+    /// Returns the first URL in `--url`, `MENZIL_AMQP_URL` (only for AMQP) or `MENZIL_URL`.
     fn first_named_url(&self, is_amqp: bool) -> Option<String> {
         if let Some(url) = self.urls.first() {
             return Some(url.clone());
@@ -206,6 +215,7 @@ impl AmqpTarget {
             let login = api_login(url);
             match self.verified_url(&client, login, &connect) {
                 Ok(url) => urls.push(url),
+                // The URLs are alternatives for failover, so one reachable server is enough.
                 Err(error) if error.is_unanswered => unreachable = unreachable.or(Some(error)),
                 Err(error) => return Err(error),
             }
@@ -216,7 +226,8 @@ impl AmqpTarget {
         }
     }
 
-    /// Imports through the control socket, if the flags select a local server and name no user.
+    /// Returns an importer that uses the control socket, if the flags select a local server and
+    /// name no user.
     pub fn local_importer(&self, queue: &str, timeout: Duration) -> Option<Importer> {
         let client = match &self.data_dir {
             _ if self.username.is_some() => return None,
@@ -224,6 +235,7 @@ impl AmqpTarget {
             None if self.named_urls().is_empty() => self.api(None).local(timeout).ok()?,
             None => return None,
         };
+        // The search may have found an HTTP listener instead of a control socket.
         client.folder()?;
         let vhost = self.vhost.as_deref().unwrap_or("/");
         Some(Importer::new(client, vhost, queue, timeout))
@@ -241,6 +253,8 @@ impl AmqpTarget {
         named
     }
 
+    /// Returns the target for the management API, with the same login and certificates. Without
+    /// `url`, the target names no server.
     fn api(&self, url: Option<&str>) -> Target {
         Target {
             url: url.map(str::to_owned),
@@ -253,7 +267,8 @@ impl AmqpTarget {
         }
     }
 
-    /// The verified AMQP URL of the server behind `client`. `login` is that of the API's URL.
+    /// Probes the AMQP listeners of the server behind `client`, and returns the URL of the first
+    /// that is verified. `login` is the `USER:PASSWORD` part of the API's URL.
     fn verified_url<C>(
         &self,
         client: &Client,
@@ -263,7 +278,7 @@ impl AmqpTarget {
         let overview = client.get(&["overview"]).map_err(|error| {
             if error.cause == Cause::NoManagementTag {
                 let place = &client.place;
-                Exit::Denied.because(format!("{place}: the user has no management tag; {FIX}"))
+                Exit::Denied.because(format!("{place}: the user has no management tag; {NAME_LISTENER_HINT}"))
             } else {
                 error
             }
@@ -299,12 +314,13 @@ impl AmqpTarget {
         } else if reason.contains("NOT_ALLOWED") {
             "select with --vhost a virtual host in which the user has permissions"
         } else {
-            FIX
+            NAME_LISTENER_HINT
         };
         Err(Exit::Unavailable.because(format!("{}: {reason}; {fix}", client.place)))
     }
 
-    /// The scheme, and the addresses to try. TLS is never replaced by plain text.
+    /// Returns the URL scheme and the addresses to probe. If the user asked for TLS, no plain
+    /// listener is returned.
     fn candidates(&self, client: &Client, overview: &Value) -> (&'static str, Vec<String>) {
         let wants_tls =
             client.base.starts_with("https:") || self.ca_file.is_some() || self.cert_file.is_some();
@@ -359,6 +375,7 @@ impl AmqpTarget {
 /// Whether the server has, or soon gets, a connection that its client has given this name.
 fn lists_connection(client: &Client, overview: &Value, name: &str) -> Result<bool, Error> {
     const COLUMN: &str = "client_properties.connection_name";
+    // Menzil reports an empty Erlang version, which distinguishes it from RabbitMQ.
     let delay = if field(overview, "erlang_version") == "" {
         LISTING_DELAY
     } else {

@@ -6,8 +6,9 @@ use serde_json::Value;
 
 use crate::output::{field, items};
 
-/// `HOST:PORT` for each listener of `protocol` on the node that gave `overview`, the most likely
-/// first. `api_host` is the host in the API's URL, and `None` for the control socket.
+/// Returns `HOST:PORT` for each listener of `protocol` on the node that answered `/api/overview`.
+/// For each listener, the address that is most likely to work comes first. `api_host` is the host
+/// in the API's URL, and `None` for the control socket.
 pub(super) fn addresses(overview: &Value, protocol: &str, api_host: Option<&str>) -> Vec<String> {
     let is_local = api_host.is_none_or(|host| {
         let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
@@ -24,6 +25,8 @@ pub(super) fn addresses(overview: &Value, protocol: &str, api_host: Option<&str>
         {
             continue;
         }
+        // Try the API's host name if the listener is bound to all interfaces, or if the server is
+        // remote, where its own IP address may be unreachable.
         let named = if ip.is_unspecified() || !is_local {
             api_host
         } else {
@@ -34,6 +37,7 @@ pub(super) fn addresses(overview: &Value, protocol: &str, api_host: Option<&str>
             IpAddr::V6(Ipv6Addr::UNSPECIFIED) if api_host.is_none() => {
                 vec!["[::1]".to_owned(), "127.0.0.1".to_owned()]
             }
+            // Neither a wildcard nor another machine's loopback address leads to the server.
             _ if ip.is_unspecified() || ip.is_loopback() && !is_local => Vec::new(),
             IpAddr::V4(ip) => vec![ip.to_string()],
             IpAddr::V6(ip) => vec![format!("[{ip}]")],

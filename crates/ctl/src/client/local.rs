@@ -15,7 +15,7 @@ pub(super) const SOCKET: &str = "menzil.sock";
 /// The default of the `data_dir` setting.
 const DEFAULT_FOLDER: &str = "./data";
 const PACKAGE_FOLDER: &str = "/var/lib/menzil";
-/// The `socket_link` of the Debian package's unit.
+/// The symbolic link to the control socket that the Debian package's service creates.
 const PACKAGE_LINK: &str = "/run/menzil/menzil.sock";
 /// `menzil demo` keeps its data in `data`, in a temporary directory with this prefix.
 const DEMO_PREFIX: &str = "menzil-demo-";
@@ -30,8 +30,10 @@ pub fn set_settings_reader(reader: SettingsReader) {
     SETTINGS_READER.get_or_init(|| reader);
 }
 
-/// The data directory if no flag names one: the one that a variable names, else the first usual
-/// one whose server answers or belongs to another user, else `./data`.
+/// Returns the data directory to use if no flag names one.
+///
+/// An environment variable takes precedence. Otherwise it is the first of the usual directories
+/// whose control socket accepts a connection or denies access. The default is `./data`.
 pub fn usual_folder() -> PathBuf {
     let is_served = |dir: &PathBuf| {
         let failure = connect(&dir.join(SOCKET)).err();
@@ -62,6 +64,7 @@ pub(super) fn named_folder() -> Result<Option<PathBuf>, Error> {
     if let Some(dir) = path_variable("MENZIL_DATA_DIR").or_else(linked) {
         return Ok(Some(dir));
     }
+    // Every initialized data directory contains a file named `format`.
     let has_data = |dir: &Path| dir.join("format").exists();
     let default = Path::new(DEFAULT_FOLDER);
     if variable("MENZIL_CONFIG").is_some()
@@ -78,8 +81,9 @@ pub(super) fn named_folder() -> Result<Option<PathBuf>, Error> {
     Ok(mnesia_folder().filter(|dir| has_data(dir) && !has_data(default)))
 }
 
-/// Says which server was found, if a variable was meant to select one. The image sets
-/// `MENZIL_SOCKET_LINK` also for containers that run no server, so this cannot be an error.
+/// Prints once which server the search found, if an environment variable was set but selected none.
+/// This is not an error, because the container image sets `MENZIL_SOCKET_LINK` even in containers
+/// that run no server.
 pub(super) fn note_unused_variable(found: &Client) {
     static NOTED: Once = Once::new();
     let mut names = ["MENZIL_SOCKET_LINK", "MENZIL_CONFIG"].into_iter();
@@ -110,7 +114,7 @@ pub(super) fn demo_folder() -> Result<Option<PathBuf>, Error> {
     let entries = env::temp_dir().read_dir().into_iter().flatten().flatten();
     let mut running: Vec<_> = entries
         .filter(|entry| entry.file_name().to_string_lossy().starts_with(DEMO_PREFIX))
-        // Every user can create such a directory, or a link to one.
+        // Check the owner, because any user can create such a directory, or a link to one.
         .filter(|entry| {
             entry
                 .metadata()
@@ -131,6 +135,7 @@ pub(super) fn demo_folder() -> Result<Option<PathBuf>, Error> {
     Ok(running.pop())
 }
 
+/// Returns Menzil's subdirectory of the data directory that RabbitMQ's variables name.
 fn mnesia_folder() -> Option<PathBuf> {
     let base = path_variable("RABBITMQ_MNESIA_BASE");
     Some(
@@ -139,7 +144,8 @@ fn mnesia_folder() -> Option<PathBuf> {
     )
 }
 
-/// The directory of the socket to which `link` points, or which it is.
+/// Returns the directory that contains the control socket. `link` is either a symbolic link to the
+/// socket or the socket itself.
 fn linked_folder(link: &Path) -> Option<PathBuf> {
     let socket = match link.read_link() {
         Ok(target) => link.parent()?.join(target),

@@ -21,8 +21,10 @@ impl Client {
         }
     }
 
-    /// A server that has the route refuses a `GET` with 405, whichever queue it names. The version
-    /// that a server reports is no evidence, because `product_version` is a setting.
+    /// Whether the server lacks the route for message imports, which release 0.4.0 added.
+    ///
+    /// A server that has the route answers a `GET` with 405 for any queue name, and an older server
+    /// answers with 404. The reported version cannot be used, because operators can configure it.
     fn lacks_import_route(&self) -> bool {
         self.get(&["queues", "/", "any", "import"])
             .is_err_and(|error| error.status == Some(404))

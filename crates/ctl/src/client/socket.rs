@@ -90,6 +90,7 @@ pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(path)
 }
 
+/// Converts an I/O error for ureq. A socket reports an expired timeout as `WouldBlock`.
 fn failed(error: io::Error, timeout: NextTimeout) -> Error {
     if error.kind() == io::ErrorKind::WouldBlock {
         Error::Timeout(timeout.reason)

@@ -1,4 +1,8 @@
-//! Selects the server. Invariant: a server that is named is never replaced by one that is found.
+//! Selects the server that a command talks to.
+//!
+//! Flags take precedence over environment variables. Only if neither names a server does the
+//! command search this machine for one, so an unreachable server is never replaced by another. A
+//! local server is reached through the control socket in its data directory.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -55,7 +59,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// `--key-file`, unless it is the key of `--cert-file`.
+    /// Returns the value of `--key-file` if there is no `--cert-file`. The file is then not the key
+    /// of a TLS client certificate, and the command may use it for another purpose.
     #[doc(hidden)]
     pub fn other_key_file(&self) -> Option<&Path> {
         if self.cert_file.is_some() {
@@ -80,23 +85,23 @@ impl Target {
             return Ok(of_folder(dir, timeout));
         }
         if let Some(url) = &self.url {
-            return self.of_url(url, timeout);
+            return self.client_for_url(url, timeout);
         }
         if self.host.is_some() || self.port.is_some() {
-            return self.of_url(&self.address(), timeout);
+            return self.client_for_url(&self.address(), timeout);
         }
         if let Some(url) = local::variable("MENZIL_URL") {
-            return self.of_url(&url, timeout);
+            return self.client_for_url(&url, timeout);
         }
         if self.username.is_none() {
             return self.local(timeout);
         }
         // The control socket has no login, so a user name needs the HTTP API.
         let url = match local::named_folder()? {
-            Some(dir) => self.api_of(&of_folder(&dir, timeout))?,
+            Some(dir) => self.api_url(&of_folder(&dir, timeout))?,
             None => self.address(),
         };
-        self.of_url(&url, timeout)
+        self.client_for_url(&url, timeout)
     }
 
     /// As [`client`](Self::client), with the timeout of commands such as `definitions import`.
@@ -113,7 +118,7 @@ impl Target {
     }
 
     /// The URL of the HTTP API of the server behind a control socket.
-    fn api_of(&self, socket: &Client) -> Result<String, Error> {
+    fn api_url(&self, socket: &Client) -> Result<String, Error> {
         let scheme = self.scheme();
         let overview = socket.get(&["overview"])?;
         let address = listeners::addresses(&overview, scheme, None);
@@ -129,7 +134,8 @@ impl Target {
     /// As [`client`](Self::client), but first waits until the server responds.
     pub(crate) fn await_server(&self, timeout: Duration) -> Result<Client, Error> {
         poll(timeout, || {
-            // A refusal during the search may come from another server than the starting one.
+            // Stop polling once the server responds, or on an error that waiting cannot fix. A
+            // denied login during the search may come from another server, so polling continues.
             Ok(match self.client(timeout) {
                 Ok(client) => !client
                     .get(&["whoami"])
@@ -137,10 +143,13 @@ impl Target {
                 Err(error) => !matches!(error.exit, Exit::Unavailable | Exit::Denied),
             })
         })?;
+        // Polling discards the errors, so try once more to get the client or the error.
         let client = self.client(timeout)?;
         client.get(&["whoami"]).map(|_| client)
     }
 
+    /// Searches this machine for a server. It tries the control sockets in the usual data
+    /// directories, then the default HTTP port, and then a running `menzil demo`.
     fn find(&self, timeout: Duration) -> Result<Client, Error> {
         let mut tried = Vec::new();
         for dir in local::usual_folders() {
@@ -151,16 +160,17 @@ impl Target {
             }
         }
 
-        let client = self.of_url(&self.address(), timeout)?;
+        let client = self.client_for_url(&self.address(), timeout)?;
         // RabbitMQ uses the same port, and must not be changed by mistake. It lacks this route.
         let answer = client.get(&["maintenance"]).found();
         if matches!(answer, Ok(Some(_))) {
-            // If the port is a demo's, its socket is better: `stop` works only there.
+            // If `menzil demo` owns the port, prefer its control socket, because the `stop` command
+            // works only through the socket.
             let demo = local::demo_folder()
                 .ok()
                 .flatten()
                 .map(|dir| of_folder(&dir, timeout));
-            let has_port = |demo: &Client| self.api_of(demo).is_ok_and(|url| url == self.address());
+            let has_port = |demo: &Client| self.api_url(demo).is_ok_and(|url| url == self.address());
             return Ok(demo.filter(has_port).unwrap_or(client));
         }
         if let Some(dir) = local::demo_folder()? {
@@ -191,7 +201,7 @@ impl Target {
         if has_tls { "https" } else { "http" }
     }
 
-    fn of_url(&self, url: &str, timeout: Duration) -> Result<Client, Error> {
+    fn client_for_url(&self, url: &str, timeout: Duration) -> Result<Client, Error> {
         let Some((scheme @ ("http" | "https"), rest)) = url.split_once("://") else {
             return Err(Exit::Usage
                 .because("the URL must have the form http://HOST:15672 or https://HOST:15671"));
@@ -233,6 +243,7 @@ pub fn of_folder(dir: &Path, timeout: Duration) -> Client {
             Socket(socket),
             DefaultResolver::default(),
         ),
+        // The connector ignores the host, but a request needs a valid URL.
         base: "http://127.0.0.1".to_owned(),
         authorization: None,
         folder: Some(dir.to_owned()),

@@ -43,10 +43,13 @@ impl Action {
     }
 }
 
-/// Posts definitions to `route` and returns the server's summary. RabbitMQ sends none.
+/// Posts definitions to `route`, and returns the server's summary, which is null for RabbitMQ.
+/// `options` holds further query parameters, each of which starts with `&`.
 pub fn import(client: &Client, route: &str, options: &str, content: &[u8]) -> Result<Value, Error> {
     let request = client.request("POST", &format!("{route}?progress=true{options}"));
     let result = client.send(request, content)?;
+    // The server sends the HTTP status before its progress reports. A later failure therefore shows
+    // only in the last value, which then lacks the count `new`.
     if !result.is_null() && field(&result, "new").is_null() {
         let reason = field(&result, "reason")
             .as_str()

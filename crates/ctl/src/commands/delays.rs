@@ -97,6 +97,7 @@ fn number(object: &Value, name: &str) -> u64 {
     object.get(name).and_then(Value::as_u64).unwrap_or_default()
 }
 
+/// Formats a page of delayed messages, followed by the totals and the flag for the next page.
 fn table(answer: &Value) -> String {
     let delays = items(field(answer, "delays"));
     let mut text = String::new();
@@ -104,6 +105,7 @@ fn table(answer: &Value) -> String {
         let titles = ["id", "due (UTC)", "bytes", "exchange", "routing key"];
         let mut rows = vec![titles.map(str::to_owned).to_vec()];
         rows.extend(delays.iter().map(|delay| row(delay).to_vec()));
+        // Columns 3 and 4, the exchange and the routing key, are aligned left.
         text = indented_table(&rows, &[3, 4]);
     }
     let waiting = number(answer, "waiting");
@@ -145,6 +147,7 @@ fn row(delay: &Value) -> [String; 5] {
 
 /// Formats the time until a message is due, or its due time (UTC) if that is a day or more away.
 fn due(milliseconds: u64, at: &str) -> String {
+    // Cut the ISO 8601 time after the minutes.
     match at.get(.."2026-11-30T16:10".len()) {
         Some(at) if milliseconds >= DAY_MS => at.replace('T', " "),
         _ => format!("in {}", duration(milliseconds)),

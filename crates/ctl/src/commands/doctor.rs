@@ -54,7 +54,8 @@ impl Arguments {
         let is_serious = |finding: &&Value| field(finding, "severity") == "serious";
         match findings.iter().filter(is_serious).count() {
             0 => {
-                // No node examines a virtual host that has no leader.
+                // The absence of findings proves nothing about a virtual host without a leader,
+                // because no node examines it. The overview reports such virtual hosts as missing.
                 let (_, missing) = client.get_partial(&format!("overview?vhost={vhost}"))?;
                 if let Some(missing) = missing {
                     return Err(Exit::Unavailable.because(format!(
@@ -73,6 +74,7 @@ impl Arguments {
     }
 }
 
+/// Formats a finding as a heading, followed by the problem and its fix.
 fn paragraph(finding: &Value, width: usize) -> String {
     let [severity, kind, vhost, object, problem, fix] =
         ["severity", "kind", "vhost", "object", "text", "fix"]
@@ -97,6 +99,7 @@ fn wrapped(text: &str, width: usize) -> String {
         }
         character == ' ' && !is_code
     });
+    // Each line starts with one space, and each word adds another, so the indent is two spaces.
     let mut lines = " ".to_owned();
     let mut column = 1;
     for word in words {

@@ -20,7 +20,7 @@ use crate::client::Target;
 use crate::error::Error;
 use request::{Json, Selection, Server, json_array, json_object};
 
-/// How long the server may send nothing. An export may search long for its next document.
+/// The read timeout. It is long because an export may search a long time for its next document.
 const TIMEOUT: Duration = Duration::from_hours(1);
 
 #[derive(Debug, Args)]

@@ -8,13 +8,13 @@ use serde_json::value::RawValue;
 use super::request::unexpected;
 use crate::error::{Error, Exit};
 
-/// Columns that are discovered without `--fields`.
+/// The maximum number of columns that are discovered from the documents, without `--fields`.
 const COLUMNS_MAX: usize = 10_000;
 
-/// A value at this depth is one cell of JSON.
+/// The depth at which flattening stops. An object at this depth becomes one cell of JSON.
 const DEPTH_MAX: usize = 32;
 
-/// The values of one document by path. A dot or backslash within a key follows a backslash.
+/// The values of one document by path. A dot or backslash in a key is escaped with a backslash.
 pub(super) struct Cells<'a>(BTreeMap<String, &'a RawValue>);
 
 /// The paths of all cells of some documents.
@@ -22,14 +22,15 @@ pub(super) struct Cells<'a>(BTreeMap<String, &'a RawValue>);
 pub(super) struct Columns(BTreeSet<String>);
 
 impl<'a> Cells<'a> {
-    /// Without `fields`, each value other than a non-empty object is a cell. With them, the cells
-    /// are the values at those paths, which may also be objects or elements of arrays.
+    /// Flattens a JSON document. If `fields` is empty, every nested object is expanded into its
+    /// members. Otherwise objects and arrays are expanded only as far as needed to reach the paths
+    /// in `fields`.
     pub(super) fn of(document: &'a str, fields: &[String]) -> Result<Self, Error> {
         let members: BTreeMap<String, &RawValue> =
             serde_json::from_str(document).map_err(|_| unexpected())?;
         let mut cells = Self(BTreeMap::new());
         for (key, value) in members {
-            cells.add(segment(key), value, fields, 1);
+            cells.add(escape_key(key), value, fields, 1);
         }
         Ok(cells)
     }
@@ -38,25 +39,26 @@ impl<'a> Cells<'a> {
         self.0.get(path).copied()
     }
 
+    /// Adds `value` as a cell, or adds its children recursively, or both if `fields` names both.
     fn add(&mut self, path: String, value: &'a RawValue, fields: &[String], depth: usize) {
-        let is_below = |field: &String| {
+        let is_descendant = |field: &String| {
             field
                 .strip_prefix(&path)
                 .is_some_and(|rest| rest.starts_with('.'))
         };
-        let is_opened = if fields.is_empty() {
+        let is_expanded = if fields.is_empty() {
             value.get().starts_with('{') && depth < DEPTH_MAX
         } else {
-            fields.iter().any(is_below)
+            fields.iter().any(is_descendant)
         };
-        let children = if is_opened {
+        let children = if is_expanded {
             children(value)
         } else {
             Vec::new()
         };
         let is_cell = children.is_empty() || fields.contains(&path);
         for (key, child) in children {
-            self.add(format!("{path}.{}", segment(key)), child, fields, depth + 1);
+            self.add(format!("{path}.{}", escape_key(key)), child, fields, depth + 1);
         }
         if is_cell {
             self.0.insert(path, value);
@@ -79,7 +81,8 @@ impl Columns {
         Ok(())
     }
 
-    /// In alphabetical order, except that `_id` and the broker's other fields come first.
+    /// Returns the paths in alphabetical order, except that `_id` comes first, followed by the
+    /// other fields that start with an underscore.
     pub(super) fn into_paths(self) -> Vec<String> {
         let mut paths = Vec::from_iter(self.0);
         paths.sort_by_key(|path| (!path.starts_with("_id"), !path.starts_with('_')));
@@ -87,7 +90,7 @@ impl Columns {
     }
 }
 
-/// A string without its quotes, or else JSON.
+/// Returns the text of a cell: the content of a string, or the JSON of any other value.
 pub(super) fn text(value: &RawValue) -> Cow<'_, str> {
     let json = value.get();
     if json.starts_with('"')

@@ -1,4 +1,8 @@
-//! Draws the buckets of a series as lines of text.
+//! Draws a time series as lines of text.
+//!
+//! A *bucket* summarizes the readings of one time interval, whose length is the *step*. A single
+//! series is drawn as a plot with a value axis. A series that is grouped, for example by topic, is
+//! drawn as one row of bars for each group. A *column* is one character wide.
 //!
 //! Invariant: no line is wider than the chart, or has a character that controls a terminal.
 
@@ -14,9 +18,10 @@ pub(super) const WIDTH_MAX: usize = 500;
 
 /// The value axis has at most about this many rows.
 const ROWS: f64 = 14.0;
-/// The columns from one tick of the time axis to the next, at least.
+/// The minimum number of columns between two ticks of the time axis.
 const TICK_COLUMNS: i64 = 10;
-/// A group's row omits its numbers rather than be drawn in fewer columns.
+/// The minimum width of a group's bars. The statistics beside them are omitted if they would leave
+/// less.
 const BAR_COLUMNS_MIN: usize = 12;
 
 const MEAN: char = '━';
@@ -24,6 +29,7 @@ const BAND: char = '░';
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 pub(super) struct Bucket {
+    /// The start of the interval, in milliseconds since 1970.
     pub(super) time: i64,
     pub(super) group: String,
     pub(super) count: f64,
@@ -35,15 +41,16 @@ pub(super) struct Bucket {
 
 pub(super) struct Chart<'a> {
     pub(super) field: &'a str,
+    /// The name by which the readings are grouped, from `--by`.
     pub(super) by: Option<&'a str>,
     pub(super) step: &'a str,
     pub(super) clock: &'a Clock,
-    /// In order of time, and not empty.
+    /// The buckets in order of time. There is at least one.
     pub(super) buckets: &'a [Bucket],
     pub(super) width: usize,
 }
 
-/// The readings of some buckets.
+/// The combined statistics of several buckets.
 #[derive(Clone, Copy)]
 struct Summary {
     count: f64,
@@ -80,7 +87,7 @@ impl Chart<'_> {
         lines.iter().map(fitted).collect()
     }
 
-    /// A line for the mean, in a band from minimum to maximum.
+    /// Draws a single series: a line for the mean, inside a band from the minimum to the maximum.
     fn plot(&self) -> Vec<String> {
         let total = Summary::of(self.buckets.iter());
         let scale = Scale::new(total.min, total.max);
@@ -172,7 +179,8 @@ impl Chart<'_> {
         lines
     }
 
-    /// Distributes buckets over `count` columns. Each fills those of its period, and at least one.
+    /// Distributes buckets over `count` columns. A bucket covers the columns of its interval, and
+    /// at least one. A column without readings is `None`.
     fn columns<'b>(
         &self,
         buckets: impl Iterator<Item = &'b Bucket>,
@@ -190,6 +198,8 @@ impl Chart<'_> {
         columns
     }
 
+    /// Draws a time axis of `count` columns, and the line of labels below it. A tick is omitted if
+    /// its label would touch the previous label or exceed the chart's width.
     fn time_axis(&self, indent: usize, corner: char, count: usize) -> [String; 2] {
         let Range { start, end } = self.period();
         let distance = (end - start) * TICK_COLUMNS / i64::try_from(count).unwrap_or(1);
@@ -218,6 +228,7 @@ impl Chart<'_> {
         time(self.buckets.first())..end
     }
 
+    /// Joins the parts with spaces, and starts a new line where the next part would not fit.
     fn wrapped(&self, parts: &[String]) -> Vec<String> {
         let mut lines = Vec::<String>::new();
         for part in parts {
@@ -265,6 +276,7 @@ impl Summary {
 impl Scale {
     fn new(min: f64, max: f64) -> Self {
         let size = min.abs().max(max.abs());
+        // If the values differ only by rounding errors, derive the range from their magnitude.
         let range = if max - min > size * 1e-12 + 1e-290 {
             max - min
         } else {
@@ -286,9 +298,12 @@ impl Scale {
         index((value / self.unit).round() - self.first)
     }
 
+    /// Returns the label of an even row. Odd rows have no label.
     fn label(&self, row: usize) -> Option<String> {
         // Adding zero removes the sign of a negative zero.
         let value = (self.first + f64::from(u8::try_from(row).ok()?)) * self.unit + 0.0;
+        // This is the decimal place in which neighbouring labels differ. The small addend keeps a
+        // rounding error from lowering it.
         let place = ((self.unit * 2.0).log10() + 1e-9).floor();
         row.is_multiple_of(2).then(|| {
             if (-6.0..9.0).contains(&place) {
@@ -312,7 +327,7 @@ fn numbers<'a>(groups: impl Iterator<Item = &'a Vec<&'a Bucket>>) -> Vec<String>
     rows.iter().map(line).collect()
 }
 
-/// The end of a name, because topics differ more there than at their start.
+/// Shortens a name to the width `cells`. It keeps the end, where topic names differ most.
 fn end_of(name: &str, cells: usize) -> String {
     let name = safe(name);
     if width(&name) <= cells {
@@ -339,7 +354,7 @@ fn index(number: f64) -> usize {
     number as usize
 }
 
-/// All digits, with an exponent if the number is very large or small.
+/// Formats a number with all its digits, and with an exponent if it is very large or small.
 pub(super) fn exact(number: f64) -> String {
     if number == 0.0 || (1e-6..1e16).contains(&number.abs()) {
         number.to_string()
@@ -348,7 +363,8 @@ pub(super) fn exact(number: f64) -> String {
     }
 }
 
-/// Three decimals, or three significant digits if that is more. With an exponent, six digits.
+/// Formats a number with up to three decimals. A number below 0.1 keeps three significant digits,
+/// and a very large number keeps six.
 pub(super) fn rounded(number: f64) -> String {
     let text = match number.abs() {
         ..0.1 => format!("{number:.2e}"),

@@ -19,6 +19,7 @@ const INTERVALS: [(i64, &[i64]); 5] = [
     (MONTH, &[1, 2, 3, 6, 12, 24, 60, 120]),
 ];
 
+/// A time zone, with the name by which the user selected it.
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
     name: String,
@@ -57,7 +58,7 @@ impl Clock {
         local.strftime("%Y-%m-%dT%H:%M:%S%.f%:z").to_string()
     }
 
-    /// The date, and the time of day as far as it is not zero.
+    /// Formats the date and the time of day. It omits zero seconds, and the whole time at midnight.
     pub(super) fn short(&self, time: i64) -> String {
         let local = self.local(time);
         match time_of_day(&local) {
@@ -74,13 +75,16 @@ impl Clock {
         end.map_or(time + 1, |end| end.timestamp().as_millisecond())
     }
 
-    /// The round times from `start` to before `end` that are about `distance` apart, with labels.
+    /// Returns the time and label of each tick of an axis from `start` to just before `end`. Ticks
+    /// fall on round local times, about `distance` milliseconds or more apart.
     pub(super) fn ticks(&self, start: i64, end: i64, distance: i64) -> Vec<(i64, String)> {
         let interval = INTERVALS
             .iter()
             .flat_map(|(unit, counts)| counts.iter().map(move |count| (*unit, *count)))
             .find(|(unit, count)| unit * count >= distance);
+        // If every listed interval is too short, use a century.
         let (unit, count) = interval.unwrap_or((MONTH, 1200));
+        // Count from the start of the day or year, so that the ticks fall on round times.
         let day = self.local(start).date();
         let (first, span) = match unit {
             MONTH => (day.first_of_year(), Span::new().months(count)),
