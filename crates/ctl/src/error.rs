@@ -1,4 +1,4 @@
-//! Why a verb failed, with rabbitmqctl's exit codes, which are those of `sysexits.h`.
+//! The errors of commands. The exit codes are those of rabbitmqctl, which follows `sysexits.h`.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ pub enum Exit {
     Data = 65,
     /// There is no such user.
     NoUser = 67,
-    /// No server answers, it refuses, or a check failed.
+    /// The server is unreachable or refused the request, or a health check failed.
     Unavailable = 69,
     /// The user already exists, or the command cannot be carried out.
     Exists = 70,
@@ -48,6 +48,7 @@ impl Cause {
     /// Classifies a response by its status and its fields `error` and `reason`. RabbitMQ and
     /// released servers distinguish these cases only by the reason.
     pub(crate) fn of_response(status: u16, error: Option<&str>, reason: &str) -> Self {
+        // A reason that names the missing object has several words.
         let is_sentence = reason.contains(' ');
         match status {
             503 if reason.starts_with("no quorum") => Self::NoQuorum,
@@ -65,7 +66,8 @@ impl Error {
         is_absent && !self.text.contains("Permission denied")
     }
 
-    /// Whether the same request may succeed later. It may also have been executed.
+    /// Whether the same request may succeed later. The server may have executed the failed request,
+    /// so the caller must decide whether it is safe to repeat.
     pub(crate) fn is_temporary(&self) -> bool {
         self.is_unanswered
             || self.exit == Exit::Timeout
@@ -84,9 +86,11 @@ impl Error {
 }
 
 impl Exit {
-    /// `EX_SOFTWARE`, where it does not mean an existing user.
+    /// The general failure code `EX_SOFTWARE` (70). It is an alias, because rabbitmqctl uses the
+    /// same code for a user that already exists.
     pub const SOFTWARE: Self = Self::Exists;
 
+    /// Creates an error with this exit code and the message `text`.
     pub(crate) fn because(self, text: impl fmt::Display) -> Error {
         Error {
             exit: self,

@@ -26,6 +26,7 @@ impl Arguments {
     pub(super) fn run(&self, client: &Client) -> Result<(), Error> {
         let Self { name, vhost, .. } = self;
         let (kind, in_path) = match (self.exchange, name.as_str()) {
+            // The API calls the default exchange `amq.default`, because its name is empty.
             (true, "") => ("exchange", "amq.default"),
             (true, name) => ("exchange", name),
             (false, name) => ("queue", name),
@@ -51,6 +52,8 @@ fn table(title: &str, settings: &[Value]) -> String {
     format!("{title}\n{}", indented_table(&rows, &[0, 1, 2]))
 }
 
+/// Formats a setting's key, value and origin. If the server describes a value by its type, the row
+/// shows that type in parentheses. `by` is the name of the policy that set the value.
 fn row(setting: &Value) -> Vec<String> {
     let [key, value, origin] = ["key", "value", "origin"].map(|key| text(field(setting, key)));
     let kind = field(setting, "value.type").as_str();

@@ -18,7 +18,7 @@ use crate::client::Target;
 use crate::error::Error;
 use crate::output::field;
 
-/// How long the server may send nothing. An export may search long for its next message.
+/// The read timeout. It is long because an export may search a long time for its next message.
 const TIMEOUT: Duration = Duration::from_hours(1);
 
 /// The arguments of `menzil messages`.
@@ -105,6 +105,7 @@ impl Messages {
     }
 }
 
+/// Warns that the destination `target` may discard `count` messages.
 fn warn_of_discards(target: &str, count: u64) {
     crate::output::warning(&format!(
         "menzil: {target} may discard {}, or drop others to make room",
@@ -133,12 +134,13 @@ fn number(of: &Value, name: &str) -> u64 {
     field(of, name).as_u64().unwrap_or_default()
 }
 
-/// `1 message` or `2 messages`.
+/// Formats a number of messages, such as `1 message` or `2 messages`.
 fn messages(count: u64) -> String {
     format!("{count} message{}", if count == 1 { "" } else { "s" })
 }
 
-/// The line about messages that an action has not touched, if there are any.
+/// Returns a note that `count` messages were left out because they were not ready for delivery.
+/// Returns `None` if `count` is zero.
 fn unacknowledged_note(count: u64) -> Option<String> {
     (count > 0).then(|| {
         let count = messages(count);

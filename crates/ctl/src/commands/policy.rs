@@ -59,7 +59,7 @@ pub struct Policy {
     pub(crate) pattern: String,
     /// JSON object, such as '{"max-length": 1000}'
     pub(crate) definition: String,
-    /// The highest-priority match applies
+    /// Priority; the highest match applies
     #[arg(
         long,
         value_name = "N",
@@ -78,7 +78,7 @@ pub struct Policy {
 
 #[derive(Debug, Args)]
 pub struct Scope {
-    /// An operator policy, which limits other policies
+    /// Select an operator policy, which limits others
     #[arg(long)]
     pub(crate) operator: bool,
     /// Virtual host
@@ -91,19 +91,19 @@ impl Action {
         match self {
             Self::Set { policy, scope } => {
                 let set = if policy.name.is_empty() {
-                    let answer = scope.unnamed(client, "set-policy", policy.body()?)?;
+                    let answer = scope.change_unnamed_policy(client, "set-policy", policy.body()?)?;
                     field(&answer, "set").clone()
                 } else {
                     scope.set(client, &policy, "?describe=true")?
                 };
                 // RabbitMQ does not describe the policy.
                 if !set.is_null() {
-                    print(&line(&set));
+                    print(&describe_policy(&set));
                 }
             }
             Self::Clear { name, scope } => {
                 if name.is_empty() {
-                    scope.unnamed(client, "clear-policy", json!({}))?;
+                    scope.change_unnamed_policy(client, "clear-policy", json!({}))?;
                 } else {
                     scope.clear(client, &name)?;
                 }
@@ -162,7 +162,7 @@ impl Scope {
     }
 
     /// Sets or clears the policy with an empty name through `/api/control`, since no path can name it.
-    fn unnamed(&self, client: &Client, operation: &str, body: Value) -> Result<Value, Error> {
+    fn change_unnamed_policy(&self, client: &Client, operation: &str, body: Value) -> Result<Value, Error> {
         let scope = json!({"vhost": self.vhost, "operator": self.operator, "name": ""});
         let body = merged(body, &scope).to_string();
         client.control(operation, None, body.as_bytes())
@@ -188,6 +188,7 @@ fn list(client: &Client) -> Result<Vec<Value>, Error> {
     Ok(policies)
 }
 
+/// Returns `object` with the fields of `more` added to it.
 fn merged(mut object: Value, more: &Value) -> Value {
     if let (Some(fields), Some(more)) = (object.as_object_mut(), more.as_object()) {
         fields.extend(more.clone());
@@ -212,7 +213,7 @@ pub(crate) fn kind(is_operator: bool) -> &'static str {
 }
 
 /// Describes a policy that was just set, and what it applies to.
-fn line(policy: &Value) -> String {
+fn describe_policy(policy: &Value) -> String {
     let set = format!(
         "{} '{}' (priority {}) in virtual host '{}'",
         kind(is_true(policy, "operator")),
@@ -220,11 +221,12 @@ fn line(policy: &Value) -> String {
         field(policy, "priority"),
         shown(text(policy, "vhost")),
     );
-    let pairs = pairs(policy);
+    let definition_text = definition_text(policy);
     let queues = match text(policy, "apply-to") {
         narrow @ ("classic_queues" | "quorum_queues" | "streams") => narrow.replace('_', " "),
         _ => "queues".to_owned(),
     };
+    // The server reports whether the definition has an effect on exchanges and on queues.
     let targets = match (is_true(policy, "exchanges"), is_true(policy, "queues")) {
         (true, true) => format!("exchanges and {queues}"),
         (true, false) => "exchanges".to_owned(),
@@ -234,11 +236,11 @@ fn line(policy: &Value) -> String {
                 "all" => "no exchange and no queue acts on that".to_owned(),
                 other => format!("no {} act on that", other.replace('_', " ")),
             };
-            return format!("{set} is set, and applies to nothing: {pairs}, and {reason}\n");
+            return format!("{set} is set, and applies to nothing: {definition_text}, and {reason}\n");
         }
     };
     let pattern = shown(text(policy, "pattern"));
-    format!("{set} gives {pairs} to {targets} that match '{pattern}'\n")
+    format!("{set} gives {definition_text} to {targets} that match '{pattern}'\n")
 }
 
 fn table(policies: &[Value]) -> String {
@@ -265,13 +267,14 @@ fn table(policies: &[Value]) -> String {
             field(policy, "priority").to_string(),
             text(policy, "apply-to").replace('_', " "),
             format!("'{}'", text(policy, "pattern")),
-            pairs(policy),
+            definition_text(policy),
         ]
         .to_vec()
     };
     let rows: Vec<Vec<String>> = std::iter::once(titles.map(str::to_owned).to_vec())
         .chain(policies.iter().map(row))
         .collect();
+    // The indexes name the columns that are aligned left: all except the priority.
     indented_table(&rows, &[0, 1, 3, 4, 5])
 }
 
@@ -284,13 +287,13 @@ fn is_true(policy: &Value, key: &str) -> bool {
 }
 
 /// Formats the definition as `KEY=VALUE, …`.
-fn pairs(policy: &Value) -> String {
+fn definition_text(policy: &Value) -> String {
     let definition = policy.get("definition").and_then(Value::as_object);
-    let pairs = definition.into_iter().flatten().map(|(key, value)| {
+    let definition_text = definition.into_iter().flatten().map(|(key, value)| {
         let value = value.as_str().map_or_else(|| value.to_string(), shown);
         format!("{key}={value}")
     });
-    pairs.collect::<Vec<_>>().join(", ")
+    definition_text.collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

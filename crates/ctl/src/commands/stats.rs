@@ -55,7 +55,7 @@ fn tables(answer: &Value, width: usize) -> String {
     for section in ["connections", "journal"] {
         if let Some(fields) = stats.get(section).and_then(Value::as_object) {
             let _ = writeln!(text, "\n{section}");
-            text.push_str(&pairs(fields, JOURNAL));
+            text.push_str(&pairs(fields, NODE_COUNTERS));
         }
     }
     let mut hosts: Vec<&Fields> = stats
@@ -120,7 +120,8 @@ fn queue(answer: &Value, vhost: &str) -> String {
     format!("queue '{name}' in virtual host '{vhost}'\n{numbers}")
 }
 
-/// Formats fields as `NAME VALUE`, with as many on each line as fit.
+/// Formats fields as `NAME VALUE`, with as many on each line as fit. The keys in `order` come
+/// first. Nested values and the name are left to the caller.
 fn pairs(fields: &Fields, order: &[&str]) -> String {
     let mut lines = Vec::new();
     let mut line = String::new();
@@ -178,6 +179,7 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
         return String::new();
     }
 
+    // The first column holds the queue names, which every block of columns repeats.
     let all_names = columns.remove(0);
     let is_long = |name: &String| width < usize::MAX && shown(name).chars().count() > NAME_MAX;
     let names: Vec<String> = all_names
@@ -193,6 +195,7 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
                 .filter_map(|column| column.get(at).cloned())
                 .collect()
         };
+        // Only column 0, the name, is aligned left.
         let table = indented_table(&rows.map(row).collect::<Vec<_>>(), &[0]);
         let mut text = String::new();
         for (name, line) in all_names.iter().zip(table.lines()) {
@@ -206,7 +209,8 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
     tables.collect::<Vec<_>>().join("\n")
 }
 
-/// Splits the columns into blocks that fit the width. Each block starts with the names.
+/// Splits the columns of a wide table into blocks that fit the width. A block is a list of columns
+/// that starts with the queue names, and a column is a list of cells.
 fn blocks(names: &[String], columns: Vec<Vec<String>>, width: usize) -> Vec<Vec<Vec<String>>> {
     let width_of = |column: &[String]| {
         let cells = column.iter().map(|cell| shown(cell).chars().count());
@@ -246,9 +250,10 @@ fn is_nested(value: &Value) -> bool {
 
 /// The line width on a terminal, regardless of its size.
 const WIDTH: usize = 80;
-/// A queue's name that is longer has a line of its own.
+/// The maximum length of a queue name in a table. A longer name is printed on its own line.
 const NAME_MAX: usize = 28;
-const JOURNAL: &[&str] = &[
+/// The display order of the counters in the sections for connections and the journal.
+const NODE_COUNTERS: &[&str] = &[
     "open",
     "accepted",
     "refused",
@@ -261,6 +266,7 @@ const JOURNAL: &[&str] = &[
     "bytes",
     "pending_bytes",
 ];
+/// The display order of a virtual host's object counts.
 const OBJECTS: &[&str] = &[
     "messages",
     "delayed",
@@ -277,6 +283,7 @@ const OBJECTS: &[&str] = &[
     "channels",
     "consumers",
 ];
+/// The display order of a virtual host's message counters.
 const COUNTERS: &[&str] = &[
     "published",
     "routed",
@@ -291,6 +298,7 @@ const COUNTERS: &[&str] = &[
     "rejected",
     "requeued",
 ];
+/// The display order of a queue's fields. The name must be first.
 const QUEUE: &[&str] = &[
     "name",
     "durable",
@@ -306,6 +314,7 @@ const QUEUE: &[&str] = &[
     "rejected",
     "requeued",
 ];
+/// The queue counters that are usually zero.
 const RARE: &[&str] = &[
     "delayed",
     "dying",

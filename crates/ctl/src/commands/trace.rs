@@ -1,4 +1,7 @@
-//! `menzil trace`: starts and stops message traces, and shows the stories of messages.
+//! `menzil trace`: starts and stops message traces, and shows their results.
+//!
+//! A *trace* records what happens to the messages of an exchange, queue or topic filter. The
+//! *story* of a message is the list of steps that were recorded for it.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -75,6 +78,7 @@ struct Selector {
 impl Selector {
     fn kind_and_name(self) -> (&'static str, String) {
         match (self.exchange, self.queue) {
+            // The API calls the default exchange `amq.default`, because its name is empty.
             (Some(name), _) if name.is_empty() => ("exchange", "amq.default".to_owned()),
             (Some(name), _) => ("exchange", name),
             (None, Some(name)) => ("queue", name),
@@ -105,6 +109,7 @@ impl Trace {
                 line(&format!("stopped tracing {kind} {name:?}"));
             }
             Action::List { json } => {
+                // A limit of 0 returns the traces without any stories.
                 let record = record(&client, &format!("{route}?limit=0"))?;
                 list(items(field(&record, "traces")), json);
             }
@@ -124,7 +129,8 @@ impl Trace {
     }
 }
 
-/// Gets the virtual host's record, which is null if it has no traces, and prints its warnings.
+/// Fetches the traces and stories of the virtual host, and prints the server's warnings. The result
+/// is null if the virtual host has no traces.
 fn record(client: &Client, route: &str) -> Result<Value, Error> {
     let answer = client.send(client.request("GET", route), &[])?;
     let record = items(field(&answer, "vhosts"))
@@ -153,6 +159,7 @@ fn list(traces: &[Value], json: bool) {
         } else {
             "ended"
         };
+        // Show the ISO 8601 time with a space after the date, and without fractional seconds.
         let end = cell("ends_at").replace('T', " ");
         let end = end.split('.').next().unwrap_or_default().to_owned();
         rows.push(vec![

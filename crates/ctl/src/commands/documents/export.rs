@@ -19,7 +19,8 @@ use crate::spreadsheet::{Cell, CsvWriter};
 
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// File name extensions that promise another format.
+/// File name extensions of formats that the export cannot write. Such a file name is refused unless
+/// `--format` is given.
 const OTHER_FORMATS: [&str; 24] = [
     "arrow", "avro", "bson", "bz2", "db", "duckdb", "feather", "gz", "h5", "ods", "orc", "parquet",
     "pq", "sql", "sqlite", "tsv", "xls", "xlsx", "xml", "xz", "yaml", "yml", "zip", "zst",
@@ -98,6 +99,8 @@ impl Arguments {
         };
         let written = match &self.output {
             Some(name) => {
+                // The closure runs only once the file is open. The flag distinguishes a failure to
+                // create the file from a failure to write it.
                 let mut is_created = false;
                 let written = write_file(name, DEFAULT_MODE, |file| {
                     is_created = true;
@@ -119,7 +122,7 @@ impl Arguments {
                 progress.finish();
                 return Ok(());
             }
-            // The reader has enough, as in `export | head`.
+            // The reader closed the pipe early, as in `export | head`, which is not an error.
             Err(Failure::Output(error))
                 if error.kind() == io::ErrorKind::BrokenPipe && self.output.is_none() =>
             {
@@ -160,7 +163,7 @@ impl Arguments {
         if !io::stderr().is_terminal() || self.writes_to_terminal() {
             return ProgressBar::hidden();
         }
-        // The count may exceed its time limit, which the export does not have.
+        // Counting can time out even though the export succeeds. A spinner then replaces the bar.
         let (bar, template) = match self.selection.count(server) {
             Ok(total) => (
                 ProgressBar::new(total),
@@ -199,8 +202,11 @@ impl Arguments {
         Ok(output.flush()?)
     }
 
-    /// Saves the documents in an unnamed file, and returns it with the paths of all their cells.
-    /// A second request could return documents with other fields.
+    /// Saves the documents in a temporary file. Returns the dotted paths of all their fields, and a
+    /// reader of that file.
+    ///
+    /// The CSV header must name all fields, so the documents are read twice. They are not requested
+    /// twice, because the second response could have other fields.
     fn save(
         &self,
         documents: Documents<'_, impl BufRead>,
@@ -226,6 +232,7 @@ impl Arguments {
         ))
     }
 
+    /// Writes a header and one CSV row for each document, with a column for each of `paths`.
     fn csv(
         &self,
         documents: Documents<'_, impl BufRead>,
@@ -236,6 +243,7 @@ impl Arguments {
             return Ok(());
         }
         let is_terminal = self.writes_to_terminal();
+        // `is_number` exempts a cell from the escaping of spreadsheet formulas.
         let shown = |text: &str, is_number| {
             if is_terminal {
                 Cell::new(&safe(text), is_number)
@@ -255,7 +263,7 @@ impl Arguments {
             output.write_all("\u{feff}".as_bytes())?;
         }
         let mut writer = CsvWriter::new(output, QuoteStyle::Necessary);
-        writer.row(paths.iter().map(|path| shown(path, false)))?;
+        writer.row(paths.iter().map(|path| csv_cell(path, false)))?;
         documents.each(|document| {
             let cells = Cells::of(document, &self.fields)?;
             Ok(writer.row(paths.iter().map(|path| cell(cells.get(path))))?)
@@ -271,6 +279,8 @@ struct Documents<'a, R> {
 }
 
 impl<R: BufRead> Documents<'_, R> {
+    /// Calls `visit` for each document. It fails if the server ends the stream with an error line,
+    /// or if the last line is incomplete.
     fn each(mut self, mut visit: impl FnMut(&str) -> Result<(), Failure>) -> Result<(), Failure> {
         let failed = |reason: String| Failure::Input(Exit::Unavailable.because(reason));
         let mut line = String::new();

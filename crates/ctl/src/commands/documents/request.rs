@@ -11,7 +11,7 @@ use crate::client::{Client, path};
 use crate::error::{Cause, Error, Exit};
 use crate::output::{field, joined, safe, warning};
 
-/// The server's `limit` for a `find` that has none.
+/// The number of documents that `find` returns without `--limit`. It equals the server's default.
 const LIMIT_DEFAULT: u16 = 1000;
 
 /// Valid JSON, as it was written.
@@ -44,6 +44,8 @@ impl Selection {
         self.body_with(self.limit)
     }
 
+    /// Builds the JSON body of the request. It joins text, because parsing the arguments would
+    /// reorder the keys of `sort` and round large numbers.
     fn body_with(&self, limit: Option<u64>) -> String {
         let members = [
             ("filter", self.filter.as_ref().map(Json::to_string)),
@@ -86,7 +88,7 @@ impl Selection {
     }
 }
 
-/// A virtual host of a server.
+/// A client of the server, with the virtual host whose collections it queries.
 pub(super) struct Server {
     pub(super) client: Client,
     pub(super) vhost: String,
@@ -138,11 +140,13 @@ impl Server {
         self.explain_missing(error, "collections")
     }
 
-    /// As [`Self::explain`], for a route of `feature`, which an older server lacks.
+    /// Replaces an unexplained 404 with its cause: either the virtual host does not exist, or the
+    /// server is too old to have `feature`. Other errors are returned unchanged.
     pub(super) fn explain_missing(&self, error: Error, feature: &str) -> Error {
         if error.cause != Cause::UnexplainedNotFound {
             return error;
         }
+        // Every virtual host has the exchange `amq.direct`, so this tests whether the host exists.
         let builtin = self.client.get(&["exchanges", &self.vhost, "amq.direct"]);
         Exit::Data.because(if builtin.is_ok() {
             format!("this server has no {feature}; upgrade it")
@@ -174,7 +178,8 @@ pub(super) fn read_all(mut body: impl Read) -> Result<String, Error> {
     }
 }
 
-/// The reason, if this is the line that ends a failed response.
+/// Returns the reason in a line of the form `error: REASON`. The server ends a response with such a
+/// line if the query fails after the HTTP status was sent.
 pub(super) fn failure_reason(line: &str) -> Option<String> {
     Some(safe(line.strip_prefix("error: ")?.trim_end()))
 }

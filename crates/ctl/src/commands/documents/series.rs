@@ -1,4 +1,7 @@
-//! `menzil documents series` and `latest`.
+//! `menzil documents series` and `menzil documents latest`, which query time series.
+//!
+//! A *reading* is one value of a numeric field. `series` shows *buckets*, each of which summarizes
+//! the readings of one time interval. `latest` shows the last reading of each topic.
 
 use std::io::{self, IsTerminal as _};
 
@@ -31,7 +34,7 @@ struct Selection {
     /// MQTT topic filter, such as 'cold/+/van-7'
     #[arg(long, value_name = "FILTER")]
     topic: Option<String>,
-    /// Such as Europe/Istanbul or +03:00 [default: UTC]
+    /// Time zone name or offset [default: UTC]
     #[arg(long, value_name = "ZONE", allow_hyphen_values = true, value_parser = Clock::parse)]
     timezone: Option<Clock>,
     /// Print one line of JSON per result
@@ -43,10 +46,10 @@ struct Selection {
 pub(super) struct Series {
     #[command(flatten)]
     selection: Selection,
-    /// Start: ISO 8601, milliseconds or such as now-24h
+    /// Start time: ISO 8601, milliseconds, or now-24h
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
-    /// End, which is not included
+    /// End time, which is not included
     #[arg(long, value_name = "TIME")]
     to: Option<String>,
     /// Length of a bucket, such as 15m, 1h, 1d or 1mo
@@ -74,7 +77,9 @@ pub(super) struct Latest {
 
 struct Response {
     body: String,
+    /// The length of a bucket, which the server chooses if `--step` is absent.
     step: String,
+    /// Whether retention has deleted readings that the result needs.
     is_truncated: bool,
 }
 
@@ -133,6 +138,7 @@ impl Series {
         Ok(())
     }
 
+    /// Parses one result as a bucket. An empty list of fields makes `Cells::of` read all fields.
     fn bucket(&self, result: &Json) -> Result<Bucket, Error> {
         let cells = Cells::of(result.get(), &[])?;
         let group = self
@@ -217,6 +223,8 @@ impl Selection {
         self.timezone.clone().unwrap_or_default()
     }
 
+    /// Queries the collection's series. `route` is appended to the path, and is empty for the
+    /// buckets themselves. Parameters without a value are omitted.
     fn get(
         &self,
         server: &Server,

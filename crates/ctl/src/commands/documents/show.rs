@@ -1,4 +1,5 @@
-//! Prints results as tables or JSON. Invariant: no text of a document can control a terminal.
+//! Prints query results as tables or JSON. Control characters in documents are always escaped, so
+//! that a document cannot send commands to the terminal.
 
 use std::fmt::Write as _;
 
@@ -10,7 +11,7 @@ use super::request::Json;
 use crate::error::Error;
 use crate::output::{field, indented_table, items, joined, line, print, safe, text};
 
-/// A longer cell is truncated, since it would widen every row.
+/// The maximum length of a table cell. A longer cell is truncated, since it would widen every row.
 const CELL_CHARACTERS_MAX: usize = 60;
 
 /// How `find` and `aggregate` print documents.
@@ -55,6 +56,7 @@ impl Output {
     }
 }
 
+/// Prints the list of collections, followed by the error of each collection that has one.
 pub(super) fn collections(collections: &Value, is_json: bool) {
     const TITLES: [&str; 7] = [
         "name", "count", "bytes", "backlog", "refused", "dropped", "indexes",
@@ -94,7 +96,7 @@ pub(super) fn count(count: u64, is_json: bool) {
     line(&value.to_string());
 }
 
-/// The result of an SQL query.
+/// Prints the result of an SQL query.
 pub(super) fn rows(result: &Value, is_json: bool) {
     if is_json {
         return line(&safe_json(&result.to_string()));
@@ -104,7 +106,8 @@ pub(super) fn rows(result: &Value, is_json: bool) {
     table(&texts(field(result, "columns")), &rows, "row");
 }
 
-/// The same JSON, with escapes for the unsafe characters that JSON allows in strings.
+/// Returns equivalent JSON that is safe to print on a terminal. JSON already escapes the control
+/// characters below U+0020, and this function escapes the other unsafe characters.
 pub(crate) fn safe_json(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for character in json.chars() {
@@ -119,7 +122,8 @@ pub(crate) fn safe_json(json: &str) -> String {
     escaped
 }
 
-/// Prints the rows, with columns of numbers aligned right, and how many there are.
+/// Prints a table, with columns of numbers aligned right. The last line counts the rows with
+/// `noun`, as in `3 documents`.
 pub(super) fn table(titles: &[String], rows: &[Vec<String>], noun: &str) {
     if !rows.is_empty() {
         let has_text = |column: &usize| {

@@ -10,13 +10,13 @@ use crate::output::{items, text};
 // An empty value is refused, because an unset shell variable must not select every message.
 #[derive(Debug, Args)]
 pub(crate) struct Conditions {
-    /// Only routing keys such as order.*.paid
+    /// Routing key pattern, such as order.*.paid
     #[arg(long, value_name = "PATTERN", value_parser = NonEmpty::new())]
     key: Option<String>,
     /// Only messages with this header; can be repeated
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = NonEmpty::new())]
     header: Vec<String>,
-    /// The same for a property, such as message_id=42
+    /// Required property, such as message_id=42
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = NonEmpty::new())]
     #[expect(clippy::doc_markdown, reason = "a help text")]
     property: Vec<String>,
@@ -32,7 +32,7 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
-    /// As the `filter` of a request's body.
+    /// Returns the conditions as the `filter` object of a request's body.
     pub(crate) fn json(&self) -> Value {
         json!({
             "key": self.key,
@@ -44,7 +44,8 @@ impl Conditions {
         })
     }
 
-    /// As query parameters, each of which starts with `&`. It is empty without conditions.
+    /// Returns the conditions as query parameters, each of which starts with `&`. The result is
+    /// empty if there are no conditions.
     pub(crate) fn query(&self) -> String {
         let given = self.json();
         let mut parameters = Vec::new();

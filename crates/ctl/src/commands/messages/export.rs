@@ -1,4 +1,8 @@
-//! `menzil messages export`: writes the server's lines to a file or to standard output.
+//! `menzil messages export`: writes messages as JSON lines to a file or to standard output.
+//!
+//! The queue stays in use, so messages can leave it during the export. The command detects that in
+//! two ways: the header `menzil-expected` announces the number of messages, and a final line of the
+//! response reports the messages that left before the filter examined them.
 
 use std::io::{self, BufRead as _, BufReader, BufWriter, IsTerminal as _, Read, Write};
 use std::path::PathBuf;
@@ -35,6 +39,7 @@ pub(super) struct Arguments {
 
 impl Arguments {
     pub(super) fn run(&self, client: &Client, vhost: &str) -> Result<(), Error> {
+        // A path such as `/dev/stdout` names an open file descriptor, and needs no confirmation.
         if let Some(file) = self
             .output
             .as_deref()
@@ -53,14 +58,15 @@ impl Arguments {
         );
         let (headers, body) = client.get_with_headers(&url)?;
         let header = |name: &str| headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
+        // With a filter, the number of ready messages does not predict the size of the export.
         let total = if conditions.is_empty() {
             header("menzil-ready")
         } else {
             None
         };
 
-        let is_shown = self.output.is_none() && io::stdout().is_terminal();
-        let bar = if is_shown {
+        let is_terminal = self.output.is_none() && io::stdout().is_terminal();
+        let bar = if is_terminal {
             ProgressBar::hidden()
         } else {
             progress_bar(total.map(|total| total.min(count)))
@@ -70,8 +76,9 @@ impl Arguments {
                 write_lines(body, file, false, &bar)
             })
             .map_err(|error| io::Error::other(format!("{}: {error}", name.display()))),
-            None => write_lines(body, io::stdout().lock(), is_shown, &bar),
+            None => write_lines(body, io::stdout().lock(), is_terminal, &bar),
         };
+        // The progress bar counts the written messages even when it is hidden.
         let missing = header("menzil-expected")
             .unwrap_or(0)
             .saturating_sub(bar.position());
@@ -125,7 +132,8 @@ fn report_unexamined(report: &Value) -> Result<(), Error> {
     Ok(())
 }
 
-/// Copies the messages to `output`. Returns the server's report of missing messages, or null.
+/// Copies the messages to `output`. Returns the server's report of missing messages, or null. If
+/// `is_terminal` is true, characters that could control a terminal are escaped.
 fn write_lines(
     body: impl Read,
     output: impl Write,

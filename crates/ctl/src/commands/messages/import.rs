@@ -1,6 +1,7 @@
 //! `menzil messages import`: restores an export into a queue.
 //!
-//! Invariant: it succeeds only if every line was stored, and names all other lines.
+//! Each line of the input holds one message. The command succeeds only if every line was stored,
+//! and it prints the numbers of the lines that failed.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -35,11 +36,13 @@ pub(super) struct Arguments {
     allow_discard: bool,
 }
 
+/// The state of a running import.
 struct Import {
     importer: Importer,
     batch: ImportBatch,
     bar: ProgressBar,
     imported: u64,
+    /// The number of messages that the destination may discard, or drop other messages for.
     incomplete: u64,
     failed: u64,
     /// The latest failures, which are not printed yet.
@@ -111,6 +114,7 @@ impl Import {
                     return Err(Exit::Data.because(reason));
                 }
             }
+            // Send the current batch first if this line cannot join it.
             if !self.batch.accepts(number) {
                 self.send_batch()?;
             }
@@ -130,6 +134,7 @@ impl Import {
         outcome.error.map_or(Ok(()), Err)
     }
 
+    /// Records a failed line. Consecutive lines with the same reason are reported as one range.
     fn fail(&mut self, number: u64, reason: String) {
         self.failed += 1;
         if let Some(range) = &mut self.range
@@ -175,7 +180,7 @@ fn open(path: &Path) -> Result<Box<dyn BufRead>, Error> {
     Ok(Box::new(BufReader::new(file)))
 }
 
-/// Returns the length of the line, which is 0 at the end of the input.
+/// Reads the next line into `text`. Returns the number of bytes read, or 0 at the end of the input.
 fn read_line(
     input: impl BufRead,
     text: &mut Vec<u8>,
@@ -189,7 +194,7 @@ fn read_line(
     if bytes as u64 == LINE_BYTES_MAX {
         return Err(io::Error::other("a line must be shorter than 1 GiB"));
     }
-    // Concatenated files can have a mark at the start of any line.
+    // Concatenated files can have a byte order mark at the start of any line.
     if text.starts_with(BYTE_ORDER_MARK) {
         text.drain(..BYTE_ORDER_MARK.len());
     }

@@ -44,11 +44,13 @@ pub(super) struct Arguments {
 }
 
 impl Arguments {
+    /// Requests pages until `--count` messages are found or no page follows, and prints them.
     pub(super) fn run(&self, client: &Client, vhost: &str) -> Result<(), Error> {
         let route = self.route(vhost);
         let mut rows = vec![self.titles()];
         let mut next = Some(self.after.to_string());
         let mut found = 0;
+        // The server withholds messages on topics that the user may not read, and counts them.
         let mut withheld = 0;
         while found < self.count
             && let Some(after) = &next
@@ -69,6 +71,7 @@ impl Arguments {
 
         if !self.json {
             if found > 0 {
+                // The indexes name the text columns, which are aligned left.
                 print(&indented_table(&rows, &[1, 2, 4]));
             }
             let more = next.map(|id| format!("; for more: --after {id}"));
@@ -91,7 +94,8 @@ impl Arguments {
             (None, None) => path(&["queues", vhost, queue, "scan"]),
         };
         let state = path(self.state.as_deref().as_slice());
-        // Enough for the table, without splitting a character in most payloads.
+        // JSON output needs whole payloads, so it sets no limit. The table's limit is generous,
+        // because a cut inside a UTF-8 character would make a text payload look binary.
         let truncate = if self.json { "" } else { "65536" };
         let conditions = self.conditions.query();
         format!("{route}?state={state}&truncate={truncate}{conditions}")

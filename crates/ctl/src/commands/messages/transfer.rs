@@ -1,4 +1,9 @@
-//! `menzil messages move`, `copy` and `delete`: repeats a request until the work is done.
+//! `menzil messages move`, `copy` and `delete`.
+//!
+//! The server handles a limited number of messages in each request. The first request changes
+//! nothing. Its response, called `start` here, has a cursor (`next`) that fixes the selection, and
+//! the number of messages to examine (`remaining`). Each later request passes the latest cursor as
+//! `after`, until the server returns none.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +49,7 @@ pub(super) struct Destination {
     /// Destination queue, which must exist
     #[arg(long, value_name = "QUEUE")]
     to: String,
-    /// Lets the server explain that this needs a shovel.
+    /// Destination virtual host; the server refuses another one, which needs a shovel.
     #[arg(long, value_name = "NAME", hide = true)]
     to_vhost: Option<String>,
     /// Continue even if the destination may
@@ -53,7 +58,7 @@ pub(super) struct Destination {
     allow_discard: bool,
 }
 
-/// One action on a selection.
+/// A move, copy or deletion of the selected messages.
 pub(super) struct Job<'a> {
     client: &'a Client,
     vhost: &'a str,
@@ -70,10 +75,11 @@ pub(super) struct Job<'a> {
 /// The sums of a job's responses.
 #[derive(Default)]
 struct Totals {
+    /// The number of messages that were moved, copied or deleted.
     affected: u64,
-    /// The targets that may discard messages, each with their number.
-    left_out: BTreeMap<String, u64>,
-    /// Messages whose omission fails the command.
+    /// For each destination that may discard messages, the number of messages at risk.
+    possible_discards: BTreeMap<String, u64>,
+    /// The number of selected messages that were not handled. Any such message fails the command.
     skipped: u64,
     /// Messages that were no longer ready, and that the user has not asked for in particular.
     ignored: u64,
@@ -86,7 +92,8 @@ struct Totals {
     is_lower_bound: bool,
     /// Why the work ended early.
     stopped: Option<String>,
-    /// The last response's `counted`; null if it is needed but the server has none.
+    /// The cursor that covers only the messages that a dry run counted. It is `None` if the dry run
+    /// reached the end and needs no cursor, and JSON null if an old server did not send one.
     counted: Option<Value>,
 }
 
@@ -145,6 +152,7 @@ impl<'a> Job<'a> {
         self.finish(&start, "deleted")
     }
 
+    /// Moves or copies the selection. `done` is the verb for the summary, such as `moved`.
     fn send_to(
         mut self,
         destination: &Destination,
@@ -166,13 +174,15 @@ impl<'a> Job<'a> {
         self.finish(&start, &done)
     }
 
-    /// Checks the request, and fixes which messages it applies to.
+    /// Sends a dry run for zero messages, without a cursor. The server validates the request, and
+    /// returns the cursor that fixes the selection.
     fn start(&self) -> Result<Value, Error> {
         let start = self.request(&Value::Null, 0, true)?;
         self.client.warn_if_not_upgraded();
         Ok(start)
     }
 
+    /// Counts the selected messages. This needs a dry run unless all ready messages are selected.
     fn count_selected(&self, start: &Value) -> Result<Totals, Error> {
         if let Some(affected) = self.unfiltered_count(start)
             && affected == number(start, "remaining")
@@ -200,6 +210,8 @@ impl<'a> Job<'a> {
         self.route != "copy"
     }
 
+    /// Performs the action and prints its summary. A first signal stops the work after the current
+    /// request, and a second signal ends the process.
     fn finish(&self, start: &Value, done: &str) -> Result<(), Error> {
         for signal in [SIGINT, SIGTERM] {
             let flag = || Arc::clone(&self.is_interrupted);
@@ -274,6 +286,8 @@ impl<'a> Job<'a> {
             }
         }
 
+        // A message that left the queue is not a failure if it might not have matched the filter,
+        // or if `--count` was reached without it. Messages that were named by ID always count.
         let is_filtered = !self.selection.conditions.query().is_empty();
         if (is_filtered || totals.affected >= self.count_max())
             && ids == 0
@@ -349,7 +363,7 @@ impl Totals {
 
     fn add(&mut self, response: &Value) {
         self.affected += number(response, "affected");
-        for entry in items(field(response, "left_out")) {
+        for entry in items(field(response, "possible_discards")) {
             let target = escaped(&text(field(entry, "target")));
             *self.left_out.entry(target).or_default() += number(entry, "missed");
         }
