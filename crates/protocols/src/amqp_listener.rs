@@ -52,6 +52,7 @@ impl Service {
         let config = Arc::new(SessionConfig {
             product: settings.product.clone(),
             version: menzil_base::host::RABBITMQ_VERSION.to_owned(),
+            // These are the mechanisms for a client without a TLS certificate.
             mechanisms: sasl::offered(settings, false),
             channel_max: settings.channel_max,
             frame_bytes_max: settings.frame_max.as_u32(),

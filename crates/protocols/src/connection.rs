@@ -6,6 +6,11 @@
 //! [`FrameHandler`].
 //!
 //! Invariant: the shard is never locked across an await.
+//!
+//! The *shard* is the state of the connection's virtual host. In a cluster it runs on one node, the
+//! *leader*. If the client is connected to another node, that *entry node* forwards its bytes
+//! through a *tunnel*. A tunnel is *resumable* if a *relay* on the entry node keeps enough state to
+//! continue on the next leader. A *move* is a planned change of leader.
 
 mod batch;
 mod blocked;
@@ -86,7 +91,8 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// Whether input that was read has yet to be executed. An incomplete frame does not count.
     fn has_waiting_input(&self) -> bool;
 
-    /// Reading has stopped or resumed. Keep-alive timeouts do not run while it is stopped.
+    /// Tells the protocol that reading has stopped or resumed. Keep-alive timeouts must not run
+    /// while reading is stopped.
     fn set_paused(&mut self, now_ms: u64, is_paused: bool);
 
     fn receive(&mut self, bytes: &mut [u8]);
@@ -100,7 +106,7 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// Decides on a login or on access to a virtual host.
     fn authenticate(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// The server has delayed the handshake, which does not count against its timeout.
+    /// Restarts the handshake's timeout, because a delay by the server must not count against it.
     fn restart_handshake_timer(&mut self, now_ms: u64);
 
     /// Applies changes to the user or its permissions, if there are any.
@@ -116,7 +122,7 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// again.
     fn handle_alarms(&mut self) -> bool;
 
-    /// The shard has closed a channel, the session or the connection.
+    /// Handles the shard's notice that it has closed a channel, the session or the connection.
     fn on_refusal(&mut self, _refused: Refused) {}
 
     /// Closes the connection if its outbound has met something that it cannot send.
@@ -128,13 +134,14 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// Handles the timeouts that are due. This may be called before the deadline.
     fn on_timer(&mut self, now_ms: u64);
 
-    /// An orderly close has begun, so the arrived input must not wait for a rate limit.
+    /// Turns off rate limits when an orderly close begins, so that the input that has already
+    /// arrived is executed in time.
     fn lift_rate_limits(&mut self) {}
 
     /// Starts the protocol's closing handshake. Its frame must follow the pending confirms.
     fn close(&mut self, cause: ServerClose<'_>);
 
-    /// Whether the broker has closed the connection, which stays for the client's answer.
+    /// Whether the broker has sent its close, and keeps the socket open for the client's answer.
     fn awaits_close_reply(&self) -> bool {
         false
     }
@@ -161,7 +168,8 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
         self.closing_bytes(is_open, text)
     }
 
-    /// A relay that has seen nothing yet, for a client that is tunnelled to another node.
+    /// Creates the relay for a client that is tunnelled to another node. Returns `None` if the
+    /// protocol cannot be resumed.
     fn new_relay(&self) -> Option<Box<dyn Relay>> {
         None
     }
@@ -324,6 +332,7 @@ pub(crate) fn receive(handler: &mut impl Handler, bytes: &mut [u8]) {
     if let Some(cache) = handler.permission_cache() {
         cache.trim(clock.now_ms());
     }
+    // Replication is deferred until the whole read is processed, and then advanced once.
     let step = DeferredStep::begin();
     handler.receive(bytes);
     step.finish(handler.state().node.cluster.as_ref());
@@ -339,7 +348,8 @@ fn deadline(handler: &mut impl Handler) -> Instant {
     state.node.clock.instant(at_ms).into()
 }
 
-/// Moves the timer only to an earlier time: firing early costs less than moving it for every batch.
+/// Sets the timer to `due`, unless it is already set to fire earlier. An early firing costs less
+/// than resetting the timer for every batch.
 fn arm(timer: Pin<&mut Sleep>, due: Instant) {
     if due < timer.deadline() || timer.is_elapsed() {
         timer.reset(due);
@@ -418,6 +428,7 @@ impl<H: Handler> Task<H> {
     async fn serve(&mut self) {
         log::debug("connected", &self.handler.state().connection.fields(&[]));
         let connection = Arc::clone(&self.handler.state().connection);
+        // Gathering briefly delays reads, so that many small writes of a client are read together.
         let mut gathering = gathering::Gathering::new(std::time::Instant::now());
         let woken = pin!(connection.wake.notified());
         let timer = pin!(tokio::time::sleep_until(deadline(&mut self.handler)));
@@ -428,6 +439,7 @@ impl<H: Handler> Task<H> {
         let mut closing = None;
         let mut has_move_request = false;
         if *self.handler.state().node.stopping.borrow() {
+            // The node may have announced its stop before this connection was registered.
             connection.wake.notify_one();
         }
 
@@ -472,6 +484,7 @@ impl<H: Handler> Task<H> {
             // This precedes the timer, because resuming changes the deadline.
             self.update_paused(&mut events);
             self.arm_timer(&mut events, closing.is_some());
+            // A publisher may have to wait for its turn at the journal before it is read again.
             events.awaits_turn = events
                 .turn
                 .start_if_needed(&self.handler.state().node, &connection);
@@ -558,6 +571,7 @@ impl<H: Handler> Task<H> {
         events.poll(cx, |cx| self.poll_read(cx))
     }
 
+    /// Applies the backend's answers to a check of changed permissions.
     fn continue_review(&mut self) {
         apply_pending_changes(&mut self.handler);
         if self.handler.state().end.is_none() {
@@ -570,7 +584,7 @@ impl<H: Handler> Task<H> {
     fn after_lookup(&mut self, outcome: Result<(), LoginRefused>) {
         let connection = &self.handler.state().connection;
         if connection.broken.load(Ordering::Acquire) {
-            // `on_wake` lets the waiting input finish before it acts on a failed write.
+            // `on_wake` ignores a failed write while a lookup is pending, so it must run again now.
             connection.wake.notify_one();
         }
         match outcome {

@@ -1,4 +1,8 @@
 //! The AMQP 0-9-1 side of the connection loop.
+//!
+//! The protocol session, [`Inbound`], decodes the client's bytes into actions. An [`Executor`] runs
+//! those actions against the shard, which is the state of the virtual host. An action is *deferred*
+//! if it must wait for the client to read output, or for an authorization backend to answer.
 
 mod handshake;
 mod resumption;
@@ -43,11 +47,13 @@ pub(crate) struct Connection {
     permissions: Permissions,
     /// Actions that were decoded but not executed yet, in order.
     actions: Vec<Action>,
+    /// The login or the opening of a virtual host that the session is waiting for.
     auth_request: Option<AuthRequest>,
     /// The state to restore after a crash of the previous leader, until the shard has taken it.
     rejoining: Option<Box<Rejoining>>,
     /// The closing handshake has begun: input is always read, and discarded.
     is_closing: bool,
+    /// Whether the client was sent `connection.blocked`, and no `connection.unblocked` since.
     blocked_sent: bool,
 }
 
@@ -88,6 +94,7 @@ impl Handler for Connection {
         }
         if self.actions.is_empty() {
             self.inbound.unblock();
+            // There are no new bytes. The session continues with the input that it has buffered.
             connection::receive(self, &mut []);
         } else {
             connection::apply_pending_changes(self);
@@ -133,12 +140,13 @@ impl Handler for Connection {
     }
 
     fn handle_alarms(&mut self) -> bool {
+        // The closure returns false because AMQP has no connection limit of its own to check.
         match self.state.check_alarms(|| false) {
             Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
             Some(CloseCause::NearLimit) => {
                 // The slot is needed now, so do not wait for `connection.close-ok`.
                 self.force_close(NEAR_LIMIT_TEXT);
-                self.state.end = Some(forced(NEAR_LIMIT_TEXT));
+                self.state.end = Some(forced_end(NEAR_LIMIT_TEXT));
             }
             None => {
                 self.notify_blocked();
@@ -159,6 +167,7 @@ impl Handler for Connection {
             }
             Refused::Connection => {
                 self.is_closing = true;
+                // The shard has closed the connection itself, so it needs no final command.
                 self.inbound.connection_refused();
                 self.state.leave_shard(None);
             }
@@ -201,7 +210,8 @@ impl Handler for Connection {
 
     fn leave(&mut self) {
         self.state.release_limits();
-        // The session assumes that the shard has seen a close that is still deferred.
+        // The session emits `ConnectionClosed` only once. If that command is still among the
+        // deferred actions, it must be executed here.
         let deferred = self.actions.drain(..).find_map(|action| {
             let Action::Command(close @ Command::ConnectionClosed { .. }) = action else {
                 return None;
@@ -257,6 +267,7 @@ impl Connection {
         let mut inbound = Inbound::new(config, state.connection.id, since_ms);
         inbound.set_offers_import(state.node.has_feature_level(feature_level::RELEASE_0_4));
         if state.connection.tunnel_origin.is_some() {
+            // The client is connected to another node, which has already answered its handshake.
             inbound.set_replayed();
         }
         Self {
@@ -273,10 +284,13 @@ impl Connection {
         }
     }
 
+    /// Whether flow control allows more input. A closing connection always reads, so that it
+    /// receives `connection.close-ok`.
     fn has_room(&self) -> bool {
         self.is_closing || self.state.has_room()
     }
 
+    /// Decodes the bytes and executes the resulting actions.
     fn decode(&mut self, bytes: &[u8]) {
         let now_ms = self.state.now_ms();
         self.inbound
@@ -292,6 +306,8 @@ impl Connection {
             self.execute_actions();
         }
         if self.inbound.is_blocked() && self.actions.is_empty() {
+            // The session has stopped at a publish because of an alarm. Register the connection as
+            // a blocked publisher.
             self.state
                 .node
                 .alarms
@@ -345,6 +361,7 @@ impl Connection {
         }
     }
 
+    /// Closes the connection because of a protocol violation.
     fn fail(&mut self, violation: Violation) {
         self.inbound
             .fail(self.state.now_ms(), violation, &mut self.actions);
@@ -372,7 +389,8 @@ impl Connection {
             .shard()
             .is_some_and(|shard| shard.marks.is_over())
         {
-            // Nothing more is committed, so the close must not wait behind other output.
+            // The shard will commit nothing more, so the close must not wait behind output that
+            // depends on a commit.
             connection::discard_uncommitted(node, connection);
             let close = Outgoing::ConnectionException {
                 violation: Violation::new(Code::ConnectionForced, text),
@@ -381,9 +399,10 @@ impl Connection {
             self.in_batch(|_, executor| executor.action(Action::Send(close)));
         }
         if self.actions.iter().any(is_end) {
-            // No reply: `connection.close-ok` would claim that everything before it was executed.
+            // The close of the connection is itself among the deferred actions. No reply is sent,
+            // because `connection.close-ok` would claim that the actions before it were executed.
             self.leave();
-            self.state.end = Some(forced(text));
+            self.state.end = Some(forced_end(text));
             return;
         }
         self.actions.clear();
@@ -422,7 +441,7 @@ impl Connection {
     }
 }
 
-fn forced(text: &str) -> End<CloseReason> {
+fn forced_end(text: &str) -> End<CloseReason> {
     let violation = Violation::new(Code::ConnectionForced, text);
     End::Closed(CloseReason::Violated(violation))
 }
@@ -446,6 +465,7 @@ fn with_cluster_name(node: &Node, mut config: Arc<SessionConfig>) -> Arc<Session
     config
 }
 
+/// Returns the log level and the text with which the end of a connection is logged.
 fn describe_close(node: &Node, reason: &CloseReason) -> (Logger, String) {
     let description = match reason {
         CloseReason::Closed => return (log::debug, "closed by the client".to_owned()),
@@ -499,6 +519,7 @@ fn describe_header(header: [u8; 8]) -> String {
     }
 }
 
+/// The reply text for a publisher that is closed to keep connections free for consumers.
 pub(crate) const NEAR_LIMIT_TEXT: &str = "an alarm blocks publishers and the remaining connections are reserved for consumers; try \
      again later";
 

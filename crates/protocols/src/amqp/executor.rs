@@ -1,4 +1,8 @@
 //! Executes the actions that the AMQP session decodes from one read.
+//!
+//! The actions run in one *batch*, during which the shard (the state of the virtual host) is
+//! locked. Each command is followed by [`Batch::park`], which stops reading from the connection if
+//! one of its channels now waits for the journal.
 
 use std::sync::atomic::Ordering;
 
@@ -13,9 +17,12 @@ use menzil_node::driver::shard_driver::Batch;
 use crate::connection::{LazyBatch, Verdict, log_denial};
 use crate::sasl::Response;
 
+/// Receives the session's actions, checks their permissions and passes them to the shard.
 pub(crate) struct Executor<'a> {
     batch: LazyBatch<'a>,
+    /// The connection's share of the user's limits, which also counts its channels.
     slot: &'a mut Option<ConnectionSlot>,
+    /// The cached permission checks, or `None` if the user may do everything.
     permission_cache: Option<&'a mut PermissionCache>,
     has_published: bool,
     /// Further actions are deferred until the client reads some output or a backend answers.
@@ -30,6 +37,7 @@ pub(crate) struct Executor<'a> {
 pub(crate) struct Outcome {
     /// Deferred actions, in order.
     pub(crate) deferred: Vec<Action>,
+    /// Whether the broker has sent `connection.close`.
     pub(crate) is_closing: bool,
     pub(crate) auth_request: Option<AuthRequest>,
     pub(crate) end: Option<CloseReason>,
@@ -60,7 +68,7 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Unlocks the shard.
+    /// Unlocks the shard, logs the refusals, and returns the work that is left for the connection.
     pub(crate) fn finish(self) -> Outcome {
         let connection = self.batch.connection;
         self.batch.finish();
@@ -70,7 +78,8 @@ impl<'a> Executor<'a> {
         self.outcome
     }
 
-    /// Checks the permissions that `permit` requires for a request (`None` for a publish).
+    /// Runs the permission check `permit` for a request, or for a publish if `request` is `None`.
+    /// If the authorization backend has yet to answer, all further actions are deferred.
     #[inline(never)]
     fn check_permissions(
         &mut self,
@@ -94,8 +103,8 @@ impl<'a> Executor<'a> {
     fn admit(&mut self, command: &Command) -> Verdict {
         match (command, &mut *self.slot) {
             (Command::Request { channel, request }, _) if self.permission_cache.is_some() => {
-                return self.check_permissions(*channel, Some(request), |shard, may| {
-                    shard.permit(*channel, request, may)
+                return self.check_permissions(*channel, Some(request), |shard, is_permitted| {
+                    shard.permit(*channel, request, is_permitted)
                 });
             }
             (Command::ChannelOpened(key), Some(slot)) => {
@@ -113,6 +122,7 @@ impl<'a> Executor<'a> {
         Verdict::Permitted
     }
 
+    /// Executes a command if it is permitted, or defers it if its permission is not known yet.
     fn command(&mut self, command: Command) {
         match self.admit(&command) {
             Verdict::Permitted => {}
@@ -133,6 +143,8 @@ impl<'a> Executor<'a> {
         }
         batch.execute(command, flush_list);
         if is_open && let Some(entry) = &connection.tunnel_origin {
+            // The client is connected through another node. Record that node and the client, so
+            // that a later leader can resume the connection.
             batch.set_connection_node(connection.id, entry.node);
             batch.register_client(connection);
         }
@@ -150,12 +162,15 @@ impl<'a> Executor<'a> {
         }
     }
 
+    /// Queues a frame for the client.
     fn send(&mut self, outgoing: Outgoing) {
         let connection_id = self.batch.connection.id;
         if let Outgoing::ConnectionException { violation, .. } = &outgoing
             && violation.code == Code::ResourceError
             && let Some((batch, _)) = self.batch.lock()
         {
+            // The broker closes the connection for lack of resources. The client did not choose to
+            // leave, so its deliveries do not count as failed and its queues are kept.
             batch.interrupt(connection_id);
             batch.hold_queues_of(connection_id);
         }
@@ -208,12 +223,14 @@ impl Sink for Executor<'_> {
                 .publisher
                 .store(true, Ordering::Relaxed);
         }
+        // No check is needed for an exchange that is "open", which means that the user is known to
+        // be allowed to publish to it with any routing key.
         if let Some(cache) = &mut self.permission_cache
             && !self.is_deferring
             && !cache.is_open(publish.exchange)
         {
-            let verdict = self.check_permissions(channel, None, |shard, may| {
-                shard.permit_publish(channel, publish, may)
+            let verdict = self.check_permissions(channel, None, |shard, is_permitted| {
+                shard.permit_publish(channel, publish, is_permitted)
             });
             if verdict == Verdict::Denied {
                 return;
@@ -243,6 +260,7 @@ impl Sink for Executor<'_> {
         }
     }
 
+    /// Whether prefetching routing data is worthwhile for this batch.
     fn has_foresight(&self) -> bool {
         self.batch
             .locked
@@ -250,6 +268,7 @@ impl Sink for Executor<'_> {
             .is_some_and(Batch::can_prefetch_routes)
     }
 
+    /// Prefetches the routing data for the exchanges and routing keys of the next publishes.
     fn foresee(&mut self, keys: &[(&[u8], &[u8])]) {
         if let Some(batch) = &self.batch.locked {
             batch.prefetch_routes(keys);

@@ -1,4 +1,8 @@
 //! The AMQP 1.0 side of the connection loop.
+//!
+//! The protocol's state machine is the [`Endpoint`]. It is stored with the connection's output,
+//! because the shard (the state of the virtual host) also uses it to encode deliveries. This module
+//! passes frames to it, and handles timeouts, resource alarms and the close.
 
 use std::sync::atomic::Ordering;
 
@@ -24,7 +28,9 @@ pub(crate) struct Connection {
     pub(super) state: ConnectionState<CloseReason>,
     pub(super) stage: Stage,
     pub(super) user: Name,
+    /// The name of the SASL mechanism that the client has chosen.
     pub(super) mechanism: &'static str,
+    /// The buffered input, the reason that it waits, and the user's permissions.
     pub(super) framed: Framed<Box<AuthRequest>>,
     executor_state: ExecutorState,
 }
@@ -42,7 +48,8 @@ pub(super) struct ExecutorState {
     /// The requests that wait for a backend to decide on a permission. No frame is read meanwhile,
     /// so they all belong to one frame.
     pub(super) deferred: Vec<Deferred>,
-    /// While an alarm has closed the windows: the bytes that the client has published since.
+    /// The number of bytes that the client has published since a resource alarm closed its session
+    /// windows, or `None` if there is no alarm.
     pub(super) alarm_bytes: Option<u64>,
 }
 
@@ -136,6 +143,7 @@ impl FrameHandler for Connection {
 
     fn handle_alarms(&mut self) -> bool {
         self.announce_alarm();
+        // The closure returns false because AMQP has no connection limit of its own to check.
         match self.state.check_alarms(|| false) {
             Some(CloseCause::NearLimit) => {
                 self.fail(condition::RESOURCE_LIMIT_EXCEEDED, NEAR_LIMIT_TEXT);
@@ -168,7 +176,8 @@ impl FrameHandler for Connection {
 
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {
         let mut bytes = Vec::new();
-        // Before `open` this is a temporary refusal: see `explains_refusal`.
+        // A client that has not received `open` gets no frame, so that it retries (see
+        // `explains_refusal`). The argument `true` below says that `open` has been sent.
         if is_open {
             write_close(&forced(text), true, &mut bytes);
         }
@@ -176,6 +185,7 @@ impl FrameHandler for Connection {
     }
 
     fn log_end(&self, end: &End<CloseReason>) {
+        // The closure describes a `CloseReason`, which AMQP 1.0 never produces.
         self.state.log_end(
             end,
             |_| (log::debug, String::new()),
@@ -203,8 +213,8 @@ impl Connection {
         }
     }
 
-    /// Runs `work` on the endpoint. This must not be called within a batch, which may hold its
-    /// lock.
+    /// Runs `work` on the endpoint. This must not be called while the shard is locked for a batch
+    /// of commands, because the batch may hold the endpoint's lock.
     pub(super) fn endpoint<T>(&self, work: impl FnOnce(&mut Endpoint) -> T) -> Option<T> {
         self.state.connection.outbound().amqp1().map(work)
     }
@@ -219,6 +229,7 @@ impl Connection {
         }
     }
 
+    /// Closes the connection with an AMQP error condition and its description.
     pub(super) fn fail(&mut self, condition: &'static str, reason: &str) {
         self.finish(Some(&Fault::new(condition, reason)), log::info);
     }
@@ -233,6 +244,7 @@ impl Connection {
                 if handshake.expects_open() && self.explains_refusal(fault) =>
             {
                 let mut bytes = Vec::new();
+                // The connection is not open yet, so this writes an `open` before the `close`.
                 write_close(fault, false, &mut bytes);
                 self.endpoint(|endpoint| endpoint.send(&bytes));
             }
@@ -245,9 +257,10 @@ impl Connection {
         }
     }
 
-    /// Whether a refused client gets an `open` and a `close` with the error. RabbitMQ only closes
-    /// the socket. Clients retry that, whereas most give up after an error, and RabbitMQ's own take
-    /// any `open` for success.
+    /// Whether a refused client gets an `open` and a `close` with the error, instead of only a
+    /// closed socket. Most clients retry after a closed socket but give up after an error, so a
+    /// temporary refusal is not explained. No refusal is explained if the broker presents itself as
+    /// RabbitMQ, because RabbitMQ's clients treat any `open` as a success.
     fn explains_refusal(&self, fault: &Fault) -> bool {
         !fault.is_temporary() && self.state.node.settings.product != "RabbitMQ"
     }
@@ -277,6 +290,7 @@ impl Connection {
             batch.remove_connection(connection.id);
             drop(batch);
             if shard.marks.is_over() {
+                // The shard will commit nothing more, so `close` must not wait for earlier output.
                 connection::discard_uncommitted(node, connection);
             }
         }
@@ -297,6 +311,7 @@ impl Connection {
         let mut executor = Executor::new(batch, slot, cache, &mut self.executor_state);
         let mut rest = input;
         let mut stop = None;
+        // A panic in the protocol code ends only this connection.
         let has_survived = isolation::survives(connection, || stop = executor.run(&mut rest).err());
         let assembling = executor.finish();
         node.flush(flush_list);

@@ -1,4 +1,8 @@
 //! Executes the frames of one read, and the actions that they cause.
+//!
+//! The [`Endpoint`] is the AMQP 1.0 state machine. It turns each frame into a transfer or into
+//! actions, which the executor passes to the shard (the state of the virtual host). The shard
+//! treats each AMQP 1.0 link as a channel.
 
 use std::sync::atomic::Ordering;
 
@@ -18,7 +22,9 @@ const ALARM_BYTES_MAX: u64 = 256 << 10;
 
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
+    /// The connection's share of the user's limits, which also counts its sessions.
     slot: &'a mut Option<ConnectionSlot>,
+    /// The cached permission checks, or `None` if the user may do everything.
     permission_cache: Option<&'a mut PermissionCache>,
     state: &'a mut ExecutorState,
     /// The refusals to log after the shard is unlocked.
@@ -38,6 +44,7 @@ pub(super) enum Deferred {
 /// Why the rest of the input is not executed now.
 pub(super) enum Stop {
     Wait(Wait<Box<AuthRequest>>),
+    /// The connection closes with this error, or without one at the client's request.
     Close(Option<Fault>),
 }
 
@@ -82,6 +89,7 @@ impl<'a> Executor<'a> {
         result
     }
 
+    /// Whether the authorization backend has yet to answer a permission check.
     fn awaits_backend(&self) -> bool {
         self.permission_cache
             .as_deref()
@@ -109,6 +117,7 @@ impl<'a> Executor<'a> {
                 }),
                 Deferred::Request(..) | Deferred::Transfer { .. } => Ok(()),
             };
+            // Keep the first reason to stop, but retry the other items too, so that none is lost.
             result = result.and(retried);
         }
         result
@@ -153,6 +162,7 @@ impl<'a> Executor<'a> {
         }
     }
 
+    /// Runs `work` on the connection's endpoint.
     #[inline]
     fn endpoint<T>(&mut self, work: impl FnOnce(&mut Endpoint) -> Option<T>) -> Option<T> {
         self.batch.outbound(|outbound| work(outbound.amqp1()?))
@@ -194,14 +204,15 @@ impl<'a> Executor<'a> {
         }
     }
 
+    /// Executes a command if it is permitted, or defers it if its permission is not known yet.
     fn command(&mut self, command: Command) -> Result<(), Stop> {
         if let Command::Request { channel, request } = &command {
             let verdict = if !self.state.deferred.is_empty() && self.has_link(*channel) {
                 // The request must not overtake those that are already deferred.
                 Verdict::Unknown
             } else {
-                self.permit(*channel, Some(request), |shard, may| {
-                    shard.permit(*channel, request, may)
+                self.permit(*channel, Some(request), |shard, is_permitted| {
+                    shard.permit(*channel, request, is_permitted)
                 })
             };
             match verdict {
@@ -218,6 +229,7 @@ impl<'a> Executor<'a> {
         let connection = self.batch.connection;
         if let Some((batch, flush_list)) = self.batch.lock() {
             batch.execute(command, flush_list);
+            // This sets `parked`, which stops the input, if the command must wait for the journal.
             batch.park(connection);
         }
         if connection.parked.load(Ordering::Acquire) {
@@ -226,6 +238,8 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
+    /// Publishes a transferred message if it is permitted, or defers it if its permission is not
+    /// known yet.
     #[inline]
     fn transfer(&mut self, transfer: &Transfer<'_>) -> Result<(), Stop> {
         let Transfer {
@@ -233,11 +247,13 @@ impl<'a> Executor<'a> {
             delivery,
             publish,
         } = transfer;
+        // No check is needed for an exchange that is "open", which means that the user is known to
+        // be allowed to publish to it with any routing key.
         if let Some(cache) = &mut self.permission_cache
             && !cache.is_open(publish.exchange)
         {
-            let verdict = self.permit(*channel, None, |shard, may| {
-                shard.permit_publish(*channel, publish, may)
+            let verdict = self.permit(*channel, None, |shard, is_permitted| {
+                shard.permit_publish(*channel, publish, is_permitted)
             });
             match verdict {
                 Verdict::Permitted => {}
@@ -269,7 +285,8 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
-    /// See [`LazyBatch::permit`].
+    /// Checks the permissions for a request, or for a publish if `request` is `None`. If one is
+    /// missing, the client is sent the refusal.
     #[inline(never)]
     fn permit(
         &mut self,

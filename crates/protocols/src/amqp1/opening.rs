@@ -1,4 +1,7 @@
 //! The AMQP 1.0 handshake: the login, the opening of the virtual host, and the renewal of tokens.
+//!
+//! In a cluster, a client may be connected to an *entry node* that forwards its bytes to the leader
+//! of its virtual host. The leader then runs the handshake again from the recorded input.
 
 use menzil_amqp::{Mechanism, OpenError};
 use menzil_amqp1::{Fault, Features, Handshake, Login, Open, Progress, Terms, condition};
@@ -19,14 +22,16 @@ use crate::sasl::{self, Response};
 /// RabbitMQ's limit for the frames of the handshake, unless `initial_frame_max` is higher.
 const INITIAL_FRAME_BYTES_MIN: u32 = 8192;
 
-/// A request whose answer takes time.
+/// A request that is answered asynchronously, because it may need an authentication backend.
 pub(crate) enum AuthRequest {
-    /// `None` if the response is malformed.
+    /// A login with this SASL response, which is `None` if it was malformed.
     Login(Option<Response>),
     Open(Open),
+    /// A new token for a connection that is already open.
     Token(Secret),
 }
 
+/// Creates the handshake's state machine, with the SASL mechanisms that this client is offered.
 pub(super) fn handshake(node: &Node, connection: &ConnectionHandle) -> Handshake {
     let offered = sasl::offered(&node.settings, connection.certificate().is_some());
     let frame_max = node
@@ -105,18 +110,22 @@ impl Connection {
         }
     }
 
+    /// Checks a SASL response and sends the outcome.
     pub(super) async fn log_in(&mut self, response: Option<Response>) {
+        // The catalog holds the users, and must be current before a login is checked.
         let is_ready = await_catalog(&self.state.node, &self.state.connection)
             .await
             .is_ok();
         let verdict = if !is_ready {
             Some(Err(LoginRefused::Unreachable))
         } else if let Some(response) = response {
+            // The argument `false` says that this is a first login, and not a renewal.
             response.log_in(self, false).await
         } else {
             Some(Err(LoginRefused::Credentials))
         };
         let login = match verdict {
+            // The connection has ended during the check.
             None => return,
             Some(Ok(user)) => {
                 self.user = user;
@@ -149,8 +158,11 @@ impl Connection {
             user: self.user.as_bytes().to_vec(),
             password,
         };
+        // The argument `true` marks a renewal. The verdict is `None` if the connection has ended.
         let verdict = response.log_in(self, true).await;
         if matches!(verdict, Some(Err(_))) {
+            // Tell the shard that the broker causes this close, so that no delivery counts as
+            // failed.
             self.state.interrupt();
         }
         match verdict {
@@ -169,6 +181,7 @@ impl Connection {
         }
     }
 
+    /// Opens the virtual host that the client's `open` names, or closes the connection.
     pub(super) async fn open(&mut self, open: Open) {
         let default_name = &self.state.node.settings.default_vhost;
         let virtual_host = match &open.virtual_host {
@@ -191,7 +204,8 @@ impl Connection {
         self.fail(condition::CONNECTION_FORCED, &reason);
     }
 
-    /// Answers `open`, adds the connection to its shard, and lists it.
+    /// Answers `open`, adds the connection to the shard of its virtual host, and makes it visible
+    /// in connection listings.
     fn enter_shard(&mut self, open: &Open, virtual_host: &Name) {
         let node = &self.state.node;
         let connection = &self.state.connection;

@@ -1,4 +1,4 @@
-//! Access to the shard while one read is processed.
+//! Access to the shard, the state of a virtual host, while one read from a socket is processed.
 //!
 //! The shard is locked at the first command and stays locked until the batch ends, so all commands
 //! of one read share one lock. Only after unusually costly commands is it unlocked in between.
@@ -20,7 +20,9 @@ pub(crate) struct LazyBatch<'a> {
     pub(crate) connection: &'a Arc<ConnectionHandle>,
     /// `Some` while the shard is locked.
     pub(crate) locked: Option<Batch<'a>>,
+    /// The connections that have new output, which is written after the shard is unlocked.
     flush_list: &'a mut FlushList,
+    /// Whether [`Self::send`] has queued output for this connection.
     has_output: bool,
 }
 
@@ -49,8 +51,9 @@ impl<'a> LazyBatch<'a> {
         }
     }
 
-    /// Locks the shard and returns the connection's delivery credit to it. Returns `None` if the
-    /// connection has no shard yet.
+    /// Locks the shard if necessary, and returns the batch with the list of connections to flush.
+    /// If the batch has used up its budget of work, other threads get the lock first. Returns
+    /// `None` if the connection has no shard yet.
     #[inline]
     pub(crate) fn lock(&mut self) -> Option<(&mut Batch<'a>, &mut FlushList)> {
         if self.is_overdrawn() {
@@ -93,15 +96,18 @@ impl<'a> LazyBatch<'a> {
             return;
         };
         let mut batch = shard.batch_for_connection(self.node, self.connection);
+        // Tell the shard how much output has been written, so that it can deliver more.
         batch.return_credit(self.connection, self.flush_list);
-        // A flush sends a resumable client's progress, so it is needed even without output.
+        // A client that can resume on another leader needs a flush even without output, because the
+        // flush reports to the client's node how much input was executed.
         if self.connection.resumption().is_some() && self.connection.mark_for_flush() {
             self.flush_list.push(Arc::clone(self.connection));
         }
         self.locked = Some(batch);
     }
 
-    /// Uses the connection's outbound, whose lock a running batch may already hold.
+    /// Runs `work` on the connection's output buffer. While the shard is locked, the buffer is
+    /// reached through the batch, which may already hold the buffer's lock.
     pub(crate) fn outbound<T>(
         &mut self,
         work: impl FnOnce(&mut Outbound) -> Option<T>,
@@ -146,7 +152,9 @@ impl<'a> LazyBatch<'a> {
         }
     }
 
-    /// Renews the user's queues after a refusal that the shard does not see.
+    /// Tells the shard that the user was refused outside it, for example by a channel limit. This
+    /// restarts the expiry period of the user's queues, so that they do not expire while the user
+    /// cannot reach them.
     #[cold]
     pub(crate) fn note_refusal(&mut self) {
         if let Some(identity) = self.connection.identity()
@@ -165,8 +173,9 @@ impl<'a> LazyBatch<'a> {
     }
 }
 
-/// Lets another thread take over this worker's tasks and sockets while a costly read continues. The
-/// pause gives that thread time to start; if it is late, the next turn tries again.
+/// Lets another thread take over this Tokio worker's tasks and sockets while a costly read
+/// continues. The short sleep gives that thread time to start. If it does not start in time, the
+/// handover is attempted again when the batch next yields the lock.
 #[cold]
 fn release_worker() {
     let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());

@@ -1,4 +1,7 @@
 //! The login and the opening of the virtual host in an AMQP 0-9-1 handshake.
+//!
+//! In a cluster, a *resumable* client can continue on the next leader of its virtual host. Its
+//! *ticket* describes its login to that leader.
 
 use menzil_amqp::{Action, AuthError, Negotiated, OpenError};
 use menzil_base::log;
@@ -17,15 +20,19 @@ impl Connection {
         let ConnectionState {
             node, connection, ..
         } = &self.state;
+        // A connection that has already logged in is renewing its credentials.
         let is_renewal = connection.identity().is_some();
         if !is_renewal && let Err(reason) = await_catalog(node, connection).await {
             return self.refuse_for_now(&reason);
         }
         let claimed_user = Name::cut(&response.user(node, connection));
+        // There is no verdict if the connection has ended during the check.
         let Some(verdict) = response.log_in(self, is_renewal).await else {
             return;
         };
         if is_renewal && verdict.is_err() {
+            // Tell the shard that the broker causes this close, so that no delivery counts as
+            // failed.
             self.state.interrupt();
         }
         self.user = verdict.clone().unwrap_or(claimed_user);
@@ -76,6 +83,7 @@ impl Connection {
             self.register().await;
         }
         self.execute_actions();
+        // Load the user's permissions in the virtual host.
         self.review();
     }
 
@@ -95,6 +103,7 @@ impl Connection {
         self.actions.extend(reply);
     }
 
+    /// Refuses the connection for a temporary reason, so that the client tries again.
     fn refuse_for_now(&mut self, text: &str) {
         let now_ms = self.state.now_ms();
         self.inbound.refuse_for_now(now_ms, text, &mut self.actions);

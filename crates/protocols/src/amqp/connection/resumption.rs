@@ -1,4 +1,9 @@
 //! Suspends an AMQP 0-9-1 connection for a move, and restores it on the next leader (ADR 0037).
+//!
+//! A *move* is a planned change of a virtual host's leader, in which the old leader hands over its
+//! sessions. After a crash, the session is instead rebuilt from the client's *ticket*, which
+//! describes its login and handshake, and from the state of its *relay*. The relay follows the
+//! client's traffic on the *entry node*, the node that the client is connected to.
 
 use std::sync::Arc;
 
@@ -18,11 +23,13 @@ const UNREADABLE: &str = "the new leader cannot read the state of the connection
 /// What the shard needs to create the connection after a crash.
 pub(super) struct Rejoining {
     state: ClientState,
+    /// Whether the client accepts `basic.cancel` from the broker.
     cancel_notify: bool,
 }
 
 impl Connection {
-    /// See [`crate::Service::restore`].
+    /// Rebuilds the connection of a client of the previous leader, and starts its task. An error is
+    /// the reason that the client is given.
     pub(crate) fn restore(listener: Arc<Listener>, arrival: Arrival) -> Result<(), String> {
         let (session, rejoining) = decode(&arrival).ok_or(UNREADABLE)?;
         let now_ms = arrival.node.clock.now_ms();
@@ -50,6 +57,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Returns the results of the handshake that the client's ticket contains.
     pub(super) fn describe_handshake(&self) -> Option<Negotiation> {
         Some(Negotiation {
             parameters: SuspendedSession::without_channels(&self.inbound)?.encode(),
@@ -68,7 +76,8 @@ impl Connection {
         }
     }
 
-    /// Stops the session for a move, and encodes its state and its unexecuted input.
+    /// Stops the session for a move, and encodes its state and its unexecuted input. Returns `None`
+    /// if the session cannot be suspended.
     pub(super) fn suspend_session(&mut self, exported: &Exported) -> Option<Suspended> {
         let mut input = self.inbound.encode(&self.actions)?;
         let mut outbound = self.state.connection.outbound();
@@ -82,7 +91,8 @@ impl Connection {
         let relay = exported.channels.as_ref().map(|channels| {
             Box::new(AmqpRelay::after_move(config, &session, channels, now_ms)) as Box<dyn Relay>
         });
-        // The connection stays open, so the shard gets no command.
+        // End the session, but discard its closing command, because the connection stays open on
+        // the next leader.
         let _ = self.inbound.disconnected();
         Some(Suspended {
             state: session.encode(),
