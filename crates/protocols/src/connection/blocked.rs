@@ -1,4 +1,4 @@
-//! The state of a connection that an alarm blocks.
+//! The state of a publisher's connection while a memory or disk alarm blocks it.
 //!
 //! Blocked publishers must not use up the connections that consumers need to end the alarm. A
 //! socket that is not read does not report its close, and heartbeats are suspended meanwhile, so it
@@ -21,11 +21,12 @@ use tokio::io::{Interest, Ready};
 pub(super) enum BlockedState {
     /// No alarm blocks the connection.
     Unblocked,
-    /// Not blocked, and connected during the current alarm.
+    /// The client connected during the current alarm, and is not blocked yet.
     ConnectedDuringAlarm,
-    /// The socket is next checked for a close at that time.
+    /// The connection is blocked. Its socket is next checked for a close at `check_at_ms`.
     Blocked { check_at_ms: u64 },
-    /// The peer is gone. Its unread input waits until then for the alarm to end.
+    /// The peer has disconnected. Its unread input is kept until `until_ms`, in case the alarm
+    /// ends.
     PeerGone { until_ms: u64 },
 }
 
@@ -64,6 +65,8 @@ impl BlockedState {
         connection: &ConnectionHandle,
         is_near_limit: impl FnOnce() -> bool,
     ) -> Option<CloseCause> {
+        // `needs_consumers` is true while an alarm is raised that may last until queues are
+        // drained.
         if !node.alarms.needs_consumers() {
             self.end(connection);
             return None;
@@ -84,6 +87,8 @@ impl BlockedState {
         *self = match *self {
             Self::ConnectedDuringAlarm if is_node_near_limit(node) || is_near_limit() => {
                 if let Some(shard) = connection.shard() {
+                    // Tell the shard that the broker causes this close, so that no delivery counts
+                    // as failed.
                     shard.batch(node).interrupt(connection.id);
                 }
                 return Some(CloseCause::NearLimit);
@@ -138,6 +143,7 @@ pub(super) fn report(node: &Node, connection: &ConnectionHandle) {
 /// Whether a close or a reset has arrived, even behind unread bytes.
 pub(super) fn has_peer_closed(connection: &ConnectionHandle) -> bool {
     let Some(socket) = connection.socket() else {
+        // A client that another node forwards has a substream instead of a socket.
         return connection
             .substream()
             .is_some_and(|substream| substream.ending().is_some());

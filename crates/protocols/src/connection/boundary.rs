@@ -1,5 +1,9 @@
 //! Follows the frames that a leader sends through a tunnel, so that the entry node knows where it
 //! can insert a close. The protocol reads the head of each frame, and the rest is skipped.
+//!
+//! The *entry node* is the node that a client is connected to, and the *tunnel* carries the
+//! client's bytes to and from the leader of its virtual host. A frame's *head* is the part that
+//! determines its length.
 
 const HEAD_BYTES_MAX: usize = 32;
 
@@ -12,12 +16,13 @@ const WEBSOCKET_LENGTH_64: u8 = 127;
 /// The position in the leader's output, relative to the current frame.
 #[derive(Default)]
 pub(crate) struct Boundary {
-    /// The start of the current frame. Of a longer head, only the first bytes and the last are
-    /// kept.
+    /// The bytes of the current frame's head that have been seen. If the head exceeds
+    /// [`HEAD_BYTES_MAX`], only its first bytes and the most recent byte are kept.
     pub(crate) head: Vec<u8>,
     /// The bytes of the current frame's body that have yet to be skipped.
     body_bytes: usize,
-    /// The rest of a frame that has several heads: nested elements in RESP, and bytes in STOMP.
+    /// A counter for protocols whose frames have several heads. RESP counts the nested elements
+    /// that remain, and STOMP counts bytes. It is 0 between frames.
     pub(crate) elements: usize,
     /// The leader has answered the last frame of the handshake. Only `closing_bytes` uses this.
     pub(crate) is_open: bool,
@@ -61,7 +66,8 @@ impl Boundary {
         }
     }
 
-    /// Reads the head of a WebSocket frame (RFC 6455 §5.2). A server's frames have no mask.
+    /// Reads the head of a WebSocket frame (RFC 6455 §5.2). A server's frames have no mask. Returns
+    /// the length of the payload, or `None` if the head is incomplete.
     pub(crate) fn read_websocket_head(&mut self) -> Option<usize> {
         if self.head.first() == Some(&WEBSOCKET_CLOSE) {
             self.is_closed = true;

@@ -6,6 +6,12 @@
 //! ```
 //! Invariants: the arrived input passes through the ordinary loop, with its permission checks and
 //! flow control. Each wait has a limit, and output whose commit is unknown is never sent.
+//!
+//! The *arrived input* is what had reached the broker when the close began. In a cluster, part of
+//! it may still be on the *entry node*, which holds the client's socket and forwards its bytes
+//! through a *tunnel* to the leader of the virtual host. The leader asks for that part with
+//! `Flush`, and the entry node answers `Flushed`. If the entry node closes the client itself, it
+//! sends `Interrupt`.
 
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
@@ -36,8 +42,10 @@ pub(super) struct Closing {
 }
 
 enum Cause {
+    /// This node stops or enters maintenance mode.
     Node(ServerClose<'static>),
     Operator(Box<str>),
+    /// The virtual host gets another leader, and the connection cannot follow it.
     Transfer(String),
 }
 
@@ -53,6 +61,7 @@ impl Closing {
         } else {
             return None;
         };
+        // Tell the shard that the broker causes this close, so that no delivery counts as failed.
         state.interrupt();
         // The other half of `stop_seconds` is left for the commit and the closing handshake.
         let input = ArrivedInput::new(state, stop_ms(state) / 2);
@@ -139,6 +148,8 @@ impl ArrivedInput {
         if !state.node.has_feature_level(feature_level::RELEASE_0_4) {
             return None;
         }
+        // The leader spends at most half of the stop timeout on input. A further quarter is allowed
+        // here for its commit.
         Some(Self::new(state, stop_ms(state) * 3 / 4))
     }
 
@@ -151,6 +162,7 @@ impl ArrivedInput {
         }
     }
 
+    /// Whether all of the arrived input has been read from the socket.
     pub(super) fn is_read<R>(&self, state: &ConnectionState<R>) -> bool {
         let connection = &state.connection;
         connection.bytes_in.load(Ordering::Relaxed) >= self.end_bytes
@@ -162,6 +174,7 @@ impl ArrivedInput {
     }
 }
 
+/// Returns how many bytes of the client have reached this node, whether or not they were read.
 fn arrived_bytes<R>(state: &ConnectionState<R>) -> u64 {
     state.connection.bytes_in.load(Ordering::Relaxed) + state.connection.unread_bytes()
 }
@@ -208,7 +221,9 @@ pub(super) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
             return true;
         }
     }
-    // A move, a close or a rate-limited connection may have taken the message.
+    // Other code may already have consumed the `Interrupt` message: a change of leader,
+    // `check_entry`, or a rate-limited connection. It then records the close in
+    // `closes_for_transfer`.
     state.connection.closes_for_transfer() && state.connection.writer().is_closed_by_peer()
 }
 

@@ -5,6 +5,11 @@
 //! ```
 //! Invariant: while there is a leader, each side is read only when the previous read from it is
 //! written. Control messages and offers are handled whether or not either side reads.
+//!
+//! The *entry node* holds the client's socket, and the *leader* runs its virtual host. The *relay*
+//! follows the protocol and keeps the input that the next leader may need. A new leader sends an
+//! *offer* to take the client over, and verifies the login from the client's *ticket*. A *move* is
+//! a planned change of leader.
 
 mod downstream;
 mod memory;
@@ -61,18 +66,22 @@ enum End {
 }
 
 struct ResumableTunnel {
+    /// The tunnel's entry in this node's registry of relays, through which offers arrive.
     registration: Registration,
-    /// The virtual host's group when the tunnel started.
+    /// The ID of the virtual host's Raft group when the tunnel started. A different ID later means
+    /// that the virtual host was deleted and created again.
     group: u64,
     downstream: Downstream,
     upstream: Upstream,
     memory: MemoryUsage,
+    /// The wait for a new leader, or `None` while a leader serves the client.
     wait: Option<Wait>,
     /// The upstream's stage when `wait` was last brought up to date.
     reviewed_stage: Stage,
     /// When the client last sent something, or reading resumed.
     last_input_ms: u64,
-    /// While input is held up: when to check next whether the client is gone.
+    /// When to check next whether the client has disconnected. This is set only while input cannot
+    /// be forwarded, because a socket that is not read does not report its close.
     stall_check_ms: Option<u64>,
     closing: Option<Box<PendingClose>>,
 }
@@ -105,12 +114,14 @@ impl ResumableTunnel {
             }
         };
 
+        // If this node was closing a client that is still connected, the client gets that reason.
         let end = match self.closing.as_deref() {
             Some(close) if self.downstream.disconnect_reason().is_none() => {
                 End::Forced(close.reason.clone())
             }
             Some(_) | None => end,
         };
+        // `status` is the WebSocket close code, which other transports ignore.
         let (flush_timeout, status) = match end {
             End::Closed => (LINGER_TIMEOUT, NORMAL),
             End::Stalled | End::Lost | End::NotResumed(_) | End::Forced(_) => {
@@ -136,7 +147,8 @@ impl ResumableTunnel {
         reason
     }
 
-    /// Leaves the leader and the registry, and queues the client's last message.
+    /// Leaves the leader and the registry, and queues the client's last message. Returns the
+    /// client's side, which has yet to be flushed, and the reason for the log.
     fn close(mut self, handler: &impl Handler, end: End) -> (Downstream, String) {
         self.downstream.push(self.upstream.take_output());
         let reason = match end {
@@ -228,6 +240,7 @@ impl ResumableTunnel {
         let group = cluster
             .group_of(vhost.as_bytes())
             .filter(|group| group.0 == self.group);
+        // A claim is a node's announcement that it leads the group in a certain term.
         let claim = group.and_then(|group| view.claims.get(&group));
         let (is_replaced, expectation) = self.upstream.compare(
             view.alive.contains(&self.upstream.leader()),
@@ -279,8 +292,8 @@ impl ResumableTunnel {
         }
     }
 
-    /// Gives each direction one turn, so that neither starves the other. Returns whether the next
-    /// step must follow at once.
+    /// Forwards at most one read in each direction, so that neither starves the other, and handles
+    /// the timer. Returns whether the next step must follow at once.
     fn step<R>(
         &mut self,
         cx: &mut Context<'_>,
@@ -390,6 +403,7 @@ impl ResumableTunnel {
         self.last_input_ms = now_ms;
         self.memory.count_read(count);
         self.downstream.push_reply(self.upstream.take_output());
+        // The argument `false` keeps the substream open, because more input may follow.
         self.upstream.poll_send(cx, false);
         true
     }
@@ -408,6 +422,7 @@ impl ResumableTunnel {
         deadlines.into_iter().flatten().min()
     }
 
+    /// Runs the relay's timer, detects a client that has gone, and checks the wait for a leader.
     fn on_timer<R>(&mut self, state: &ConnectionState<R>, now_ms: u64) -> Result<(), End> {
         self.upstream.on_timer(now_ms);
         if self.stall_check_ms.is_some_and(|at_ms| at_ms <= now_ms) {

@@ -18,14 +18,14 @@ use super::turn::TurnWait;
 pub(super) enum Event {
     /// That many bytes were read and processed.
     Read(usize),
-    /// The publisher's turn at the journal has come.
+    /// A publisher that waited for its share of the journal's capacity may be read again.
     Turn,
     /// A full socket has room again.
     Writable,
     /// Another task has notified the connection.
     Woken,
     Timer,
-    /// A review of the permissions has new answers, or is due.
+    /// A check of changed permissions has new answers from the authorization backend, or is due.
     Review,
     /// The backend has answered the checks that input waits for, or stays unavailable.
     Lookup(Result<(), LoginRefused>),
@@ -38,8 +38,9 @@ pub(super) struct Events<'a, 'l> {
     woken: Pin<&'a mut Notified<'l>>,
     pub(super) timer: Pin<&'a mut Sleep>,
     pub(super) turn: TurnWait,
-    /// While this or `is_paused` is set, the socket is not read.
+    /// Whether the publisher waits for [`Event::Turn`]. The socket is not read meanwhile.
     pub(super) awaits_turn: bool,
+    /// Whether the protocol takes no input now, so that the socket is not read.
     pub(super) is_paused: bool,
     /// The source to poll first.
     first: u8,
@@ -64,6 +65,7 @@ impl<'a, 'l> Events<'a, 'l> {
 
     /// Stops waiting for notifications. One that has already arrived passes to the next waiter.
     pub(super) fn unregister(&mut self) {
+        // Dropping the old future unregisters it. The new one registers only when it is polled.
         self.woken.set(self.connection.wake.notified());
     }
 

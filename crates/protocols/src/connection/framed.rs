@@ -15,13 +15,14 @@ use super::{
 /// How often an idle connection without heartbeats frees its buffers.
 const FREE_BUFFERS_INTERVAL_MS: u64 = 60_000;
 
-/// The protocol's part of such a connection.
+/// The protocol-specific part of a connection that executes its input frame by frame.
 pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
     /// As [`Handler::CloseReason`].
     type CloseReason: Send;
     /// A request whose answer takes time: a login, or the opening of a virtual host.
     type AuthRequest: Send;
 
+    /// Returns the state that all connections have, and the state that this module manages.
     fn parts(
         &self,
     ) -> (
@@ -67,6 +68,7 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
         self.on_input(bytes);
     }
 
+    /// Decides on a login or on the opening of a virtual host, and replies to the client.
     fn answer(&mut self, request: Self::AuthRequest) -> impl Future<Output = ()> + Send;
 
     /// Applies changed permissions to what the connection holds in its shard.
@@ -96,25 +98,26 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
     /// Frees the protocol's own buffers when the timer fires.
     fn free_buffers(&mut self) {}
 
-    /// As [`Handler::handle_alarms`].
+    /// Reacts to resource alarms. Returns whether the connection loop must start its round again.
     fn handle_alarms(&mut self) -> bool;
 
-    /// As [`Handler::check_outbound`].
+    /// Handles what the shard has left in the connection's output state, such as a failure to send.
     fn check_outbound(&mut self) {}
 
-    /// As [`Handler::close`].
+    /// Starts the protocol's closing handshake.
     fn close(&mut self, cause: ServerClose<'_>);
 
-    /// As [`Handler::read_frame_head`].
+    /// Finds the length of a frame that another node sends to a forwarded client. See
+    /// [`Handler::read_frame_head`].
     fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize>;
 
-    /// As [`Handler::on_forwarded`].
+    /// Observes input that is forwarded to the leader of the virtual host.
     fn on_forwarded(&mut self, _bytes: &[u8]) {}
 
-    /// As [`Handler::closing_bytes`].
+    /// Returns the bytes that close a forwarded client. See [`Handler::closing_bytes`].
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8>;
 
-    /// As [`Handler::failover_bytes`].
+    /// Returns the bytes that close a forwarded client whose leader is lost.
     fn failover_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {
         self.closing_bytes(is_open, text)
     }
@@ -135,10 +138,12 @@ pub(crate) struct Framed<A> {
 
 /// Why no input is processed.
 pub(crate) enum Wait<A> {
+    /// This request has yet to be answered by [`FrameHandler::answer`].
     Auth(A),
     /// A backend has yet to decide on a permission.
     Permissions,
-    /// An alarm, the journal, or output that the client has not read.
+    /// Flow control holds the input back, because of an alarm, a backlog in the journal, or output
+    /// that the client has not read.
     Room,
     /// The commands have used up the shard's budget of work, so other tasks run first.
     Yield,

@@ -7,6 +7,10 @@
 //! The rate is compared with that of a run of reads that did not wait. Each failed attempt makes
 //! the next run longer. If a client writes in bursts, as pika does, the run covers whole bursts
 //! with their pauses, so that the next pause is not taken for a fall of the rate.
+//!
+//! To *gather* is to wait before a read. A *run* is a series of consecutive reads that are measured
+//! together. A *pause* is an interval between two reads that exceeds [`INTERVAL_MICROS_MAX`], and a
+//! *burst* is the reads between two pauses.
 
 use std::future::poll_fn;
 use std::os::fd::AsFd as _;
@@ -22,11 +26,11 @@ pub(super) struct Gathering {
     /// The run without waits that gathering is compared with. It is empty unless reads are
     /// gathered.
     baseline: Run,
-    /// The length of a run without gathering.
+    /// How many reads are measured without gathering before the next attempt to gather.
     run_reads: u16,
     /// Whether this run began after a pause, and should therefore end after one.
     follows_pause: bool,
-    /// The number of consecutive gathered reads that were no longer than the others.
+    /// The number of consecutive gathered reads that were at most twice the baseline's mean size.
     short_reads: u8,
 }
 
@@ -34,10 +38,12 @@ pub(super) struct Gathering {
 #[derive(Clone, Copy, Default)]
 struct Run {
     reads: u16,
-    /// The intervals above [`INTERVAL_MICROS_MAX`]: their number, and their sum.
+    /// The number of pauses in the run.
     pauses: u16,
+    /// The total duration of the pauses.
     pause_micros: u32,
     bytes: u32,
+    /// The duration of the whole run, including its pauses.
     micros: u32,
 }
 
@@ -83,6 +89,7 @@ impl Gathering {
             if is_in_burst || self.run.reads < self.run_reads {
                 return false;
             }
+            // The run is complete. Setting the baseline starts gathering.
             if self.run.is_rapid_and_small() {
                 self.baseline = self.run;
             }
@@ -98,9 +105,10 @@ impl Gathering {
         self.baseline.reads > 0
     }
 
-    /// Whether reads are twice as long as before, at nine tenths of the rate or more. With bursts,
-    /// the reads on both sides of a pause may be short, and input may lag by two pauses. The
-    /// required rate is higher to make up for that.
+    /// Records the size of a gathered read, and returns whether gathering still helps. Reads must
+    /// be more than twice as large as in the baseline, at 90% of its input rate or more. If the
+    /// client writes in bursts, two small reads in a row are tolerated, and two pauses are deducted
+    /// from the elapsed time. The required rate is then 95% to make up for that.
     fn is_effective(&mut self, last_bytes: u32) -> bool {
         let baseline = self.baseline;
         let pause = self.baseline.usual_pause_micros();
@@ -118,8 +126,9 @@ impl Gathering {
         100 * rate >= rate_percent_min * baseline_rate
     }
 
-    /// The length of the run that follows gathering. The allowance for pauses delays the end of an
-    /// attempt, so with bursts it must last longer to count as a success.
+    /// Returns how many reads to measure before the next attempt to gather. The number grows
+    /// fourfold after a failed attempt, and shrinks after a successful one. With bursts, a failure
+    /// takes longer to detect, so an attempt must last longer to count as a success.
     fn next_run_reads(&self) -> u16 {
         let (gathered_min, run_min) = match self.baseline.usual_pause_micros() {
             0 => (GATHERED_READS_MIN, RUN_READS_MIN),
@@ -175,7 +184,8 @@ pub(super) async fn wait(stream: &Writer) {
 }
 
 async fn wait_for_socket(socket: &TcpStream) {
-    // Below this mark, arriving data wakes nobody. Lowering it reports what has arrived meanwhile.
+    // The kernel does not wake the reader until the socket's low-water mark (`SO_RCVLOWAT`) is
+    // reached. Restoring the default of 1 byte reports the data that has arrived meanwhile.
     if menzil_heap::set_receive_low_water(socket.as_fd(), GATHERED_BYTES) {
         let _ = tokio::time::timeout(WAIT, socket.readable()).await;
         menzil_heap::set_receive_low_water(socket.as_fd(), 1);

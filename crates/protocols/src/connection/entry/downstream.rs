@@ -1,6 +1,10 @@
 //! The client's side of a resumable tunnel: its socket, and WebSocket if it uses that.
 //!
 //! Invariant: output that the connection's handle still holds is written before the tunnel's.
+//!
+//! A tunnel forwards a client's traffic to the leader of its virtual host, and a resumable one can
+//! continue on the next leader. *Replies* are the output that this node produces itself, such as
+//! the answers to pings. *Earlier output* is what the connection queued before it became a tunnel.
 
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
@@ -13,7 +17,7 @@ use crate::connection::ConnectionState;
 use crate::connection::pipe::close_write;
 use crate::connection::state::with_buffer;
 
-/// A client that leaves this many bytes of the entry node's own replies unread is not read.
+/// The client's socket is not read while more than this many bytes of replies are unsent.
 const REPLY_BYTES_MAX: usize = 64 << 10;
 /// How often the handle's output is checked while another thread writes it.
 const EARLIER_OUTPUT_CHECK_INTERVAL_MS: u64 = 50;
@@ -31,7 +35,8 @@ pub(super) struct Downstream {
     has_earlier_output: bool,
     /// The bytes of replies that were queued since `output` was last empty.
     reply_bytes: usize,
-    /// Output is dropped, so that the client's input can still reach the leader.
+    /// Whether writing has failed or was given up. Output is then dropped, so that the client's
+    /// input can still reach the leader.
     is_broken: bool,
     /// Why the client's input has ended, if it has.
     disconnect_reason: Option<String>,
@@ -60,11 +65,13 @@ impl Downstream {
         self.output.len()
     }
 
-    /// False while the client must read the replies to its pings first.
+    /// Whether there is room for more replies. If not, the client must read some before it is read
+    /// again.
     pub(super) fn may_reply(&self) -> bool {
         self.reply_bytes <= REPLY_BYTES_MAX
     }
 
+    /// Returns when to check the earlier output again, if there is any.
     pub(super) fn due_ms(&self, now_ms: u64) -> Option<u64> {
         self.has_earlier_output
             .then_some(now_ms + EARLIER_OUTPUT_CHECK_INTERVAL_MS)
@@ -90,13 +97,15 @@ impl Downstream {
         })
     }
 
-    /// Decodes input that the connection has already answered, from its first byte.
+    /// Passes the recorded handshake through the decoder, to bring the decoder up to date. The
+    /// replies are discarded, because the client has already received them.
     pub(super) fn replay(&mut self, recorded: &mut [u8], on_input: impl FnMut(&[u8])) {
         self.decode(recorded, on_input);
         self.output = Queue::default();
         self.reply_bytes = 0;
     }
 
+    /// Removes the WebSocket framing, if there is any, and passes the payload to `on_input`.
     fn decode(&mut self, mut bytes: &mut [u8], mut on_input: impl FnMut(&[u8])) {
         let Some(websocket) = &mut self.websocket else {
             return on_input(bytes);
@@ -201,10 +210,11 @@ fn poll_flush_earlier_output<R>(cx: &mut Context<'_>, state: &ConnectionState<R>
             break;
         }
         if !connection.blocked.load(Ordering::Acquire) {
+            // Another thread is writing. The timer of `due_ms` causes the next poll.
             return Poll::Pending;
         }
     }
-    // At time 0 no heartbeat is due.
+    // This frees the buffers. The time 0 keeps it from also sending a heartbeat.
     connection.on_idle(0);
     Poll::Ready(())
 }

@@ -1,4 +1,6 @@
-//! Limits the memory of all of a node's relays together, by `assembling_bytes_per_node`.
+//! Limits the memory of all of a node's relays together, by `assembling_bytes_per_node`. A relay is
+//! the part of a tunnel that keeps a client's input, so that it can be sent again to the next
+//! leader of the virtual host.
 //!
 //! Above half of that limit, or during a memory alarm, a client whose tunnel holds more than 64 KiB
 //! is read slowly. It is not read at all while it waits for a leader. With a leader, reading must
@@ -56,6 +58,7 @@ impl MemoryUsage {
     }
 
     /// Stores the tunnel's size and decides on throttling. Returns false if the tunnel must close.
+    /// `bytes` is the size of this tunnel, and `total` that of all tunnels of the node.
     fn update(&mut self, bytes: u64, total: u64, limit: u64, has_alarm: bool) -> bool {
         let has_grown = bytes > self.bytes;
         self.bytes = bytes;
@@ -64,6 +67,7 @@ impl MemoryUsage {
     }
 
     /// Whether the client may be read now. This starts a new interval if the last has ended.
+    /// `is_waiting` says whether the tunnel is waiting for a leader.
     pub(super) fn allows_read(&mut self, now_ms: u64, is_waiting: bool) -> bool {
         if !self.is_throttled {
             return true;

@@ -1,4 +1,8 @@
 //! How a resumable tunnel starts: with a new client, or with a direct client during a move.
+//!
+//! A tunnel forwards a client's traffic from its *entry node*, which holds the socket, to the
+//! leader of its virtual host. A *move* is a planned change of leader. It turns the old leader into
+//! the entry node of the clients that are connected directly to it.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -23,7 +27,8 @@ use super::upstream::Upstream;
 use crate::connection::route::Forwarding;
 use crate::connection::{ConnectionState, End, Handler};
 
-/// How long a leader that has accepted a client may still send it to the next leader.
+/// How long to wait for a refusal from a leader that has accepted the tunnel. The leader may still
+/// refuse the client if a move has begun.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A tunnel that waits for its connection's loop to end.
@@ -52,19 +57,22 @@ pub(crate) struct MovedClient {
     pub(crate) client: ClientId,
     /// The term of the leadership that ends.
     pub(crate) term: u64,
+    /// The encoded login and handshake, with which the next leader restores the connection.
     pub(crate) ticket: Vec<u8>,
+    /// The protocol state that lets the connection continue on another leader.
     pub(crate) relay: Box<dyn Relay>,
     /// Input that was not executed, without the transport's framing.
     pub(crate) input: Vec<u8>,
 }
 
-/// Lists a new client under a random number.
+/// Adds a new client to this node's registry of relays, under a random 64-bit number.
 pub(crate) fn register(cluster: &Cluster, vhost: &Name) -> Registration {
     let number = u64::try_from(entropy() >> 64).unwrap_or_default();
     cluster.relays.register(number, vhost)
 }
 
-/// Handles a substream that starts with `Offer`. It is reset if the client is not here.
+/// Passes a new leader's offer to take over a client to that client's tunnel. If the client is not
+/// on this node, the offer is dropped, which resets its substream.
 pub(crate) fn accept_offer(node: &Node, client: ClientId, offer: Offer) {
     if let Some(cluster) = &node.cluster
         && cluster.me() == client.node
@@ -83,6 +91,7 @@ impl Opened {
         recorded: &[u8],
     ) -> Result<Self, String> {
         let answer = poll_fn(|cx| {
+            // One byte of output is enough to show that the leader serves the client.
             let has_output = substream.poll_buffered(cx, 1).is_ready();
             match substream.poll_control(cx) {
                 Poll::Pending if has_output => Poll::Ready(None),
@@ -130,6 +139,7 @@ impl<R> ConnectionState<R> {
             registration,
             origin: Origin::Moved(moved),
         }))));
+        // The reason is a placeholder. The tunnel supplies the real one when it ends.
         self.end = Some(End::Transport(String::new()));
     }
 }
@@ -145,6 +155,8 @@ impl Start {
         tunnel.run(handler).await
     }
 
+    /// Builds the tunnel. Returns `None` if the protocol has no relay, or if the leader's first
+    /// message ends the connection.
     fn into_tunnel(self, handler: &mut impl Handler) -> Option<Box<ResumableTunnel>> {
         let Self {
             registration,

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 #[derive(Default)]
 pub(super) struct Queue {
     bytes: Vec<u8>,
+    /// How many bytes at the start of `bytes` have been written.
     sent: usize,
 }
 

@@ -9,6 +9,11 @@
 //! Invariant: each byte of input is written to one substream only, until the relay replaces all
 //! unsent input at a resume. Everything that a leader has delivered reaches the relay before
 //! anything from the next leader does.
+//!
+//! This code runs on the node that holds the client's socket. The *relay* follows the protocol and
+//! keeps the input that the next leader may need. A new leader sends an *offer* to take the client
+//! over. After a crash, the offer includes the *progress*, which says how much input was executed.
+//! After a *move*, a planned change of leader, it does not. A *term* is a Raft term.
 
 use std::task::{Context, Poll, Waker};
 
@@ -23,7 +28,8 @@ use super::wait::Expectation;
 use crate::connection::ConnectionState;
 use crate::connection::closing::ArrivedInput;
 
-/// During a wait, unsent input may exceed what the relay keeps by this much, for acknowledgements.
+/// While the tunnel waits for a leader, its unsent input may exceed the relay's buffer by this many
+/// bytes. This leaves room for acknowledgements, which the relay does not keep.
 const UNKEPT_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +39,8 @@ pub(super) enum Stage {
     Paused,
     /// The leader has sent all of its output.
     Moved,
-    /// The substream was reset. During a move, the next leader may take a while.
+    /// The substream was reset. `was_paused` says that a move had begun, so the next leader may
+    /// take longer to appear.
     Lost {
         was_paused: bool,
     },
@@ -41,10 +48,12 @@ pub(super) enum Stage {
     Resuming,
 }
 
+/// The leader's description of the client's login, without which no other leader can resume the
+/// connection.
 enum Ticket {
     Awaited,
     Granted(Vec<u8>),
-    /// The connection was opened without one.
+    /// The leader opened the connection without a ticket, so it cannot be resumed.
     Denied,
 }
 
@@ -57,7 +66,8 @@ struct Flush {
 
 pub(super) struct Upstream {
     relay: Box<dyn Relay>,
-    /// `to_leader` is empty between calls of the relay.
+    /// The relay's output in both directions. After each call of the relay, `queue_input` empties
+    /// `to_leader`.
     out: RelayOutput,
     unsent: Queue,
     stage: Stage,
@@ -66,10 +76,11 @@ pub(super) struct Upstream {
     /// The highest term of a ticket or an accepted offer; 0 before the first.
     term: u64,
     ticket: Ticket,
-    /// The offer after a move, if it has overtaken `Moved`.
+    /// The next leader's offer, if it has arrived before the old leader's `Moved`.
     early_offer: Option<Box<Offer>>,
     /// The control message to send just before the input ends, on the substream of that time.
     last_message: Option<Box<TunnelMessage>>,
+    /// Whether the relay was told that the tunnel waits for a leader.
     is_relay_waiting: bool,
     has_resumed: bool,
     has_new_ticket: bool,
@@ -77,7 +88,8 @@ pub(super) struct Upstream {
 }
 
 impl Upstream {
-    /// Creates the upstream of a client that the leader has just accepted.
+    /// Creates the upstream of a client that the leader has just accepted. The term and the ticket
+    /// are not known yet.
     pub(super) fn opened(relay: Box<dyn Relay>, leader: u64, substream: Substream) -> Self {
         Self {
             stage: Stage::Serving,
@@ -151,8 +163,10 @@ impl Upstream {
         std::mem::take(&mut self.has_resumed)
     }
 
-    /// Compares the tunnel's leader with the leader and term in this node's view, which may be
-    /// older than an offer. Returns whether the leader is replaced, and what a wait may expect.
+    /// Compares the tunnel's leader with this node's view of the cluster, which may be older than
+    /// an offer. `is_alive` says whether that leader is reachable, and `claim` is the leader and
+    /// the term in the view. Returns whether the leader is replaced, and which event a waiting
+    /// client can expect.
     pub(super) fn compare(&self, is_alive: bool, claim: Option<(u64, u64)>) -> (bool, Expectation) {
         let later_term = match claim {
             // Before the first ticket the term is unknown, so only another node counts as later.
@@ -183,6 +197,7 @@ impl Upstream {
         let is_waiting = is_replaced || !self.takes_input();
         let is_moving = matches!(self.stage, Stage::Paused | Stage::Moved);
         if is_waiting && !is_moving {
+            // Without a usable ticket, waiting is pointless, so the tunnel ends here.
             self.ticket_for_resume()?;
         }
         if self.is_relay_waiting != is_waiting {
@@ -208,7 +223,8 @@ impl Upstream {
         self.queue_input();
     }
 
-    /// Takes input that the leader has received with `Open`.
+    /// Shows the relay the input of the handshake. The relay's output is discarded, because the
+    /// leader has already received that input with `Open`.
     pub(super) fn on_handshake(&mut self, now_ms: u64, bytes: &[u8]) {
         self.relay
             .on_client_input(now_ms, bytes, &mut RelayOutput::default());
@@ -275,6 +291,7 @@ impl Upstream {
         }
     }
 
+    /// Whether [`Upstream::poll_interrupt`] has begun to end the input.
     pub(super) fn is_interrupted(&self) -> bool {
         self.last_message.is_some()
     }
@@ -315,7 +332,8 @@ impl Upstream {
         Ok(())
     }
 
-    /// As [`Upstream::poll_control`], which must be called again before the task waits.
+    /// Handles the control messages that have arrived, without registering a waker. The caller must
+    /// therefore call [`Upstream::poll_control`] before the task waits.
     pub(super) fn drain_control(&mut self, now_ms: u64) -> Result<(), End> {
         self.poll_control(&mut Context::from_waker(Waker::noop()), now_ms)
     }
@@ -362,6 +380,7 @@ impl Upstream {
         Ok(())
     }
 
+    /// Handles the end of the substream. After a reset, a tunnel with a ticket waits for an offer.
     fn on_ending(&mut self, now_ms: u64) -> Result<(), End> {
         if self.leave_substream(now_ms) == Some(Ending::Closed) {
             return Err(End::Closed);
@@ -400,8 +419,10 @@ impl Upstream {
         Ok(())
     }
 
+    /// Continues on the leader that made the offer, after a crash of the previous one.
     fn resume(&mut self, now_ms: u64, offer: Offer, progress: &Progress) -> Result<(), End> {
-        // Nothing arrives after the reset, so the relay gets a consistent prefix of both queues.
+        // Nothing arrives after the reset, so the output and the control messages that the relay
+        // gets from the old leader end at the same point.
         if let Some(substream) = &self.substream {
             substream.reset();
         }
@@ -453,6 +474,7 @@ impl Upstream {
         self.queue_input();
     }
 
+    /// Moves the relay's bytes for the leader to `unsent`.
     fn queue_input(&mut self) {
         let bytes = std::mem::take(&mut self.out.to_leader);
         // After a reset only a resume can follow, for which the relay has kept what is needed.

@@ -1,10 +1,16 @@
 //! The time limits for a tunnelled client that waits for a leader.
+//!
+//! A tunnel forwards a client's traffic to the leader of its virtual host. When that leader is lost
+//! or hands over (a *move*), the client waits for the next leader's *offer* to continue the
+//! connection.
 
 /// How often a wait is checked, which bounds the delay of each of its limits.
 const CHECK_INTERVAL_MS: u64 = 200;
-/// A leader's failure or successor appears in this node's view within this time after a reset.
+/// How long to wait after a tunnel's reset while its leader still seems to lead. If the leader has
+/// failed or was replaced, this node learns of it within this time.
 const SAME_LEADER_MS: u64 = 3000;
-/// A leader makes its offers when its shard has started, which may be after its first ping.
+/// How long to wait for the offer of a known new leader. It makes its offers only once the virtual
+/// host has started, which may be after it has announced itself.
 const LATER_LEADER_MS: u64 = 5000;
 /// A planned move may take this long, even if `cluster_leader_wait_seconds` is lower.
 const MOVE_MS: u64 = 30_000;
@@ -12,7 +18,7 @@ const MOVE_MS: u64 = 30_000;
 /// What a waiting client can expect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Expectation {
-    /// An election, or the answer to a resume.
+    /// The client waits for an election, or for a leader to answer its request to resume.
     Unknown,
     /// The end of a planned move.
     Move,
