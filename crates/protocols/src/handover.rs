@@ -1,4 +1,6 @@
-//! The start of a tunnel: what the entry node tells the leader about a client.
+//! The start of a tunnel: what the entry node tells the leader about a client. The *entry node*
+//! holds the client's socket, and the *tunnel* forwards its bytes to the leader of its virtual
+//! host.
 //!
 //! ```text
 //! entry → leader   frame: vhost | listener | client address | local address | input | TLS details
@@ -21,7 +23,7 @@ pub(crate) use ticket::{MovedConnection, TICKET_BYTES_MAX, Ticket};
 /// The name of the service between nodes.
 pub(crate) const SERVICE: &str = "client";
 
-/// Room for the fields other than the input, and the limit of the leader's answer.
+/// The size limit for the fields of a handover other than its input, and for the leader's answer.
 pub(crate) const DETAILS_BYTES_MAX: usize = 256 << 10;
 
 /// The bytes that a client may send after its login without waiting for the reply.
@@ -32,12 +34,14 @@ pub(crate) struct Handover {
     pub(crate) vhost: Name,
     pub(crate) listener: String,
     pub(crate) peer: SocketAddr,
+    /// The entry node, with the local address and the TLS details of the client's socket.
     pub(crate) entry: TunnelOrigin,
     /// Everything that the client has sent after its PROXY header and TLS handshake.
     pub(crate) input: Vec<u8>,
 }
 
-/// The most input that is kept for a handover: a CONNECT, and what a client may send ahead.
+/// Returns how many bytes of input a handover may have. That is the largest MQTT CONNECT packet,
+/// plus what a client may send before it gets the reply.
 pub(crate) fn input_bytes_max(settings: &menzil_base::config::Settings) -> usize {
     settings.mqtt_connect_bytes_max.as_u32() as usize + PIPELINED_BYTES_MAX
 }
@@ -125,7 +129,7 @@ fn read_certificate(reader: &mut Reader<'_>) -> Option<Certificate> {
         user_names: (0..reader.varint().ok()?)
             .map(|_| read_name(reader))
             .collect::<Option<_>>()?,
-        // A node of release 0.2.0 sends none.
+        // A node of release 0.2.0 does not send the client IDs, so a missing count means 0.
         client_ids: (0..reader.varint().unwrap_or(0))
             .map(|_| read_text(reader))
             .collect::<Option<_>>()?,

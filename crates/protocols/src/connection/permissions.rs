@@ -1,4 +1,6 @@
-//! A connection's permissions in its virtual host, and their review after a change.
+//! A connection's permissions in its virtual host, and their review after a change. A *review*
+//! checks the connection's existing consumers and publishers against the new permissions. It may
+//! need answers from an authorization backend, such as an LDAP server.
 //!
 //! Connections with an MQTT session use [`crate::mqtt::Authorization`] instead.
 
@@ -16,14 +18,17 @@ pub(crate) struct Permissions {
     pub(crate) cache: Option<Box<PermissionCache>>,
     /// When the credentials expire.
     pub(crate) expires_at_ms: Option<u64>,
+    /// Whether the user may publish messages with another user's ID.
     pub(crate) is_impersonator: bool,
 }
 
-/// The user or the virtual host is gone, or the credentials have expired.
+/// Why a connection has lost its access: the user or the virtual host is gone, or the credentials
+/// have expired.
 pub(crate) struct Revocation {
     /// The reason in RabbitMQ's words.
     pub(crate) text: String,
     pub(crate) has_expired: bool,
+    /// Whether the cause is that this node no longer leads the virtual host.
     pub(crate) has_lost_leader: bool,
 }
 
@@ -41,6 +46,7 @@ impl Permissions {
             &node.users,
             &identity,
             &shard.name,
+            // Only MQTT connections have a client ID.
             None,
             node.clock.now_ms(),
         );
@@ -72,7 +78,8 @@ impl Permissions {
         end_review(self.cache.as_deref_mut(), state);
     }
 
-    /// The first part of [`Self::apply`]. The caller must call [`end_review`].
+    /// Performs [`Self::apply`] without ending the review, so that a protocol can add its own
+    /// checks. The caller must then call [`end_review`].
     pub(crate) fn begin_review<R>(&mut self, state: &mut ConnectionState<R>) {
         begin_review(self.cache.as_deref_mut());
         let Some(shard) = state.connection.shard() else {

@@ -6,6 +6,11 @@
 //! ```
 //! Invariant: the connection gets no delivery before its permissions are applied, and executes no
 //! input before the barrier.
+//!
+//! The previous leader has either crashed or handed over in a planned *move*. The client stays
+//! connected to its *entry node*, which forwards its bytes over a substream. A *ticket* describes
+//! the client's login. The *shard* is the state of the virtual host, and its *promotion* makes it
+//! the active copy on this node.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -52,6 +57,7 @@ pub struct Arrival {
     /// The handshake's parameters, in the protocol's own format.
     pub(crate) parameters: Vec<u8>,
     pub(crate) origin: Origin,
+    /// The client's virtual host, listener, addresses and TLS details.
     pub(crate) handover: Handover,
     pub(crate) connected_at_ms: u64,
     pub(crate) start: Start,
@@ -69,9 +75,10 @@ pub(crate) struct Offered {
 pub(crate) struct Start {
     pub(crate) offered: Offered,
     pub(crate) barrier: StartBarrier,
-    /// After a crash: the ticket, which the entry node gets back as the answer to `Resume`.
+    /// The ticket, which the entry node gets back as the answer to `Resume`. It is `Some` after a
+    /// crash, and `None` after a move.
     pub(crate) ticket: Option<Vec<u8>>,
-    /// After a move: what the old leader did not execute.
+    /// The input that the old leader had received but not executed before a move.
     pub(crate) input: Vec<u8>,
     /// After a move: the reason, if an operator has asked to close the connection.
     pub(crate) closing: Option<String>,
@@ -92,7 +99,8 @@ impl Arrival {
         &self.handover.vhost
     }
 
-    /// Registers and lists the connection. No limit applies, and no event is raised.
+    /// Creates the connection's state and registers it with the node. The client was already
+    /// connected, so no connection limit applies and no `connection.created` event is raised.
     pub(crate) fn into_state<R>(
         mut self,
         protocol: Protocol,
@@ -120,6 +128,7 @@ impl Arrival {
 
         let mut state = ConnectionState::new(node, connection, reader, &self.handover.listener);
         state.slot = Some(slot);
+        // The handshake is over, so no input needs to be recorded for another node.
         state.recording = None;
         // The client did not connect during an alarm, so it is not closed to make room for
         // consumers.
@@ -163,6 +172,8 @@ impl Start {
         }
         tokio::spawn(async move {
             if let Err(reason) = self.prepare(&mut task.handler, &node, &connection).await {
+                // Tell the shard that the broker causes this close, so that no delivery counts as
+                // failed.
                 self.offered.shard.batch(&node).interrupt(connection.id);
                 if connection.protocol.is_mqtt() {
                     // Removes a will that the client may no longer publish.
@@ -170,6 +181,8 @@ impl Start {
                 }
                 task.handler.leave();
                 if self.offered.shard.marks.is_over() {
+                    // This node has lost its leadership too, so the next leader may take the
+                    // client.
                     connection.mark_moved();
                 }
                 return self.offered.refuse(&node, &reason);
@@ -178,7 +191,8 @@ impl Start {
             if let Some(reason) = &self.closing {
                 connection.close(reason);
             }
-            // The wait does not count against the client's heartbeats.
+            // Marking the connection as not paused restarts its heartbeat timeout, so that the wait
+            // does not count against it. The task then starts without any initial input.
             task.handler.set_paused(node.clock.now_ms(), false);
             task.spawn(&mut []);
         });
@@ -204,6 +218,7 @@ impl Start {
         }
         review(handler).await.map_err(LoginRefused::retry_text)?;
 
+        // Reporting all output as written gives the connection its full credit for deliveries.
         let credit = Command::Drained {
             connection: connection.id,
             bytes: u64::MAX,
@@ -270,6 +285,7 @@ async fn check_access(
         client_id,
         ..PermissionCheck::virtual_host(vhost.as_bytes())
     };
+    // The answer is `None` while the authorization backend is unavailable.
     let mut answer = identity.may(&node.users, check).await;
     let retry_until = Instant::now() + ACCESS_RETRY_PERIOD;
     while answer.is_none() && Instant::now() < retry_until {

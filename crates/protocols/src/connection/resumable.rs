@@ -7,6 +7,10 @@
 //!
 //! On the next leader, `Service::restore` builds the handler from an [`super::Arrival`], which then
 //! calls the methods of [`Restored`].
+//!
+//! A *ticket* describes a client's login and handshake to the next leader. It is kept by the *entry
+//! node*, which holds the client's socket, along with a *relay* that follows the client's traffic.
+//! A *move* is a planned change of leader.
 
 use std::net::IpAddr;
 
@@ -40,9 +44,11 @@ pub(crate) struct Suspended {
 
 /// What a restored connection continues from.
 pub(crate) enum Origin {
-    /// [`Suspended::state`]. The shard has imported the connection.
+    /// The connection has moved, and these bytes are its [`Suspended::state`]. The shard has
+    /// imported the connection.
     Move(Vec<u8>),
-    /// The result of [`Relay::resume`]. The shard has only the client's record.
+    /// The previous leader has crashed, and these bytes are the result of [`Relay::resume`]. The
+    /// shard has only the client's record.
     Crash(Vec<u8>),
 }
 
@@ -67,7 +73,8 @@ impl<R> ConnectionState<R> {
         };
         match self.ticket(resumption.client, negotiation) {
             Some(ticket) => resumption.set_ticket(ticket),
-            // No leader accepts an empty ticket, so the previous login cannot be resumed.
+            // The new login has no ticket. Replace the old ticket by an empty one, which no leader
+            // accepts, so that the previous login cannot be resumed.
             None if resumption.is_registered() => resumption.set_ticket(Vec::new()),
             None => {}
         }

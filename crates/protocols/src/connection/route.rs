@@ -1,4 +1,8 @@
 //! Decides which node serves a client: this one, the leader of its virtual host, or none for now.
+//!
+//! If another node leads, this node becomes the client's *entry node*. It opens a *tunnel* to the
+//! leader, sends it the recorded handshake, and then forwards all bytes. A *move* is a planned
+//! change of leader. An [`Admission`] delays a move while a client is opening the virtual host.
 
 use std::io;
 use std::time::Duration;
@@ -22,7 +26,7 @@ use super::tunnel::Tunnel;
 use super::{ConnectionState, End, Handler, ServerClose};
 use crate::handover::{self, Handover};
 
-/// How long a client waits for a leader or for the catalog.
+/// How long a client waits for a leader, or for the catalog of users and permissions to be current.
 const TIMEOUT_MS: u64 = 5000;
 /// How long a client waits on a node without a quorum. It should soon try another node.
 const MINORITY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,6 +34,7 @@ const MINORITY_TIMEOUT: Duration = Duration::from_secs(1);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
+/// The reason for a refusal during a move. Its subject is the leader.
 const MOVING: &str = "it is handing over to the next leader";
 
 pub(crate) enum Route {
@@ -44,6 +49,7 @@ pub(crate) enum Route {
 pub(crate) enum Forwarding {
     /// A tunnel that ends with its leader.
     Plain(Box<Tunnel>),
+    /// A tunnel that can continue on the next leader.
     Resumable(Box<Start>),
 }
 
@@ -51,12 +57,15 @@ pub(crate) enum Forwarding {
 pub(crate) struct Recording {
     listener: String,
     input: Vec<u8>,
+    /// Whether the client's protocol can continue on another leader.
     pub(super) is_resumable: bool,
     /// Set once this node serves the client, after which nothing is recorded. A move waits for it.
     admission: Option<Admission>,
 }
 
 enum Destination {
+    /// This node serves the client. There is no admission without a cluster or a running virtual
+    /// host.
     Here(Option<Admission>),
     Tunnel(Forwarding),
 }
@@ -141,6 +150,8 @@ impl<R> ConnectionState<R> {
         match destination.unwrap_or_else(|| Err(ServerClose::Shutdown.text().to_owned())) {
             Ok(Destination::Here(admission)) => {
                 if admission.is_some() {
+                    // This otherwise empty recording only holds the admission until
+                    // `end_admission`.
                     self.recording = Some(Box::new(Recording {
                         admission,
                         ..Recording::new("")
@@ -150,6 +161,7 @@ impl<R> ConnectionState<R> {
             }
             Ok(Destination::Tunnel(tunnel)) => {
                 self.tunnel = Some(Box::new(tunnel));
+                // The reason is a placeholder. The tunnel supplies the real one when it ends.
                 self.end = Some(End::Transport(String::new()));
                 Route::Tunnel
             }
@@ -214,6 +226,7 @@ async fn find_destination(
     loop {
         let leader = match wait_for_cluster(node, cluster, deadline, find).await {
             Ok(leader) => leader,
+            // This node serves the client, so that its protocol reports the missing virtual host.
             Err(Unavailable::NoVirtualHost) => cluster.me(),
             Err(reason) => return Err(reason.to_string()),
         };
@@ -240,7 +253,8 @@ async fn find_destination(
     }
 }
 
-/// Has this node serve the client. `None` if a move of the virtual host has begun.
+/// Admits the client on this node. Returns `None` if a move has begun, so that the next leader must
+/// be tried. Returns `Some(Err(_))` with the reason if the virtual host cannot commit.
 async fn admit(
     node: &Node,
     cluster: &Cluster,
@@ -279,6 +293,7 @@ async fn tunnel_to(
     })
 }
 
+/// Sends the client's handshake to the leader, and waits until the leader accepts the tunnel.
 async fn open(
     node: &Node,
     cluster: &Cluster,
@@ -292,7 +307,8 @@ async fn open(
             .map(Accepted::Plain);
     }
     let substream = cluster.trunks.open(leader).await?;
-    // Each attempt has a number of its own, because an earlier one may have left a record.
+    // Each attempt registers the client under a new number, because a leader may have stored the
+    // number of an earlier attempt.
     let registration = is_resumable.then(|| entry::register(cluster, &client.vhost));
     let number = registration.as_ref().map(Registration::number);
     let handover = client.encode();
@@ -313,7 +329,8 @@ async fn open(
     }
 }
 
-/// Opens a tunnel on a connection of its own, as nodes do below feature level 2.
+/// Opens a tunnel on a TCP connection of its own, because nodes before release 0.3 have no
+/// substreams.
 async fn open_connection(
     cluster: &Cluster,
     leader: u64,

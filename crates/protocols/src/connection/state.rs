@@ -1,4 +1,8 @@
 //! The protocol-independent state of a connection: its socket, flow control and lingering close.
+//!
+//! The *shard* is the state of the connection's virtual host. In a cluster, a client of another
+//! node than the virtual host's leader is *tunnelled*: its *entry node* forwards its bytes to the
+//! leader.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -34,14 +38,14 @@ pub(crate) struct ConnectionState<R> {
     /// The connections to flush. The list is kept between batches to reuse its memory.
     pub(crate) flush_list: FlushList,
     blocked: BlockedState,
-    /// Counts against the limits of the user and the virtual host.
+    /// The connection's share of the connection limits of its user and its virtual host.
     pub(crate) slot: Option<ConnectionSlot>,
-    /// In a cluster: the input so far, until the client is tunnelled or has opened its virtual
-    /// host.
+    /// The input of the handshake, which a leader on another node would replay. It is kept only in
+    /// a cluster, until the client is tunnelled or has opened its virtual host.
     pub(super) recording: Option<Box<Recording>>,
-    /// Set with `end` if another node serves the client.
+    /// The tunnel to run after the connection loop, if another node serves the client.
     pub(super) tunnel: Option<Box<Forwarding>>,
-    /// Set to end the connection.
+    /// Why the connection ends. Setting this field stops the connection loop.
     pub(crate) end: Option<End<R>>,
 }
 
@@ -111,6 +115,7 @@ impl<R> ConnectionState<R> {
             .connection
             .resumption()
             .map(|resumption| resumption.connected_at_ms);
+        // Keep the time of the first call, or the time that a resumable client was first seen.
         let at_ms = since_ms
             .or(ticket_ms)
             .unwrap_or_else(menzil_base::clock::system_ms);
@@ -134,7 +139,8 @@ impl<R> ConnectionState<R> {
         cx: &mut Context<'_>,
         buffer: &'b mut [u8],
     ) -> Poll<Result<&'b mut [u8], String>> {
-        // Input behind a blocked publish stays in memory, where no consumer can free it.
+        // Reads are small during an alarm, because input behind a blocked publish stays in memory,
+        // where no consumer can free it.
         let bytes_max = if self.node.alarms.is_past_watermark() {
             ALARM_READ_BYTES
         } else {
@@ -179,7 +185,9 @@ impl<R> ConnectionState<R> {
                 read = read => if let Err(reason) = read {
                     return self.abort(&reason);
                 },
-                // A client that arrives during maintenance is not woken, so it is told the reason.
+                // When maintenance closes the connections, pass the notification on to the
+                // connection loop. A client that connects later is not notified, so it continues to
+                // its handshake and is told the reason there.
                 () = connection.wake.notified() => if node.maintenance.closes_connections() {
                     return connection.wake.notify_one();
                 },
@@ -220,9 +228,11 @@ impl<R> ConnectionState<R> {
         self.blocked.end(&self.connection);
     }
 
-    /// False while flow control or an alarm holds back input.
+    /// Whether more input may be processed. This is false while flow control or an alarm holds it
+    /// back.
     pub(crate) fn has_room(&self) -> bool {
         let connection = &self.connection;
+        // A connection is parked while one of its requests waits for the journal.
         if self.is_outbox_full() || connection.parked.load(Ordering::Acquire) {
             return false;
         }
@@ -283,8 +293,9 @@ impl<R> ConnectionState<R> {
         }
     }
 
-    /// As [`Self::interrupt`], for a login that is no longer valid. A client whose token has
-    /// expired can return with a new one; the queues of any other are put on hold.
+    /// Tells the shard that the connection is closed because its login is no longer valid. A client
+    /// whose token has expired can return with a new one. In every other case,
+    /// [`Self::hold_queues`] protects the client's queues.
     pub(crate) fn revoke(&self, has_expired: bool) {
         self.interrupt();
         if !has_expired {
@@ -292,7 +303,8 @@ impl<R> ConnectionState<R> {
         }
     }
 
-    /// See [`menzil_core::Shard::hold_queues_of`].
+    /// Puts the queues that the connection consumes from on hold, so that they are kept while the
+    /// client cannot connect. See [`menzil_core::Shard::hold_queues_of`].
     pub(crate) fn hold_queues(&self) {
         if let Some(shard) = self.connection.shard() {
             shard.batch(&self.node).hold_queues_of(self.connection.id);
@@ -344,6 +356,7 @@ impl<R> ConnectionState<R> {
                     .shard()
                     .is_some_and(|shard| shard.marks.is_over())
                 {
+                    // The shard will commit nothing more, so this output could never be sent.
                     discard_uncommitted(&node, &connection);
                 }
                 let writable = poll_fn(|cx| connection.writer().poll_write_ready(cx));
@@ -366,6 +379,7 @@ impl<R> ConnectionState<R> {
         let _ = tokio::time::timeout(DISCARD_MAX, rest).await;
     }
 
+    /// Reads and discards input until the peer closes the connection.
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         with_buffer(|buffer| {
             loop {

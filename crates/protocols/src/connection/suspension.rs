@@ -6,6 +6,12 @@
 //! A client of this node needs no control messages: its task becomes the entry node's end of a
 //! tunnel. Invariant: from the start of these steps until their end, no input is executed. A
 //! connection that gives up returns to its loop, and ends with the leadership as after a crash.
+//!
+//! A *move* is a planned change of a virtual host's leader. Each connection first *quiesces*, which
+//! means that it stops executing input. The old leader then *exports* the shard, the state of the
+//! virtual host, and each connection adds its session to that export. The *entry node* holds the
+//! client's socket and forwards its bytes through a *tunnel*. A *ticket* describes the client's
+//! login to the next leader.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -28,8 +34,8 @@ use crate::handover::MovedConnection;
 /// How long the end of a resumable connection waits for its commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether the connection is ready to accept or decline a request to move. Until then, it
-/// finishes its deferred and parked requests, and reads no input.
+/// Whether the connection is ready to accept or decline a request to move. Until then, it reads no
+/// input, and finishes the requests that are deferred or that wait for the journal ("parked").
 pub(super) fn can_answer(handler: &mut impl Handler) -> bool {
     let is_parked = handler.state().connection.parked.load(Ordering::Acquire);
     if !is_parked && handler.can_suspend() {
@@ -50,6 +56,7 @@ pub(super) async fn answer_move_request(handler: &mut impl Handler) {
         // The shard may have closed the connection just before the export.
         handler.state().flush();
         set_moving(&connection, false);
+        // The attempt may have consumed a notification that was meant for the connection loop.
         connection.wake.notify_one();
     }
 }
@@ -126,6 +133,7 @@ fn client_id(node: &Node, connection: &ConnectionHandle) -> Option<ClientId> {
         let resumption = connection.resumption()?;
         return resumption.is_registered().then_some(resumption.client);
     }
+    // A client that is connected directly to this node has no ID yet, and gets a random one.
     Some(ClientId {
         node: node.cluster.as_ref()?.me(),
         number: u64::try_from(entropy() >> 64).ok()?,
@@ -150,8 +158,9 @@ async fn pause(connection: &ConnectionHandle, substream: &Substream) -> bool {
     !substream.is_reset()
 }
 
-/// Adds the session's state to the exported shard. Returns `None` if the connection is closing,
-/// or must close.
+/// Adds the session's state to the exported shard. Returns `None` if the session cannot be
+/// suspended, so that the connection returns to its loop. `Some` means that the loop ends, even if
+/// the connection was lost instead of moved.
 async fn suspend(
     handler: &mut impl Handler,
     connection: &Arc<ConnectionHandle>,
@@ -177,6 +186,7 @@ async fn suspend(
     };
 
     match (connection.substream(), suspended.relay) {
+        // The client is connected through another node, which continues it on the next leader.
         (Some(substream), _) => {
             connection.mark_moved();
             handler.state().abort("moved to the next leader");
@@ -188,6 +198,7 @@ async fn suspend(
             }
             moved.input.append(&mut substream.take_buffered());
         }
+        // The client is connected to this node, which becomes its entry node.
         (None, Some(relay)) => handler.state().become_tunnel(MovedClient {
             client,
             term: exported.term,
@@ -210,6 +221,7 @@ async fn finish_tunnel(
     connection: &Arc<ConnectionHandle>,
     substream: &Substream,
 ) -> bool {
+    // Turn off the substream's flow control, so that a slow client cannot delay the move.
     substream.lift_window();
     connection.flush(node);
     while connection.has_unsent() && !connection.broken.load(Ordering::Acquire) {

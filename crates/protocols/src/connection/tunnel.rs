@@ -3,6 +3,10 @@
 //!
 //! Invariant: a socket is read only when the previous read from it is written, so back-pressure
 //! reaches the sender and an idle tunnel holds no buffer.
+//!
+//! The *entry node* holds the client's socket, and the *leader* runs its virtual host. Before
+//! either of them closes the client, the leader executes the *arrived input*, which is what had
+//! reached the entry node when the close began.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -36,20 +40,22 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Tunnel {
     leader: u64,
     vhost: Name,
+    /// The reading half of the stream to the leader. `writer` is its other half.
     reader: Reader,
     writer: Writer,
     to_leader: Pipe,
     to_client: Pipe,
+    /// The position within the leader's current frame.
     boundary: Boundary,
     has_client_left: bool,
     /// The leader has closed in order, and all of its output was read.
     has_leader_closed: bool,
-    /// A timer that runs while the leader does not read. The client's close would go unnoticed
-    /// then.
+    /// The timer for checking whether the client has disconnected. It runs while the leader does
+    /// not read, because the client's socket is then not read either.
     stall: Option<Pin<Box<Sleep>>>,
-    /// While this node closes the client: the input that the leader still gets.
+    /// The input that is still to be forwarded, if this node is closing the client.
     last_input: Option<ArrivedInput>,
-    /// While the leader closes the client: the input that it has asked for.
+    /// The input that the leader has asked for, if the leader is closing the client.
     requested_input: Option<ArrivedInput>,
 }
 
@@ -87,6 +93,7 @@ impl Tunnel {
         connection.is_forwarded.store(true, Ordering::Release);
         // Not every protocol has heartbeats, and the leader cannot probe this socket.
         let _ = blocked::enable_keepalive(&connection);
+        // The call without bytes tells the protocol that forwarding begins.
         handler.on_forwarded(&[]);
 
         let Some(forced) = self.copy(handler).await else {
@@ -195,6 +202,7 @@ impl Tunnel {
             let sent = self.poll_client(cx, handler);
             // A pending read may still have consumed part of a TLS record, so check again.
             self.answer_flush(handler.state());
+            // Forward the whole read, without stopping at a frame boundary.
             match self.poll_leader(cx, handler, connection, false) {
                 Poll::Ready(false) => return Poll::Ready(()),
                 Poll::Pending if sent.is_pending() => return self.poll_stall(cx, handler.state()),
@@ -203,6 +211,7 @@ impl Tunnel {
         }
     }
 
+    /// Handles the leader's control messages, of which only `Flush` concerns this kind of tunnel.
     fn poll_control<R>(&mut self, cx: &mut Context<'_>, state: &ConnectionState<R>) {
         while let Some(substream) = self.writer.substream()
             && let Poll::Ready(Some(message)) = substream.poll_control(cx)
@@ -253,6 +262,7 @@ impl Tunnel {
         })
     }
 
+    /// Tells the leader that the client's input has ended.
     fn close_write(&mut self) {
         self.has_client_left = true;
         close_write(&self.writer);

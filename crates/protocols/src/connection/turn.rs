@@ -1,4 +1,6 @@
-//! A publisher's wait for its next turn at the journal.
+//! A publisher's wait for its next turn at the journal. The commit log shares its capacity among
+//! publishers by letting them take turns, and a publisher that has used up its turn is not read
+//! until the next one.
 //!
 //! Only reading waits: output, timers and notifications are served meanwhile. The wait is far
 //! shorter than any heartbeat timeout, so those keep running.
@@ -17,7 +19,8 @@ pub(super) struct TurnWait {
 }
 
 impl TurnWait {
-    /// Returns whether the connection must not be read until [`TurnWait::poll`] is ready.
+    /// Starts the wait if the publisher has used up its turn. Returns whether a wait is pending, in
+    /// which case the connection must not be read until [`TurnWait::poll`] is ready.
     #[inline]
     pub(super) fn start_if_needed(
         &mut self,

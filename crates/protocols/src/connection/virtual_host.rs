@@ -13,13 +13,14 @@ use super::{ConnectionState, Route};
 /// Why a virtual host was not opened on this node.
 pub(crate) enum NotOpened {
     Maintenance,
-    /// The leader serves the client. [`ConnectionState::end`] is set, and nothing more may be sent.
+    /// The client is forwarded to the leader of the virtual host, on another node.
+    /// [`ConnectionState::end`] is set, and nothing more may be sent.
     Tunnelled,
     /// No node can serve the client now, for that reason. It is already logged.
     Unavailable(String),
     /// This node stopped leading the virtual host during the checks. Nothing is logged.
     LostLeader(OpenError),
-    /// The refusal is already logged.
+    /// The client was refused with this error, which is already logged.
     Refused(OpenError),
 }
 

@@ -7,6 +7,9 @@
 //! ```
 //! Bytes after the known fields are ignored, for later versions. Invariant: a ticket has no password
 //! or token, because the entry node keeps it for as long as the connection lasts.
+//!
+//! The *entry node* is the node that holds the client's socket. A *move* is a planned change of
+//! leader.
 
 use std::net::IpAddr;
 
@@ -23,20 +26,21 @@ pub(crate) const TICKET_BYTES_MAX: usize = 512 << 10;
 /// A connection's origin, login and handshake.
 pub(crate) struct Ticket {
     pub(crate) client: ClientId,
-    /// In milliseconds since 1970.
+    /// When the client connected, in milliseconds since 1970.
     pub(crate) connected_at_ms: u64,
     pub(crate) is_mqtt: bool,
     /// The client's origin. Its `input` is empty.
     pub(crate) handover: Handover,
     /// The client's address for access checks.
     pub(crate) address: IpAddr,
-    /// See [`menzil_node::auth::voucher`].
+    /// The record of the login, which another node can verify without the password. See
+    /// [`menzil_node::auth::voucher`].
     pub(crate) voucher: Vec<u8>,
     /// The handshake's parameters, in the protocol's own format.
     pub(crate) parameters: Vec<u8>,
 }
 
-/// A connection in the handoff of a move.
+/// A connection as the old leader sends it to the next one during a move.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct MovedConnection {
     pub(crate) ticket: Vec<u8>,
