@@ -3,6 +3,10 @@
 //! Invariant: it never goes back, and a step of the system clock moves no timer. If startup finds
 //! the system clock set back, this clock continues from its stored value, ahead of the calendar.
 //! In a test it can follow a [`ManualTime`] instead.
+//!
+//! A *round* is one execution of a task's timed work. The task keeps the [`Round`] guard while it
+//! works, so that a test can wait for the work to end. A test can also *hold* the timers, which
+//! keeps them from firing.
 
 mod manual;
 
@@ -18,7 +22,9 @@ const NEVER: Duration = Duration::from_hours(365 * 24);
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     started: Instant,
+    /// The time of this clock at the instant `started`.
     started_ms: u64,
+    /// How far this clock is ahead of calendar time.
     lead_ms: u64,
     manual: Option<&'static ManualTime>,
 }
@@ -91,7 +97,8 @@ impl Clock {
 
     /// Converts a time of this clock to an [`Instant`], which is never before the clock's start.
     ///
-    /// For a manual clock it is either past or far ahead, so the caller must ask again when it is
+    /// A manual clock has no relation to real time, so the result is in the past if `at_ms` is due,
+    /// and far in the future otherwise. The caller must then call this method again whenever it is
     /// woken, as connections do. Other tasks use [`Clock::sleep_until`].
     pub fn instant(&self, at_ms: u64) -> Instant {
         if let Some(time) = self.manual {
@@ -131,12 +138,13 @@ impl Clock {
     /// Begins timed work that is already due. It waits only while a test holds the timers.
     pub async fn due_round(&self) -> Round {
         if let Some(time) = self.manual {
+            // Time 0 has always passed, so only held timers delay this call.
             time.sleep_until(0).await;
         }
         self.begin_round()
     }
 
-    /// Begins work that a test can wait for, but cannot hold.
+    /// Begins a round at once, even if a test holds the timers.
     pub fn begin_round(&self) -> Round {
         Round::begin(self.manual)
     }

@@ -1,4 +1,5 @@
-//! The tables for outside servers, such as `[ldap]`. Keys use RabbitMQ's names where those exist.
+//! The settings for external servers, such as the table `[ldap]`. The keys have RabbitMQ's names
+//! where those exist.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,7 +16,8 @@ pub struct OAuth2Settings {
     pub verify_aud: Option<bool>,
     /// Whether tokens must have `exp`. Default true.
     pub require_exp: Option<bool>,
-    /// The `type` of the `authorization_details` that grant permissions (RFC 9396). Default: none do.
+    /// The `type` of the `authorization_details` that grant permissions (RFC 9396). If it is unset,
+    /// that claim grants no permissions.
     pub resource_server_type: Option<String>,
     /// The required `iss`. If no other keys are configured, they are discovered from this URL.
     pub issuer: Option<String>,
@@ -31,7 +33,7 @@ pub struct OAuth2Settings {
     pub jwks_refresh_seconds: Option<u32>,
     /// Files of keys by `kid`: a public key or certificate in PEM, or a JWK.
     pub signing_keys: BTreeMap<String, PathBuf>,
-    /// The `kid` of tokens without one.
+    /// The key ID that is assumed for tokens that have no `kid`.
     pub default_key: Option<String>,
     /// Accepted values of `alg`; empty accepts any that fits the key.
     pub algorithms: Vec<String>,
@@ -80,8 +82,8 @@ pub struct OAuth2Settings {
 }
 
 impl OAuth2Settings {
-    /// The settings of each resource server. The table itself is the first, unless it only holds
-    /// others.
+    /// Returns the settings of each resource server. The top-level table counts as the first
+    /// server, unless it has no `resource_server_id` and only contains `resource_servers`.
     #[doc(hidden)]
     pub fn each(&self) -> impl Iterator<Item = Self> {
         let is_server = self.resource_server_id.is_some() || self.resource_servers.is_empty();

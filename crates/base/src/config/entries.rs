@@ -23,6 +23,8 @@ struct Entry<'a> {
 /// Validates every table. `file` is the parsed form of `text`.
 pub(super) fn check(text: &str, file: &Table) -> Result<(), FileError> {
     let Ok(spanned) = DeTable::parse(text) else {
+        // The caller has already parsed the text and reported syntax errors. This second parse only
+        // adds the positions.
         return Ok(());
     };
     let entries = |setting: &str| match (spanned.get_ref().get(setting), file.get(setting)) {
@@ -66,7 +68,8 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), FileError> {
     }
 
     for mut entry in entries("tls_listeners") {
-        // An empty string clears a setting of any type.
+        // An empty string clears a setting of any type, so such keys skip the type check. Unknown
+        // keys are kept, so that they are reported.
         let values = entry.values;
         entry.keys.retain(|Key { name, .. }| {
             let text = values.and_then(|table| table.get(name)?.as_str());
@@ -104,6 +107,7 @@ pub(super) fn read_booleans(file: &mut Table) {
     }
 }
 
+/// Converts the booleans in `value` recursively. `path` lists the keys that lead to `value`.
 fn read_booleans_at(path: &[&str], value: &mut Value) {
     let parsed = match &mut *value {
         Value::Table(table) => {
@@ -136,6 +140,7 @@ fn takes_boolean(path: &[&str]) -> bool {
         ["mqtt_listeners", _, key] => listeners::rule_of(key).ok(),
         ["tls_listeners", _, key] => tls::rule_of(key).ok(),
         ["ingest_rules", key] => ingest::rule_of(key).ok(),
+        // The keys of other tables, such as `[ldap]`, have no rules, so try the value `true`.
         [_, _] => return try_value(path, true.into()).is_ok(),
         _ => None,
     };
@@ -162,6 +167,7 @@ pub(super) fn find_mistake<'a>(
 ) -> Option<(Vec<&'a str>, String)> {
     let message = try_value(path, value.clone()).err()?;
 
+    // An empty table or list is accepted only by a key of that type, which reveals the type.
     let expects_table = try_value(path, Table::new().into()).is_ok();
     if expects_table && let Some(table) = value.as_table() {
         for (key, inner) in table {
@@ -241,11 +247,15 @@ fn entries_of<'a>(
 }
 
 impl Entry<'_> {
+    /// Returns the name without the setting: `ada` for `users.ada`.
     fn short_name(&self) -> &str {
         self.name.split_once('.').map_or("", |(_, name)| name)
     }
 
     /// Checks that each key follows its rule, and that the `required` keys are present.
+    ///
+    /// `rule_of` returns a key's valid values, or a hint if the key is unknown. `advice` is added
+    /// to the error if the entry is not a table or lacks a required key.
     fn check(
         &self,
         rule_of: fn(&str) -> Result<Rule, String>,

@@ -27,14 +27,17 @@ pub(super) struct Key {
     pub(super) name: String,
 }
 
-/// Reads a TOML file as a layer of settings. Undecodable bytes are allowed only in comments.
+/// Reads a TOML file as a layer, which is the settings from one source together with the file and
+/// line of each. Undecodable bytes are allowed only in comments.
 pub(super) fn translate(path: &Path, decoded: &Text<'_>) -> Result<Translation, ConfigError> {
     let text = decoded.lossy();
     let place_of = |line: usize| format!("{}:{line}", path.display());
     let mut layer = Translation::default();
+    // A syntax error is ignored here, because `parse` reports it below with its line.
     layer.table = toml::from_str(text).unwrap_or_default();
     entries::read_booleans(&mut layer.table);
 
+    // The serialised table has no comments, so an undecodable byte in it comes from a key or value.
     if text.contains('\0') || !decoded.is_intact(&layer.table.to_string()) {
         let error = decoded
             .entries()
@@ -46,6 +49,8 @@ pub(super) fn translate(path: &Path, decoded: &Text<'_>) -> Result<Translation, 
         });
     }
 
+    // This call only validates. The layer keeps the table, which has only the keys that the file
+    // sets.
     parse(text).map_err(|error| ConfigError {
         place: error
             .line
@@ -77,6 +82,7 @@ pub(super) fn parse(text: &str) -> Result<Settings, FileError> {
     }
 
     entries::check(text, &table)?;
+    // Deserialising the whole table would give no line, so look for type errors key by key first.
     for (setting, value) in &table {
         if let Some((path, what)) = entries::find_mistake(&[setting.as_str()], value) {
             let line = line_of_path(text, &path);
@@ -124,6 +130,7 @@ pub(super) fn locate_key(key: &Spanned<DeString<'_>>, text: &str) -> Key {
     }
 }
 
+/// Returns the number of the line that contains the byte at `offset`, counting from 1.
 pub(super) fn line_of(text: &str, offset: usize) -> usize {
     let before = text.get(..offset).unwrap_or_default();
     before.matches('\n').count() + 1
@@ -163,6 +170,7 @@ fn syntax_error(error: &toml::de::Error, text: &str) -> FileError {
 /// The parser reports such a list at the next setting or at the end of the file, so `error_offset`
 /// alone would point to the wrong line.
 fn unclosed_list(text: &str, error_offset: usize) -> Option<(usize, &str)> {
+    // The line number and key of the list that is still open, if there is one.
     let mut open = None;
     let mut offset = 0;
     for (number, line) in text.split_inclusive('\n').enumerate() {
@@ -175,6 +183,8 @@ fn unclosed_list(text: &str, error_offset: usize) -> Option<(usize, &str)> {
             });
         let is_reached =
             offset > error_offset || (offset + line.len() > error_offset && open.is_some());
+        // Stop at the first setting or table header after the error: an open list should end before
+        // it.
         if is_reached && (key.is_some() || line.starts_with('[')) {
             break;
         }

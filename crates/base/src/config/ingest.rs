@@ -1,4 +1,8 @@
-//! Ingest rules, as the settings, the HTTP API and definitions write them.
+//! Ingest rules and their validation. The settings, the HTTP API and definitions share this format.
+//!
+//! A rule stores messages as documents in a *collection*, which is kept in a database, the *sink*.
+//! The *backlog* is the messages that are not stored yet. A *series* is the values of one numeric
+//! field of one topic over time, and a *rollup* summarises a series for each interval.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +19,10 @@ use crate::topic_pattern::Pattern;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IngestRule {
-    /// Its virtual host. In the settings, the default is that of MQTT clients.
+    /// The rule's virtual host. In the settings, the default is the virtual host of MQTT clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vhost: Option<String>,
-    /// Its name. In the settings, the default is the collection's.
+    /// The rule's name. In the settings, the default is the name of the collection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// The collection.
@@ -48,7 +52,7 @@ pub struct IngestRule {
     #[serde(default, deserialize_with = "number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backlog_max: Option<u64>,
-    /// What happens to further messages. Default `refuse`.
+    /// What happens to new messages when the backlog is full. Default `refuse`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub overflow: Option<IngestOverflow>,
     /// The dotted path of the field with the device's time, which becomes `_time`.
@@ -93,7 +97,7 @@ pub struct IngestRule {
 pub enum IngestOverflow {
     /// The publish is refused.
     Refuse,
-    /// The collection does not get the message, and counts it.
+    /// The message is not stored in the collection, and is counted as dropped.
     Drop,
 }
 
@@ -140,17 +144,18 @@ const SERIES_MAX: u64 = 1_000_000;
 const LIMIT_MAX: u64 = 1 << 53;
 
 impl IngestRule {
-    /// Its name, or an empty text.
+    /// Returns the rule's name, or an empty string if it has none.
     pub fn name(&self) -> &str {
         self.name.as_deref().unwrap_or_default()
     }
 
-    /// Its binding key, if it is a rule on an exchange.
+    /// Returns the binding key, which defaults to `#`. It applies only to a rule on an exchange.
     pub fn binding_key(&self) -> &str {
         self.binding_key.as_deref().unwrap_or("#")
     }
 
-    /// Whether it has a field that release 0.2.0 cannot read.
+    /// Whether the rule sets an option for sensor readings, such as `time_field` or `series`.
+    /// Release 0.2.0 cannot read a rule with these options.
     pub fn describes_readings(&self) -> bool {
         let texts = [&self.time_field, &self.topic_levels];
         let flags = [self.keep_headers, self.split, self.series];
@@ -240,6 +245,7 @@ impl IngestRule {
 
     /// Checks one rule against the others of its virtual host.
     pub fn check_beside<'a>(&self, others: impl Iterator<Item = &'a Self>) -> Result<(), String> {
+        // The count starts at 2, because it includes this rule and the first of the others.
         for (count, other) in (2..).zip(others) {
             if count > RULES_MAX {
                 return Err(format!(
@@ -255,6 +261,7 @@ impl IngestRule {
         Ok(())
     }
 
+    /// Describes how the two rules contradict each other, or returns `None` if they do not.
     fn conflict_with(&self, other: &Self) -> Option<String> {
         let collection = &self.collection;
         if self.name == other.name {
@@ -323,8 +330,8 @@ fn differ<T: PartialEq>(left: Option<T>, right: Option<T>) -> bool {
 }
 
 impl Settings {
-    /// The rules of `ingest_rules` and `ingest` by virtual host, each with a name. An error names
-    /// the setting and the rule.
+    /// Returns the rules of the settings `ingest_rules` and `ingest` by virtual host, each with a
+    /// name. An error consists of the offending setting and a message that names the rule.
     pub fn all_ingest_rules(
         &self,
     ) -> Result<BTreeMap<String, Vec<IngestRule>>, (&'static str, String)> {
@@ -356,6 +363,7 @@ impl Settings {
         by_vhost: &mut BTreeMap<String, Vec<IngestRule>>,
         mut rule: IngestRule,
     ) -> Result<(), String> {
+        // Check the collection first, because the default name of the rule is derived from it.
         rule.collection.parse::<CollectionName>()?;
         let vhost = match rule.vhost.take() {
             Some(vhost) => vhost,

@@ -46,6 +46,7 @@ impl Entry {
         self.value.split_whitespace().next().unwrap_or_default()
     }
 
+    /// Returns the error for an invalid value. `expected` describes the valid values.
     pub(super) fn invalid(&self, expected: &str) -> ConfigError {
         self.error(format_args!(
             "{:?} is invalid: write {expected}",
@@ -74,7 +75,8 @@ impl Entry {
             .map_err(|_| self.invalid("a whole number"))
     }
 
-    /// A number for which 0, -1 and `infinity` mean no limit.
+    /// Parses the value as a limit. Returns `u64::MAX` for 0, -1 and `infinity`, which mean no
+    /// limit.
     pub(super) fn limit(&self) -> Result<u64, ConfigError> {
         match self.word() {
             "0" | "-1" | "infinity" => Ok(u64::MAX),
@@ -82,6 +84,7 @@ impl Entry {
         }
     }
 
+    /// Parses `text`, which is a part of the value, as a port. An error names this entry.
     pub(super) fn port(&self, text: &str) -> Result<u16, ConfigError> {
         text.parse()
             .map_err(|_| self.invalid("a port from 0 to 65535"))
@@ -142,8 +145,10 @@ impl Entries {
     }
 }
 
-/// The lines of a file that are not comments, each with its `FILE:LINE`. If the format
-/// `has_trailing_comments`, those may be in any encoding too.
+/// Returns the lines that are neither empty nor comments, each preceded by its `FILE:LINE`.
+///
+/// Undecodable bytes are an error except in comments. `has_trailing_comments` says whether the
+/// format allows a comment after a value. Such comments remain in the returned lines.
 pub(super) fn lines<'a>(
     path: &Path,
     text: &'a Text<'_>,
@@ -153,6 +158,7 @@ pub(super) fn lines<'a>(
     for (line, number) in text.lossy().lines().map(str::trim_ascii).zip(1..) {
         let place = format!("{}:{number}", path.display());
         let is_comment = line.starts_with('#');
+        // After a quote, `#` may be part of the value, so the whole line must be decodable.
         let code = match line.split_once('#') {
             Some((code, _)) if is_comment || has_trailing_comments && !code.contains('\'') => code,
             Some(_) | None => line,

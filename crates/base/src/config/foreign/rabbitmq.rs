@@ -1,4 +1,8 @@
 //! Translates `rabbitmq.conf` and the `RABBITMQ_*` variables.
+//!
+//! Each key and value is an [`Entry`]. The translating functions remove the entries that they
+//! understand and write Menzil's settings to a [`Translation`]. The remaining entries are reported
+//! as having no effect, or stop startup if they restrict access.
 
 mod access;
 mod backends;
@@ -32,11 +36,14 @@ enum Kind {
     Number,
     /// A number for which 0 and `infinity` mean no limit.
     Limit,
+    /// A duration in milliseconds, which is rounded up to seconds.
     Milliseconds,
+    /// A duration in minutes, which is converted to seconds.
     Minutes,
 }
 
-/// Keys that correspond to one setting. Of two for the same setting, the later wins.
+/// The keys that correspond to one setting, as (RabbitMQ's key, Menzil's setting, conversion). If
+/// two keys for the same setting are present, the later row takes precedence.
 #[rustfmt::skip]
 const DIRECT: &[(&str, &str, Kind)] = &[
     ("heartbeat", "heartbeat_seconds", Kind::Number),
@@ -131,7 +138,7 @@ pub(in crate::config) fn config_file(environment: Environment<'_>) -> Option<Pat
     })
 }
 
-/// Translates the variables alone, for a settings file of another format or none.
+/// Translates only the `RABBITMQ_*` variables. This applies when there is no `rabbitmq.conf`.
 pub(in crate::config) fn of_variables(
     environment: Environment<'_>,
 ) -> Result<Translation, ConfigError> {
@@ -153,6 +160,7 @@ pub(in crate::config) fn translate(
     erlang::check_files(path, text, environment, &mut out)?;
     let mut entries = syntax::read_all(path, text, environment)?;
     variables::read(environment, &mut entries, &mut out)?;
+    // These values reproduce the defaults of RabbitMQ's MQTT plugin.
     out.assume("mqtt_translation", "plain");
     out.assume("mqtt_anonymous_user", "guest");
 
@@ -194,7 +202,7 @@ fn apply(mut entries: Entries, mut out: Translation) -> Result<Translation, Conf
         out.set("mqtt_virtual_host", entry.value.as_str(), &entry)?;
     }
 
-    watermarks(&mut entries, &mut out)?;
+    translate_watermarks(&mut entries, &mut out)?;
     logging::translate(&mut entries, &mut out)?;
     management::translate(&mut entries, &mut out)?;
     features::translate(&mut entries, &mut out)?;
@@ -209,6 +217,8 @@ fn apply(mut entries: Entries, mut out: Translation) -> Result<Translation, Conf
     Ok(out)
 }
 
+/// Converts the value of `entry` as `kind` says, and stores it in `setting`. `u64::MAX` stands for
+/// the largest value that the setting allows.
 fn set_direct(
     setting: &str,
     kind: Kind,
@@ -231,7 +241,7 @@ fn set_direct(
     out.set_number(setting, number, entry)
 }
 
-fn watermarks(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_watermarks(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for (prefix, setting) in [
         ("vm_memory_high_watermark", "memory_high_watermark"),
         ("disk_free_limit", "disk_free_limit"),

@@ -10,7 +10,7 @@ use crate::ciphers::is_cipher;
 use crate::config::ConfigError;
 use crate::config::rules::{Rule, rule};
 
-/// The suites of TLS 1.3, which lists of TLS 1.2 suites leave enabled.
+/// The cipher suites of TLS 1.3. They stay enabled if a file lists only TLS 1.2 suites.
 const TLS_1_3_CIPHERS: [&str; 3] = [
     "TLS_AES_256_GCM_SHA384",
     "TLS_AES_128_GCM_SHA256",
@@ -38,7 +38,8 @@ impl fmt::Display for Notice {
     }
 }
 
-/// One layer of settings.
+/// The settings that were read from one source, such as `rabbitmq.conf`, with notices about the
+/// keys that could not be translated exactly.
 #[derive(Default)]
 pub(in crate::config) struct Translation {
     pub(in crate::config) table: Table,
@@ -47,14 +48,16 @@ pub(in crate::config) struct Translation {
     /// The source of each setting.
     pub(in crate::config) places: BTreeMap<String, String>,
     pub(in crate::config) notices: Vec<Notice>,
-    /// Listeners that a plugin opens unless something else sets them. The host is that of `mqtt`.
+    /// The setting and port of each listener that an enabled plugin opens. Such a listener binds
+    /// the same host as the `mqtt` listener, unless its address is set explicitly.
     pub(in crate::config) plugin_ports: Vec<(&'static str, u16)>,
     /// The TLS options of the first TLS listener, which the others inherit.
     tls: Option<Table>,
 }
 
 impl Translation {
-    /// Sets a value that does not come from the user.
+    /// Stores a setting without validating it or recording its source. This is for derived values,
+    /// such as the other broker's defaults.
     pub(super) fn assume(&mut self, setting: &str, value: impl Into<Value>) {
         self.table.insert(setting.to_owned(), value.into());
     }
@@ -107,7 +110,8 @@ impl Translation {
         self.set(setting, number, entry)
     }
 
-    /// The nearest value that the setting allows. A change is reported.
+    /// Clamps `number` to the range of `setting`, and adds a notice if that changes it. `u64::MAX`
+    /// means "no limit", and is clamped without a notice.
     pub(super) fn nearest(&mut self, setting: &str, number: u64, entry: &Entry) -> i64 {
         let allowed = match rule(setting) {
             Some(Rule::Number(min, max) | Rule::Bytes(min, max)) => number.clamp(min, max),
@@ -125,7 +129,7 @@ impl Translation {
         self.report(entry, format!("has no effect: {reason}"));
     }
 
-    /// Reports a key once, however often it is repeated.
+    /// Adds a notice about `entry`, unless its key already has the same notice.
     pub(super) fn report(&mut self, entry: &Entry, what: String) {
         let is_same = |notice: &Notice| notice.key == entry.key && notice.what == what;
         if !self.notices.iter().any(is_same) {
@@ -137,7 +141,9 @@ impl Translation {
         }
     }
 
-    /// Gives a listener its TLS options, by the keys of `[tls_listeners.NAME]`.
+    /// Sets a listener's TLS options, which use the keys of `[tls_listeners.NAME]`. The first
+    /// listener's options become the top-level `tls_*` settings, and later listeners store only
+    /// their differences.
     pub(super) fn set_tls(&mut self, listener: &str, options: &Table) {
         let Some(first) = &self.tls else {
             for (key, value) in options {
@@ -162,7 +168,8 @@ impl Translation {
         self.assume("proxy_trusted", vec!["0.0.0.0/0", "::/0"]);
     }
 
-    /// The suites of `names` that Menzil has, with those of TLS 1.3 unless `names` has some.
+    /// Returns the cipher suites in `names` that Menzil supports, or an error if there is none. All
+    /// TLS 1.3 suites are added if `names` lists none of them.
     pub(super) fn ciphers(&mut self, names: &[&str], entry: &Entry) -> Result<Value, ConfigError> {
         let (mut known, unknown): (Vec<_>, Vec<_>) = names.iter().partition(|name| is_cipher(name));
         if known.is_empty() {

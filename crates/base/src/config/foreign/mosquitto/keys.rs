@@ -11,7 +11,7 @@ pub(super) enum Scope {
     Global,
     /// The preceding `listener`.
     Listener,
-    /// As `Listener` with `per_listener_settings true`, otherwise all listeners.
+    /// The preceding `listener` if `per_listener_settings` is true, and otherwise all listeners.
     Security,
     /// The preceding `connection`.
     Bridge,
@@ -58,7 +58,8 @@ const KEYS: &[(Scope, &[&str])] = &[
     ]),
 ];
 
-/// Restrictions that Menzil cannot enforce, and what to do instead. `false` restricts nothing.
+/// The keys that restrict access in a way that Menzil cannot enforce, each with advice. They stop
+/// startup unless their value is `false`. In the advice, "it" is Menzil.
 #[rustfmt::skip]
 const REFUSED: &[(&[&str], &str)] = &[
     (&["plugin", "auth_plugin", "global_plugin", "plugin_load", "plugin_use"],
@@ -92,6 +93,7 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["http_dir"], "Menzil does not serve files"),
 ];
 
+/// Returns what `key` applies to, or `None` if mosquitto has no such key.
 pub(super) fn scope(key: &str) -> Option<Scope> {
     if key.starts_with("bridge_") {
         return Some(Scope::Bridge);
@@ -127,7 +129,8 @@ pub(super) fn unknown(entry: &Entry) -> ConfigError {
     }
 }
 
-/// Reports an entry that no translation has taken.
+/// Handles an entry that was not translated into a setting. An access restriction is an error, and
+/// any other entry gets a notice that it has no effect.
 pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
     let find = |table: &[(&[&str], &'static str)]| {
         let found = table

@@ -1,11 +1,15 @@
-//! Mosquitto's listeners, with their TLS and security options.
+//! Translates Mosquitto's listeners, with their TLS and security options, into Menzil's settings.
 //!
 //! The first listener's options become the top-level settings. A listener with other options, or a
-//! second one of its kind, becomes `[mqtt_listeners.port_PORT]`.
+//! second listener with the same transport, becomes the table `[mqtt_listeners.port_PORT]`.
 //!
-//! If the listeners differ in their users, rules or mount points, each has its own in its table.
-//! The top-level settings then admit none of their clients, because the HTTP port and the Redis
-//! listener use those.
+//! If the listeners differ in their password files, ACL files or mount points, those go into each
+//! listener's table. The top-level settings then admit none of these listeners' clients, because
+//! the HTTP port and the Redis listener also use the top-level settings.
+//!
+//! To *take* an option is to remove it from the parsed file. Options that nothing takes are
+//! reported. [`Translation::assume`] stores a setting without validating it or recording its
+//! source.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
@@ -57,6 +61,7 @@ fn take_listeners(file: &mut File, out: &mut Translation) -> Result<Vec<Listener
     let default = std::mem::take(&mut file.default_listener);
     let has_default_address =
         default.get("port").is_some() || default.get("bind_address").is_some();
+    // Mosquitto opens its default listener only if it has an address or there is no other listener.
     if sections.is_empty() || has_default_address {
         sections.insert(0, default);
     } else {
@@ -111,6 +116,7 @@ pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), Co
 
     let is_alone = listeners.len() == 1;
     for mut listener in listeners {
+        // The limit of the only listener becomes the node's limit, unless that is already set.
         if is_alone && let Some(limit) = listener.connections_max.take() {
             out.table.entry("connections_max").or_insert(limit.into());
         }
@@ -119,8 +125,11 @@ pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), Co
     Ok(())
 }
 
-/// Whether one set of files serves all listeners. One without the password file may share it if it
-/// checks no passwords, so that nobody can claim the name of a user and get that user's rules.
+/// Whether all listeners can use the same top-level password, ACL and dynamic security files.
+///
+/// Every listener must name the same files. The one exception is that a listener which checks no
+/// passwords may lack the password file. Applying the file to that listener keeps its clients from
+/// claiming a user's name to get that user's ACL rules.
 fn can_share_files(listeners: &[Listener]) -> bool {
     if listeners
         .iter()
@@ -149,6 +158,7 @@ fn have_same_file(listeners: &[Listener], key: &str, may_lack: fn(&Listener) -> 
         })
 }
 
+/// Stores the files that all listeners share as top-level settings.
 fn set_shared_files(listeners: &[Listener], out: &mut Translation) -> Result<(), ConfigError> {
     for (_, key) in ACCESS {
         let Some(entry) = listeners
@@ -176,6 +186,7 @@ impl Listener {
         let is_websocket = match entries.take("protocol") {
             Some(entry) if entry.word() == "http_api" => {
                 out.ignore(&entry, "set MENZIL_HTTP for Menzil's HTTP API");
+                // Discard the listener's other options, so that they are not reported one by one.
                 *entries = Entries::default();
                 return Ok(None);
             }
@@ -184,6 +195,7 @@ impl Listener {
             }
             entry => entry.is_some_and(|entry| entry.word() == "websockets"),
         };
+        // `listener 0 PATH` is mosquitto's syntax for a Unix socket.
         if let Some(entry) = entries.get("listener")
             && entry.value.contains('/')
             && entry.word() == "0"
@@ -256,8 +268,9 @@ impl Listener {
         }
     }
 
-    /// Adds the listener to the settings. It takes the built-in setting of its kind if that is free
-    /// and its options equal `top_level`. Otherwise it gets a table.
+    /// Adds the listener to the settings. It uses the built-in setting for its transport, such as
+    /// `mqtt_tls`, if that is unused and the listener's options equal `top_level`. Otherwise it
+    /// gets a table in `mqtt_listeners`.
     fn apply(mut self, top_level: &Table, out: &mut Translation) {
         let mut name = match (self.is_websocket, self.tls.is_some()) {
             (false, false) => "mqtt",
@@ -281,6 +294,7 @@ impl Listener {
         } else {
             let port = self.address.rsplit(':').next().unwrap_or_default();
             let mut key = format!("port_{port}");
+            // Listeners on different addresses can have the same port, but their names must differ.
             while out
                 .table
                 .get("mqtt_listeners")
@@ -335,6 +349,7 @@ fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
         .map(Entry::word)
         .or_else(|| entry.value.split_whitespace().nth(1))
         .filter(|host| !host.starts_with('#'));
+    // The host `*` means all addresses, and `*6` means all IPv6 addresses.
     let address = match host {
         None if allows_ipv4 && allows_ipv6 => format!("*:{port}"),
         None if allows_ipv4 => format!("0.0.0.0:{port}"),
@@ -353,7 +368,8 @@ fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
     Ok(Some(address))
 }
 
-/// All addresses of `host`. As in mosquitto, those of IPv6 are left out if the machine lacks it.
+/// Returns the addresses of `host` that `is_wanted` accepts, separated by commas. As in mosquitto,
+/// the IPv6 addresses of a host name are left out if the machine has no IPv6.
 fn resolve(host: &str, port: u16, is_wanted: impl Fn(&SocketAddr) -> bool) -> String {
     let has_ipv6 = || UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
     let resolved = (host, port).to_socket_addrs().into_iter().flatten();
@@ -435,6 +451,7 @@ fn take_client_verification(
         }
     }
 
+    // These keys are still present only if certificates are not required.
     for key in ["use_subject_as_username", "use_identity_as_username"] {
         if let Some(entry) = entries.take(key)
             && entry.boolean()?
@@ -480,7 +497,8 @@ fn take_tls(
     Ok(Some(tls))
 }
 
-/// Applies lists of names. OpenSSL's expressions, such as `HIGH:!aNULL`, are reported.
+/// Takes the lists of cipher suite names. Returns `None` if `ciphers` is unset or is an OpenSSL
+/// expression such as `HIGH:!aNULL`, which is reported as having no effect.
 fn take_ciphers(
     entries: &mut Entries,
     out: &mut Translation,

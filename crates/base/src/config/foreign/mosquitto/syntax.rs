@@ -10,7 +10,7 @@ use super::keys::{self, Scope};
 use crate::config::ConfigError;
 use crate::text_file::Text;
 
-/// Mosquitto's own plugins that only replace options which Menzil has.
+/// Mosquitto's own plugins whose function is built into Menzil. Lines that load them are skipped.
 const PLUGINS: [&str; 3] = ["password_file", "acl_file", "persist_sqlite"];
 
 /// The option of the dynamic security plugin that names its file.
@@ -26,12 +26,14 @@ pub(super) struct File {
     pub(super) listeners: Vec<Entries>,
     /// Whether listener options now belong to the last of `listeners`.
     is_in_listener: bool,
+    /// The value of `per_listener_settings`: whether each listener has its own security options.
     is_per_listener: bool,
     /// The line that loads the dynamic security plugin, until its file is named.
     dynamic_security: Option<Entry>,
     pub(super) bridges: Vec<toml::Table>,
 }
 
+/// Parses the main file and the files that it includes. Notices about keys are added to `out`.
 pub(super) fn read_all(
     path: &Path,
     text: &Text<'_>,
@@ -58,6 +60,7 @@ pub(super) fn read_all(
 
 fn entries(path: &Path, text: &Text<'_>) -> Result<Vec<Entry>, ConfigError> {
     let mut entries = Vec::new();
+    // `false` says that this format has no trailing comments.
     for (place, line) in lines(path, text, false)? {
         let (key, value) = line.split_once([' ', '\t']).unwrap_or((line, ""));
         entries.push(Entry {
@@ -73,6 +76,7 @@ fn entries(path: &Path, text: &Text<'_>) -> Result<Vec<Entry>, ConfigError> {
 impl File {
     /// Adds an entry to the section that it belongs to.
     fn add(&mut self, mut entry: Entry, out: &mut Translation) -> Result<(), ConfigError> {
+        // The options of these two plugins mean the same as the built-in keys of the same name.
         if let Some("password_file" | "acl_file") = entry.key.strip_prefix("plugin_opt_") {
             entry.key.drain(.."plugin_opt_".len());
         }
@@ -108,6 +112,8 @@ impl File {
             ("plugin" | "global_plugin" | "auth_plugin", _)
                 if entry.value.contains("dynamic_security.") =>
             {
+                // An earlier instance of the plugin must have named its file before another is
+                // loaded.
                 self.check_dynamic_security()?;
                 self.dynamic_security = Some(entry);
             }
@@ -140,6 +146,7 @@ impl File {
         }
     }
 
+    /// Adds the entry that names the file of the preceding dynamic security plugin.
     fn add_plugin_file(
         &mut self,
         mut entry: Entry,

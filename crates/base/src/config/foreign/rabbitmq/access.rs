@@ -1,4 +1,8 @@
-//! RabbitMQ's first user, definitions, loopback users, mechanisms, anonymous logins and passwords.
+//! Translates RabbitMQ's keys for the default user, definitions, loopback users, SASL mechanisms,
+//! anonymous logins and passwords.
+//!
+//! Each function removes the keys that it understands from `entries`, and writes Menzil's settings
+//! to `out`. Settings in `out.fallback` apply only if the settings file does not set them.
 
 use super::super::entry::{Entries, Entry};
 use super::Translation;
@@ -7,13 +11,15 @@ use crate::config::ConfigError;
 const GUEST: &str = "guest";
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    loopback_users(entries, out)?;
-    definitions(entries, out)?;
-    default_user(entries, out)?;
+    // The order matters: loopback users and definitions depend on the default user's entries, and
+    // anonymous logins depend on the settings that the earlier steps produce.
+    translate_loopback_users(entries, out)?;
+    translate_definitions(entries, out)?;
+    translate_default_user(entries, out)?;
     mechanisms(entries, out)?;
-    anonymous(entries, out)?;
-    credential_validator(entries, out)?;
-    client_id_field(entries, out)?;
+    translate_anonymous_user(entries, out)?;
+    translate_credential_validator(entries, out)?;
+    translate_client_id_field(entries, out)?;
     if let Some(entry) = entries.take("password_hashing_module") {
         match entry.value.strip_prefix("rabbit_password_hashing_") {
             Some(name @ ("sha256" | "sha512")) => out.set("password_hashing", name, &entry)?,
@@ -23,7 +29,10 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     Ok(())
 }
 
-fn client_id_field(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_client_id_field(
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
     let Some(entry) = entries.take("mqtt.ssl_cert_client_id_from") else {
         return Ok(());
     };
@@ -41,7 +50,10 @@ fn client_id_field(entries: &mut Entries, out: &mut Translation) -> Result<(), C
     out.set("tls_client_id_from", field, &entry)
 }
 
-fn credential_validator(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_credential_validator(
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
     let Some(backend) = entries.take("credential_validator.validation_backend") else {
         return Ok(());
     };
@@ -88,7 +100,10 @@ fn take_enabled_names(
     Ok(last.map(|entry| (names, entry)))
 }
 
-fn loopback_users(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_loopback_users(
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
     let listed = take_enabled_names("loopback_users", entries)?;
     if let Some(entry) = entries.take("loopback_users") {
         if entry.value != "none" {
@@ -100,8 +115,8 @@ fn loopback_users(entries: &mut Entries, out: &mut Translation) -> Result<(), Co
         return out.set("loopback_users", names, &entry);
     }
 
-    // RabbitMQ's image lets guest in from anywhere. Here a variable has to name guest, as the
-    // user or as the password of the default user.
+    // RabbitMQ's container image lets `guest` log in from any address. Menzil does so only if the
+    // default user is `guest` and a variable explicitly sets its name or password to `guest`.
     let user = entries.get("default_user");
     let password = entries.get("default_pass");
     let names_guest = |entry: &Entry| entry.value == GUEST && entry.place.starts_with("RABBITMQ_");
@@ -122,6 +137,7 @@ fn definitions_url(
     let Some(backend) = entries.take("definitions.import_backend") else {
         return Ok(None);
     };
+    // The value may be a full Erlang module name, whose last word identifies the backend.
     match backend.word().rsplit('_').next() {
         Some("local" | "filesystem") => return Ok(None),
         Some("http" | "https") => {}
@@ -158,7 +174,7 @@ fn definitions_url(
     Ok(Some(url))
 }
 
-fn definitions(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_definitions(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let url = definitions_url(entries, out)?;
     let legacy = entries.take("management.load_definitions");
     let path = url.or_else(|| entries.take("definitions.local.path"));
@@ -175,6 +191,7 @@ fn definitions(entries: &mut Entries, out: &mut Translation) -> Result<(), Confi
     out.set("definitions", file.path(), &file)?;
 
     if replaces_default_user {
+        // An empty name means that no default user is created.
         out.assume("default_user", "");
         let keys = ["default_user", "default_pass", "default_vhost"];
         for entry in keys.into_iter().filter_map(|key| entries.take(key)) {
@@ -185,7 +202,7 @@ fn definitions(entries: &mut Entries, out: &mut Translation) -> Result<(), Confi
     Ok(())
 }
 
-fn default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for key in ["default_user", "default_pass", "default_vhost"] {
         if let Some(entry) = entries.take(key) {
             out.set(key, entry.value.as_str(), &entry)?;
@@ -206,6 +223,7 @@ fn default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), Conf
     Ok(())
 }
 
+/// Translates `auth_mechanisms.N` into the list of SASL mechanisms for AMQP.
 fn mechanisms(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let listed = entries.take_under("auth_mechanisms");
     let mut names = Vec::new();
@@ -222,7 +240,10 @@ fn mechanisms(entries: &mut Entries, out: &mut Translation) -> Result<(), Config
 }
 
 /// Translates the user of anonymous AMQP and MQTT logins.
-fn anonymous(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_anonymous_user(
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
     let shared = entries.take("anonymous_login_user");
     let is_off = shared.as_ref().is_some_and(|entry| entry.value == "none");
     if is_off {

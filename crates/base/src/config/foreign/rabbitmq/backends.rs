@@ -1,4 +1,9 @@
-//! RabbitMQ's authentication backends: their order, and the keys of LDAP, HTTP and OAuth 2.
+//! Translates RabbitMQ's authentication backends: their order, and the keys of LDAP, HTTP and OAuth
+//! 2.
+//!
+//! The functions remove the keys that they understand from `entries`, and write Menzil's settings
+//! to `out`. Each constant table pairs a key of RabbitMQ with a setting of Menzil. A *login* is the
+//! configuration of the web console's single sign-on.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +15,7 @@ use super::super::translation::address;
 use super::Translation;
 use crate::config::ConfigError;
 
-/// Keys whose value is that of a setting.
+/// The keys whose value is copied unchanged into a setting.
 #[rustfmt::skip]
 const TEXTS: &[(&str, &str)] = &[
     ("auth_http.http_method", "auth_http.http_method"),
@@ -86,9 +91,11 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             continue;
         }
         match backend {
+            // RabbitMQ's default is GET, and Menzil's is POST. An explicit key overrides this
+            // below.
             "http" => out.set_in("auth_http", "http_method", "get"),
-            "ldap" => ldap(entries, out)?,
-            _ => oauth2(entries, out)?,
+            "ldap" => translate_ldap(entries, out)?,
+            _ => translate_oauth2(entries, out)?,
         }
     }
 
@@ -150,7 +157,8 @@ fn translate_lists(
     Ok(backends)
 }
 
-/// Reads the keys `N`, `N.authn` and `N.authz` of one list.
+/// Returns the backends of one list in the order in which they are tried. The key `N.authn` names
+/// the backend that authenticates, `N.authz` the one that authorizes, and `N` one that does both.
 fn order(listed: &[(String, Entry)], cached: &CachedBackends) -> Result<Vec<String>, ConfigError> {
     let mut positions = BTreeMap::<u64, Roles>::new();
     for (name, entry) in listed {
@@ -185,7 +193,7 @@ struct Roles {
 }
 
 impl Roles {
-    /// The item for `auth_backends`, such as `ldap` or `ldap+internal`.
+    /// The item for `auth_backends`, such as `translate_ldap` or `ldap+internal`.
     fn setting(&self) -> Option<String> {
         match (self.authentication, self.authorization) {
             (Some(first), Some(second)) if first != second => Some(format!("{first}+{second}")),
@@ -208,6 +216,7 @@ fn backend(entry: &Entry, cached: Option<&Entry>) -> Result<&'static str, Config
     }
 }
 
+/// Removes the entries `PREFIX.NAME` and returns their values.
 fn values(entries: &mut Entries, prefix: &str) -> Vec<String> {
     entries
         .take_under(prefix)
@@ -216,7 +225,7 @@ fn values(entries: &mut Entries, prefix: &str) -> Vec<String> {
         .collect()
 }
 
-fn ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let is_tls = entries.take_boolean("auth_ldap.use_ssl")? == Some(true);
     let scheme = if is_tls { "ldaps" } else { "ldap" };
     let port = entries
@@ -252,7 +261,10 @@ fn ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError>
 
 /// Translates the OAuth 2 keys. RabbitMQ describes providers, resource servers and the console's
 /// login separately. Here each resource server gets one table with all three.
-fn oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+///
+/// The *root* is the resource server that the keys directly under `auth_oauth2` describe. The other
+/// resource servers inherit its options.
+fn translate_oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let mut providers = BTreeMap::new();
     for (name, prefix) in groups(entries, "auth_oauth2.oauth_providers") {
         providers.insert(name, provider(entries, &prefix, out));
@@ -302,6 +314,7 @@ fn oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
     Ok(())
 }
 
+/// Removes the keys of the OAuth 2 provider under `prefix`, and returns them as settings.
 fn provider(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Table {
     let mut table = take_texts(entries, prefix, PROVIDER_TEXTS);
     if let Some(entry) = entries.take(&format!("{prefix}.https.cacertfile")) {
@@ -384,7 +397,7 @@ fn resource_server(entries: &mut Entries, prefix: &str) -> Result<Table, ConfigE
 /// The keys `management.oauth_*`.
 #[derive(Default)]
 struct Logins {
-    /// `None` unless the console's login is enabled.
+    /// The login settings of all resource servers, or `None` if the console's login is disabled.
     common: Option<Table>,
     /// The keys of each resource server, or `None` if its login is disabled.
     by_server: BTreeMap<String, Option<Table>>,
@@ -427,6 +440,7 @@ impl Logins {
     }
 }
 
+/// Removes the login keys under `prefix`, and returns them as settings.
 fn login(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Result<Table, ConfigError> {
     let mut table = take_texts(entries, prefix, LOGIN_TEXTS);
     for kind in ["authorization", "token"] {
@@ -457,6 +471,7 @@ fn login(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Result<T
 /// Replaces the temporary keys of a login, and adds RabbitMQ's defaults.
 fn finish_login(table: &mut Table, id: &str) {
     let url = table.remove(PROVIDER_URL);
+    // A portal starts the login itself and posts a token, so the console needs no client ID.
     if table.remove(HAS_PORTAL) == Some(true.into()) {
         table.remove("client_id");
         if let Some(url) = url.or_else(|| table.get("issuer").cloned()) {
@@ -469,7 +484,8 @@ fn finish_login(table: &mut Table, id: &str) {
     }
     table.insert("rabbitmq_callback".into(), true.into());
     table.insert("end_session".into(), true.into());
-    // Files for RabbitMQ 3 rely on this default. The token must have that audience in any case.
+    // Files written for RabbitMQ 3 rely on the console requesting the resource server's ID as the
+    // audience. This is harmless for other files, because the token must have that audience.
     if table.get("verify_aud") != Some(&false.into()) {
         let audience = Table::from_iter([("audience".to_owned(), id.into())]);
         table
@@ -480,6 +496,7 @@ fn finish_login(table: &mut Table, id: &str) {
 
 /// The names in the keys `PREFIX.NAME.KEY`, each with its `PREFIX.NAME`.
 fn groups(entries: &Entries, prefix: &str) -> BTreeMap<String, String> {
+    // The keys are taken from a copy, because the caller still has to translate them.
     let keys = entries.clone().take_under(prefix);
     keys.iter()
         .filter_map(|(key, _)| key.split_once('.'))

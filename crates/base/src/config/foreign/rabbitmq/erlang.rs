@@ -1,6 +1,9 @@
-//! Configuration in Erlang's syntax: `advanced.config`, `rabbitmq.config` and runtime arguments.
+//! Checks configuration in Erlang's syntax: `advanced.config`, `rabbitmq.config` and runtime
+//! arguments.
 //!
-//! Menzil does not evaluate Erlang terms. It looks in them for restrictions, which stop the start.
+//! Menzil does not evaluate Erlang terms. It searches them for *restrictions*, which are keys that
+//! limit access. A restriction stops startup, because ignoring it could admit clients that RabbitMQ
+//! refuses.
 
 use std::path::{Path, PathBuf};
 
@@ -93,6 +96,8 @@ fn check(path: &Path, out: &mut Translation) -> Result<(), ConfigError> {
     let mut has_terms = false;
     for (number, line) in code_lines(&text) {
         has_terms |= line.contains('{');
+        // An empty list of loopback users restricts nothing, so it only gets a notice and is left
+        // out of the search below.
         if line.contains("{loopback_users,[]}") {
             let entry = entry("loopback_users", format!("{}:{number}", path.display()));
             out.ignore(&entry, "write loopback_users = none in rabbitmq.conf");
@@ -147,6 +152,8 @@ pub(super) fn read_arguments(
             value: value.trim_matches(['"', '\'', '\\', '<', '>']).to_owned(),
             ..variable.clone()
         };
+        // Simple values become entries, as if they were in `rabbitmq.conf`. Other lists and tuples
+        // cannot be translated.
         if matches!(word, "disk_free_limit" | "vm_memory_high_watermark") && !value.contains('{') {
             entries.insert(super::variables::watermark(word, entry));
         } else if word == "loopback_users" && value == "[]" {
@@ -165,7 +172,7 @@ pub(super) fn read_arguments(
     Ok(())
 }
 
-/// Joins words until their brackets are closed.
+/// Reads one Erlang term, by joining words until all of their brackets are closed.
 fn term<'a>(words: &mut impl Iterator<Item = &'a str>) -> String {
     let mut term = String::new();
     for word in words {

@@ -1,14 +1,20 @@
-//! The keys of `rabbitmq.conf` that have no setting: why they have no effect, or stop the start.
+//! Handles the keys of `rabbitmq.conf` that were not translated into a setting.
+//!
+//! A key that limits access, or may do so, is a *restriction*. It stops startup, because ignoring
+//! it could admit clients that RabbitMQ refuses. Other keys get a notice that says why they have no
+//! effect. A *group* is the keys with a common prefix, and the *parts* of a key are separated by
+//! dots.
 
 use super::super::entry::Entry;
 use super::{DIRECT, Translation};
 use crate::config::ConfigError;
 use crate::config::layers::distance;
 
+/// The advice for an unsupported trust store. In this and other advice, "it" is Menzil.
 pub(super) const TRUST_STORE: &str =
     "it reads trusted certificates only from files; put them in trust_store.directory";
 
-/// Restrictions, by the start of their keys, and what to do instead. `false` restricts nothing.
+/// The prefixes of known restrictions, each with advice. A key whose value is `false` is accepted.
 #[rustfmt::skip]
 const REFUSED: &[(&str, &str)] = &[
     ("trust_store.", TRUST_STORE),
@@ -16,7 +22,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("auth_oauth2.scope_pattern_syntax", "scopes are wildcard patterns; remove the key and rewrite them"),
 ];
 
-/// Keys without effect, by their start, and the reason. The first match applies.
+/// The prefixes of keys that have no effect, each with the reason. The first match applies.
 #[rustfmt::skip]
 const IGNORED: &[(&[&str], &str)] = &[
     (&["cluster_formation.", "autocluster.", "aws."],
@@ -78,7 +84,8 @@ const GUARDED: &[&str] = &[
     "web_stomp.ssl.",
 ];
 
-/// The keys of those groups that have no effect, by one of their parts, and the reason.
+/// The keys in [`GUARDED`] groups that are safe to ignore, each with the reason. A key matches if
+/// any of its parts is listed.
 #[rustfmt::skip]
 const HARMLESS: &[(&[&str], &str)] = &[
     (&["depth"], "no listener verifies clients with it"),
@@ -153,7 +160,7 @@ pub(in super::super) fn is_key(key: &str) -> bool {
         || known_prefixes().any(|prefix| key.starts_with(prefix))
 }
 
-/// Reports an entry that no translation has taken.
+/// Adds a notice for an untranslated entry, or fails if it is misspelt or may be a restriction.
 pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
     let key = entry.key.as_str();
     if let Some((_, advice)) = REFUSED.iter().find(|(prefix, _)| key.starts_with(prefix)) {
@@ -164,7 +171,8 @@ pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigE
         };
     }
 
-    // A misspelt key must not pass as one of the options that its group lacks.
+    // Look for misspellings first, because the prefixes below would match them and hide the
+    // mistake.
     if let Some(intended) = intended_key(key) {
         return Err(entry.error(format_args!("unknown key; did you mean {intended}?")));
     }

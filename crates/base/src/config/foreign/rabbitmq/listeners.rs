@@ -1,7 +1,8 @@
-//! RabbitMQ's listeners and their TLS options.
+//! Translates RabbitMQ's listeners and their TLS options. The functions remove the keys that they
+//! understand from `entries`, and write Menzil's settings to `out`.
 //!
-//! Invariant: a listener that the file names binds what RabbitMQ would, which is every address if
-//! it gives only a port. The others keep Menzil's defaults.
+//! Invariant: a listener that the file names binds the same addresses as in RabbitMQ, which is
+//! every address if the file gives only a port. Other listeners keep Menzil's defaults.
 
 use std::net::IpAddr;
 
@@ -46,15 +47,19 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         out.assume("mqtt_sparkplug", true);
     }
     origins("web_mqtt.allow_origins", "mqtt_ws_origins", entries, out)?;
-    protocol_listeners(entries, out)?;
-    web_listeners(entries, out)?;
-    proxy_protocol(entries, out)?;
-    other_trust_store_keys(entries, out);
+    translate_protocol_listeners(entries, out)?;
+    translate_web_listeners(entries, out)?;
+    translate_proxy_protocol(entries, out)?;
+    report_unused_trust_store_keys(entries, out);
     Ok(())
 }
 
 /// Translates the AMQP, MQTT, STOMP and stream listeners, which share `ssl_options`.
-fn protocol_listeners(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_protocol_listeners(
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
+    // Reading `ssl_options` removes its entries, so the result is kept for later TLS listeners.
     let mut shared = None;
     for (prefix, setting) in [
         ("listeners.tcp", "amqp"),
@@ -82,7 +87,10 @@ fn protocol_listeners(entries: &mut Entries, out: &mut Translation) -> Result<()
 }
 
 /// Translates the HTTP and WebSocket listeners, each of which has its own TLS options.
-fn web_listeners(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_web_listeners(
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
     for (prefix, setting, port) in WEB {
         let Some(entry) = translate_address(prefix, setting, port, entries, out)? else {
             continue;
@@ -98,7 +106,10 @@ fn web_listeners(entries: &mut Entries, out: &mut Translation) -> Result<(), Con
     Ok(())
 }
 
-fn proxy_protocol(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_proxy_protocol(
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
     for (key, listeners) in [
         ("proxy_protocol", ["amqp", "amqp_tls"]),
         ("mqtt.proxy_protocol", ["mqtt", "mqtt_tls"]),
@@ -133,7 +144,7 @@ pub(super) fn origins(
 
 /// Reports the trust store's unused keys. Providers other than the directory stay in `entries`, so
 /// that they are refused later.
-fn other_trust_store_keys(entries: &mut Entries, out: &mut Translation) {
+fn report_unused_trust_store_keys(entries: &mut Entries, out: &mut Translation) {
     if let Some(entry) = entries.take(TRUST_STORE) {
         out.ignore(&entry, "no listener uses ssl_options");
     }
@@ -211,7 +222,8 @@ fn rename_legacy_keys(entries: &mut Entries) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Translates `PREFIX.NAME = [IP:]PORT` and `PREFIX = none`. Returns an entry if it listens.
+/// Translates `PREFIX.NAME = [IP:]PORT` and `PREFIX = none`. Returns the listener's first entry,
+/// for use in errors, or `None` if the listener is off or not configured.
 fn translate_address_list(
     prefix: &str,
     setting: &str,
@@ -255,7 +267,8 @@ fn parse_address(entry: &Entry) -> Result<String, ConfigError> {
     Ok(address(host, entry.port(port)?))
 }
 
-/// Translates `PREFIX.ip`, `PREFIX.port` and `PREFIX.listener`. Returns an entry if it listens.
+/// Translates `PREFIX.ip`, `PREFIX.port` and `PREFIX.listener`. Returns the entry that set the
+/// address, for use in errors, or `None` if the listener is off or not configured.
 fn translate_address(
     prefix: &str,
     setting: &str,
@@ -285,10 +298,13 @@ fn translate_address(
 /// One group of TLS options, such as `ssl_options.*`.
 struct Tls {
     options: Table,
+    /// Whether client certificates are verified, but a client may connect without one.
     is_client_optional: bool,
 }
 
 impl Tls {
+    /// Removes and translates the TLS options under `prefix`. An error for a missing file points to
+    /// the entry `listener`.
     fn take(
         prefix: &str,
         listener: &Entry,
@@ -389,6 +405,7 @@ impl Tls {
     }
 }
 
+/// Fails if `crl_check` is enabled, because Menzil does not download revocation lists.
 fn check_revocation(prefix: &str, entries: &Entries) -> Result<(), ConfigError> {
     match entries.get(&format!("{prefix}.crl_check")) {
         Some(entry) if !entry.is_false() => Err(entry.refusal(

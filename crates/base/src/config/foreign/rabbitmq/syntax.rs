@@ -16,6 +16,8 @@ use crate::text_file::Text;
 
 const INCLUDE_DEPTH_MAX: usize = 4;
 
+/// Parses the main file, at include depth 0, and then the files of `conf.d`, at depth 1. A later
+/// value of a key replaces an earlier one.
 pub(super) fn read_all(
     path: &Path,
     text: &Text<'_>,
@@ -29,6 +31,7 @@ pub(super) fn read_all(
     let extra_files = environment
         .get("RABBITMQ_CONFIG_FILES")
         .map_or_else(|| path.with_file_name("conf.d"), PathBuf::from);
+    // The path may not exist, so a name that looks like a directory also counts as one.
     let is_directory = extra_files.is_dir()
         || extra_files
             .extension()
@@ -48,11 +51,14 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
+    /// Parses the files that match `pattern`. `depth` is the number of includes that led to them.
     fn include(&mut self, pattern: &Path, depth: usize) -> Result<(), ConfigError> {
         let name = pattern.file_name().unwrap_or_default().to_string_lossy();
         let Some((prefix, suffix)) = name.split_once('*') else {
             return self.parse(pattern, &Text::decode(&read(pattern)?), depth);
         };
+        // The dot makes a bare file name refer to the working directory. In any other path,
+        // `components` removes the dot again.
         let directory = pattern.with_file_name(".");
         let files = match files_in(directory.components().as_path(), suffix) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
@@ -72,6 +78,7 @@ impl Parser<'_> {
 
     fn parse(&mut self, path: &Path, text: &Text<'_>, depth: usize) -> Result<(), ConfigError> {
         let directory = path.parent().unwrap_or(path);
+        // `true` says that this format allows a comment after a value.
         for (place, line) in lines(path, text, true)? {
             let error = |what: &str| ConfigError {
                 place: place.clone(),

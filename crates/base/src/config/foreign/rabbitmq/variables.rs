@@ -1,6 +1,9 @@
 //! The `RABBITMQ_*` variables of the server and its official image, and `rabbitmq-env.conf`.
 //!
 //! Other variables with that prefix belong to applications or to Kubernetes, and are not reported.
+//!
+//! Most variables are converted to the equivalent *entry*, a key and value of `rabbitmq.conf`, and
+//! are then translated together with that file.
 
 use std::path::{Path, PathBuf};
 
@@ -12,6 +15,7 @@ use crate::text_file::Text;
 
 const PREFIX: &str = "RABBITMQ_";
 
+/// The variables that have no effect, without their prefix, and the reason that the notice gives.
 #[rustfmt::skip]
 const IGNORED: &[(&[&str], &str)] = &[
     (&["ERLANG_COOKIE"], "to form a cluster, set MENZIL_CLUSTER, MENZIL_CLUSTER_PEERS and MENZIL_CLUSTER_SECRET"),
@@ -41,6 +45,7 @@ pub(super) fn with_env_file(
         Vec::new()
     };
     let text = Text::decode(&bytes);
+    // `true` says that this format allows a comment after a value.
     for (place, line) in lines(&path, &text, true)? {
         let line = line.strip_prefix("export ").unwrap_or(line);
         let Some((name, value)) = line.split_once('=') else {
@@ -75,8 +80,9 @@ pub(super) fn read(
             erlang::read_arguments(&entry, entries, out)?;
         }
     }
-    default_user(environment, entries)?;
+    add_default_user(environment, entries)?;
     if let Some(entry) = get("VM_MEMORY_HIGH_WATERMARK") {
+        // Discard the file's absolute and relative limits, because the variable replaces both.
         entries.take_under("vm_memory_high_watermark");
         entries.insert(watermark("vm_memory_high_watermark", entry));
     }
@@ -89,8 +95,8 @@ pub(super) fn read(
         ));
     }
 
-    fallback_settings(environment, out)?;
-    log_file(get("LOGS"), get("LOG_BASE"), entries);
+    add_fallback_settings(environment, out)?;
+    add_log_file(get("LOGS"), get("LOG_BASE"), entries);
     if let Some(entry) = get("MOTD_FILE") {
         entries.insert(entry.with_key("motd_file"));
     }
@@ -121,7 +127,10 @@ fn variable(environment: Environment<'_>, name: &str) -> Option<Entry> {
 
 /// Adds the default user's entries. Each comes from its variable, or else from the file that the
 /// variable with the suffix `_FILE` names.
-fn default_user(environment: Environment<'_>, entries: &mut Entries) -> Result<(), ConfigError> {
+fn add_default_user(
+    environment: Environment<'_>,
+    entries: &mut Entries,
+) -> Result<(), ConfigError> {
     for name in ["DEFAULT_USER", "DEFAULT_PASS", "DEFAULT_VHOST"] {
         let key = name.to_ascii_lowercase();
         if let Some(entry) = variable(environment, name) {
@@ -136,7 +145,7 @@ fn default_user(environment: Environment<'_>, entries: &mut Entries) -> Result<(
 
 /// Translates the variables that the settings file overrides: the AMQP address, the data directory
 /// and the node name.
-fn fallback_settings(
+fn add_fallback_settings(
     environment: Environment<'_>,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
@@ -161,6 +170,7 @@ fn fallback_settings(
         out.fallback.insert("data_dir".into(), directory.into());
     }
 
+    // A name that needs shell expansion is skipped.
     if let Some(entry) = get("NODENAME")
         && !entry.value.contains(['$', '`', ' '])
     {
@@ -173,8 +183,9 @@ fn fallback_settings(
     Ok(())
 }
 
-/// `RABBITMQ_LOGS` names a file, unless it is `-` for the console or another kind of destination.
-fn log_file(file: Option<Entry>, directory: Option<Entry>, entries: &mut Entries) {
+/// Adds the entries for `RABBITMQ_LOGS` (`file`) and `RABBITMQ_LOG_BASE` (`directory`). Values that
+/// are not plain paths, such as `-` for the console, are skipped.
+fn add_log_file(file: Option<Entry>, directory: Option<Entry>, entries: &mut Entries) {
     let is_path =
         |entry: &Entry| !entry.value.starts_with('-') && !entry.value.contains([':', '$']);
     if let Some(entry) = file.filter(is_path) {
