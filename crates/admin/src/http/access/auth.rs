@@ -56,7 +56,7 @@ struct AuthAttemptsOfSource {
 
 /// Lists login attempts by address, user and protocol, for up to 10,000 of them.
 ///
-/// They are counted only after a `PUT` has enabled that.
+/// Attempts are counted by source only after a `PUT` to this path has enabled the counting.
 #[cfg_attr(test, utoipa::path(get, path = "/api/auth/attempts/{node}/source", tag = "users",
     responses((status = 200, body = Listing<AuthAttemptsOfSource>))))]
 pub(crate) async fn attempts_by_source(
@@ -122,7 +122,8 @@ pub(crate) async fn hash_password(
     caller: Caller,
     Path(password): Path<String>,
 ) -> Reply {
-    // The catalog does not change. Its lock ensures that only one hash is computed at a time.
+    // This runs as a change of the user catalog only to take its lock. A hash can need much memory,
+    // so only one is computed at a time.
     let hash = change(node, caller, move |draft| {
         Ok(StoredPassword::of(
             &Secret::new(password),

@@ -1,4 +1,8 @@
 //! Authenticates a request and checks the user's tags and virtual host access.
+//!
+//! A shard is the state of a virtual host on its leader. The catalog is the store of users,
+//! permissions, virtual hosts and parameters. The owner is a client of the control socket in the
+//! data directory, which needs no login and has every permission.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -35,12 +39,13 @@ pub(crate) struct Caller {
     pub(crate) identity: Identity,
     /// The virtual hosts to which an external backend has granted access.
     granted: Vec<Name>,
+    /// The limits on concurrent requests and memory, which all requests of this user share.
     pub(crate) quota: Arc<Quota>,
     /// The virtual hosts to cover, if this node supplies one part of a cluster-wide response.
     pub(crate) scope: Option<Arc<[Arc<ShardDriver>]>>,
     /// The client's address, also if another node has forwarded the request.
     pub(crate) address: Option<SocketAddr>,
-    /// Set for a client of the socket in the data directory.
+    /// The operating system user of a client of the control socket.
     pub(crate) system_user: Option<Arc<SystemUser>>,
 }
 
@@ -176,6 +181,8 @@ impl Caller {
             Some(Peer::Tcp(peer)) => peer.ip(),
             Some(Peer::Owner) | None => IpAddr::V4(Ipv4Addr::LOCALHOST),
         };
+        // Some users may log in only from the loopback address. A request that merely passes
+        // through a local browser or proxy must not qualify, so it gets a non-local address.
         let is_from_elsewhere = browser::is_from_elsewhere(&parts.headers)
             || parts.extensions.get::<FromAnyOrigin>().is_some();
         let is_untrusted_loopback = peer.to_canonical().is_loopback() && is_from_elsewhere;
@@ -207,6 +214,8 @@ impl Caller {
         Err(refused.into())
     }
 
+    /// Creates the caller for an identity that may use the API. An external backend is asked about
+    /// every virtual host now, so that later access checks need not wait.
     async fn of(node: &Node, identity: Identity) -> Result<Self, ApiError> {
         allowed(identity.tags.has(Tag::Management), "Not management user")?;
         let mut granted = Vec::new();
@@ -263,6 +272,7 @@ impl Caller {
     pub(crate) async fn renewed(&self, parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
         let node = &admin.node;
         let token = credentials(&parts.headers, "bearer");
+        // A session is looked up again, because it may have expired or been logged out.
         if token.is_some_and(|token| token.starts_with(sessions::PREFIX)) {
             return Self::of_request(parts, admin).await;
         }
@@ -280,6 +290,7 @@ impl Caller {
         Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await
     }
 
+    /// Authenticates a request by its socket, its bearer token or its basic credentials.
     async fn of_request(parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
         let node = &admin.node;
         if let Some(Peer::Owner) = parts.extensions.get() {
@@ -287,6 +298,8 @@ impl Caller {
         }
         if let Some(token) = credentials(&parts.headers, "bearer") {
             if !token.starts_with(sessions::PREFIX) {
+                // Any other bearer token is an access token, which is passed with an empty user
+                // name.
                 return Self::log_in(node, parts, b"", Secret::new(token)).await;
             }
             return match delegate::session_elsewhere(node, token).await? {
@@ -320,8 +333,10 @@ impl FromRequestParts<Admin> for Caller {
             user.get_or_init(|| caller.name());
         }
         if let Some(permit) = parts.extensions.get::<RequestPermit>() {
+            // An authenticated connection is no longer closed to make room for new ones.
             permit.slot.keep();
             permit.acquire(&caller.quota, &parts.method).await;
+            // The login may have been revoked while the request waited for its permit.
             caller.revalidate(&admin.node)?;
         }
         // `read_body` and later extractors reuse the caller.

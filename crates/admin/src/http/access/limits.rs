@@ -1,4 +1,7 @@
-//! `/api/vhost-limits` and `/api/user-limits`.
+//! `/api/vhost-limits` and `/api/user-limits`: lists, sets and clears limits.
+//!
+//! The function `change` applies a closure to a draft of the catalog, which stores users,
+//! permissions, virtual hosts and parameters, and then commits the draft.
 
 use std::collections::BTreeMap;
 
@@ -58,6 +61,7 @@ pub(crate) async fn show_of_vhost(
     query.list(vhost_limits(&node, &[Name::cut(vhost.as_bytes())]))
 }
 
+/// Returns the limits of the named virtual hosts, and omits those that have none.
 fn vhost_limits(node: &Node, names: &[Name]) -> Vec<Value> {
     let catalog = node.catalog.read();
     names
@@ -155,6 +159,7 @@ pub(crate) async fn show_of_user(
     })
 }
 
+/// Returns the limits of a user as JSON, or `None` if the user has none.
 fn user_limits(directory: Directory<'_>, user: &[u8]) -> Option<Value> {
     let limits = directory.catalog.user_limits.get([user])?;
     Some(json!(UserLimits {
@@ -180,7 +185,8 @@ pub(crate) async fn put_of_user(
         let result = draft.change_user_limits(&user, |limits| {
             limits.0.insert(name, body.value);
         });
-        // An unknown user is 400 here, as in RabbitMQ.
+        // Converting the error to text makes an unknown user a 400 instead of a 404, as in
+        // RabbitMQ.
         result.map_err(|error| error.to_string().into())
     })
     .await?;

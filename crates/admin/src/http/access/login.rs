@@ -74,6 +74,8 @@ pub(crate) async fn log_in(State(admin): State<Admin>, request: Request) -> Repl
     ok(&open_session(&admin, &caller)?)
 }
 
+/// Creates a session for the caller. It ends after `http_session_seconds`, or earlier if the
+/// caller's credentials expire.
 pub(crate) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSession, ApiError> {
     let Admin { node, sessions, .. } = admin;
     let now_ms = node.clock.now_ms();
@@ -81,6 +83,7 @@ pub(crate) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSessio
     let lifetime_ms = credentials_expire_ms
         .saturating_sub(now_ms)
         .min(node.settings.http_session_seconds * 1000);
+    // In a cluster, the token names this node, so that other nodes know where to verify it.
     let issuer = node.cluster.as_ref().map(Cluster::me);
     let token = sessions
         .open(caller.identity.clone(), issuer, now_ms, lifetime_ms)
@@ -100,6 +103,7 @@ pub(crate) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSessio
 pub(crate) async fn log_out(State(admin): State<Admin>, headers: HeaderMap) -> Reply {
     if let Some(token) = credentials(&headers, "bearer") {
         admin.sessions.close(token);
+        // The session may have been opened on another node of the cluster.
         crate::http::cluster::delegate::log_out(&admin.node, token).await?;
     }
     no_content()
@@ -134,6 +138,7 @@ fn user(caller: &Caller) -> CurrentUser {
     CurrentUser {
         name: caller.name(),
         tags: caller.identity.tags.names().to_vec(),
+        // Only an account in the broker's own user database has a stamp.
         is_internal_user: caller.identity.stamp.is_some(),
     }
 }

@@ -34,7 +34,8 @@ pub(crate) struct SignOnOptions {
 struct SignOn {
     resource_server: String,
     label: Option<String>,
-    /// Where the browser goes instead of beginning a login at `/api/login/oauth2`.
+    /// The URL of an external portal that starts the login. If it is set, the browser goes there
+    /// instead of to `/api/login/oauth2`.
     portal_url: Option<String>,
 }
 
@@ -64,7 +65,7 @@ struct Authorization {
     url: String,
     /// The value of `state` that the browser must return with.
     state: String,
-    /// To be sent with the code.
+    /// The PKCE verifier, which the client must send together with the authorization code.
     code_verifier: String,
 }
 
@@ -128,7 +129,8 @@ impl OAuth2Login {
 struct OAuth2Session {
     #[serde(flatten)]
     session: LoginSession,
-    /// Obtains the next session, if the authorization server issued one.
+    /// The token with which the client obtains its next session, if the authorization server issued
+    /// one.
     refresh_token: Option<String>,
     /// Where a browser logs out at the authorization server, if that is configured.
     logout_url: Option<String>,
@@ -141,6 +143,7 @@ struct OAuth2Session {
     responses((status = 200, body = OAuth2Session))))]
 pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Reply {
     let (parts, body) = request.into_parts();
+    // The client is not authenticated yet, so the small body is charged to no user's memory.
     let body = crate::http::request::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
     let login: OAuth2Login = crate::http::request::body::parse(&body)?;
     let server = server(&admin.node, login.resource_server())?;
@@ -174,6 +177,7 @@ pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Repl
     })?;
 
     let logout_url = server.logout_url(&tokens);
+    // An empty user name means that the password is an access token.
     let caller = Caller::log_in(&admin.node, &parts, b"", Secret::new(tokens.access_token)).await?;
     ok(&OAuth2Session {
         session: open_session(&admin, &caller)?,
@@ -182,14 +186,15 @@ pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Repl
     })
 }
 
-/// RabbitMQ's redirect URI, which passes the authorization server's response on to the console.
+/// Serves the redirect URI that RabbitMQ uses, and passes the authorization server's response on to
+/// the console.
 pub(crate) async fn callback(uri: Uri) -> Reply {
     let console = format!("../../?{}", uri.query().unwrap_or_default());
     Ok(Redirect::to(&console).into_response())
 }
 
-/// Takes an access token from a portal's form, and passes a session on to the console. The fragment
-/// that carries it is sent to no server.
+/// Logs in with the access token that an external portal has posted, and redirects to the console.
+/// The session is passed in the URL's fragment, which browsers send to no server.
 pub(crate) async fn log_in_from_portal(State(admin): State<Admin>, request: Request) -> Reply {
     if !admin
         .node
@@ -241,6 +246,7 @@ pub(crate) async fn add_signing_key(
     no_content()
 }
 
+/// Returns the authorization server for a resource server ID, or the first one if `id` is `None`.
 fn server<'n>(node: &'n Node, id: Option<&str>) -> Result<&'n AuthorizationServer, ApiError> {
     menzil_node::auth::login::authorization_servers(node)
         .iter()
@@ -250,7 +256,8 @@ fn server<'n>(node: &'n Node, id: Option<&str>) -> Result<&'n AuthorizationServe
         })
 }
 
-/// Returns the redirect URI for the console at that address.
+/// Returns the redirect URI for the console at the URL `console`. With `rabbitmq_callback`, it has
+/// the path that RabbitMQ uses, so an existing registration stays valid.
 fn callback_uri(server: &AuthorizationServer, console: &str) -> String {
     if server.settings.rabbitmq_callback == Some(true) && console.ends_with('/') {
         return format!("{console}js/oidc-oauth/login-callback.html");

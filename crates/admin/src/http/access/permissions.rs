@@ -1,4 +1,8 @@
-//! `/api/permissions` and `/api/topic-permissions`.
+//! `/api/permissions` and `/api/topic-permissions`: lists, sets and revokes permissions.
+//!
+//! The function `change` applies a closure to a draft of the catalog, which stores users,
+//! permissions, virtual hosts and parameters, and then commits the draft. The function `removed`
+//! fails with 404 if there was nothing to remove.
 
 use menzil_node::metadata::catalog::{Expression, Permission, TopicPermission};
 use menzil_node::metadata::changes::ChangeError;
@@ -190,7 +194,8 @@ pub(crate) async fn put_topic(
     Path((vhost, user)): Path<(String, String)>,
     Body(body): Body<TopicPermissionBody>,
 ) -> Reply {
-    // With a mistyped name, the intended exchange would stay open to all routing keys.
+    // An unknown exchange is refused. If a mistyped name were accepted, the intended exchange would
+    // stay open to all routing keys.
     let shard = node.shards.get(vhost.as_bytes());
     if shard.is_some_and(|shard| {
         shard.inspect(|shard| {
@@ -287,12 +292,14 @@ pub(crate) async fn show_topic(
 
 #[derive(Clone, Copy)]
 enum Kind {
+    /// The configure, write and read permissions on queues and exchanges.
     Resources,
+    /// The permissions on the routing keys of topic exchanges.
     Topics,
 }
 
-/// Returns the permissions of one kind, optionally limited to a virtual host or a user. Fails with
-/// 404 if either does not exist.
+/// Returns the permissions of one kind for a virtual host and a user, where `None` matches all.
+/// Fails with 404 if the virtual host or the user does not exist.
 async fn find(
     node: Arc<Node>,
     caller: &Caller,

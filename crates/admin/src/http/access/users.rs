@@ -1,4 +1,9 @@
 //! `/api/users`: lists, creates, updates and deletes users.
+//!
+//! The function `change` applies a closure to a draft of the catalog, which stores users,
+//! permissions, virtual hosts and parameters, and then commits the draft. The directory is a
+//! read-only view of all accounts. The owner is a caller on the control socket in the data
+//! directory.
 
 use axum::http::HeaderMap;
 use axum::http::header::IF_NONE_MATCH;
@@ -109,6 +114,7 @@ pub(crate) async fn put(
             return Err(ChangeError::UserExists(user));
         }
         check_unprotected(draft, &user, is_owner)?;
+        // `PUT` replaces the user, so it keeps no earlier password or tags.
         body.apply(draft, &user, StoredPassword::None, Vec::new())
     });
     created(is_new.await?)

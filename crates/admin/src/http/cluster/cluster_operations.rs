@@ -11,8 +11,9 @@ use menzil_node::cluster::state::Cluster;
 use crate::cluster_status::vhost_status;
 use crate::http::prelude::*;
 
-/// The pause between the steps of a rebalance in the background, and their number.
+/// The pause between the steps of a rebalance that runs in the background.
 const STEP_PAUSE: Duration = Duration::from_secs(1);
+/// The number of steps after which a rebalance in the background gives up.
 const STEPS_MAX: usize = 3600;
 /// How long a recovery waits for the virtual host's election.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -88,7 +89,7 @@ pub(crate) async fn recover_vhost(
     let is_accepted = body.accept_data_loss.unwrap_or_default();
     if is_accepted {
         recovery::execute(&node, cluster, &caller.identity.name, &plan).await?;
-        // The election continues if it takes longer.
+        // A timeout is ignored, because the recovery is done and the election continues.
         let _ = cluster
             .wait_for(ELECTION_TIMEOUT, || cluster.leader_of(vhost.as_bytes()))
             .await;
@@ -169,6 +170,7 @@ fn progress(step: Step) -> Reply {
 /// Rebalances a cluster in the background. Has no effect on a single node.
 #[cfg_attr(test, utoipa::path(post, path = "/api/rebalance/queues", tag = "node"))]
 pub(crate) async fn rebalance_queues(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    // This lock allows only one background task. A further request takes just one step.
     static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let user = caller.identity.name.clone();
     if let Step::Waiting(_) = step(Arc::clone(&node), user.clone()).await?
@@ -177,6 +179,7 @@ pub(crate) async fn rebalance_queues(State(node): State<Arc<Node>>, caller: Call
         tokio::spawn(async move {
             let _running = running;
             for _ in 0..STEPS_MAX {
+                // The sleep returns false if the node is shutting down.
                 if !node.sleep(STEP_PAUSE).await {
                     break;
                 }
@@ -238,6 +241,7 @@ pub(crate) async fn transfer_leader(
     .await
 }
 
+/// Takes one step of a rebalance on behalf of `user`. A single node is always balanced.
 async fn step(node: Arc<Node>, user: menzil_model::Name) -> Result<Step, ApiError> {
     blocking(move || match &node.cluster {
         Some(cluster) => Ok(rebalance::step(&node, cluster, &user)?),

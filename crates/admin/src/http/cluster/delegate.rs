@@ -1,4 +1,7 @@
-//! A caller that another node of the cluster has authenticated.
+//! Passes an authenticated caller from one node of a cluster to another.
+//!
+//! A delegate is the serialized form of the caller. A loan keeps the caller's identity on the
+//! sending node under a random key, so that the receiver can ask about its permissions.
 //!
 //! The permissions of the cluster's own users are in every node's catalog. Those of a backend's
 //! users are known only where the login happened, so other nodes ask that node. A session likewise
@@ -34,9 +37,11 @@ const SUBJECT_TOPIC: u8 = 3;
 pub(crate) struct Delegate {
     name: Vec<u8>,
     tags: Vec<String>,
-    /// A duration, because the nodes' clocks may differ.
+    /// The time until the login expires. It is a duration, because the nodes' clocks may differ.
     expires_in_ms: Option<u64>,
+    /// Whether the user has an account in the broker's own user database.
     has_account: bool,
+    /// Whether the caller uses the control socket, and so has every permission.
     is_owner: bool,
     /// For a user of an external backend, the key under which the sender answers permission checks,
     /// and the virtual hosts that the user may access.
@@ -78,7 +83,7 @@ impl Delegate {
 
     fn of(node: &Node, caller: &Caller, key: &str) -> Self {
         let identity = &caller.identity;
-        // Only the catalog's authority has tags of its own.
+        // An authority answers permission checks. Only that of an internal user reports tags.
         let is_external = !identity.is_owner && identity.authority.tags().is_none();
         let vhosts = |is_wanted: &dyn Fn(&[u8]) -> bool| -> Vec<Vec<u8>> {
             if !is_external {
@@ -120,12 +125,14 @@ impl Delegate {
             caller.system_user = self.system_user.map(Arc::new);
             return Ok(caller);
         }
+        // Start from the user's identity as it is known without a login.
         let mut identity = access::absent(&node.users, &Name::cut(&self.name));
         identity.tags = self.tags.into_iter().collect();
         identity.expires_at_ms = self
             .expires_in_ms
             .map(|ms| node.clock.now_ms().saturating_add(ms));
         if self.has_account {
+            // The stamp identifies the account's current credentials, so that a change is noticed.
             identity.stamp = Some(
                 node.users
                     .stamp(&self.name)
@@ -149,6 +156,7 @@ impl Delegate {
     }
 }
 
+/// A request to the node on which a user logged in.
 #[derive(Deserialize, Serialize)]
 enum Question {
     /// Looks up a session token. The answer is a [`Delegate`], or null.
@@ -185,6 +193,7 @@ pub(crate) async fn log_out(node: &Node, token: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Returns the node that issued a session token, if that is another member of the cluster.
 fn other_issuer<'a>(node: &'a Node, token: &str) -> Option<(&'a Cluster, NodeId)> {
     let cluster = node.cluster.as_ref()?;
     let issuer = issuer(token)?;
@@ -202,12 +211,12 @@ async fn ask_issuer(
     if !cluster.view().alive.contains(&issuer) {
         return Err(ApiError::login_refused());
     }
-    let _turn = SESSION_CALLS.acquire().await;
+    let _permit = SESSION_CALLS.acquire().await;
     let answer = Box::pin(cluster.peers.call(issuer, SERVICE, question)).await;
     answer.map_err(|_| ApiError::unavailable("the node that opened this session does not answer"))
 }
 
-/// Answers other nodes.
+/// Registers the service that answers the [`Question`]s of other nodes.
 pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
     let admin = admin.clone();
     cluster.peers.answer(SERVICE, move |_, question: Question| {
@@ -216,6 +225,7 @@ pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
     });
 }
 
+/// Answers a question. Returns `None` for a logout, and if the answer cannot be determined.
 async fn answer(admin: &Admin, question: Question) -> Option<Value> {
     match question {
         Question::Session(token) => {
@@ -254,7 +264,7 @@ async fn answer(admin: &Admin, question: Question) -> Option<Value> {
     }
 }
 
-/// Asks the node on which the user logged in.
+/// Checks the permissions of a backend's user by asking the node on which the user logged in.
 struct RemoteAuthority {
     peers: Arc<menzil_peers::Peers>,
     from: NodeId,
@@ -268,6 +278,7 @@ impl Authority for RemoteAuthority {
     }
 
     fn answer(&self, _: PermissionCheck<'_>) -> Option<bool> {
+        // No answer is available without a call, so the caller must use `look_up`.
         None
     }
 

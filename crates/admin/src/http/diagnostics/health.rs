@@ -1,5 +1,7 @@
 //! `/api/health/checks`: each check returns 200 or 503. As in RabbitMQ, the checks used by probes
 //! need no authentication.
+//!
+//! The catalog is the store of users, permissions, virtual hosts and parameters.
 
 pub(crate) mod backup;
 pub(crate) mod cluster;
@@ -16,6 +18,7 @@ use crate::http::schemas::HealthCheck;
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/alarms", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_alarms(State(admin): State<Admin>) -> Reply {
+    // The survey collects a status report from each of the other nodes.
     let others = admin.survey.current(&admin.node).await;
     alarms(
         &admin.node,
@@ -35,6 +38,7 @@ pub(crate) async fn check_local_alarms(State(node): State<Arc<Node>>) -> Reply {
     )
 }
 
+/// Fails with `reason` if this node or one of the nodes in `others` has an active alarm.
 fn alarms(node: &Node, others: &Reports, reason: &str) -> Reply {
     let local = Arc::new(Report::of(node));
     let mut alarms = Vec::new();
@@ -155,7 +159,7 @@ pub(crate) async fn check_cluster_size(State(node): State<Arc<Node>>) -> Reply {
     failed(&json!({"status": "failed", "reason": reason, "online": members, "target": target}))
 }
 
-/// RabbitMQ's oldest check, which passes whenever the node answers.
+/// Implements RabbitMQ's oldest health check, which passes whenever the node answers.
 pub(crate) async fn check_answers() -> Reply {
     passed()
 }
@@ -196,6 +200,7 @@ pub(crate) async fn check_readiness(State(admin): State<Admin>) -> Reply {
     }
 }
 
+/// Returns a failure response if the node is drained or shutting down, and otherwise `None`.
 fn out_of_service(node: &Node) -> Option<Reply> {
     let is_out = node.maintenance.is_draining() || *node.stopping.borrow();
     is_out.then(|| {
@@ -203,6 +208,7 @@ fn out_of_service(node: &Node) -> Option<Reply> {
     })
 }
 
+/// Returns a failure response if the node has no quorum or lacks the current catalog.
 fn cluster_unavailable(node: &Node) -> Option<Reply> {
     let reason = availability(node, node.cluster.as_ref()?)
         .err()?
@@ -210,6 +216,7 @@ fn cluster_unavailable(node: &Node) -> Option<Reply> {
     Some(failed(&json!({"status": "failed", "reason": reason})))
 }
 
+/// Returns a failure response if the node can accept no more connections.
 fn at_connection_limit(node: &Node) -> Option<Reply> {
     let count = node.connections.lock().len();
     if count < node.settings.connections_max {

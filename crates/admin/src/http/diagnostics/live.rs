@@ -1,5 +1,8 @@
 //! `/api/live`: repeats `GET` requests for a client and sends the responses that changed.
 //!
+//! Each repeated request is called a watch, and the response that carries the results of a client's
+//! watches is a live stream.
+//!
 //! Every repetition goes through the router with the caller's current rights, so a stream shows
 //! exactly what separate requests would.
 
@@ -69,7 +72,7 @@ pub(crate) async fn live(
         .remove::<crate::http::transport::quota::RequestPermit>();
     let uris = query
         .all("watch")
-        .map(watchable)
+        .map(parse_watch)
         .collect::<Result<Vec<_>, _>>()?;
     if !(1..=WATCHES_MAX).contains(&uris.len()) {
         return Err(ApiError::bad_request(format_args!(
@@ -119,7 +122,8 @@ pub(crate) async fn live(
     Ok(response)
 }
 
-fn watchable(path: &str) -> Result<Uri, ApiError> {
+/// Parses the path of a watch. Fails if its route must not be repeated.
+fn parse_watch(path: &str) -> Result<Uri, ApiError> {
     if let Some(rest) = path.strip_prefix("/api/")
         && !UNWATCHABLE.iter().any(|prefix| rest.starts_with(prefix))
         && let Ok(uri) = path.parse()
@@ -137,9 +141,11 @@ fn only_reads(uri: &Uri) -> bool {
     Route::find(&Method::GET, uri.path()).is_none_or(|route| matches!(route.effect, Effect::Reads))
 }
 
+/// The state of the task that serves one live stream.
 struct Stream {
     admin: Admin,
     router: Router,
+    /// The head of the original request, whose credentials are checked again every second.
     parts: Parts,
     caller: Caller,
     watches: Vec<Watch>,
@@ -148,6 +154,8 @@ struct Stream {
 
 struct Watch {
     uri: Uri,
+    /// The watch's share of the processor time for all streams, which sets how often it is
+    /// repeated.
     share: Share,
     checked_at: Option<Instant>,
     /// The hash of the last answer that was sent.
@@ -162,7 +170,8 @@ struct Answer {
 }
 
 impl Stream {
-    /// Runs until the client goes away or its login ends.
+    /// Repeats the watches until the client disconnects or its login ends. It always returns
+    /// `None`; the `Option` only allows the use of `?`.
     async fn run(mut self) -> Option<()> {
         let watched = Watched {
             snapshots: Arc::clone(&self.admin.snapshots),
@@ -182,7 +191,8 @@ impl Stream {
                 let permit = self.events.reserve().await.ok()?;
                 let answer = answer(&mut self.router, &self.caller, &watched, &watch.uri);
                 let (answer, cost) = metered(answer).await;
-                // The first response cannot use shared copies, so its cost says little.
+                // The first request cannot reuse the snapshots of queues that streams share, so its
+                // cost is not typical and is not recorded.
                 if watch.checked_at.is_some() {
                     watch.share.record(cost + UNMEASURED_COST);
                 }
@@ -195,13 +205,14 @@ impl Stream {
                 }
             }
             sleep(INTERVAL_MIN).await;
-            // Only a failed write shows that a client has gone.
+            // Send an empty comment, because only a failed write shows that a client has gone.
             self.events.send(b":\n\n".to_vec()).await.ok()?;
             self.caller = self.caller.renewed(&self.parts, &self.admin).await.ok()?;
         }
     }
 }
 
+/// Runs one watch through the router. A response that is too large or is not JSON becomes a 400.
 async fn answer(router: &mut Router, caller: &Caller, watched: &Watched, uri: &Uri) -> Answer {
     let mut request = Request::new(axum::body::Body::empty());
     uri.clone_into(request.uri_mut());
@@ -243,7 +254,7 @@ fn event(watch: usize, answer: &Answer) -> Vec<u8> {
     [head.as_bytes(), &answer.body, b"}\n\n"].concat()
 }
 
-/// An estimate for routing a request and waking threads.
+/// The estimated processor time for routing a request and waking threads, which is not measured.
 const UNMEASURED_COST: Duration = Duration::from_micros(100);
 const WATCHES_MAX: usize = 16;
 const BODY_BYTES_MAX: usize = 1 << 20;

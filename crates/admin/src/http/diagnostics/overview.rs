@@ -1,4 +1,6 @@
-//! `/api/overview`. The Erlang versions, which typed clients require, are empty.
+//! `/api/overview`, and the routes for the version, the aliveness test and resetting statistics.
+//!
+//! The overview has empty Erlang versions, because typed clients of RabbitMQ require those fields.
 
 use menzil_base::host::{self, RABBITMQ_VERSION};
 use menzil_core::Shard;
@@ -22,6 +24,7 @@ pub(crate) async fn overview(State(admin): State<Admin>, mut request: ReadReques
     if let Some(vhost) = request.query.text("vhost") {
         request.shards = vec![request.caller.visible_shard(&request.node, vhost)?];
     }
+    // The survey has the recent status reports of the other nodes, which list their listeners.
     let others = admin.survey.recent(&admin.node).await;
     request
         .answer(move |request, rates| request.query.object(overview_of(request, rates, &others)))
@@ -30,6 +33,7 @@ pub(crate) async fn overview(State(admin): State<Admin>, mut request: ReadReques
 
 fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Value {
     let node = &request.node;
+    // A reading is the current value of all counters of one virtual host.
     let mut readings = Vec::new();
     let mut queues = 0;
     let mut exchanges = 0;
@@ -51,6 +55,7 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
         consumers += objects.consumers;
     }
 
+    // Churn is the creation and deletion of objects. The node counts some of it itself.
     let mut churn = rates.sum(&readings, Group::Churn);
     churn.extend(rates.sum(&[Reading::of_node(node)], Group::Churn));
     let settings = &node.settings;
@@ -87,6 +92,7 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
     object
 }
 
+/// Returns the fields that describe the product, such as its name, version and exchange types.
 pub(crate) fn product(node: &Node) -> Value {
     let kinds = ExchangeKind::ALL.map(|kind| json!({ "name": kind.name(), "enabled": true }));
     let settings = &node.settings;
@@ -130,6 +136,7 @@ pub(crate) async fn version() -> Reply {
 #[cfg_attr(test, utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node",
     responses((status = 200, body = schemas::HealthCheck))))]
 pub(crate) async fn aliveness(change: Change) -> Reply {
+    // No work is needed, because `execute` itself opens a channel and waits for a commit.
     change.execute(|_| async { Ok(()) }).await?;
     ok(&json!({ "status": "ok" }))
 }

@@ -1,7 +1,11 @@
 //! `/api/topology/{vhost}`: a graph of exchanges, queues, collections and links that is small enough to draw.
 //!
-//! `graph` and `neighbours` copy the objects, `fold` turns similar queues into groups and chooses the nodes to
-//! show, and this module describes those.
+//! The modules `graph` and `neighbours` copy each object to a vertex, and each route between two
+//! objects to a `Link`. The module `fold` combines the vertices into units, each of which is one
+//! vertex or a group of similar queues. This module converts the chosen units to the nodes of the
+//! response, and combines the routes between them into edges.
+//!
+//! In the response, a link is a shovel, a federation link or an MQTT bridge.
 
 mod fold;
 mod graph;
@@ -26,7 +30,7 @@ const KEYS_MAX: usize = 5;
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopologyMap {
-    /// At most 60. Built-in exchanges that are not in use are not among them.
+    /// The nodes of the graph, at most 60. Unused built-in exchanges are left out.
     nodes: Vec<TopologyNode>,
     edges: Vec<TopologyEdge>,
     /// Exchanges that are left out, by the limit or by `focus`.
@@ -67,7 +71,8 @@ struct TopologyNode {
     link: Option<LinkSummary>,
     /// The number of queues. The following figures are their sums.
     queues: usize,
-    /// For a collection, its backlog. For a link, its lag, or 0 if that is unknown.
+    /// The number of messages in the queues. For a collection it is the backlog, and for a link the
+    /// lag, or 0 if that is unknown.
     messages: u64,
     consumers: u64,
     /// Messages per second that clients publish to the exchange, or that enter the queues.
@@ -78,14 +83,14 @@ struct TopologyNode {
     rate_unroutable: f64,
 }
 
-/// All links of one kind between two nodes.
+/// All routes of one kind between two nodes.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopologyEdge {
     source: String,
     destination: String,
     kind: LinkKind,
-    /// The number of bindings or other links.
+    /// The number of bindings or other routes that the edge stands for.
     count: usize,
     /// At most 5 distinct binding keys, or the dead-letter routing key.
     keys: Vec<String>,
@@ -108,6 +113,7 @@ pub(crate) async fn show(State(admin): State<Admin>, request: ReadRequest) -> Re
             let shard = request.shard()?;
             let mut graph = Graph::of(shard, &request.history, rates.now_ms(shard));
             let node = &request.node;
+            // The surroundings are the collections and links that the caller may see.
             with_surroundings(
                 node,
                 &request.caller,
@@ -153,7 +159,7 @@ fn focus_of(graph: &Graph<'_>, id: &str) -> Result<Focus, ApiError> {
     })
 }
 
-/// Combines the links between the shown nodes into edges. `nodes` is keyed by unit index.
+/// Combines the routes between the shown nodes into edges. `nodes` is keyed by unit index.
 fn edges_between(
     graph: &Graph<'_>,
     folded: &Folded,
@@ -168,6 +174,8 @@ fn edges_between(
         };
         let edge = edges.entry((from, to, link.kind)).or_insert_with(|| {
             let inputs = folded.units.get(to).map_or(0, |unit| unit.inputs);
+            // An edge has the rate of its destination only if nothing else can feed that
+            // destination.
             let has_rate = destination.queues > 0
                 && inputs == 1
                 && (link.kind == LinkKind::Default || !graph.is_default_busy);
@@ -233,6 +241,7 @@ impl TopologyEdge {
     }
 }
 
+/// Describes a unit as a node. A group takes its ID from the member whose name sorts first.
 fn node(graph: &Graph<'_>, unit: &Unit) -> Option<TopologyNode> {
     let members = || unit.members().filter_map(|index| graph.vertices.get(index));
     let first: &Vertex = members().min_by_key(|vertex| &vertex.name)?;

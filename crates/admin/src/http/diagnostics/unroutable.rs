@@ -1,4 +1,8 @@
 //! `/api/unroutable`: the exchanges with unroutable messages, and the keys and samples of each.
+//!
+//! A capture keeps the unroutable messages of an exchange in a queue, through an alternate
+//! exchange. `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that
+//! a request covers.
 
 mod keys;
 mod samples;
@@ -26,7 +30,7 @@ use crate::http::request::read_request::{ReadRequest, text};
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct UnroutableSummary {
     vhost: String,
-    /// The exchange.
+    /// The name of the exchange.
     name: String,
     /// Messages that were discarded.
     dropped: u64,
@@ -38,7 +42,8 @@ struct UnroutableSummary {
     dropped_rate: f64,
     returned_rate: f64,
     captured_rate: f64,
-    /// Milliseconds since 1970; null if there was no such message.
+    /// The time of the first unroutable message in milliseconds since 1970, or null if there was
+    /// none.
     first_at: Option<u64>,
     last_at: Option<u64>,
     /// The most frequent routing key.
@@ -141,7 +146,8 @@ fn summaries(request: &ReadRequest, shard: &ShardDriver, now_ms: u64) -> Vec<Unr
         .iter()
         .map(|entry| summary(shard, &entry.exchange, Some(entry)))
         .collect();
-    // Captures outlast a restart, and the counts do not.
+    // A capture survives a restart, but the counters do not. Add the exchanges that have a capture
+    // and no counters yet.
     let (captures, mut others): (Set<Name>, Set<Name>) = views::exchanges(shard)
         .map(|exchange| exchange.definition.name)
         .partition(|name| name.as_bytes().starts_with(CAPTURE_PREFIX.as_bytes()));
@@ -182,7 +188,7 @@ fn summary(
     }
 }
 
-/// Messages per second, from a count of [`UnroutableExchange::recent`].
+/// Converts a count of [`UnroutableExchange::recent`] to messages per second.
 #[expect(clippy::cast_precision_loss, reason = "counts stay far below 2^53")]
 pub(crate) fn rate(recent: u64) -> f64 {
     (recent * 1000) as f64 / UNROUTABLE_WINDOW_MS as f64

@@ -1,5 +1,9 @@
 //! `/api/collections`: lists and deletes collections of documents, and manages their indexes.
 //!
+//! A collection holds messages as JSON documents, in a database that is called the sink. Ingest
+//! rules select those messages, which wait in the collection's backlog until the sink has stored
+//! them.
+//!
 //! Invariant: a permission is checked before the existence of a collection, so that an error
 //! reveals no name.
 
@@ -30,7 +34,7 @@ struct Collection {
     name: String,
     /// The number of documents; null if the sink is unavailable.
     count: Option<u64>,
-    /// Their size as JSON; null if the sink is unavailable.
+    /// The size of the documents as JSON; null if the sink is unavailable.
     bytes: Option<u64>,
     /// The paths that have an index.
     indexes: Vec<String>,
@@ -42,9 +46,10 @@ struct Collection {
     dropped: u64,
     /// Payloads that could not be read as JSON. Like `refused`, it starts at 0 with the process.
     not_json: u64,
-    /// Documents that are stored under their arrival time, because the device's was not usable.
+    /// Documents that are stored under their arrival time, because the time that the device
+    /// reported was not usable.
     bad_times: u64,
-    /// Readings that belong to no series, because of a limit.
+    /// Numeric values that were added to no time series, because of a limit.
     series_skipped: u64,
     /// The sink's error; null while it works.
     error: Option<String>,
@@ -60,11 +65,12 @@ pub(crate) async fn list(
     query: Query,
     watched: Option<Extension<Watched>>,
 ) -> Reply {
-    // A wait would delay the other watches of a live stream.
+    // Wait for the backlogs of all collections, and ignore a timeout. A request from `/api/live`
+    // does not wait, because that would delay the other requests of its event stream.
     if watched.is_none() {
         let _lag = collections.catch_up_readable(|_| true).await;
     }
-    blocking(move || query.list(readable(&collections)?)).await
+    blocking(move || query.list(list_readable(&collections)?)).await
 }
 
 /// Deletes a collection with its documents and indexes.
@@ -80,6 +86,7 @@ pub(crate) async fn delete(
 ) -> Reply {
     let name = collections.permitted(&name, Right::Configure).await?;
     blocking(move || {
+        // This fails with 404 unless a collection has exactly this name.
         collections.sink_of(&name)?;
         collections
             .ingest
@@ -168,13 +175,16 @@ pub(crate) async fn delete_index(
 
 /// Returns the readable collections of the sink and of the rules, ordered by name. Blocks the
 /// thread.
-fn readable(collections: &Collections) -> Result<Vec<Value>, ApiError> {
+fn list_readable(collections: &Collections) -> Result<Vec<Value>, ApiError> {
     let stored = collections.sink().and_then(|sink| sink.collections());
     let failure = stored.as_ref().err().cloned();
     let mut by_name = BTreeMap::<CollectionName, Collection>::new();
+    // Flaws are the counters of messages that could not be stored as their rule intends.
     let mut flaws = collections.ingest.flaws(&collections.change.shard);
     for backlog in collections.ingest.backlogs(&collections.change.shard) {
         let flaws = flaws.remove(&backlog.collection).unwrap_or_default();
+        // A collection that the sink does not list is empty. If the sink is down, its size is
+        // unknown.
         let default_size = failure.is_none().then_some(0);
         let collection = Collection {
             count: default_size,

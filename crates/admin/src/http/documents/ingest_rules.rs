@@ -1,4 +1,8 @@
-//! `/api/ingest-rules`: which messages are stored in which collections.
+//! `/api/ingest-rules`: manages the rules that say which messages are stored in which collections.
+//!
+//! A collection holds messages as JSON documents, in a database that is called the sink. The
+//! function `change` applies a closure to a draft of the catalog, which stores users, permissions,
+//! virtual hosts and parameters, and then commits the draft.
 
 use menzil_base::config::IngestRule;
 use menzil_core::{Right, Subject};
@@ -52,6 +56,8 @@ pub(crate) async fn show(
     query.object(rule.ok_or_else(ApiError::not_found)?)
 }
 
+/// Returns the rules of a virtual host as JSON. Each says whether the settings define it and, if it
+/// is suspended, why.
 fn find(node: &Node, shard: &ShardDriver) -> Vec<Value> {
     let configured = ingest_rules::configured(&node.settings, &shard.name);
     let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
@@ -105,11 +111,13 @@ pub(crate) async fn put(
 
     let checked_rule = rule.clone();
     let vhost_name = request.shard.name.clone();
+    // Check the caller's permissions for the rule, and get the name to store as its creator.
     let creator = creator(&request.node, &request.caller, move |node, owner| {
         rule_checker(node).check(owner, &vhost_name, &checked_rule)
     })
     .await?;
     check_current(&request, &name).await?;
+    // Two collections cannot have names that differ only in case.
     let collection = [rule.collection.as_str()];
     if let Some((_, reason)) = request
         .shard
@@ -152,6 +160,7 @@ async fn check_current(request: &Change, name: &str) -> Result<(), ApiError> {
     }
 }
 
+/// Requires configure permission on a rule's collection, which is checked like a queue's name.
 async fn check_collection(request: &Change, rule: &IngestRule) -> Result<(), ApiError> {
     let name = &rule.collection;
     let may_configure = request.may(Subject::Queue(name.as_bytes(), Right::Configure));

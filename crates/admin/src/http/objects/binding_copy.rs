@@ -35,9 +35,10 @@ struct CopiedBindings {
 
 /// Binds a key to every destination that another key reaches.
 ///
-/// That includes those of matching patterns, and of the direct and topic exchanges further on its path.
-/// No message is routed between two of the new bindings, so none reaches only some destinations.
-/// They have the arguments of the old ones, unless those request a replay.
+/// The destinations include those of binding patterns that match the old key, and those of the
+/// direct and topic exchanges that the key is routed through. All new bindings take effect
+/// together, so no message reaches only some destinations. They have the arguments of the old
+/// bindings, unless those request a replay.
 #[cfg_attr(test, utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/copy", tag = "bindings", request_body = BindingKeys,
     params(("dry_run" = Option<bool>, Query, description = "Only list the destinations")),
     responses((status = 200, body = CopiedBindings))))]
@@ -64,6 +65,7 @@ pub(crate) async fn copy(
         }
         let new = old.into_iter().map(|binding| BindingView {
             key: to.clone(),
+            // A copy of this argument would replay the exchange's retained messages again.
             arguments: match binding.arguments.find(b"x-replay-from") {
                 Some(_) => Table::empty(),
                 None => binding.arguments.clone(),
@@ -99,7 +101,8 @@ fn old_bindings(shard: &ShardDriver, source: &Name, key: &Name) -> Vec<BindingVi
     let selection = Bindings::From(source.clone());
     let same = views::bindings(shard, &selection).filter(|binding| binding.key == *key);
     let mut bindings: Vec<_> = same.take(BINDINGS_MAX + 1).collect();
-    // As one word, `#` would also match the narrower `*`.
+    // A key with `#` is a pattern, and is only compared literally. Routing would treat the `#` as
+    // one word, and so match bindings with the narrower `*`.
     if !key
         .as_bytes()
         .split(|byte| *byte == b'.')
@@ -116,8 +119,8 @@ fn old_bindings(shard: &ShardDriver, source: &Name, key: &Name) -> Vec<BindingVi
     bindings
 }
 
-/// Returns the collections that `from` reaches and `to` does not. Ingest rules are not bindings, so
-/// they are not copied.
+/// Returns the document collections that store messages with the key `from` but not with `to`.
+/// Their ingest rules are not bindings, so they are not copied.
 fn missed_collections(shard: &Shard, source: &Name, from: &Name, to: &Name) -> Vec<String> {
     let [mut old, new] = [from, to].map(|key| {
         let keys = RoutingKeys::one(key.as_bytes());

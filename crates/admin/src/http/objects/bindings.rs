@@ -1,4 +1,8 @@
 //! `/api/bindings`, and the bindings of one exchange or queue.
+//!
+//! A properties key is RabbitMQ's identifier for one of the bindings between a source and a
+//! destination. `ReadRequest` holds the caller, the query options and the shards (virtual hosts)
+//! that a request covers. `Short` is a name of at most 255 bytes.
 
 use std::borrow::Cow;
 
@@ -113,6 +117,7 @@ impl Listed for Item<'_> {
 /// Returns the selected bindings in order, including the implicit ones of the default exchange.
 fn sorted_bindings(shard: &ShardDriver, selection: &Bindings) -> Vec<BindingView> {
     let every_queue = || views::queues(shard).collect();
+    // Every queue is implicitly bound to the default exchange, whose name is empty.
     let implied: Vec<_> = match selection {
         Bindings::All => every_queue(),
         Bindings::From(name) if name.is_empty() => every_queue(),
@@ -136,7 +141,7 @@ fn sorted_bindings(shard: &ShardDriver, selection: &Bindings) -> Vec<BindingView
 
 /// The path parameters that identify bindings.
 #[derive(Deserialize)]
-pub(crate) struct Ends {
+pub(crate) struct BindingPath {
     source: Short,
     kind: Kind,
     destination: Short,
@@ -152,7 +157,7 @@ enum Kind {
     Exchange,
 }
 
-impl Ends {
+impl BindingPath {
     fn destination(&self) -> Object {
         match self.kind {
             Kind::Queue => Object::Queue(self.destination.name()),
@@ -172,19 +177,23 @@ impl Ends {
     fn find(&self, shard: &ShardDriver) -> Result<BindingView, ApiError> {
         let bindings = self.bindings(shard);
         let wanted = &self.properties_key;
-        let is_plain =
+        let has_unencoded_key =
             |binding: &&BindingView| binding.arguments.is_empty() && text(&binding.key) == *wanted;
         let exact = bindings
             .iter()
             .find(|binding| properties_key(binding) == *wanted);
-        found(exact.or_else(|| bindings.iter().find(is_plain)).cloned())
+        found(
+            exact
+                .or_else(|| bindings.iter().find(has_unencoded_key))
+                .cloned(),
+        )
     }
 }
 
 /// Lists the bindings from an exchange to a queue (`kind` is `q`) or an exchange (`kind` is `e`).
 #[cfg_attr(test, utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
     responses((status = 200, body = Listing<Binding>))))]
-pub(crate) async fn between(request: ReadRequest, Path(path): Path<Ends>) -> Reply {
+pub(crate) async fn between(request: ReadRequest, Path(path): Path<BindingPath>) -> Reply {
     request
         .answer(move |request, _| answer(request, |shard| path.bindings(shard)))
         .await
@@ -207,7 +216,7 @@ pub(crate) struct NewBinding {
     request_body = NewBinding, responses((status = 201, description = "Created; `Location` has the binding's path"))))]
 pub(crate) async fn bind(
     change: Change,
-    Path(path): Path<Ends>,
+    Path(path): Path<BindingPath>,
     Body(body): Body<NewBinding>,
 ) -> Reply {
     let binding = BindingView {
@@ -216,6 +225,8 @@ pub(crate) async fn bind(
         key: body.routing_key.name(),
         arguments: body.arguments.0,
     };
+    // Both values become path segments of `Location`. The properties key is itself percent-encoded,
+    // and is encoded again so that it survives the decoding of the path.
     let destination = form_encoded(path.destination.as_bytes()).replace('+', "%20");
     let key = properties_key(&binding)
         .replace('%', "%25")
@@ -233,7 +244,7 @@ pub(crate) async fn bind(
 /// Returns a binding, identified by the `properties_key` shown in binding lists.
 #[cfg_attr(test, utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}", tag = "bindings",
     responses((status = 200, body = Binding))))]
-pub(crate) async fn show(request: ReadRequest, Path(path): Path<Ends>) -> Reply {
+pub(crate) async fn show(request: ReadRequest, Path(path): Path<BindingPath>) -> Reply {
     let shard = Arc::clone(request.shard()?);
     request
         .answer(move |request, _| request.query.object(json(&shard, &path.find(&shard)?)))
@@ -249,7 +260,7 @@ pub(crate) async fn show(request: ReadRequest, Path(path): Path<Ends>) -> Reply 
         tag = "bindings"
     )
 )]
-pub(crate) async fn unbind(change: Change, Path(path): Path<Ends>) -> Reply {
+pub(crate) async fn unbind(change: Change, Path(path): Path<BindingPath>) -> Reply {
     let shard = Arc::clone(&change.shard);
     let binding = blocking(move || path.find(&shard)).await?;
     change
@@ -297,6 +308,7 @@ pub(crate) fn destination_of(binding: &BindingView) -> (&Name, &'static str) {
 }
 
 /// Returns the encoded binding key, followed by `~` and a digest of the arguments if there are any.
+/// An empty key without arguments becomes `~`, because a path segment cannot be empty.
 fn properties_key(binding: &BindingView) -> String {
     let key = form_encoded(binding.key.as_bytes());
     if binding.arguments.is_empty() {

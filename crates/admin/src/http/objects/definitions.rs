@@ -1,4 +1,5 @@
-//! Export and import of definitions.
+//! `/api/definitions`: exports and imports definitions, which are the users, virtual hosts, queues,
+//! exchanges, bindings and policies of a broker as one JSON file.
 
 use memchr::memmem;
 use tokio::sync::mpsc;
@@ -34,7 +35,7 @@ pub(crate) async fn import(
     query: Query,
     request: axum::extract::Request,
 ) -> Reply {
-    run(node, caller, None, query, request).await
+    import_body(node, caller, None, query, request).await
 }
 
 /// Exports the definitions of one virtual host.
@@ -69,10 +70,12 @@ pub(crate) async fn import_vhost(
     if !node.has_vhost(vhost.as_bytes()) {
         return Err(vhost_not_found());
     }
-    run(node, caller, Some(vhost), query, request).await
+    import_body(node, caller, Some(vhost), query, request).await
 }
 
-async fn run(
+/// Imports the request's body, or previews the import. If `vhost` is given, all objects go into
+/// that virtual host.
+async fn import_body(
     node: Arc<Node>,
     caller: Caller,
     vhost: Option<String>,
@@ -94,22 +97,24 @@ async fn run(
 
     if is_dry_run {
         return blocking(move || {
-            let file = uploaded(&bytes).unwrap_or(&bytes);
+            let file = file_in_form(&bytes).unwrap_or(&bytes);
             let preview = parse(file)
                 .and_then(|parsed| definitions::preview(&node, &caller.identity.name, parsed));
+            // `located` adds the place in the file to the error.
             ok(&preview.map_err(|error| error.located(file))?)
         })
         .await;
     }
 
     let import = move |progress: &mut dyn FnMut(u64, u64)| {
-        let file = uploaded(&bytes).unwrap_or(&bytes);
+        let file = file_in_form(&bytes).unwrap_or(&bytes);
         let actor = &caller.actor();
         parse(file)
             .and_then(|parsed| definitions::import(&node, actor, parsed, progress))
             .map_err(|error| error.located(file))
     };
     if !reports_progress {
+        // The progress callback does nothing, because the client did not ask for reports.
         blocking(move || Ok(import(&mut |_, _| ())?)).await?;
         return no_content();
     }
@@ -132,8 +137,9 @@ async fn run(
     streamed("application/x-ndjson", move |cx| lines.poll_recv(cx))
 }
 
-/// Extracts the part named `file` from a form (RFC 7578), as `curl -F file=@…` sends it.
-fn uploaded(body: &[u8]) -> Option<&[u8]> {
+/// Extracts the part named `file` from a form (RFC 7578), as `curl -F file=@…` sends it. Returns
+/// `None` if the body is not such a form.
+fn file_in_form(body: &[u8]) -> Option<&[u8]> {
     let (boundary, mut rest) = split_once(body.strip_prefix(b"--")?, b"\r\n")?;
     let delimiter = [b"\r\n--".as_slice(), boundary].concat();
     loop {

@@ -1,4 +1,8 @@
 //! `/api/exchanges`: lists, shows, declares and deletes exchanges.
+//!
+//! `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that a request
+//! covers. The extractor `Change` holds the caller and the shard, which is the state of the path's
+//! virtual host. `Short` is a name of at most 255 bytes.
 
 use std::borrow::Cow;
 
@@ -50,6 +54,7 @@ fn list_exchanges(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     request.query.list(items)
 }
 
+/// An exchange in a list, with everything that is needed to compute its JSON fields on demand.
 struct Item<'a> {
     shard: &'a ShardDriver,
     policies: &'a PoliciesView,
@@ -135,6 +140,7 @@ pub(crate) async fn declare(
         nowait: false,
         arguments: body.arguments.0,
     });
+    // Declaring an existing exchange succeeds too, so this lookup decides between 201 and 204.
     let is_new = find(&change.shard, &name).is_err();
     change.ask(request).await?;
     created(is_new)
@@ -157,6 +163,7 @@ pub(crate) async fn delete(
     change.ask(request).await
 }
 
+/// Returns an exchange, or fails with 404. The name `amq.default` means the default exchange.
 pub(crate) fn find(shard: &ShardDriver, name: &Short) -> Result<ExchangeView, ApiError> {
     found(shard.inspect(|shard| shard.topology().view_exchange(name.exchange().as_bytes())))
 }

@@ -1,4 +1,9 @@
 //! The status of shovels, federation links and MQTT bridges, and changes to their definitions.
+//!
+//! All three are called links. A static link is defined in the settings, and any other by a
+//! parameter, whose key consists of a virtual host, a component and a name. The function `change`
+//! applies a closure to a draft of the catalog, which stores users, permissions, virtual hosts and
+//! parameters, and then commits the draft.
 
 pub(crate) mod edit;
 pub(crate) mod overview;
@@ -25,8 +30,9 @@ struct LinkStatus {
     paused: bool,
     /// Messages that the destination has confirmed since the link was loaded.
     forwarded: u64,
-    /// Messages that it has dropped since then: unroutable ones with `dest-drop-unroutable`,
-    /// federation's loops, and what a bridge cannot send.
+    /// Messages that the link has dropped since it was loaded: unroutable messages with
+    /// `dest-drop-unroutable`, messages in a federation loop, and messages that a bridge cannot
+    /// send.
     dropped: u64,
     /// Messages per second.
     rate: u64,
@@ -36,7 +42,7 @@ struct LinkStatus {
     lag: Option<u64>,
     /// Why the destination takes no messages now.
     blocked: Option<String>,
-    /// It stays after the link has recovered.
+    /// The most recent error. It is still reported after the link has recovered.
     last_error: Option<String>,
     last_error_at: Option<String>,
 }
@@ -47,7 +53,7 @@ struct Shovel {
     name: String,
     /// `starting`, `running`, or `terminated` if it has failed or is paused.
     state: &'static str,
-    /// Why it is terminated.
+    /// Why the shovel is terminated.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
     /// `running` or `blocked`.
@@ -56,7 +62,7 @@ struct Shovel {
     remaining: Option<u64>,
     /// How often its connection to the source has ended since the link was loaded.
     src_disconnects: u64,
-    /// Without the login.
+    /// The URI of the source, without the user name and password.
     src_uri: String,
     dest_uri: String,
     #[serde(flatten)]
@@ -76,7 +82,7 @@ struct FederationLink {
     status: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
-    /// Without the login.
+    /// The URI of the upstream, without the user name and password.
     uri: String,
     #[serde(flatten)]
     shared: LinkStatus,
@@ -101,11 +107,12 @@ struct Bridge {
     shared: LinkStatus,
 }
 
+/// Returns the status of a link in the JSON format of its kind.
 fn describe(link: &Link) -> Value {
     let key = &link.key;
     let status = link.status();
     let route = link.route();
-    let shared = shared(link, &status);
+    let shared = common_status(link, &status);
     let error = if status.state == LinkState::Failed {
         shared.last_error.clone()
     } else {
@@ -160,7 +167,7 @@ fn describe(link: &Link) -> Value {
     })
 }
 
-fn shared(link: &Link, status: &Status) -> LinkStatus {
+fn common_status(link: &Link, status: &Status) -> LinkStatus {
     let (last_error, at_ms) = status.last_error.clone().unzip();
     LinkStatus {
         node: host::node_name(),
@@ -186,6 +193,7 @@ async fn find(
     family: Family,
     vhost: Option<&str>,
 ) -> Vec<Arc<Link>> {
+    // Apply recent changes of the definitions first, so that a new link is listed.
     admin.links.refresh().await;
     let mut visible: Vec<_> = caller
         .visible_shards(&admin.node)
@@ -253,7 +261,10 @@ pub(crate) async fn show_shovel(
     ))
 }
 
-/// Deletes a dynamic shovel. One with `internal` gets 405: delete its parameter instead.
+/// Deletes a dynamic shovel.
+///
+/// A shovel whose definition has the key `internal` is protected, and the response is 405. Delete
+/// its parameter instead.
 #[cfg_attr(
     test,
     utoipa::path(delete, path = "/api/shovels/vhost/{vhost}/{name}", tag = "links")
@@ -416,6 +427,7 @@ async fn set_paused(
         return Err(vhost_not_found());
     }
     caller.check_vhost_access(&admin.node, &vhost)?;
+    // A static link has no parameter, so its paused state is stored separately.
     if is_static(&admin, [&vhost, &component, &name]) {
         let component = if component == SHOVEL {
             STATIC_SHOVEL
@@ -431,6 +443,7 @@ async fn set_paused(
     if !is_link(&component) && component != BRIDGE {
         return Err(ApiError::bad_request("component: only links can be paused"));
     }
+    // Only the caller's name as a creator is needed, so the closure checks no permissions.
     let created_by = creator(&admin.node, &caller, |_, _| Ok(())).await?;
     change(admin.node, caller, move |draft| {
         draft.pause_link([&vhost, &component, &name], created_by, is_paused)
@@ -449,8 +462,8 @@ fn validate(key: &[String; 3], value: &Value) -> Result<(), ApiError> {
         .map_err(|error| ApiError::bad_request(format_args!("Validation failed\n\n{error}\n")))
 }
 
-/// Validates and stores a definition. Returns whether it is new. An edit gives the definition
-/// that it started from as `expected`.
+/// Validates and stores the definition of a link, and returns whether it is new. If `expected` is
+/// given, the change fails unless that is still the stored definition.
 pub(crate) async fn put(
     node: Arc<Node>,
     caller: Caller,
@@ -467,6 +480,7 @@ pub(crate) async fn put(
     }
     let [vhost, component, _] = key.clone();
     let definition = value.clone();
+    // A link acts with the permissions of its creator, so the caller must have those it needs.
     let creator = creator(&node, &caller, move |node, owner| {
         menzil_links::permit(node, owner, &vhost, &component, &definition)
     })

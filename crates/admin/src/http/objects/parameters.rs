@@ -1,4 +1,9 @@
-//! `/api/parameters`, `/api/global-parameters` and `/api/cluster-name`.
+//! The routes `/api/parameters`, `/api/global-parameters` and `/api/cluster-name`.
+//!
+//! A parameter is a JSON value that is identified by a virtual host, a component and a name. Most
+//! define links, which are shovels and federation. The function `change` applies a closure to a
+//! draft of the catalog, which stores users, permissions, virtual hosts and parameters, and then
+//! commits the draft.
 
 use menzil_node::metadata::catalog::CLUSTER_NAME;
 use menzil_node::metadata::catalog::link::is_link;
@@ -61,8 +66,8 @@ pub(crate) async fn show(
     query.object(found.pop().ok_or_else(ApiError::not_found)?)
 }
 
-/// Returns the matching parameters. A link's passwords are masked, except for its creator and for
-/// administrators.
+/// Returns the parameters with the given component, virtual host and name, where `None` matches
+/// any. A link's passwords are masked, except for its creator and for administrators.
 fn find(
     node: &Node,
     caller: &Caller,
@@ -111,8 +116,10 @@ pub(crate) async fn put(
     body: Result<Body<ParameterBody>, ApiError>,
 ) -> Reply {
     check_changeable(&node, &caller, &component, &vhost)?;
+    // An invalid body is reported only after the permission check.
     let Body(body) = body?;
     if is_link(&component) {
+        // No previous definition is expected, so the new one replaces whatever is stored.
         return created(
             super::links::put(node, caller, [vhost, component, name], body.value, None).await?,
         );
@@ -149,6 +156,7 @@ pub(crate) async fn delete(
         if component != VHOST_LIMITS {
             return removed(draft.remove_parameter([&vhost, &component, &name]));
         }
+        // Limits are stored with their virtual host. `removed` fails with 404 if there are none.
         removed(!draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty())?;
         draft.change_vhost(&vhost, |vhost| vhost.limits.0.clear())
     })

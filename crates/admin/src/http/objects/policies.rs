@@ -1,4 +1,10 @@
-//! `/api/policies` and `/api/operator-policies`.
+//! `/api/policies` and `/api/operator-policies`: lists, sets and deletes policies.
+//!
+//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! host.
+//!
+//! Both kinds share their implementation, whose Boolean argument `is_operator` is true for operator
+//! policies.
 
 use std::time::Instant;
 
@@ -49,7 +55,7 @@ impl From<NewPolicy> for PolicyParts {
     }
 }
 
-/// Policies of all virtual hosts.
+/// Lists the policies of all virtual hosts.
 #[cfg_attr(test, utoipa::path(get, path = "/api/policies", tag = "policies",
     params(("usage" = Option<bool>, Query, description = "Add `precedence` and `usage`")),
     responses((status = 200, body = Listing<policies::Policy>))))]
@@ -59,7 +65,7 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
         .await
 }
 
-/// Policies of one virtual host.
+/// Lists the policies of a virtual host.
 #[cfg_attr(test, utoipa::path(get, path = "/api/policies/{vhost}", tag = "policies",
     params(("usage" = Option<bool>, Query, description = "Add `precedence` and `usage`")),
     responses((status = 200, body = Listing<policies::Policy>))))]
@@ -67,7 +73,7 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
-/// One policy.
+/// Returns a policy.
 #[cfg_attr(test, utoipa::path(get, path = "/api/policies/{vhost}/{name}", tag = "policies",
     responses((status = 200, body = policies::Policy))))]
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): PolicyPath) -> Reply {
@@ -98,7 +104,7 @@ pub(crate) async fn delete(change: Change, Path((_, name)): PolicyPath) -> Reply
     blocking(move || clear(&change, &name, false)).await
 }
 
-/// Operator policies of all virtual hosts.
+/// Lists the operator policies of all virtual hosts.
 #[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies", tag = "policies",
     params(("usage" = Option<bool>, Query, description = "Add `precedence` and `usage`")),
     responses((status = 200, body = Listing<policies::Policy>))))]
@@ -108,7 +114,7 @@ pub(crate) async fn list_operators(request: ReadRequest) -> Reply {
         .await
 }
 
-/// Operator policies of one virtual host.
+/// Lists the operator policies of a virtual host.
 #[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies/{vhost}", tag = "policies",
     params(("usage" = Option<bool>, Query, description = "Add `precedence` and `usage`")),
     responses((status = 200, body = Listing<policies::Policy>))))]
@@ -116,7 +122,7 @@ pub(crate) async fn list_operators_in(request: ReadRequest) -> Reply {
     list_operators(request).await
 }
 
-/// One operator policy.
+/// Returns an operator policy.
 #[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies/{vhost}/{name}", tag = "policies",
     responses((status = 200, body = policies::Policy))))]
 pub(crate) async fn show_operators(request: ReadRequest, Path((_, name)): PolicyPath) -> Reply {
@@ -165,6 +171,8 @@ pub(crate) fn check_operators_changeable(node: &Node, caller: &Caller) -> Result
 
 fn list_policies(request: &ReadRequest, is_operator: bool) -> Reply {
     let mut items = Vec::new();
+    // Counting the objects that use each policy can take long, so the counts are omitted after this
+    // deadline.
     let deadline = Instant::now() + policy_usage::MATCHING_MAX;
     for shard in &request.shards {
         let mut definitions = shard.policies();
@@ -202,6 +210,7 @@ fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, Api
 
 fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewPolicy) -> Reply {
     let parts = body.into();
+    // An invalid policy needs no permission checks, because `policies::set` refuses it below.
     if let Ok(policy) = policy_of(name, is_operator, &parts) {
         check_redirection(change, &policy)?;
         check_backlogs(change, name, Some(policy))?;
@@ -263,8 +272,11 @@ fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), D
     Ok(())
 }
 
-/// A user with topic restrictions may not shorten a shared backlog that the user may not read.
-/// Clearing a policy can do that too, because the next matching one then applies.
+/// Refuses a change that could remove messages from an MQTT shared subscription which the caller
+/// may not read. It applies only to users with topic restrictions.
+///
+/// `policy` is the new definition, or `None` for a deletion. A deletion can remove messages too,
+/// because the next matching policy then applies.
 fn check_backlogs(
     change: &Change,
     name: &str,
@@ -276,6 +288,7 @@ fn check_backlogs(
     if owner.is_administrator() || !owner.has_topic_restrictions(vhost) {
         return Ok(());
     }
+    // Apply the change to a copy of the policies, and look for a queue that it would shorten.
     let mut policies = shard.inspect(Shard::view_policies);
     policies.replace(&Name::cut(name.as_bytes()), policy);
     for id in shard.inspect(Shard::shared_queues) {

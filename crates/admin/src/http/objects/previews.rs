@@ -1,4 +1,7 @@
 //! `/api/previews`: shows what a policy or a set of permissions would match. Nothing is changed.
+//!
+//! Of the policies that match an object, the one that takes precedence wins. A layered policy also
+//! inherits keys from the matching policies below it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -100,6 +103,7 @@ pub(crate) async fn policy(
             .filter(|other| other.is_operator == policy.is_operator && is_layered(other))
             .map(|other| other.name)
             .collect();
+        // A trial tells for each object which policy wins before and after the change.
         let trial = shard.inspect(Shard::view_policies).trial(policy.clone());
         let queues = views::queues(&shard).map(|view| (view.definition.name.clone(), view));
         let exchanges = views::exchanges(&shard).map(|view| (view.definition.name, ()));
@@ -108,7 +112,8 @@ pub(crate) async fn policy(
         visit_by_name(queues, |object, queue| {
             let outcome = trial.of_queue(&queue.definition);
             preview.queues.add(name, object, outcome);
-            let includes_policy = |first: &Name| first == name || layered.contains(first);
+            // The policy can affect a queue if it wins, or if the winner may inherit from it.
+            let includes_policy = |winner: &Name| winner == name || layered.contains(winner);
             if outcome.matches && outcome.after.is_some_and(includes_policy) {
                 preview.messages.add(&policy, queue);
             }
@@ -150,6 +155,7 @@ impl PolicyMessages {
 }
 
 impl PolicyMatches {
+    /// Counts the outcome of the previewed `policy` for one queue or exchange.
     fn add(&mut self, policy: &Name, object: &Name, outcome: PolicyOutcome<'_>) {
         let wins = outcome.after == Some(policy);
         if outcome.before == Some(policy) && !wins {
@@ -207,11 +213,11 @@ struct PermittedNames {
     responses((status = 200, body = PermissionPreview))))]
 pub(crate) async fn permissions(request: ReadRequest, Body(body): Body<PermissionBody>) -> Reply {
     request
-        .answer(move |request, _| ok(&permitted(request, &body.into())?))
+        .answer(move |request, _| ok(&preview_permissions(request, &body.into())?))
         .await
 }
 
-fn permitted(
+fn preview_permissions(
     request: &ReadRequest,
     permission: &Permission,
 ) -> Result<PermissionPreview, ApiError> {
@@ -222,8 +228,9 @@ fn permitted(
         name if name.is_empty() => Name::from("amq.default"),
         name => name,
     });
-    let [configure_queues, write_queues, read_queues] = matched(permission, queues)?;
-    let [configure_exchanges, write_exchanges, read_exchanges] = matched(permission, exchanges)?;
+    let [configure_queues, write_queues, read_queues] = match_names(permission, queues)?;
+    let [configure_exchanges, write_exchanges, read_exchanges] =
+        match_names(permission, exchanges)?;
     Ok(PermissionPreview {
         configure: PermittedObjects {
             queues: configure_queues,
@@ -241,7 +248,7 @@ fn permitted(
 }
 
 /// Returns the names that the configure, write and read patterns match, in that order.
-fn matched(
+fn match_names(
     permission: &Permission,
     names: impl Iterator<Item = Name>,
 ) -> Result<[PermittedNames; 3], ApiError> {
@@ -263,7 +270,8 @@ fn matched(
     Ok(by_right)
 }
 
-/// Visits the objects by name, within the time limit.
+/// Visits the objects in the order of their names. Fails if that takes longer than
+/// [`MATCHING_MAX`].
 fn visit_by_name<T>(
     objects: impl Iterator<Item = (Name, T)>,
     mut visit: impl FnMut(&Name, &T),

@@ -1,5 +1,7 @@
 //! A copy of a virtual host's queues, which live streams share while it is recent.
 //!
+//! A live stream is a response that repeats some requests and sends their results to the console.
+//!
 //! Copying 50,000 queues takes tens of milliseconds, too long to repeat for every open console. A
 //! shared copy is never older than the stream that uses it, so a client always sees its own changes.
 //! Other requests make their own copy.
@@ -23,11 +25,13 @@ pub(crate) struct QueueSnapshot {
     pub(crate) lengths: Lengths,
     taken_at: Instant,
     queues: Vec<QueueView>,
-    /// All names side by side, which makes sorting and filtering faster.
+    /// The concatenated names of all queues. One buffer makes sorting and filtering faster.
     names: String,
     /// Ranges of `names` and indexes of `queues`, ordered by name.
+    /// For each queue, the range of its name in `names` and its index in `queues`, sorted by name.
     order: Vec<(Range<usize>, usize)>,
-    /// For each field that was sorted by, its values in that order.
+    /// For each field that a request has sorted by, the values of all queues, arranged as in
+    /// `order`.
     sort_keys: Mutex<Map<String, Arc<[Value]>>>,
 }
 
@@ -111,13 +115,16 @@ impl Watched {
         tokio::spawn(async move {
             tokio::time::sleep(lifetime).await;
             let mut by_shard = snapshots.0.lock();
+            // Remove this snapshot, but not a newer one that has replaced it.
             by_shard.retain(|shard_id, shared| *shard_id != id || shared.taken_at != taken_at);
         });
         snapshot
     }
 }
 
+/// A snapshot with fewer queues is cheap to take, and is not shared.
 const SHARED_QUEUES_MIN: usize = 500;
-/// Keeps copying to 1 % of a core.
+/// A snapshot is shared for this multiple of the time that it took, which limits copying to 1 % of
+/// a core.
 const LIFETIME_PER_COPY_TIME: u32 = 100;
 const SORT_FIELDS_MAX: usize = 8;

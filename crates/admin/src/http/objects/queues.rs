@@ -1,4 +1,8 @@
 //! `/api/queues`: lists, shows, declares, purges and deletes queues.
+//!
+//! `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that a request
+//! covers. The extractor `Change` holds the caller and the shard, which is the state of the path's
+//! virtual host. `Short` is a name of at most 255 bytes.
 
 mod storage;
 
@@ -59,6 +63,7 @@ fn list_queues(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
         .iter()
         .map(|shard| replicas(&request.node, shard))
         .collect();
+    // The counter adds the fields about where messages are stored, if the request needs them.
     let counter = StorageCounter::of(request);
 
     let mut items = Vec::new();
@@ -77,6 +82,7 @@ fn list_queues(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
             })
         };
         items.extend(shard_items());
+        // A snapshot caches its sort keys, so requests that share it compute them only once.
         if let Some(field) = request.query.text("sort") {
             let compute = || shard_items().map(|item| item.sort_key(field)).collect();
             keys.push(snapshot.sort_keys(field, compute));
@@ -191,6 +197,7 @@ pub(crate) async fn declare(
         auto_delete: body.auto_delete.0,
         nowait: false,
         arguments: with_type(body.arguments.0, body.kind.as_deref()),
+        // Only a server-named queue needs randomness.
         entropy: 0,
     });
     let is_new = find(&change.shard, &name).is_err();
@@ -228,6 +235,8 @@ pub(crate) async fn delete(
         if_empty: query.condition("if-empty")?,
         nowait: false,
     };
+    // The limit of `if-messages-at-most` is checked together with the deletion. `ask_if` returns
+    // `None` if the check fails.
     let bound = message_bound::of(&query)?;
     let is_within_bound = move |shard: &Shard| {
         shard
@@ -260,13 +269,15 @@ pub(crate) fn find(shard: &ShardDriver, name: &Short) -> Result<QueueView, ApiEr
     found(shard.inspect(|shard| shard.view_queue(name.as_bytes())))
 }
 
-/// Returns the fields of a virtual host's replicated queues. Null on a single node.
+/// Returns the fields `leader`, `members` and `online`, which are the same for all replicated
+/// queues of a virtual host. Returns null on a single node.
 fn replicas(node: &Node, shard: &ShardDriver) -> Value {
     vhost_status(node, shard.name.as_bytes()).map_or(Value::Null, |(_, group)| {
         json!({ "leader": host::node_name(), "members": group.members, "online": group.online })
     })
 }
 
+/// A queue in a list, with everything that is needed to compute its JSON fields on demand.
 struct Item<'a> {
     name: &'a str,
     shard: &'a ShardDriver,
@@ -353,6 +364,7 @@ fn capacity(item: &Item<'_>) -> Value {
         .into()
 }
 
+/// The name of a JSON field, and the function that computes its value.
 type Field = (&'static str, fn(&Item<'_>) -> Value);
 
 /// The fields that can be computed separately, so that sorting 50,000 queues by one of them is

@@ -1,4 +1,8 @@
 //! `/api/queues/{vhost}/{name}/stream`: the offsets and readers of a stream, and its truncation.
+//!
+//! A reader is a connected consumer of a stream. A stored offset is the last offset that a named
+//! consumer has processed. Links, such as shovels, store offsets too. The extractor `Change` holds
+//! the caller and the shard, which is the state of the path's virtual host.
 
 pub(crate) mod clients;
 pub(crate) mod messages;
@@ -39,16 +43,17 @@ struct StreamStatus {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamReader {
-    /// Null for another user's connection, without the `monitoring` tag.
+    /// The name of the reader's connection. Null if it belongs to another user and the caller lacks
+    /// the `monitoring` tag.
     connection: Option<String>,
     consumer_tag: String,
     /// The name under which an AMQP consumer stores its offset, or that of a subscription's group.
     name: Option<String>,
     /// False while another member of its group is the single active consumer.
     active: bool,
-    /// The offset that it gets next.
+    /// The offset of the next message for the reader.
     next_offset: u64,
-    /// Messages that it has not been sent yet.
+    /// The number of messages that have not been sent to the reader yet.
     lag: u64,
     delivered: u64,
 }
@@ -59,7 +64,8 @@ struct StoredOffset {
     name: String,
     /// The last offset that the consumer has processed.
     offset: u64,
-    /// Messages after that offset, including removed ones. `/api/stream/offsets` tells them apart.
+    /// The number of messages after that offset, including those that the stream has removed.
+    /// `/api/stream/offsets` counts the two separately.
     lag: u64,
 }
 
@@ -176,7 +182,7 @@ pub(crate) async fn truncate(
     Body(body): Body<Truncation>,
 ) -> Reply {
     check(&change, &name, Right::Configure).await?;
-    let removed = commit(&change, |batch, touched| {
+    let removed = commit(&change, |batch, to_flush| {
         let Some(stream) = batch
             .shard()
             .view_queue(name.as_bytes())
@@ -191,7 +197,7 @@ pub(crate) async fn truncate(
             )));
         }
         Ok(batch
-            .truncate_stream(name.as_bytes(), body.before, touched)
+            .truncate_stream(name.as_bytes(), body.before, to_flush)
             .unwrap_or(0))
     })
     .await??;
@@ -253,7 +259,7 @@ pub(crate) async fn delete_offset(
 /// Stores a consumer's offset, or removes it if `offset` is `None`.
 async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64>) -> Reply {
     check_offset_rights(change, name, &consumer).await?;
-    commit(change, |batch, touched| {
+    commit(change, |batch, to_flush| {
         let shard = batch.shard();
         let id = shard
             .stream_id(name.as_bytes())
@@ -270,7 +276,7 @@ async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64
                 "offset: it must be below the stream's next offset, {end}"
             )));
         }
-        if !batch.store_offset(id, consumer, offset, touched) {
+        if !batch.store_offset(id, consumer, offset, to_flush) {
             return Err(ApiError::unavailable("the disk is full"));
         }
         Ok(())
@@ -279,14 +285,15 @@ async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64
     no_content()
 }
 
-/// Runs `work` with the shard locked, and returns once its changes are on disk.
+/// Runs `work` with the shard locked, and returns its result once its changes are on disk. The
+/// flush list collects the connections that have new output, which is written after unlocking.
 async fn commit<T>(
     change: &Change,
     work: impl FnOnce(&mut Batch<'_>, &mut FlushList) -> T,
 ) -> Result<T, ApiError> {
-    let mut touched = FlushList::new();
-    let result = work(&mut change.shard.batch(&change.node), &mut touched);
-    change.node.flush(&mut touched);
+    let mut to_flush = FlushList::new();
+    let result = work(&mut change.shard.batch(&change.node), &mut to_flush);
+    change.node.flush(&mut to_flush);
     change.node.log.sync(&change.shard.marks).await?;
     Ok(result)
 }

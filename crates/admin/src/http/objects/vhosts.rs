@@ -1,4 +1,7 @@
 //! `/api/vhosts`: lists, creates, updates and deletes virtual hosts.
+//!
+//! The function `change` applies a closure to a draft of the catalog, which stores users,
+//! permissions, virtual hosts and parameters, and then commits the draft.
 
 use menzil_base::host;
 use menzil_model::{Name, text_of};
@@ -24,18 +27,20 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
             // Computing the other fields would visit every queue.
             let wants_names = request.query.text("columns") == Some("name")
                 && request.query.text("sort").is_none();
-            let led = request.shards.iter().map(|shard| {
+            let served_here = request.shards.iter().map(|shard| {
                 if wants_names {
                     json!({ "name": text_of(shard.name.as_bytes()) })
                 } else {
                     with_statistics(&request.node, shard, rates)
                 }
             });
+            // In a cluster, the virtual hosts whose leaders did not answer are listed without
+            // statistics.
             let missing = request.query.part().map_or(&[][..], |part| &part.missing);
             let missing = missing
                 .iter()
                 .map(|name| catalog_fields(&request.node, name));
-            request.query.list(led.chain(missing).collect())
+            request.query.list(served_here.chain(missing).collect())
         })
         .await
 }
@@ -95,7 +100,7 @@ fn cluster_state(node: &Node, vhost: &[u8]) -> Value {
         .collect()
 }
 
-/// Omitted fields keep their current values.
+/// The settings of a virtual host. Omitted fields keep their current values.
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct VirtualHostBody {
@@ -129,6 +134,7 @@ pub(crate) async fn put(
     Path(vhost): Path<String>,
     Body(body): Body<VirtualHostBody>,
 ) -> Reply {
+    // Only a user of the broker's own database has a stamp, and can be granted permissions.
     let internal_user = caller.identity.stamp.map(|_| caller.name());
     let name = vhost.clone();
     let is_new = change(Arc::clone(&node), caller, move |draft| {
@@ -141,7 +147,8 @@ pub(crate) async fn put(
     })
     .await?;
     if is_new && let Some(cluster) = &node.cluster {
-        // The virtual host exists even if the election takes longer. Its clients then wait for it.
+        // Wait for the first leader, and ignore a timeout. The virtual host exists even if the
+        // election takes longer, and its clients then wait for the leader.
         let _ = cluster
             .wait_for(TIMEOUT, || cluster.leader_of(name.as_bytes()))
             .await;
@@ -175,6 +182,7 @@ impl VirtualHostBody {
             protected_from_deletion: self.protected_from_deletion,
             tracing: self.tracing.map(|flag| flag.0),
         };
+        // The top-level fields are applied last, so that they override those in `metadata`.
         draft.describe_vhost(vhost, &self.metadata.unwrap_or_default())?;
         draft.describe_vhost(vhost, &description)
     }

@@ -36,6 +36,7 @@ const ENVELOPE_BYTES_MAX: usize = 16 << 20;
 /// Limits how much of a response each node buffers for a slow client. It is large enough for the
 /// head of a request.
 const BUFFER_BYTES_MAX: usize = 128 << 10;
+/// How long unread input is discarded before a connection is closed.
 const DISCARD_MAX: Duration = Duration::from_secs(1);
 /// Headers that concern one connection, and the credentials.
 static NOT_FORWARDED: [HeaderName; 7] = [
@@ -48,11 +49,12 @@ static NOT_FORWARDED: [HeaderName; 7] = [
     header::UPGRADE,
 ];
 
+/// The first frame on a connection, which says who asks and for which virtual hosts.
 #[derive(Deserialize, Serialize)]
 struct Envelope {
     caller: Delegate,
     vhosts: Vec<Vec<u8>>,
-    /// The age of the live stream that asks.
+    /// If the request is repeated for an event stream of `/api/live`, the age of that stream.
     watched_for: Option<Duration>,
 }
 
@@ -68,6 +70,8 @@ pub(super) async fn open(
     vhosts: &[Name],
 ) -> Option<Remote> {
     let cluster = dispatcher.cluster().ok()?;
+    // While the loan exists, the other node can ask this one about the caller's permissions. The
+    // connection's task therefore keeps it until the response has ended.
     let (caller, loan) = Delegate::lend(&dispatcher.admin, caller_of(parts).ok()?)?;
     let watched = parts.extensions.get::<Watched>();
     let envelope = Envelope {
@@ -122,7 +126,8 @@ impl Remote {
     }
 }
 
-/// Answers other nodes. The node that asks has applied the caller's limits on requests.
+/// Registers the service that answers forwarded requests. It applies no limit on concurrent
+/// requests, because the forwarding node has applied the caller's limits.
 pub(super) fn serve(dispatcher: &Dispatcher, cluster: &Cluster) {
     let dispatcher = dispatcher.clone();
     cluster.peers.serve(SERVICE, move |from, stream| {
@@ -136,6 +141,8 @@ pub(super) fn serve(dispatcher: &Dispatcher, cluster: &Cluster) {
     });
 }
 
+/// Reads an envelope, tells the sender whether this node leads its virtual hosts, and serves the
+/// request. Returns `None` if the request is declined or the connection fails.
 async fn serve_one(
     dispatcher: &Dispatcher,
     cluster: &Cluster,
@@ -146,12 +153,14 @@ async fn serve_one(
     let envelope = read_frame(&mut stream, ENVELOPE_BYTES_MAX).await.ok()?;
     let envelope: Envelope = serde_json::from_slice(&envelope).ok()?;
     let vhosts: Vec<_> = envelope.vhosts.iter().map(|name| Name::cut(name)).collect();
+    // This subscription counts the request as an open HTTP connection until it is dropped.
     let serving = node.http_connections.subscribe();
     let admitted = here::shards(node, &vhosts);
     write_frame(&mut stream, &[u8::from(admitted.is_some())])
         .await
         .ok()?;
 
+    // A transfer of the leadership waits for the request while the admissions are held.
     let (shards, admissions) = admitted?;
     let caller = envelope.caller.accept(node, cluster, from).ok();
     let admissions: Arc<[_]> = admissions.into();

@@ -1,5 +1,9 @@
 //! Runs a handler on the node that leads its virtual hosts.
 //!
+//! An admission registers a running request with a virtual host, so that a transfer of its
+//! leadership waits for the request. A live stream is a response that repeats some requests and
+//! sends their results to the console.
+//!
 //! Invariant: the response leaves only after a commit has shown that this node was still the leader
 //! when the handler ended. A live stream repeats its requests every second, so it writes no commit
 //! and relies on the leader stepping down.
@@ -25,7 +29,8 @@ use crate::http::routes::effect::Effect;
 
 /// Tells the node that asked that the leadership ended during the request. No client sees it.
 pub(super) const DEPOSED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
-/// The processor time of a live stream's request, which paces the stream.
+/// The internal response header with the processor time that a live stream's request took. The
+/// stream repeats costly requests less often.
 const COST_US: &str = "menzil-cost-us";
 
 /// Admits a request to the virtual hosts. Returns `None` unless this node leads them all and none
@@ -60,6 +65,7 @@ pub(super) async fn answer(
     response
 }
 
+/// Runs the handler and confirms the leadership. Responds with [`DEPOSED`] if it has ended.
 async fn run_handler(
     dispatcher: &Dispatcher,
     shards: Vec<Arc<ShardDriver>>,
@@ -73,6 +79,7 @@ async fn run_handler(
     }
     let is_watched = parts.extensions.get::<Watched>().is_some();
     let (mut response, cost) = metered(dispatcher.call(parts, body)).await;
+    // Such a handler has waited for its own commit, which proves the leadership.
     if rule == Rule::Committing && response.status().is_success() {
         return response;
     }
@@ -80,8 +87,9 @@ async fn run_handler(
         let cost_us = u64::try_from(cost.as_micros()).unwrap_or(u64::MAX);
         response.headers_mut().insert(COST_US, cost_us.into());
     } else {
-        // A deposed leader steps down sooner than this. One that cannot commit, as on a full disk,
-        // must still show its state; a handler that changes something waits for its own commit.
+        // A timeout is ignored. A deposed leader steps down before it passes, which the check below
+        // detects. A leader that cannot commit, as on a full disk, must still show its state. A
+        // handler that changes something waits for its own commit.
         let _ = timeout(TIMEOUT, dispatcher.admin.node.log.sync_all(&marks)).await;
     }
     if marks.iter().any(CommitMarks::is_over) {
@@ -92,6 +100,7 @@ async fn run_handler(
 
 /// Turns a request into one for this node's part of a merged response.
 fn ask_for_part(parts: &mut Parts, merge: Merge, shards: Vec<Arc<ShardDriver>>) {
+    // The merge needs the body of every part.
     if parts.method == Method::HEAD {
         parts.method = Method::GET;
     }
@@ -108,7 +117,7 @@ fn ask_for_part(parts: &mut Parts, merge: Merge, shards: Vec<Arc<ShardDriver>>) 
     }
 }
 
-/// Counts the cost of a live stream's request as this task's.
+/// Removes the header [`COST_US`], and adds its value to the processor time of the current task.
 pub(super) fn charge_for(headers: &mut HeaderMap) {
     let cost_us = headers
         .remove(COST_US)

@@ -1,4 +1,7 @@
 //! Joins the answers of several nodes into what a single node would answer.
+//!
+//! The response of one node is called a part. Findings are the problems that the doctor, the
+//! broker's self-diagnosis, reports.
 
 use std::collections::HashMap;
 
@@ -7,7 +10,7 @@ use bytes::Bytes;
 use super::rule::Merge;
 use crate::http::prelude::*;
 
-/// The same limit as in the doctor's report of a single node.
+/// The maximum number of findings of one kind, which is the same as on a single node.
 const FINDINGS_PER_KIND_MAX: usize = 10;
 const OLDEST: &str = "oldest_message";
 
@@ -27,6 +30,7 @@ pub(super) fn merged(merge: Merge, query: &Query, parts: Vec<(String, Bytes)>) -
         Merge::Concatenated(field, order) => ok(&concatenated(objects()?, field, order)),
         Merge::Totals => ok(&objects()?.into_iter().reduce(totals)),
         Merge::Findings => ok(&findings(&nodes, objects()?)),
+        // A node that had the connection would have been returned unmerged, so none has it.
         Merge::Owner => Err(ApiError::not_found()),
         Merge::Each => no_content(),
     }
@@ -41,6 +45,8 @@ fn text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
     object.get(field)?.as_str()
 }
 
+/// Returns the first part, with its list `field` replaced by the items of all parts, sorted by
+/// their field `order`.
 fn concatenated(mut parts: Vec<Value>, field: &str, order: &str) -> Option<Value> {
     let mut items: Vec<_> = parts
         .iter_mut()
@@ -52,6 +58,7 @@ fn concatenated(mut parts: Vec<Value>, field: &str, order: &str) -> Option<Value
     Some(local)
 }
 
+/// Adds the totals of one node's overview to `sum`, and keeps the older of their oldest messages.
 fn totals(mut sum: Value, mut part: Value) -> Value {
     for field in [
         "message_stats",
@@ -94,8 +101,9 @@ fn add(sum: &mut Value, part: Value) {
 
 /// Adds two series of samples.
 ///
-/// Nodes sample at different moments. The longer series gives the times, and the other adds its
-/// latest value at each. Both have the newest sample first.
+/// Nodes take samples at different moments. The result has the timestamps of the longer series, and
+/// each sample is increased by the other series' latest value at that time. Both series have the
+/// newest sample first.
 fn add_samples(sum: &mut Vec<Value>, mut part: Vec<Value>) {
     if part.len() > sum.len() {
         std::mem::swap(sum, &mut part);
@@ -133,6 +141,7 @@ fn findings(nodes: &[String], parts: Vec<Value>) -> Value {
         }
     }
 
+    // Serious findings come first, so that the limit removes the less important ones.
     merged.sort_by_key(|finding| text(finding, "severity") != Some("serious"));
     let mut counts_by_kind = HashMap::<_, usize>::new();
     merged.retain(|finding| {

@@ -1,4 +1,7 @@
-//! Which nodes of a cluster answer a request.
+//! Determines which nodes of a cluster answer a request.
+//!
+//! The catalog is the store of users, permissions, virtual hosts and parameters. Every node has a
+//! copy of it, but only the leader of a virtual host can answer for its queues.
 
 use axum::http::{Method, Uri};
 use percent_encoding::percent_decode_str;
@@ -7,6 +10,7 @@ use super::unmatched;
 use crate::http::request::query::Query;
 use crate::http::routes::Route;
 
+/// The nodes that answer the requests of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
     /// This node: the route concerns the catalog or the node itself.
@@ -24,17 +28,19 @@ pub(crate) enum Rule {
     All(Merge),
 }
 
+/// How the responses of several nodes, called parts, are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Merge {
     /// A list with this default order; see [`crate::http::response::list::Part`].
     List(&'static [&'static str]),
-    /// This node's object, with the first field's list from all leaders, ordered by the second.
+    /// The response is this node's object, in which one list has the items of all leaders. The
+    /// first string names that list, and the second names the field by which its items are sorted.
     Concatenated(&'static str, &'static str),
     /// This node's overview, with the totals of all nodes.
     Totals,
     /// The doctor's findings on all nodes.
     Findings,
-    /// The answer of the node that has the connection.
+    /// The request concerns one client connection, and the node that has it supplies the response.
     Owner,
     /// Every node executes the request.
     Each,
@@ -52,7 +58,8 @@ impl Merge {
     }
 }
 
-/// Returns a request's rule, and the name of the virtual host or node that the rule refers to.
+/// Returns a request's rule, and the name of the virtual host or node that the rule refers to. The
+/// name is empty if the rule needs none.
 pub(super) fn classify(method: &Method, uri: &Uri) -> (Rule, String) {
     let path = uri.path();
     let (rule, pattern) = match Route::find(method, path) {
@@ -91,7 +98,8 @@ pub(super) fn classify(method: &Method, uri: &Uri) -> (Rule, String) {
     (rule, String::new())
 }
 
-/// Returns whether the last known users and permissions are enough for a request.
+/// Returns whether a request is served even if this node's copy of the users and permissions may be
+/// out of date, so that an operator can diagnose a cluster without a quorum.
 pub(super) fn is_diagnostic(method: &Method, uri: &Uri) -> bool {
     match Route::find(method, uri.path()) {
         Some(route) => route.is_diagnostic,

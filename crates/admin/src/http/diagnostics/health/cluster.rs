@@ -1,5 +1,8 @@
 //! The health checks about leaders and quorums.
 //!
+//! A group is the set of replicas of one virtual host, or of the catalog, whose group has no name.
+//! The catalog is the store of users, permissions, virtual hosts and parameters.
+//!
 //! No parameter is called `vhost` here: these checks are about the node that is asked, and must not
 //! be forwarded to a leader.
 
@@ -17,13 +20,14 @@ use crate::http::schemas::HealthCheck;
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     let status = status_of(node).await?;
+    // The status of a node outside a cluster is empty.
     if status.nodes.len() == 1 || status.node.is_empty() {
         return ok(&json!({"status": "ok", "reason": "single node cluster"}));
     }
     let critical = status
         .groups()
         .filter(|group| group.depends_on(&status.node));
-    verdict(&caller, critical.collect(), |groups| {
+    fail_if_any(&caller, critical.collect(), |groups| {
         let names = group_names(groups);
         let reason = format!("Stopping this node would leave {names} without a quorum");
         json!({"status": "failed", "reason": reason, "queues": as_queues(groups)})
@@ -36,7 +40,7 @@ pub(crate) async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) 
 pub(crate) async fn check_vhosts(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     let status = status_of(node).await?;
     let down = status.vhosts.iter().filter(|group| group.leader.is_none());
-    verdict(&caller, down.collect(), |groups| {
+    fail_if_any(&caller, down.collect(), |groups| {
         let names: Vec<_> = groups.iter().map(|group| &group.name).collect();
         json!({"status": "failed", "reason": no_leader(groups), "virtual-hosts": names})
     })
@@ -73,7 +77,7 @@ pub(crate) async fn check_elected(
         .vhosts
         .iter()
         .filter(|group| group.leader.is_none() && group.name.as_ref().is_some_and(is_selected));
-    verdict(
+    fail_if_any(
         &caller,
         down.collect(),
         |groups| json!({"status": "failed", "reason": no_leader(groups), "queues": as_queues(groups)}),
@@ -100,14 +104,16 @@ async fn status_of(node: Arc<Node>) -> Result<ClusterStatus, ApiError> {
     }
     blocking(move || {
         let cluster = node.cluster.as_ref();
+        // These checks use only this node's view, without reports from the other nodes.
         let status = cluster.map(|cluster| ClusterStatus::of(&node, cluster, &Reports::new()));
         Ok(status.unwrap_or_default())
     })
     .await
 }
 
-/// Fails if there are any groups. The body names only those that the caller may see.
-fn verdict(
+/// Passes if `groups` is empty. Otherwise it fails, and `body` describes those of the groups that
+/// the caller may see.
+fn fail_if_any(
     caller: &Caller,
     mut groups: Vec<&GroupStatus>,
     body: fn(&[&GroupStatus]) -> Value,

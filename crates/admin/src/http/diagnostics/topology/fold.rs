@@ -1,4 +1,8 @@
 //! Folds similar queues into groups, and chooses the nodes to show.
+//!
+//! The input is a graph with one vertex for each object of a virtual host. Queues with the same
+//! name pattern and the same neighbours form a class. The output consists of units, each of which
+//! is drawn as one node of the topology map: a single vertex, or a large enough class.
 
 use std::cmp::Reverse;
 use std::hash::BuildHasher as _;
@@ -28,6 +32,7 @@ pub(super) struct Focus {
 /// A node of the map: one vertex of the graph, or a group of queues.
 #[derive(Default)]
 pub(super) struct Unit {
+    /// The index of the unit's first vertex. A group has its further vertices in `others`.
     first: usize,
     others: Vec<usize>,
     pub(super) is_exchange: bool,
@@ -46,6 +51,7 @@ impl Unit {
     }
 }
 
+/// The units of a graph, and the choice of those to show.
 pub(super) struct Folded {
     pub(super) units: Vec<Unit>,
     /// The indexes of the units to show.
@@ -78,7 +84,7 @@ impl Folded {
             unit_of: Vec::with_capacity(graph.vertices.len()),
         };
         let mut groups = Map::default();
-        let mut centre = Vec::new();
+        let mut focused_units = Vec::new();
         for (index, vertex) in graph.vertices.iter().enumerate() {
             let next_unit = folded.units.len();
             let unit = match classes.get(index) {
@@ -88,12 +94,13 @@ impl Folded {
                 _ => next_unit,
             };
             folded.unit_of.push(unit);
+            // The unit exists already if an earlier queue has started this group.
             if let Some(group) = folded.units.get_mut(unit) {
                 group.others.push(index);
                 continue;
             }
             if in_focus(index) {
-                centre.push(unit);
+                focused_units.push(unit);
             }
             let is_exchange = matches!(vertex.role, Role::Exchange(_));
             let is_built_in = vertex.name.is_empty() || vertex.name.as_bytes().starts_with(b"amq.");
@@ -106,7 +113,8 @@ impl Folded {
         }
 
         let edges = folded.connect(graph);
-        let distances = if centre.is_empty() {
+        // Without a focus, every unit that is in use is a candidate, at distance 0.
+        let distances = if focused_units.is_empty() {
             folded
                 .units
                 .iter()
@@ -115,7 +123,7 @@ impl Folded {
                 .map(|(index, _)| (index, 0))
                 .collect()
         } else {
-            distances(&edges, &centre)
+            distances(&edges, &focused_units)
         };
         folded.shown = folded.choose(graph, distances);
         folded
@@ -133,6 +141,7 @@ impl Folded {
             edges.insert(edge);
         }
         for (from, to, _) in &edges {
+            // An edge adds to the degree of both ends, but is an input only of its destination.
             for (end, inputs) in [(*from, 0), (*to, 1)] {
                 if let Some(unit) = self.units.get_mut(end) {
                     unit.is_unused = false;
@@ -144,8 +153,9 @@ impl Folded {
         edges
     }
 
-    /// Chooses among pairs of a unit and its distance. It prefers the nearest units, then those
-    /// that lose messages, then the busiest.
+    /// Returns the indexes of at most [`NODES_MAX`] units to show. Each candidate is a unit index
+    /// and its distance from the focus. The nearest units are preferred, then those that have
+    /// unroutable messages, and then the busiest.
     fn choose(&self, graph: &Graph<'_>, candidates: Vec<(usize, usize)>) -> Vec<usize> {
         let mut exchanges = Vec::new();
         let mut queues = Vec::new();
@@ -199,8 +209,9 @@ impl Folded {
     }
 }
 
-/// For each queue, a hash of its name pattern and its neighbours. Neighbours that are queues count
-/// by their pattern, so that `work.1 → retry.1` and `work.2 → retry.2` fold alike.
+/// Returns the class of each queue, as a hash of its name pattern and its neighbours. A neighbour
+/// that is a queue is represented by its pattern, so that `work.1 → retry.1` and `work.2 → retry.2`
+/// fall into the same classes.
 fn classes(graph: &Graph<'_>) -> Vec<u64> {
     let hasher = FixedHasher::default();
     let mut pattern = Vec::new();
@@ -214,6 +225,7 @@ fn classes(graph: &Graph<'_>) -> Vec<u64> {
     let mut neighbours = Vec::with_capacity(graph.links.len());
     for link in &graph.links {
         for (queue, other, is_input) in [(link.to, link.from, true), (link.from, link.to, false)] {
+            // Queues are the first vertices, so this tests whether the vertex is a queue.
             if queue < patterns.len() {
                 let other = patterns.get(other).copied().unwrap_or(other as u64);
                 neighbours.push((queue, hasher.hash_one((other, link.kind, is_input))));
@@ -232,8 +244,8 @@ fn classes(graph: &Graph<'_>) -> Vec<u64> {
 }
 
 /// Returns the units within [`FOCUS_DEPTH`] edges upstream or downstream, with their distances.
-fn distances(edges: &Set<Edge>, centre: &[usize]) -> Vec<(usize, usize)> {
-    let start: Map<usize, usize> = centre.iter().map(|unit| (*unit, 0)).collect();
+fn distances(edges: &Set<Edge>, focused_units: &[usize]) -> Vec<(usize, usize)> {
+    let start: Map<usize, usize> = focused_units.iter().map(|unit| (*unit, 0)).collect();
     let mut nearest = start.clone();
     for is_downstream in [true, false] {
         let mut reached = start.clone();
@@ -278,7 +290,7 @@ fn write_pattern(name: &[u8], out: &mut Vec<u8>) {
                 || part.len() >= IDENTIFIER_CHARS_MIN
                 || part.iter().any(u8::is_ascii_digit))
         {
-            // The groups of a UUID become one mark.
+            // A UUID becomes a single `#`, so each later part only removes the hyphen before it.
             if is_in_identifier {
                 out.pop();
             } else {

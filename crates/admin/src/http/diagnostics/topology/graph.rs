@@ -1,4 +1,8 @@
-//! A copy of a virtual host's exchanges and queues, and of the edges between them, taken in slices.
+//! A copy of a virtual host's exchanges and queues, and of the edges between them.
+//!
+//! The copy is taken a few objects at a time, so that the virtual host is never locked for long.
+//! The struct [`Link`] is an edge, whereas the variants named `Link` refer to a shovel, a
+//! federation link or an MQTT bridge.
 
 use menzil_core::{Bindings, Object, QueueFlow, VIEW_PAGE_SLOTS};
 use menzil_model::{Map, Name};
@@ -25,7 +29,8 @@ pub(super) struct Vertex {
     pub(super) messages: u64,
     pub(super) consumers: u64,
     pub(super) rate_unroutable: f64,
-    /// The key of the vertex's rates, if it has had any traffic.
+    /// The key under which the history stores the vertex's rates, or `None` if it has had no
+    /// traffic.
     pub(super) history: Option<Key>,
 }
 
@@ -56,6 +61,7 @@ pub(super) struct Link {
 pub(super) struct Graph<'a> {
     pub(super) vertices: Vec<Vertex>,
     pub(super) links: Vec<Link>,
+    /// The vertex index of each exchange, by name.
     pub(super) exchanges: Map<Name, usize>,
     pub(super) queues: Map<Name, usize>,
     /// Collections and links, by the `id` of their nodes.
@@ -97,6 +103,8 @@ impl<'a> Graph<'a> {
             let Some((exchange, key)) = queue.dead_letters else {
                 continue;
             };
+            // A dead letter that passes through the default exchange goes to the queue that its key
+            // names.
             let to = match &key {
                 Some(queue) if exchange.is_empty() => graph.queues.get(queue),
                 _ => graph.exchanges.get(&exchange),
@@ -220,6 +228,7 @@ impl<'a> Graph<'a> {
         let keys: Vec<_> = vertices.filter_map(|vertex| vertex.history).collect();
         let figure = match keys.first() {
             Some(Key::Exchange(..)) => Reading::EXCHANGE_OUT,
+            // A shovel or bridge has only one counter, for the messages that it has forwarded.
             Some(Key::Link(_)) => Reading::MESSAGES_IN,
             _ => Reading::QUEUE_OUT,
         };

@@ -1,4 +1,7 @@
 //! Adds collections and links to a graph, as far as the caller may see them.
+//!
+//! A link is a shovel, a federation link or an MQTT bridge. A collection stores the messages that
+//! its ingest rules select.
 
 use menzil_core::Shard;
 use menzil_model::Name;
@@ -13,6 +16,7 @@ use crate::history::Key;
 use crate::links::LinkSummary;
 
 impl Graph<'_> {
+    /// Adds a vertex for each readable collection, and an edge for each active ingest rule.
     pub(super) fn add_collections(
         &mut self,
         node: &Node,
@@ -57,6 +61,7 @@ impl Graph<'_> {
             .copied();
         for link in &surroundings.links {
             let ends = link.endpoints();
+            // Keep only the ends that are in this virtual host.
             let [source, destination] = [&ends.source, &ends.destination]
                 .map(|end| Some(end).filter(|end| end.vhost.as_ref() == Some(vhost)));
             if link.key.vhost != *vhost && source.or(destination).is_none() {
@@ -77,6 +82,7 @@ impl Graph<'_> {
             let to = destination.and_then(|end| self.vertex_of(end));
             let key = destination.and_then(|end| end.key.clone());
             self.connect(Some(index), to, LinkKind::Link, key);
+            // An MQTT bridge has topic filters, which connect it to the MQTT exchange.
             for filter in &ends.source.topics {
                 let key = Name::cut(filter.as_bytes());
                 self.connect(mqtt_exchange, Some(index), LinkKind::Link, Some(key));
@@ -97,6 +103,7 @@ impl Graph<'_> {
             .copied()
     }
 
+    /// Adds the vertex of a collection or link, and returns its index.
     fn add_other(&mut self, id: String, name: &str, role: Role) -> usize {
         let index = self.vertices.len();
         self.others.insert(id, index);

@@ -16,12 +16,12 @@ use crate::http::request::read_request::{ReadRequest, text};
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct UnroutableMessage {
-    /// Milliseconds since 1970.
+    /// When the message was found to be unroutable, in milliseconds since 1970.
     at: u64,
     routing_key: String,
     /// `dropped`, `returned` or `captured`.
     outcome: &'static str,
-    /// Null if they are larger than 2 KiB.
+    /// The message's properties, or null if they are larger than 2 KiB.
     #[cfg_attr(test, schema(value_type = Option<HashMap<String, Value>>))]
     properties: Option<Value>,
     /// At most the first KiB of the body.
@@ -80,7 +80,8 @@ fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessag
     let head = sample.body_head.as_slice();
     let is_truncated = sample.body_bytes > head.len() as u64;
     let as_text = match std::str::from_utf8(head) {
-        // The head may end inside a character.
+        // The sample may be cut off inside a UTF-8 character. It is still text without that
+        // character.
         Err(error) if is_truncated && error.error_len().is_none() => {
             head.utf8_chunks().next().map(|chunk| chunk.valid())
         }
@@ -99,6 +100,7 @@ fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessag
             UnroutableFate::Captured => "captured",
         },
         properties: sample.properties.as_deref().map(|encoded| {
+            // Consumers never see the `BCC` header, so a sample does not show it either.
             let fields = properties::json(strip_bcc(encoded).as_deref().unwrap_or(encoded));
             if fields.is_object() {
                 fields
@@ -119,6 +121,7 @@ fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessag
     }
 }
 
+/// Returns the `connection_name` that the client sent in its properties.
 fn provided_name(connection: &ConnectionView) -> Option<String> {
     if let ClientInfo::Properties(client) | ClientInfo::Container(_, client) =
         &connection.opened.handshake.client

@@ -1,4 +1,7 @@
 //! Permission checks on collections, and the wait for acknowledged messages before a query.
+//!
+//! A collection holds messages as JSON documents, in a database that is called the sink. Messages
+//! wait in the collection's backlog until the sink has stored them.
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
@@ -54,8 +57,8 @@ impl Collections {
         )))
     }
 
-    /// Requires configure permission, and waits for the table of a new rule. A lagging sink is not
-    /// an error here.
+    /// Validates a name and requires configure permission on it. It then waits for the sink, which
+    /// may not yet have created the table of a new collection. A timeout of that wait is ignored.
     pub(super) async fn with_configurable_table(
         &self,
         name: &str,

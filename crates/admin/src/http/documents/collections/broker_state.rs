@@ -21,10 +21,10 @@ use crate::http::prelude::*;
 use crate::http::request::change::Change;
 use crate::http::request::read_request::{extend, text};
 
-/// A longer payload is truncated.
+/// The size at which a payload in a document is truncated.
 const PAYLOAD_BYTES_MAX: u64 = 1 << 20;
 
-/// Retained messages that are looked up while the shard is locked.
+/// The number of retained messages that are looked up each time the shard is locked.
 const RETAINED_AT_ONCE: usize = 256;
 
 #[derive(Clone, Copy)]
@@ -65,10 +65,12 @@ impl BrokerState {
     }
 }
 
+/// Produces the documents of one query. Its methods return `Break` once the query needs no more.
 struct Generator<'a> {
     node: &'a Node,
     shard: &'a ShardDriver,
     caller: &'a Caller,
+    /// Checks the caller's permissions on topics and queues.
     reader: TopicReader<'a>,
     filter: &'a Value,
     emit: &'a mut dyn FnMut(Value) -> ControlFlow<()>,
@@ -77,7 +79,7 @@ struct Generator<'a> {
 impl Generator<'_> {
     /// Returns false if the filter requires a different string in the field. This avoids reading
     /// messages that cannot match.
-    fn wants(&self, field: &str, value: &str) -> bool {
+    fn filter_allows(&self, field: &str, value: &str) -> bool {
         let required = self.filter.get(field).and_then(Value::as_str);
         required.is_none_or(|required| required == value)
     }
@@ -91,11 +93,11 @@ impl Generator<'_> {
     }
 
     fn mqtt(&mut self) -> ControlFlow<()> {
-        if self.wants("_kind", "retain") {
+        if self.filter_allows("_kind", "retain") {
             self.retained()?;
         }
         for session in views::sessions(self.shard).filter(|session| session.durable) {
-            if self.wants("client", &text_of(&session.client_id)) {
+            if self.filter_allows("client", &text_of(&session.client_id)) {
                 self.subscriptions(&session.client_id)?;
                 self.session_messages(&session.client_id)?;
             }
@@ -106,6 +108,7 @@ impl Generator<'_> {
     fn retained(&mut self) -> ControlFlow<()> {
         let node = self.node;
         let shard = self.shard;
+        // List all topics, from the first one on.
         let mut retained = views::retained(shard, b"#", b"").peekable();
         while retained.peek().is_some() {
             let batch: Vec<_> = retained.by_ref().take(RETAINED_AT_ONCE).collect();
@@ -113,7 +116,8 @@ impl Generator<'_> {
                 let entries = batch.iter().map(|view| shard.peek_retained(&view.topic));
                 entries.collect()
             });
-            // Only committed records can be read. The query syncs again, and so reports a failure.
+            // Only committed records can be read. A failure need not be reported here, because the
+            // query syncs again before it sends its result.
             if node.log.sync_blocking(&shard.marks).is_err() {
                 return ControlFlow::Break(());
             }
@@ -155,10 +159,11 @@ impl Generator<'_> {
         let Some(queue) = queue else {
             return Continue(());
         };
-        if !self.wants("_kind", "msg") {
+        if !self.filter_allows("_kind", "msg") {
             return Continue(());
         }
         let mut messages = peek::durable_messages(self.node, self.shard, queue, PAYLOAD_BYTES_MAX);
+        // Permissions refer to a session by RabbitMQ's two queue names. Either is sufficient.
         let names = [b"qos1", b"qos0"].map(|qos| [b"mqtt-subscription-", client, qos].concat());
         messages.try_for_each(|(entry, message)| {
             let topic = TopicNotes::read(message.notes()).unwrap_or_default().topic;
@@ -179,10 +184,10 @@ impl Generator<'_> {
     }
 
     fn amqp(&mut self) -> ControlFlow<()> {
-        if self.wants("_kind", "exchange") {
+        if self.filter_allows("_kind", "exchange") {
             self.exchanges()?;
         }
-        if self.wants("_kind", "bind") {
+        if self.filter_allows("_kind", "bind") {
             self.bindings()?;
         }
         for view in views::queues(self.shard).filter(|view| view.definition.durable) {
@@ -197,14 +202,17 @@ impl Generator<'_> {
                 extend(&mut document, json!({"readable": false}));
             }
             (self.emit)(document)?;
-            if is_readable && self.wants("_kind", "qmsg") && self.wants("queue", &name) {
+            if is_readable
+                && self.filter_allows("_kind", "qmsg")
+                && self.filter_allows("queue", &name)
+            {
                 self.queue_messages(queue.id, &queue.name)?;
             }
         }
         Continue(())
     }
 
-    /// Omits the built-in exchanges.
+    /// Emits the durable exchanges, except the built-in ones.
     fn exchanges(&mut self) -> ControlFlow<()> {
         for exchange in views::exchanges(self.shard).map(|view| view.definition) {
             let name = text(&exchange.name);
@@ -289,6 +297,7 @@ fn with_payload(mut document: Value, message: &Message, bytes: u64) -> Value {
     with_truncation(document, bytes)
 }
 
+/// Adds the original size to a document whose payload of `bytes` bytes was truncated.
 fn with_truncation(mut document: Value, bytes: u64) -> Value {
     if bytes > PAYLOAD_BYTES_MAX {
         extend(&mut document, json!({ "truncated_from": bytes }));

@@ -1,4 +1,6 @@
-//! `find`, `count`, `aggregate` and `export` on one collection.
+//! The routes that run a `find`, `count`, `aggregate` or `export` query on one collection.
+//!
+//! A collection holds messages as JSON documents, in a database that is called the sink.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -79,6 +81,7 @@ pub(crate) struct Reader {
 
 enum Source {
     Stored(CollectionName),
+    /// The virtual collection `_mqtt` or `_amqp`, which is generated from the broker's state.
     Broker(BrokerState),
 }
 
@@ -111,7 +114,8 @@ impl Reader {
         format: Format,
         limit: Option<u64>,
     ) -> Reply {
-        // A large query takes long to parse, and a wrong one must not wait for the sink.
+        // Parsing runs on a blocking thread, because a large query takes long. It comes first, so
+        // that an invalid query fails without waiting for the sink to catch up.
         let (query, body) = blocking(move || Ok((parse(body.get())?, body))).await?;
         if let Source::Stored(name) = &self.source {
             self.collections
@@ -120,6 +124,7 @@ impl Reader {
         }
 
         let change = &self.collections.change;
+        // A turn is a permit to run one query. Exports have separate permits and no deadline.
         let turn = match format {
             Format::Lines => Turn::of_export(&change.caller).await?,
             Format::Array | Format::Object => Turn::of_query(&change.caller).await?,
@@ -132,20 +137,24 @@ impl Reader {
         let truncation_flag = Arc::clone(&is_truncated);
         let mut response = results::respond(format, move |chunks| {
             turn.start(collections, names, move || {
-                let check = || self.may_reveal();
+                let check = || self.check_before_sending();
                 let mut writer = Writer::new(format, chunks, &check, stopping, deadline);
                 let mut unchecked_limit = limit;
                 let mut count = 0_u64;
                 let mut failure = None;
                 self.run(&query, &body, deadline, &mut |document: &str| {
                     count += 1;
-                    // The headers are sent with the first chunk, even if the query has not ended.
+                    // The header `Menzil-Truncated` must be decided before the first chunk is sent.
+                    // A second query therefore looks beyond the limit, once, when the limit is
+                    // reached or the first chunk is about to be full.
                     if let Some(limit) = unchecked_limit
                         && (count == limit || writer.is_filled_by(document))
                     {
                         unchecked_limit = None;
-                        match self.exceeds(&body, limit, deadline) {
-                            Ok(exceeds) => truncation_flag.store(exceeds, Ordering::SeqCst),
+                        match self.exceeds_limit(&body, limit, deadline) {
+                            Ok(exceeds_limit) => {
+                                truncation_flag.store(exceeds_limit, Ordering::SeqCst)
+                            }
                             Err(error) => {
                                 failure = Some(error);
                                 return ControlFlow::Break(());
@@ -171,7 +180,7 @@ impl Reader {
     }
 
     /// Returns whether a `find` has no limit of its own, and more than `limit` results.
-    fn exceeds(
+    fn exceeds_limit(
         &self,
         body: &RawValue,
         limit: u64,
@@ -195,6 +204,7 @@ impl Reader {
         }
     }
 
+    /// Runs a query, and calls `each` with every resulting document until it breaks.
     fn run(
         &self,
         query: &DocumentQuery,
@@ -208,6 +218,7 @@ impl Reader {
                 query.run(Documents::Stored(&*sink, name), deadline, each)?;
             }
             Source::Broker(state) => {
+                // The generator uses the filter only to skip documents that cannot match.
                 let body: Value = serde_json::from_str(body.get()).unwrap_or_default();
                 let filter = body.get("filter").unwrap_or(&Value::Null);
                 let mut generate = |emit: &mut dyn FnMut(Value) -> ControlFlow<()>| {
@@ -221,7 +232,7 @@ impl Reader {
 
     /// Runs before each part of a result is sent: the caller must still be allowed to read it, and
     /// the broker's state in it must be committed. Blocks the thread.
-    fn may_reveal(&self) -> Result<(), ApiError> {
+    fn check_before_sending(&self) -> Result<(), ApiError> {
         let change = &self.collections.change;
         Handle::current().block_on(check_access(&self.collections, self.names()))?;
         if let Source::Broker(_) = self.source {

@@ -38,7 +38,8 @@ pub(super) enum Format {
     Lines,
 }
 
-/// A part of a result. It counts towards the readers' budget until it is dropped.
+/// A part of a result. It counts towards the node's memory budget for responses until it is
+/// dropped.
 pub(super) struct Chunk {
     bytes: Vec<u8>,
     _charge: Option<ChunkCharge>,
@@ -53,10 +54,12 @@ impl AsRef<[u8]> for Chunk {
 /// Where a query sends its chunks.
 pub(super) struct Output {
     sender: mpsc::Sender<Chunk>,
+    /// The request's account in the memory budget, if its route has one.
     reader: Option<Arc<Reader>>,
 }
 
 impl Output {
+    /// Wraps bytes in a chunk that is charged to the memory budget.
     fn charge(&self, bytes: Vec<u8>) -> Chunk {
         let reader = self.reader.clone();
         let charge = reader.map(|reader| reader.charge_chunk(bytes.len() as u64));
@@ -74,6 +77,7 @@ pub(super) async fn respond(format: Format, start: impl FnOnce(Output) -> Runnin
     let reader = budget::reader().ok();
     let query = start(Output { sender, reader });
     let body = match chunks.recv().await {
+        // The query ended without sending a chunk, so its last chunk is the whole result.
         None => query.await?.bytes.into(),
         first @ Some(_) => axum::body::Body::new(Streamed {
             first,
@@ -92,7 +96,7 @@ pub(super) async fn respond(format: Format, start: impl FnOnce(Output) -> Runnin
 pub(super) struct Writer<'a> {
     format: Format,
     output: Output,
-    /// Must succeed before a chunk is sent.
+    /// Checks that the caller may still read the result. It runs before each chunk is sent.
     check: &'a dyn Fn() -> Result<(), ApiError>,
     stopping: watch::Receiver<bool>,
     deadline: Option<Instant>,
@@ -147,7 +151,7 @@ impl<'a> Writer<'a> {
         ControlFlow::Continue(())
     }
 
-    /// Returns whether [`Writer::push`] sends a chunk of an array if it gets this document.
+    /// Returns whether pushing this document to an array would fill the chunk, and so send it.
     pub(super) fn is_filled_by(&self, document: &str) -> bool {
         let separator = if self.has_documents { "," } else { "" };
         self.chunk.len() + separator.len() + document.len() >= CHUNK_BYTES
@@ -205,7 +209,8 @@ struct Streamed {
 enum Stage {
     Running(Running<Chunk>),
     Complete,
-    /// hyper has the error's line, and would discard it if the body failed at once.
+    /// The error line has been passed to hyper. The body yields once so that hyper writes the line,
+    /// which it would discard if the body failed at once.
     Flushing,
     Failed,
 }

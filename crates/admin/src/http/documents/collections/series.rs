@@ -1,4 +1,9 @@
 //! `/api/series`: the latest values and the rollups of a collection.
+//!
+//! A collection holds messages as JSON documents, in a database that is called the sink. A series
+//! holds the readings, or numeric values, of one field on one topic. A bucket summarizes the
+//! readings of one period, whose length is the step. Device time is the time that the publisher
+//! gave for a reading.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -47,7 +52,7 @@ const BUCKETS_DEFAULT: u64 = 500;
     responses((status = 200, body = Vec<schemas::SeriesBucket>))))]
 pub(crate) async fn buckets(request: Request) -> Reply {
     let range = request.range()?;
-    let by = request.by()?;
+    let by = request.group_by()?;
     request.require_field()?;
     request
         .answer(Format::Array, move |selected, writer, headers| {
@@ -55,14 +60,15 @@ pub(crate) async fn buckets(request: Request) -> Reply {
                 "topic" => Some(reading.topic.clone()),
                 name => selected.level(&reading.topic, name),
             };
+            // Pair each series with the index of its group among the sorted, distinct group keys.
             let keys: Vec<_> = selected.latest.iter().map(group_of).collect();
             let mut groups = keys.clone();
             groups.sort_unstable();
             groups.dedup();
-            let numbers = keys
+            let group_indexes = keys
                 .iter()
                 .map(|key| groups.binary_search(key).unwrap_or(0));
-            let members: Vec<_> = selected.latest.iter().zip(numbers).collect();
+            let members: Vec<_> = selected.latest.iter().zip(group_indexes).collect();
 
             let plan =
                 selected
@@ -76,6 +82,7 @@ pub(crate) async fn buckets(request: Request) -> Reply {
             }
             headers.get_or_init(|| response_headers);
 
+            // A label is the JSON member that names a bucket's group, such as `"topic":"a/b"`.
             let labels: Vec<_> = groups
                 .iter()
                 .map(|key| Some(format!("{}:{}", json!(by.as_ref()?), json!(key))))
@@ -115,6 +122,7 @@ pub(crate) async fn latest(request: Request) -> Reply {
                 .latest
                 .iter()
                 .filter(|reading| reading.time <= time_max);
+            // If the writer stops early, it reports the reason when it is finished.
             let _stopped = readings.try_for_each(|reading| writer.push(&reading.to_json()));
             Ok(())
         })
@@ -204,6 +212,7 @@ pub(crate) struct Request {
 struct SelectedSeries<'a> {
     series: Series<'a>,
     state: series::State,
+    /// The latest reading of each selected series.
     latest: Vec<Latest>,
     rules: &'a Rules,
     deadline: Instant,
@@ -247,7 +256,7 @@ impl Request {
     }
 
     /// Returns the validated `by` option, which groups the series.
-    fn by(&self) -> Result<Option<String>, ApiError> {
+    fn group_by(&self) -> Result<Option<String>, ApiError> {
         let mut names = vec!["topic"];
         names.extend(self.rules.level_names());
         match self.query.text("by") {
@@ -309,10 +318,12 @@ impl Request {
         let change = &self.collections.change;
         let catch_up_deadline =
             Instant::now() + Duration::from_secs(change.node.settings.ingest_wait_seconds);
+        // Wait until the sink has every message that was acknowledged before this request.
         self.collections
             .catch_up(std::slice::from_ref(&self.name))
             .await?;
 
+        // A turn is a permit to run one query, and sets its deadline.
         let turn = Turn::of_query(&change.caller).await?;
         let stopping = change.node.stopping.subscribe();
         let deadline = turn
@@ -326,6 +337,7 @@ impl Request {
         let mut response = results::respond(format, move |chunks| {
             turn.start(collections, names, move || {
                 let names = std::slice::from_ref(&self.name);
+                // The writer repeats this permission check before it sends each chunk.
                 let check = || Handle::current().block_on(check_access(&self.collections, names));
                 let mut writer = Writer::new(format, chunks, &check, stopping, Some(deadline));
                 let sink = self.collections.sink_of(&self.name)?;
@@ -345,6 +357,8 @@ impl Request {
         Ok(response)
     }
 
+    /// Waits until the series are complete, at most until `catch_up_deadline`, and selects those
+    /// that match the options `field` and `topic`.
     fn find<'a>(
         &'a self,
         series: Series<'a>,
@@ -361,7 +375,7 @@ impl Request {
         let state = series.complete_state(rules.has_series(), catch_up_deadline.min(deadline))?;
         let mut latest = series.latest(self.query.text("field"), deadline)?;
         if let Some(filter) = self.query.text("topic") {
-            let filter = plus_restored(filter);
+            let filter = restore_plus_wildcards(filter);
             latest.retain(|reading| rules.selects(&filter, &reading.topic));
         }
         Ok(SelectedSeries {
@@ -375,6 +389,7 @@ impl Request {
 }
 
 impl SelectedSeries<'_> {
+    /// Returns the value that a topic has at the level which the ingest rules call `name`.
     fn level(&self, topic: &str, name: &str) -> Option<String> {
         self.rules
             .levels(topic)
@@ -385,7 +400,7 @@ impl SelectedSeries<'_> {
 
 /// Restores the `+` wildcards that arrived as spaces because they were not percent-encoded. The
 /// wildcard still matches a level that really is a space.
-fn plus_restored(filter: &str) -> String {
+fn restore_plus_wildcards(filter: &str) -> String {
     let levels = filter
         .split('/')
         .map(|level| if level == " " { "+" } else { level });

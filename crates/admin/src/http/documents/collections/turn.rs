@@ -1,7 +1,8 @@
 //! Limits on how many queries run at once, and for how long.
 //!
-//! Exports have their own turns, so that long ones cannot delay other queries. A user gets half of
-//! the turns. A query is stopped once nobody waits for its result, or its user may not read it.
+//! A turn is a permit to run one query on collections of documents. Exports have separate turns, so
+//! that long exports cannot delay other queries. One user can hold at most half of the turns. A
+//! query is stopped once nobody waits for its result, or its user may no longer read it.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -40,13 +41,16 @@ pub(super) struct Turn {
 
 /// The result of a running query. Dropping it stops the query.
 pub(super) struct Running<T> {
+    /// The handle that interrupts the query on its thread.
     control: Control,
+    /// The task that awaits the query's result and repeats the permission checks meanwhile.
     supervisor: JoinHandle<Result<T, ApiError>>,
 }
 
 impl Turn {
-    /// Runs a query of the collections `names` on a blocking thread, which keeps the turn. The query
-    /// may add to `names`.
+    /// Runs a query on a blocking thread, which holds the turn until the query ends. `names` lists
+    /// the collections whose permissions are checked meanwhile, and the query adds any others that
+    /// it reads.
     pub(super) fn start<T: Send + 'static>(
         self,
         collections: Arc<Collections>,
@@ -87,6 +91,7 @@ impl Turn {
         Self::wait("exports", &caller.quota.exports, &EXPORTS).await
     }
 
+    /// Acquires a permit of the user and then a global one, or fails with 503 after [`WAIT_MAX`].
     async fn wait(
         kind: &str,
         user_permits: &Arc<Semaphore>,
@@ -94,7 +99,8 @@ impl Turn {
     ) -> Result<Self, ApiError> {
         let acquire = async {
             let user_permit = Arc::clone(user_permits).acquire_owned().await.ok()?;
-            // The results of the queries that ran meanwhile may have used up the budget.
+            // The results of the queries that ran during the wait may have used up the memory for
+            // responses.
             budget::wait_for_room().await.ok()?;
             Some(Self {
                 deadline: None,
@@ -128,7 +134,7 @@ impl<T> Drop for Running<T> {
     }
 }
 
-/// Returns the reason once the query must stop.
+/// Checks the caller's access periodically, and returns only with the error of a failed check.
 async fn supervise(
     collections: &Collections,
     names: &Mutex<Vec<CollectionName>>,
@@ -164,6 +170,7 @@ pub(super) async fn check_access(
     Ok(())
 }
 
+/// Tells a query how much memory the node uses, and what its limit is.
 fn report_memory(node: &Node, control: &Control) {
     let reading = node.alarms.reading();
     // Both are 0 if the system does not report its memory.

@@ -1,5 +1,8 @@
 //! Changes some keys of a link's definition.
 //!
+//! A link is a shovel or a federation link. Its definition is a JSON object, whose URIs are shown
+//! with the placeholder `***` instead of their passwords.
+//!
 //! Invariant: a user who cannot read a stored password can neither obtain it nor change what it is
 //! used for.
 
@@ -23,7 +26,7 @@ const TUNING_KEYS: [&str; 4] = [
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct LinkEdit {
-    /// The keys to replace; null removes one. For a set, the whole list.
+    /// The keys to replace, where null removes a key. For an upstream set, give the whole list.
     value: Value,
 }
 
@@ -46,6 +49,7 @@ pub(crate) async fn edit(
     body: Result<Body<LinkEdit>, ApiError>,
 ) -> Reply {
     caller.check_vhost_access(&node, &vhost)?;
+    // An invalid body is reported only after the access check.
     let Body(LinkEdit { value: mut changes }) = body?;
     let (component, name) = parameter_of(&id).ok_or_else(|| {
         ApiError::bad_request(format_args!(
@@ -63,6 +67,8 @@ pub(crate) async fn edit(
         .ok_or_else(|| missing(&format!("there is no {component} {name:?}")))?;
     let creator = catalog.creator(key.each_ref()).map(str::to_owned);
 
+    // For a caller who may read the passwords, placeholders in the changes are replaced by the
+    // stored passwords. Any other caller edits the masked definition.
     let mut readable = stored.clone();
     if caller.require_administrator().is_ok() || creator == Some(caller.name()) {
         for (name, value) in changes.as_object_mut().into_iter().flatten() {
@@ -71,14 +77,15 @@ pub(crate) async fn edit(
     } else {
         mask(&mut readable);
     }
-    let edited = merged(readable.clone(), changes)?;
+    let edited = apply_changes(readable.clone(), changes)?;
+    // If the result relies on no hidden password, it is stored like a new definition.
     if readable == stored || !has_placeholder(&edited) {
         super::put(node, caller, key, edited, Some(stored)).await?;
         return no_content();
     }
 
     // The edit keeps passwords that the caller cannot read, so only tuning keys may change.
-    let value = tuned(&stored, &readable, &edited)?;
+    let value = apply_tuning_keys(&stored, &readable, &edited)?;
     super::validate(&key, &value)?;
     change(node, caller, move |draft| {
         check_unchanged(draft, &key, &stored)?;
@@ -109,7 +116,7 @@ pub(super) fn check_unchanged(
 }
 
 /// Applies changes to a definition. Null removes a key, and a list is replaced as a whole.
-fn merged(definition: Value, changes: Value) -> Result<Value, ApiError> {
+fn apply_changes(definition: Value, changes: Value) -> Result<Value, ApiError> {
     match (definition, changes) {
         (Value::Object(mut keys), Value::Object(changes)) => {
             keys.extend(changes);
@@ -125,7 +132,7 @@ fn merged(definition: Value, changes: Value) -> Result<Value, ApiError> {
 
 /// Returns the stored definition with the tuning keys of `edited`, which must otherwise equal
 /// `masked`.
-fn tuned(stored: &Value, masked: &Value, edited: &Value) -> Result<Value, ApiError> {
+fn apply_tuning_keys(stored: &Value, masked: &Value, edited: &Value) -> Result<Value, ApiError> {
     let mut names = [masked, edited]
         .into_iter()
         .filter_map(Value::as_object)
@@ -142,5 +149,5 @@ fn tuned(stored: &Value, masked: &Value, edited: &Value) -> Result<Value, ApiErr
         let value = edited.get(name).cloned();
         (name.to_owned(), value.unwrap_or_default())
     });
-    merged(stored.clone(), Value::Object(tuning.into_iter().collect()))
+    apply_changes(stored.clone(), Value::Object(tuning.into_iter().collect()))
 }

@@ -1,4 +1,8 @@
 //! `/api/links`: links of all kinds in one list, and one link with its history.
+//!
+//! A link is a shovel, a federation link or an MQTT bridge. The list also has a row for each
+//! federation upstream and upstream set, whose members are the links that use it. The lag of a link
+//! is the number of messages that it has yet to forward.
 
 use std::cmp::Reverse;
 
@@ -36,9 +40,9 @@ struct LinkRow {
     paused: bool,
     /// When the state began.
     since: Option<String>,
-    /// Why it has failed or is blocked now.
+    /// Why the link has failed or is blocked now.
     error: Option<String>,
-    /// It stays after the link has recovered.
+    /// The most recent error. It is still reported after the link has recovered.
     last_error: Option<String>,
     last_error_at: Option<String>,
     /// Messages that the destination has confirmed since the link was loaded.
@@ -55,14 +59,14 @@ struct LinkDetails {
     link: LinkRow,
     /// Changes of state and errors since the link was loaded on this node, the newest first.
     history: Vec<LinkChange>,
-    /// The oldest first.
+    /// Samples of the rate and the lag, the oldest first.
     samples: Vec<LinkSample>,
-    /// Of an upstream or set: at most 100 links, the worst first.
+    /// For an upstream or set, at most 100 of its links, beginning with those in the worst state.
     links: Vec<LinkRow>,
     /// The parameter's value, with `***` for passwords. Null unless the caller may change it.
     #[cfg_attr(test, schema(value_type = Option<Object>))]
     definition: Option<Value>,
-    /// Null unless `definition` is present and a stored user has set it.
+    /// The user who set the definition. Null if `definition` is null or no creator is recorded.
     created_by: Option<String>,
 }
 
@@ -86,7 +90,7 @@ struct LinkSample {
     timestamp: u64,
     /// Forwarded messages per second since the previous sample.
     rate: f64,
-    /// Null if it was unknown.
+    /// The messages that were waiting to be forwarded, or null if that was unknown.
     lag: Option<u64>,
 }
 
@@ -230,6 +234,7 @@ fn upstream_row<'m>(
 /// Lists shovels, federation links and MQTT bridges, and for a policymaker upstreams and sets.
 #[cfg_attr(test, utoipa::path(get, path = "/api/links", tag = "links", responses((status = 200, body = Listing<LinkRow>))))]
 pub(crate) async fn list(State(admin): State<Admin>, request: ReadRequest) -> Reply {
+    // Apply recent changes of the definitions first, so that a new link is listed.
     admin.links.refresh().await;
     request
         .answer(move |request, _| {
@@ -330,6 +335,7 @@ fn changes(members: &[&Member]) -> Vec<LinkChange> {
     shown.collect()
 }
 
+/// Returns the combined rate and lag of the members over the period that the query asks for.
 fn samples(
     history: &History,
     query: &Query,
@@ -363,6 +369,7 @@ fn samples(
             samples.push(LinkSample {
                 timestamp: second * 1000,
                 rate: slope(earlier, later).max(0.0),
+                // The sum is meaningful only if the lag of every member was known.
                 lag: (known_count == keys.len() as u64).then_some(lag),
             });
         }

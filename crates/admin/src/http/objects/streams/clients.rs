@@ -1,4 +1,8 @@
 //! `/api/stream`: the connections, publishers and consumers of the stream protocol.
+//!
+//! The stream protocol calls a consumer a subscription. A reader is any consumer of a stream, over
+//! this protocol or over AMQP. `ReadRequest` holds the caller, the query options and the shards
+//! (virtual hosts) that a request covers.
 
 use std::num::NonZeroU16;
 
@@ -26,7 +30,7 @@ struct StreamPublisher {
     #[serde(flatten)]
     owner: StreamClient,
     publisher_id: u8,
-    /// Its name for deduplication; empty without one.
+    /// The publisher's name for deduplication, or an empty string if it has none.
     reference: String,
     published: u64,
     confirmed: u64,
@@ -39,11 +43,11 @@ struct StreamConsumer {
     #[serde(flatten)]
     owner: StreamClient,
     subscription_id: u8,
-    /// Chunks that it may be sent.
+    /// The number of chunks that the broker may still send to the consumer.
     credits: u32,
-    /// Messages that it has been sent.
+    /// The number of messages that were sent to the consumer.
     consumed: u64,
-    /// The offset before the one that it gets next.
+    /// The offset that precedes the next message for the consumer.
     offset: u64,
     offset_lag: u64,
     active: bool,
@@ -88,7 +92,7 @@ pub(crate) async fn list_connections(request: ReadRequest) -> Reply {
         .await
 }
 
-/// Lists those of a virtual host.
+/// Lists the stream protocol's connections in a virtual host.
 #[cfg_attr(test, utoipa::path(get, path = "/api/stream/connections/{vhost}", tag = "streams",
     responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list_connections_in(request: ReadRequest) -> Reply {
@@ -102,6 +106,7 @@ pub(crate) async fn show_connection(
     request: ReadRequest,
     Path((_, name)): Path<(String, String)>,
 ) -> Reply {
+    // This fails with 404 if the connection uses another protocol.
     find(&request, &name)?;
     connections::show(request, Path(name)).await
 }
@@ -153,14 +158,14 @@ pub(crate) async fn list_publishers(request: ReadRequest) -> Reply {
     list_all(request, |connection| publishers(connection, None)).await
 }
 
-/// Lists those of a virtual host.
+/// Lists the stream protocol's publishers in a virtual host.
 #[cfg_attr(test, utoipa::path(get, path = "/api/stream/publishers/{vhost}", tag = "streams",
     responses((status = 200, body = Listing<StreamPublisher>))))]
 pub(crate) async fn list_publishers_in(request: ReadRequest) -> Reply {
     list_publishers(request).await
 }
 
-/// Lists those of a stream.
+/// Lists the publishers of a stream.
 #[cfg_attr(test, utoipa::path(get, path = "/api/stream/publishers/{vhost}/{name}", tag = "streams",
     responses((status = 200, body = Listing<StreamPublisher>))))]
 pub(crate) async fn publishers_of_stream(
@@ -180,7 +185,7 @@ pub(crate) async fn list_consumers(request: ReadRequest) -> Reply {
     list_all(request, consumers).await
 }
 
-/// Lists those of a virtual host.
+/// Lists the stream protocol's consumers in a virtual host.
 #[cfg_attr(test, utoipa::path(get, path = "/api/stream/consumers/{vhost}", tag = "streams",
     responses((status = 200, body = Listing<StreamConsumer>))))]
 pub(crate) async fn list_consumers_in(request: ReadRequest) -> Reply {
@@ -218,6 +223,7 @@ fn is_stream(connection: &ConnectionView) -> bool {
     connection.handle.protocol == Protocol::Stream
 }
 
+/// Returns the publishers and readers of a connection. Both lists are empty if it has closed.
 fn view(connection: &ConnectionView) -> (Vec<PublisherView>, Vec<ReaderView>) {
     let found = connection
         .shard
@@ -225,6 +231,7 @@ fn view(connection: &ConnectionView) -> (Vec<PublisherView>, Vec<ReaderView>) {
     found.unwrap_or_default()
 }
 
+/// Returns the publishers of a connection to `stream`, or to all streams if that is `None`.
 fn publishers(connection: &ConnectionView, stream: Option<&Name>) -> Vec<Value> {
     let (publishers, _) = view(connection);
     let selected = publishers

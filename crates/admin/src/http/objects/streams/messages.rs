@@ -1,4 +1,7 @@
 //! Reads and searches the messages of a stream from an offset or a time on.
+//!
+//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! host.
 
 use menzil_base::log::timestamp;
 use menzil_core::{Right, StartOffset};
@@ -26,7 +29,8 @@ struct StreamPage {
     next_offset: u64,
     /// The offset that the next published message gets. A search is complete when it gets there.
     end_offset: u64,
-    /// Tells the stream from earlier and later ones of its name, which have other offsets.
+    /// Identifies the stream. A stream that is deleted and declared again has another ID and other
+    /// offsets.
     stream_id: String,
 }
 
@@ -34,7 +38,7 @@ struct StreamPage {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamMessage {
     offset: u64,
-    /// When it was stored.
+    /// When the message was stored.
     time: String,
     #[serde(flatten)]
     message: QueueMessage,
@@ -72,6 +76,7 @@ pub(crate) async fn list(
     };
     let node = Arc::clone(&change.node);
     let marks = change.shard.marks.clone();
+    // Read on a blocking thread, and respond only once the messages are committed.
     scan::in_turn(&node, &marks, move || {
         let page = page(&change, &name, &search)?;
         ok_with_payloads(
@@ -103,10 +108,11 @@ fn start_of(query: &Query) -> Result<StartOffset, ApiError> {
     }
 }
 
+/// Scans the stream for one page of matching messages. Blocks the thread.
 fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, ApiError> {
     let shard = &change.shard;
     let filter = &search.filter;
-    let stream_id = identity(change, name)?;
+    let stream_id = read_stream_id(change, name)?;
     let is_search = search.count > 0 && !filter.is_empty();
     let scanned_max = if is_search { SCANNED_MAX } else { search.count };
     let (mut next_offset, entries) =
@@ -141,7 +147,7 @@ fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, Ap
 
     // The stream may have been replaced by another of the same name during the scan.
     let stream = shard.inspect(|shard| shard.view_queue(name.as_bytes())?.stream);
-    if identity(change, name)? != stream_id {
+    if read_stream_id(change, name)? != stream_id {
         return Err(no_stream(shard, name));
     }
     Ok(StreamPage {
@@ -153,12 +159,13 @@ fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, Ap
     })
 }
 
-fn identity(change: &Change, name: &Short) -> Result<String, ApiError> {
-    let mut touched = FlushList::new();
+/// Returns the ID that distinguishes the stream from others that had or will have its name.
+fn read_stream_id(change: &Change, name: &Short) -> Result<String, ApiError> {
+    let mut to_flush = FlushList::new();
     let identity = change
         .shard
         .batch(&change.node)
-        .stream_identity(name.as_bytes(), &mut touched);
-    change.node.flush(&mut touched);
+        .stream_identity(name.as_bytes(), &mut to_flush);
+    change.node.flush(&mut to_flush);
     identity.ok_or_else(|| no_stream(&change.shard, name))
 }

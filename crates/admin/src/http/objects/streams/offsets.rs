@@ -1,4 +1,8 @@
 //! Lists the stored offsets of streams with their lag, and resets one.
+//!
+//! A stored offset is the last offset that a named consumer has processed. Links, such as shovels,
+//! store offsets too. The extractor `Change` holds the caller and the shard, which is the state of
+//! the path's virtual host.
 
 use std::borrow::Cow;
 
@@ -22,13 +26,15 @@ struct StreamOffset {
     vhost: String,
     stream: String,
     name: String,
-    /// Null if the stream has subscriptions without a name, one of which may be this consumer.
+    /// Whether the consumer is connected. Null if the stream has subscriptions without a name, one
+    /// of which may be this consumer.
     connected: Option<bool>,
-    /// The offset of the first retained message that it has not processed.
+    /// The offset of the first retained message that the consumer has not processed.
     resume_offset: u64,
-    /// Retained messages that it has not processed.
+    /// The number of retained messages that the consumer has not processed.
     lag: u64,
-    /// The age of the oldest of them. Null if 100 consumers of the stream are further behind.
+    /// The age of the oldest unprocessed message. It is computed only for the 100 consumers of a
+    /// stream that are furthest behind, and is null for the others.
     lag_seconds: Option<u64>,
     /// Messages after its stored offset that retention or a truncation has removed.
     missed: u64,
@@ -100,9 +106,9 @@ fn stored_offsets(request: &ReadRequest) -> Vec<StreamOffset> {
 pub(crate) struct ResumePosition {
     /// `first`, `last` (the newest message or batch) or `next` (after the newest).
     to: Option<String>,
-    /// The offset of the first message that it gets.
+    /// The offset of the first message that the consumer gets.
     offset: Option<u64>,
-    /// At the first message from this time on, in milliseconds since 1970.
+    /// The consumer resumes at the first message from this time on, in milliseconds since 1970.
     time: Option<u64>,
     /// The `stream_id` of a dry run. The reset is refused if the stream has been replaced since.
     stream_id: Option<String>,
@@ -134,13 +140,13 @@ pub(super) fn named_start(word: &str) -> Option<StartOffset> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct OffsetReset {
-    /// Tells the stream from earlier and later ones of its name.
+    /// Identifies the stream. A stream that is deleted and declared again has another ID.
     stream_id: String,
     /// The offset of the first message that the consumer gets when it next starts.
     resume_offset: u64,
-    /// Retained messages that it has not processed, and will not get.
+    /// The number of unprocessed messages that the consumer will not get.
     skipped: u64,
-    /// Messages before its previous position that it will get.
+    /// The number of messages before its previous position that the consumer will get.
     repeated: u64,
     /// Reasons for which the reset may not have this effect, such as a connected consumer.
     warnings: Vec<&'static str>,
@@ -162,13 +168,13 @@ pub(crate) async fn reset(
     check_offset_rights(&change, &name, &consumer).await?;
     let start = body.start()?;
     let is_dry_run = query.condition("dry_run")?;
-    let reset = commit(&change, |batch, touched| {
+    let reset = commit(&change, |batch, to_flush| {
         let id = batch
             .shard()
             .stream_id(name.as_bytes())
             .ok_or_else(|| no_stream(&change.shard, &name))?;
         let stream_id = batch
-            .stream_identity(name.as_bytes(), touched)
+            .stream_identity(name.as_bytes(), to_flush)
             .ok_or_else(ApiError::not_found)?;
         if body.stream_id.as_ref().is_some_and(|id| *id != stream_id) {
             return Err(ApiError::bad_request(
@@ -177,10 +183,11 @@ pub(crate) async fn reset(
         }
         let stored = batch.shard().stored_offset(id, &consumer);
         let next = stored.ok_or_else(|| no_offset(&consumer))?.wrapping_add(1);
-        let reset = plan(batch.shard(), &name, stream_id, &consumer, next, start)?;
-        // The offset before 0 is stored as the largest one.
+        let reset = plan_reset(batch.shard(), &name, stream_id, &consumer, next, start)?;
+        // The stored offset is one less than the offset at which the consumer resumes. To resume at
+        // 0, it wraps around to `u64::MAX`.
         let offset = Some(reset.resume_offset.wrapping_sub(1));
-        if !is_dry_run && !batch.store_offset(id, consumer.clone(), offset, touched) {
+        if !is_dry_run && !batch.store_offset(id, consumer.clone(), offset, to_flush) {
             return Err(ApiError::unavailable("the disk is full"));
         }
         Ok(reset)
@@ -202,7 +209,7 @@ pub(crate) async fn reset(
 }
 
 /// Computes the effect of a reset. `next` is the offset after the consumer's stored one.
-fn plan(
+fn plan_reset(
     shard: &Shard,
     stream: &Short,
     stream_id: String,
@@ -213,6 +220,7 @@ fn plan(
     let view = shard
         .view_stream(stream.as_bytes())
         .ok_or_else(ApiError::not_found)?;
+    // Browsing one message resolves the requested start to an offset.
     let run = shard
         .browse_stream(stream.as_bytes(), start, 1)
         .ok_or_else(ApiError::not_found)?;

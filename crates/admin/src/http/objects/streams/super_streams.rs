@@ -16,10 +16,10 @@ use crate::http::request::fields::{Rest, Short};
 pub(crate) struct NewSuperStream {
     /// The number of partitions, whose binding keys are 0, 1 and so on.
     partitions: Option<u64>,
-    /// Instead: one binding key for each partition, separated by commas.
+    /// One binding key for each partition, separated by commas. Give either this or `partitions`.
     #[serde(rename = "binding-keys")]
     binding_keys: Option<String>,
-    /// For every partition: `max-age` and `max-length-bytes`, with or without `x-`.
+    /// The arguments of every partition: `max-age` and `max-length-bytes`, with or without `x-`.
     #[serde(default)]
     arguments: BTreeMap<String, Value>,
     #[serde(flatten)]
@@ -54,6 +54,7 @@ pub(crate) async fn create(
         .iter()
         .map(|key| [name.as_bytes(), b"-", key.as_bytes()].concat())
         .collect();
+    // The stream protocol passes arguments as text, and without the prefix `x-`.
     let texts: Vec<_> = body
         .arguments
         .values()
@@ -95,7 +96,7 @@ pub(crate) async fn delete(change: Change, Path((_, name)): Path<(String, Short)
     .await
 }
 
-/// Makes the request with the caller's permissions, as a connection that gets no reply.
+/// Executes a request of the stream protocol with the caller's permissions.
 async fn execute(change: &Change, action: &StreamAction<'_>) -> Reply {
     let vhost = &change.shard.name;
     let now_ms = change.node.clock.now_ms();
@@ -106,14 +107,18 @@ async fn execute(change: &Change, action: &StreamAction<'_>) -> Reply {
         None,
         now_ms,
     );
+    // A backend cannot be asked while the shard is locked. If a permission is not cached, the
+    // request is deferred, and is repeated after the lookup.
     loop {
-        let outcome = commit(change, |batch, touched| {
+        let outcome = commit(change, |batch, to_flush| {
             let may = &mut |subject: Subject<'_>| {
                 permissions
                     .as_mut()
                     .map_or(Some(true), |cache| cache.may(subject))
             };
-            batch.stream_request(ConnectionId(0), 0, action, may, touched)
+            // The connection and the correlation ID are 0, because no client awaits a protocol
+            // reply.
+            batch.stream_request(ConnectionId(0), 0, action, may, to_flush)
         });
         match (outcome.await?, &mut permissions) {
             (StreamOutcome::Deferred, Some(permissions)) => permissions.look_up().await?,
