@@ -24,7 +24,8 @@ pub(crate) struct Summary {
     pub(crate) count: u64,
     /// The group's time when the entry was proposed.
     pub(crate) time_ms: u64,
-    /// Whether the entry ends a batch of commands. If so, no later fact refers to an earlier chunk.
+    /// Whether the entry ends a batch of commands. If so, no later fact refers to a chunk of a
+    /// message body that was stored up to here.
     pub(crate) ends_batch: bool,
     /// The new membership, if it changes.
     pub(crate) members: Option<Box<Members>>,

@@ -24,7 +24,8 @@ pub struct Leadership {
     /// The shard of this node's journal that stores the group.
     pub shard: ShardId,
     pub offsets: Offsets,
-    /// The group's time minus the node's.
+    /// The group's time minus this node's clock. The group's time is set at each promotion from the
+    /// clocks of a majority, and is never earlier than the last entry.
     pub clock_offset_ms: i64,
     /// By how much the group's time is ahead of the clocks of a majority.
     pub clock_lead_ms: u64,

@@ -46,7 +46,8 @@ pub(crate) struct Failure {
 pub(crate) struct Reads {
     pub(crate) wanted: Runs,
     pub(crate) is_running: bool,
-    /// [`LogData::entries`], until the end of the next turn.
+    /// The data from the last read; see [`LogData::entries`]. It is dropped at the end of the next
+    /// [`crate::Engine::turn`].
     pub(crate) loaded: BTreeMap<u64, Bytes>,
 }
 

@@ -1,6 +1,10 @@
 //! The [`Node`], which runs the crates that do no I/O. It holds the shards behind their mutexes,
 //! the handles of client connections, and the journal.
 //!
+//! *Delivery credit* is the number of bytes that a shard may deliver to a connection before they
+//! are written to its socket. A *link* is a shovel, a federation link or an MQTT bridge. A *tunnel*
+//! carries a client's traffic from its node to the leader of its virtual host.
+//!
 //! A connection's task reads its socket, runs the commands under the shard's mutex, and writes to
 //! every socket for which the batch produced output (ADR 0001). Invariant: tasks are woken only by
 //! sockets and timers, never by messages. Output that waits for a commit is sent by the journal's
@@ -81,6 +85,7 @@ pub struct Node {
     pub(crate) this: std::sync::Weak<Self>,
     pub settings: Settings,
     pub tls: Tls,
+    /// The external authentication and authorization back-ends.
     pub(crate) backends: Backends,
     pub clock: Clock,
     /// Notified to request a graceful shutdown, as SIGTERM does.
@@ -93,12 +98,12 @@ pub struct Node {
     pub logins: crate::auth::access::Logins,
     pub(crate) connection_counts: crate::connections::counts::ConnectionCounts,
     pub log: crate::storage::commit_log::CommitLog,
-    /// `None` on a single node.
+    /// The state of a cluster member, or `None` on a single node.
     pub cluster: Option<crate::cluster::state::Cluster>,
-    /// For reading, disk space, checkpoints and statistics. Appends go through `log`.
+    /// The journal, for reads, disk space, checkpoints and statistics. Appends go through `log`.
     pub journal: Arc<Journal<OsDisk>>,
     pub(crate) pause: pause::ReservePause,
-    /// In a cluster, the virtual hosts that this node leads.
+    /// The shards of the virtual hosts. A cluster member has only those that it leads.
     pub shards: shards::Shards,
     pub moves: move_state::Moves,
     pub(crate) fetches: FetchQueue,
@@ -125,9 +130,9 @@ pub struct Node {
     pub discards: crate::monitoring::discards::Discards,
     /// The current MQTT topic rules, for readers that are not MQTT connections.
     pub topic_rules: Arc<Mutex<Option<Arc<crate::auth::topic_rules::TopicRules>>>>,
-    /// Ingest rules, leaderships or placements changed, or a virtual host was deleted.
+    /// Notified when ingest rules, leaderships or placements change, or a virtual host is deleted.
     pub ingest_changed: Notify,
-    /// A change to the catalog has taken effect.
+    /// Notified when a change to the catalog has taken effect.
     pub catalog_changed: Notify,
     /// The queues that defined links read, also in virtual hosts that other nodes lead.
     pub link_sources: Mutex<LinkSources>,
@@ -204,19 +209,19 @@ impl Node {
 
     /// Flushes every connection in the list and returns delivery credit to the shards, until no
     /// connection has output left.
-    pub fn flush(&self, touched: &mut FlushList) {
+    pub fn flush(&self, to_flush: &mut FlushList) {
         let mut rounds = 0;
-        while let Some(connection) = touched.pop() {
+        while let Some(connection) = to_flush.pop() {
             connection.flush(self);
             if connection.take_has_requests() {
-                self.execute_outbound_requests(&connection, touched);
+                self.execute_outbound_requests(&connection, to_flush);
             }
             if !connection.has_drained(self.credit_return_threshold(&connection)) {
                 continue;
             }
             if rounds < CREDIT_ROUNDS_MAX {
                 rounds += 1;
-                self.return_credit(&connection, touched);
+                self.return_credit(&connection, to_flush);
             } else {
                 // A fast consumer with a long backlog would occupy this thread indefinitely. Its
                 // own task continues from here, and yields between rounds.
@@ -260,6 +265,8 @@ impl Node {
             .collect()
     }
 
+    /// Returns how many bytes of deliveries must be sent before credit is returned. That is half of
+    /// the credit, or less for MQTT while the memory of subscribers is limited.
     fn credit_return_threshold(&self, connection: &ConnectionHandle) -> u64 {
         let usual = self.settings.delivery_credit_bytes.0 / 2;
         match self.subscriber_memory.credit_step() {
@@ -269,7 +276,7 @@ impl Node {
     }
 
     /// Returns a connection's delivery credit to its shard once half of it is used.
-    fn return_credit(&self, connection: &ConnectionHandle, touched: &mut FlushList) {
+    fn return_credit(&self, connection: &ConnectionHandle, to_flush: &mut FlushList) {
         let bytes = connection.take_drained(self.credit_return_threshold(connection));
         if bytes == 0 {
             return;
@@ -279,7 +286,7 @@ impl Node {
                 connection: connection.id,
                 bytes,
             };
-            shard.batch(self).execute(drained, touched);
+            shard.batch(self).execute(drained, to_flush);
         }
     }
 
@@ -287,7 +294,7 @@ impl Node {
     fn execute_outbound_requests(
         &self,
         connection: &Arc<ConnectionHandle>,
-        touched: &mut FlushList,
+        to_flush: &mut FlushList,
     ) {
         let Some(shard) = connection.shard() else {
             return;
@@ -298,14 +305,14 @@ impl Node {
             return;
         }
         let requests = batch
-            .outbound(connection, touched)
+            .outbound(connection, to_flush)
             .map(|outbound| outbound.take_requests());
         for request in requests.unwrap_or_default() {
             let command = Command::Session {
                 connection: connection.id,
                 request,
             };
-            batch.execute(command, touched);
+            batch.execute(command, to_flush);
         }
     }
 
@@ -425,7 +432,8 @@ impl Node {
         }
         self.maintenance.set(stage, defers);
         for shard in self.shards.all() {
-            // Each batch tells its shard whether clients are locked out.
+            // An empty batch suffices, because each batch tells its shard whether clients are
+            // refused.
             drop(shard.batch(self));
         }
         self.wake_connections();
@@ -480,7 +488,8 @@ impl Node {
         self.until_stopped(self.clock.sleep(pause)).await
     }
 
-    /// As [`Clock::due_round`]. Returns `None` if the server stops while a test holds the timers.
+    /// Begins a round of a periodic task; see [`Clock::due_round`]. This waits only while a test
+    /// has suspended the timers, and returns `None` if the server stops meanwhile.
     pub async fn due_round(&self) -> Option<Round> {
         tokio::select! {
             biased;

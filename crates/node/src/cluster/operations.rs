@@ -27,7 +27,8 @@ const UPKEEP_EVERY: Duration = Duration::from_millis(250);
 /// The most virtual hosts that one error or status text lists.
 const NAMED_MAX: usize = 10;
 
-/// Answers other nodes, and starts the work of the catalog's leader.
+/// Registers the services that other nodes call, and starts the periodic task in which the
+/// catalog's leader completes removals and raises the feature level.
 pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
     catch_up::serve(node, cluster);
     rebalance::serve(node, cluster);
@@ -52,7 +53,7 @@ fn is_upkeep_due(node: &Node) -> bool {
     })
 }
 
-/// Completes removals and raises the feature level. A failure is tried again.
+/// Completes removals and raises the feature level. After a failure, the next round tries again.
 fn upkeep(node: &Node) {
     let Some(cluster) = &node.cluster else { return };
     let changed = change(node, &Name::from("menzil"), |draft| {
@@ -73,7 +74,7 @@ fn upkeep(node: &Node) {
     }
 }
 
-/// Lists the matching groups, as in `the catalog, vhost '/'`. `None` if no group matches.
+/// Lists the selected groups, as in `the catalog, vhost '/'`. Returns `None` if there are none.
 pub(crate) fn name_groups(
     catalog: &Catalog,
     is_selected: impl Fn(GroupId) -> bool,

@@ -1,13 +1,7 @@
 //! The threads of a cluster member, which step the replication engine and handle its events.
 //!
-//! ```text
-//! peers, clients, journal ─► step ─► peers
-//!                             ├─► release      sends the output that waited for a commit
-//!                             ├─► leadership   starts and drops shards, and applies the catalog
-//!                             ├─► reload       rebuilds the state of a former leader
-//!                             └─► tasks        send snapshots, and prepare transfers
-//! ```
-//! A step runs on the thread that has the work, or on the replication thread (`state/inbox.rs`).
+//! A *step* passes the queued input to the engine and carries out the resulting events. It runs on
+//! the thread that has the work, or on the replication thread (`state/inbox.rs`).
 //!
 //! Invariant: a step never waits for a shard's mutex, a socket or a commit. Outside the replication
 //! thread it does not wait for disk space either, and for a batch only when a leadership ends.
@@ -47,6 +41,7 @@ pub(crate) fn start(
     let Some(cluster) = &node.cluster else {
         return Ok(Vec::new());
     };
+    // Register the services that other nodes call, before any connection is accepted.
     crate::metadata::changes::serve_turns(node, cluster);
     fetcher::serve_records(node, cluster);
     snapshots::serve(node, cluster);
@@ -73,6 +68,7 @@ pub(crate) fn start(
     let inbox = Arc::clone(&cluster.inbox);
     cluster.peers.start(&cluster.runtime, move |inputs| {
         inbox.push(inputs);
+        // This thread has no work for the engine besides the queued inputs, hence 0 bytes.
         inbox.step_or_wake(0);
     });
 
@@ -106,6 +102,7 @@ pub(crate) fn stop(cluster: &Cluster) {
     cluster.peers.stop();
 }
 
+/// Reloads the state of each group that this node has stopped leading.
 fn reload_loop(node: &Node, cluster: &Cluster, demoted: Receiver<GroupId>) {
     for group in demoted {
         if *node.stopping.borrow() {

@@ -40,18 +40,23 @@ use crate::metadata::catalog::Store;
 
 /// How long a node serves clients without contact to the catalog's leader.
 const CATALOG_TIMEOUT_MS: u64 = 10_000;
-/// A node's first ping may come after its request.
+/// How long to wait before treating a node as lost, because its request can arrive before its first
+/// ping marks it as alive.
 const FIRST_PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Cluster {
     pub peers: Arc<Peers>,
+    /// The shared connections that carry clients' traffic between nodes.
     pub trunks: Arc<Trunks>,
-    /// The connections for which [`crate::driver::Node::is_own_tunnel`] holds.
+    /// The number of tunnels that both begin and end on this node, whose clients must not be
+    /// counted twice.
     pub(crate) own_tunnels: AtomicUsize,
     pub(crate) drain: drain::Drain,
+    /// This node's clients that can continue on another leader.
     pub relays: Arc<Relays>,
     engine: Mutex<Engine<OsDisk>>,
     pub(crate) uncommitted: Uncommitted,
+    /// The queued input of the replication engine.
     pub(crate) inbox: Arc<Inbox>,
     pub runtime: Handle,
     catalog: Arc<Store>,
@@ -62,9 +67,10 @@ pub struct Cluster {
     pub(crate) leaderships: Mutex<BTreeMap<GroupId, Arc<Leadership>>>,
     /// The groups that are out of service through this node.
     pub outages: Mutex<BTreeMap<GroupId, Outage>>,
-    /// Held for one checkpoint or reload.
+    /// Serializes checkpoints and reloads of replicas.
     pub(crate) storage: Mutex<()>,
-    /// On the catalog's leader: held by the node that may change the catalog.
+    /// Serializes changes of the catalog across the cluster. The catalog's leader holds it on
+    /// behalf of the node that is making a change.
     pub(crate) catalog_turn: Arc<tokio::sync::Mutex<()>>,
     /// The fact index up to which this node has applied the catalog.
     pub catalog_applied: watch::Sender<u64>,
@@ -113,7 +119,7 @@ impl Cluster {
         self.engine.lock()
     }
 
-    /// `None` if the engine is locked.
+    /// Locks the replication engine, or returns `None` if it is already locked.
     pub(crate) fn try_engine(&self) -> Option<MutexGuard<'_, Engine<OsDisk>>> {
         self.engine.try_lock()
     }
@@ -122,7 +128,7 @@ impl Cluster {
         Arc::clone(&self.view.borrow())
     }
 
-    /// `None` unless this node leads the group.
+    /// Returns this node's leadership of the group, or `None` if it does not lead the group.
     pub fn leadership(&self, group: GroupId) -> Option<Arc<Leadership>> {
         self.leaderships.lock().get(&group).cloned()
     }
@@ -152,6 +158,8 @@ impl Cluster {
         self.leader_of_group(GroupId::CATALOG, || None)
     }
 
+    /// Returns the group's leader. This node counts only while it admits clients. `vhost` supplies
+    /// the name for the error.
     fn leader_of_group(
         &self,
         group: GroupId,
@@ -196,7 +204,7 @@ impl Cluster {
         }
     }
 
-    /// The result of `work`, unless that node is lost first.
+    /// Runs `work`, and returns `None` instead of its result if `node` becomes unreachable first.
     pub fn while_alive<T, F: Future<Output = Option<T>>>(
         &self,
         node: NodeId,
@@ -254,6 +262,7 @@ impl Cluster {
         if current_ms != u64::MAX && uptime_ms <= current_ms + CATALOG_TIMEOUT_MS {
             return Ok(());
         }
+        // A missing leader is the more useful error, so it is reported first.
         self.catalog_leader()?;
         Err(Unavailable::CatchingUp)
     }

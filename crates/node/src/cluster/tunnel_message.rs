@@ -1,5 +1,8 @@
 //! The control messages of a tunnel, which accompany the client's bytes (ADR 0037).
 //!
+//! A *tunnel* carries a client's traffic between the *entry node*, which has its socket, and the
+//! leader of its virtual host. To *resume* a client is to continue its connection on a new leader.
+//!
 //! ```text
 //! opening        entry: Open            leader: Accepted | Refused, then Ticket, Progress…
 //! planned move   old leader: Pause      entry: Paused      old leader: Moved
@@ -34,7 +37,8 @@ mod tag {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TunnelMessage {
-    /// A new client. It has a number if its entry node can resume it.
+    /// Opens the tunnel for a new client. The client has a `number` if its entry node can resume
+    /// it. `handover` is the encoded state with which the leader takes the connection over.
     Open {
         number: Option<u64>,
         handover: Vec<u8>,
@@ -42,13 +46,14 @@ pub enum TunnelMessage {
     Accepted,
     /// Why the leader does not take the client.
     Refused(String),
-    /// The connection can be resumed after this term. The ticket describes its login and
-    /// handshake, without a secret. It is opaque to the entry node, and replaces any earlier one.
+    /// Allows a later leader to resume the connection after `term`. The ticket describes the login
+    /// and handshake, without a secret. It is opaque to the entry node, and replaces any earlier
+    /// one.
     Ticket {
         term: u64,
         ticket: Vec<u8>,
     },
-    /// Committed progress.
+    /// Reports how much of the client's input is executed and committed.
     Progress(Progress),
     /// The entry node is to send no more input to this leader.
     Pause,
@@ -63,7 +68,8 @@ pub enum TunnelMessage {
         term: u64,
         progress: Option<Progress>,
     },
-    /// The last ticket, and the result of [`menzil_core::resume::Relay::resume`].
+    /// Answers an offer after a crash, with the last ticket and the connection state that the entry
+    /// node has tracked; see [`menzil_core::resume::Relay::resume`].
     Resume {
         ticket: Vec<u8>,
         state: Vec<u8>,

@@ -49,11 +49,14 @@ impl EffectDispatcher<'_> {
         Some(record.encode())
     }
 
+    /// Returns who acts on a connection. In-process clients have no handle, and are registered
+    /// separately.
     fn actor(&self, connection: ConnectionId) -> Option<Actor> {
         let Some(handle) = self.connections.get(&connection) else {
             return self.node.audit.actors.lock().get(&connection).cloned();
         };
-        // A client may send requests together with the end of its handshake.
+        // A client may send requests together with the end of its handshake. The connection is then
+        // not marked as open yet, so its login identity is used.
         let opened = handle.opened.lock().as_ref().map(|info| info.user.clone());
         Some(Actor {
             user: opened.or_else(|| handle.identity().map(|identity| identity.name.clone()))?,

@@ -1,5 +1,8 @@
 //! Writes checkpoints, which shorten recovery and let segments be reused.
 //!
+//! The journal's *reserve* is disk space that is set aside so that consumers can continue on a full
+//! disk. To *renew* it is to free used segments by checkpoints and make them available again.
+//!
 //! Invariant: a failed checkpoint loses nothing; the journal keeps every record until one succeeds.
 
 mod replicas;
@@ -65,6 +68,8 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, requests: &Receiver<CheckpointRe
             .expect_checkpoint_bytes(expected + follower_bytes + node.catalog.checkpoint_bytes());
 
         let until = Instant::now() + CHECK_INTERVAL;
+        // Wait for the next periodic check. A report of growth ends the wait only if a checkpoint
+        // is due.
         let request = loop {
             match requests.recv_timeout(until.saturating_duration_since(Instant::now())) {
                 Ok(CheckpointRequest::JournalGrew { .. }) if !last.is_due(node, expected) => {}
@@ -78,6 +83,7 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, requests: &Receiver<CheckpointRe
         }
 
         if !node.journal.is_reserve_exhausted() {
+            // The reserve is available, so its next exhaustion may pause clients again.
             node.pause.rearm();
         } else if node.cluster.is_some() {
             // A follower has no client that would request the renewal.
@@ -116,22 +122,29 @@ impl LastCheckpoint {
         } else {
             node.settings.checkpoint_seconds.saturating_mul(1000)
         };
-        // Do not rewrite a large state for a small gain.
-        let costs = self.size.saturating_mul(2);
+        // A checkpoint must gain more than twice the size of the last one, so that a large state is
+        // not rewritten for a small gain.
+        let checkpoint_cost_bytes = self.size.saturating_mul(2);
         let unneeded = node.journal.unneeded_bytes();
         let has_dropped_replica = node
             .cluster
             .as_ref()
             .is_some_and(|cluster| cluster.engine().wants_release());
 
-        let has_grown = bytes >= node.settings.checkpoint_bytes.0.saturating_add(costs);
+        let has_grown = bytes
+            >= node
+                .settings
+                .checkpoint_bytes
+                .0
+                .saturating_add(checkpoint_cost_bytes);
         let is_due_early = early_checkpoint_bytes(node).is_some_and(|threshold| {
             state_bytes <= threshold
-                && bytes >= threshold.saturating_add(costs)
+                && bytes >= threshold.saturating_add(checkpoint_cost_bytes)
                 && age_ms >= self.took_ms * EARLY_PAUSE_FACTOR
         });
         let is_old = bytes > 0 && age_ms >= age_ms_max;
-        let frees_space = (unneeded > costs || has_dropped_replica) && age_ms >= RECLAIM_AGE_MS;
+        let frees_space =
+            (unneeded > checkpoint_cost_bytes || has_dropped_replica) && age_ms >= RECLAIM_AGE_MS;
         has_grown || is_due_early || is_old || frees_space
     }
 
@@ -161,6 +174,8 @@ fn renew_reserve(node: &Node) -> bool {
 /// Checkpoints every shard that has changed. A checkpoint that fails for lack of space is retried
 /// later; the journal keeps all records until then.
 pub(crate) fn checkpoint_all(node: &Node) {
+    // The resume point shortens the next recovery. It is taken first, so that the checkpoints cover
+    // everything before it.
     let point = node.journal.resume_point();
     checkpoint_shards(node);
     if let Some(point) = point {
@@ -186,7 +201,7 @@ fn checkpoint_shards(node: &Node) {
     }
 }
 
-/// Checkpoints the shards that are not virtual hosts: the vacant shards and the catalog.
+/// Checkpoints the catalog and the vacant shards, whose virtual hosts were deleted.
 fn checkpoint_vacant_and_catalog(node: &Node) -> Result<(), CheckpointError> {
     let mut deleted = Vec::new();
     write_checkpoint_fact(&Fact::VirtualHostDeleted, &mut deleted);
@@ -210,12 +225,13 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
     let held_ms = node.clock.uptime_ms().saturating_sub(before_ms);
 
     let mut payload = Vec::new();
-    let mut counts = Vec::new();
+    // The ranges of the payload that hold delivery counts.
+    let mut omittable_ranges = Vec::new();
     frozen.write(&mut |fact| {
         let start = payload.len();
         write_checkpoint_fact(fact, &mut payload);
         if matches!(fact, Fact::Returned { .. }) {
-            counts.push(start..payload.len());
+            omittable_ranges.push(start..payload.len());
         }
     });
     log::debug(
@@ -228,18 +244,19 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
         ],
     );
 
+    // A checkpoint must not include facts that are not on disk yet.
     node.log
         .committed_blocking(&shard.marks, index)
         .map_err(|error| error.to_string())?;
     // Delivery counts are dropped if space is short: only they grow without reserving space, and no
     // message depends on them.
-    if counts.is_empty() || node.journal.holds_checkpoint(payload.len() as u64) {
-        counts.clear();
+    if omittable_ranges.is_empty() || node.journal.holds_checkpoint(payload.len() as u64) {
+        omittable_ranges.clear();
     } else {
         log::warn(WITHOUT_COUNTS, &[("virtual_host", &shard.name)]);
     }
     node.journal
-        .install_checkpoint(freeze, &excluding_ranges(&payload, &counts))
+        .install_checkpoint(freeze, &excluding_ranges(&payload, &omittable_ranges))
         .map_err(|error| error.to_string())
 }
 
@@ -262,6 +279,7 @@ const CHECKPOINT_FAILED: &str = "checkpoint failed; it will be retried";
 const RENEWAL_ROUNDS: usize = 4;
 /// Early checkpoints take at most about a tenth of the checkpointer's time.
 const EARLY_PAUSE_FACTOR: u64 = 10;
+/// The longest interval between checkpoints during a disk alarm.
 const FULL_AGE_MS_MAX: u64 = 1000;
 /// The longest time that reclaimable space waits for the checkpoint that frees it.
 const RECLAIM_AGE_MS: u64 = 3000;

@@ -101,8 +101,8 @@ impl AsRef<[u8]> for Owner {
 
 /// Moves a chunk into pages of its own, which return to the system as soon as it is dropped.
 ///
-/// glibc keeps freed chunks in the arena of the thread that read them. Threads that take turns with
-/// one budget would therefore each keep as much memory as the whole budget.
+/// glibc keeps freed chunks in the arena of the thread that allocated them. Although the reader
+/// threads share one memory budget, each could therefore retain as much as the whole budget.
 pub(super) fn move_out_of_heap(chunk: Bytes) -> Bytes {
     if chunk.len() < MAPPED_BYTES_MIN {
         return chunk;

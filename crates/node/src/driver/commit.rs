@@ -33,6 +33,7 @@ pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<CheckpointRequ
             }));
         }
         if let Some(cluster) = &node.cluster {
+            // In a cluster a local sync is not yet a commit, so the replication engine decides.
             cluster.inbox.step_or_wake(commit.bytes);
         } else {
             let now = Instant::now();

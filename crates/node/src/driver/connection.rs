@@ -1,5 +1,9 @@
 //! The sending side of a connection, which any thread may use.
 //!
+//! The *outbound* is the protocol's encoder, which holds output until the journal has committed
+//! what it depends on. A client of another cluster node, its *entry node*, arrives through a
+//! *tunnel*, which may be a substream of a *trunk*, a shared connection between the nodes.
+//!
 //! Any thread may pass effects to a connection and flush it. The connection's task is woken only
 //! when the socket is full. Lock order: the shard or `sending`, then the outbound, then the shard's
 //! list of waiting connections. No lock is held across an await.
@@ -53,8 +57,9 @@ pub struct ConnectionHandle {
     pub is_closed: AtomicBool,
     writer: Writer,
     outbound: Arc<Mutex<Outbound>>,
-    /// Bytes being written, used by the thread that the combiner admits.
+    /// The bytes that are being written to the socket.
     sending: Mutex<SocketOutput>,
+    /// Lets one thread flush at a time. Other threads leave their work to it instead of waiting.
     combiner: Combiner,
     /// Set while a thread that queued output has yet to flush the connection.
     needs_flush: AtomicBool,
@@ -77,6 +82,7 @@ pub struct ConnectionHandle {
     pub wake: Notify,
     /// One of the connection's channels waits for the journal, so the socket is not read.
     pub parked: AtomicBool,
+    /// The connection's state for publisher flow control.
     pub flow: Flow,
     notices: Mutex<Option<Box<Notices>>>,
     has_refusals: AtomicBool,
@@ -101,7 +107,8 @@ pub struct TunnelOrigin {
     /// The address that the client connected to.
     pub local: SocketAddr,
     pub tls: Option<Details>,
-    /// On the leader: `Some` if that node can resume the client.
+    /// The leader's state for continuing the client on another leader, if the entry node supports
+    /// that.
     pub resumption: Option<Resumption>,
 }
 
@@ -116,7 +123,8 @@ impl TunnelOrigin {
     }
 }
 
-/// What other tasks have decided about a connection. Few connections ever have any.
+/// Requests from other tasks to the connection's task. They are allocated on demand, because few
+/// connections ever get any.
 #[derive(Default)]
 struct Notices {
     /// The shard's refusals, which the receiving side applies before its next input.
@@ -156,6 +164,7 @@ impl SocketOutput {
     }
 }
 
+/// Locks the mutex. If `may_wait` is false, returns `None` instead of blocking.
 #[inline]
 fn lock<T>(mutex: &Mutex<T>, may_wait: bool) -> Option<MutexGuard<'_, T>> {
     if may_wait {
@@ -281,7 +290,7 @@ impl ConnectionHandle {
         self.writer.socket()
     }
 
-    /// `Some` if the client came through a trunk.
+    /// Returns the client's substream, if the client came through a trunk.
     pub fn substream(&self) -> Option<&Substream> {
         self.writer.substream()
     }
@@ -381,6 +390,8 @@ impl ConnectionHandle {
     /// connection's task has been told to wait for room in the socket.
     pub fn flush(self: &Arc<Self>, node: &Node) {
         self.needs_flush.store(false, Ordering::Release);
+        // The first closure writes, and may wait for locks. The second passes any remaining work to
+        // the connection's task.
         self.combiner.enter(
             || {
                 self.write_pending(node, true);
@@ -458,10 +469,14 @@ impl ConnectionHandle {
         };
         let mut has_sent = false;
         let mut oversized = 0;
+        // The outcome is the number of unsent bytes and whether the connection's task must act, or
+        // `None` if the outbound could not be locked.
         let outcome = loop {
             let Some(mut outbound) = lock(&self.outbound, may_wait) else {
                 break None;
             };
+            // The guard holds back a tunnel's control messages, so that they are sent with the
+            // output below.
             let _corked = match (self.shard(), self.resumption()) {
                 (Some(shard), Some(resumption)) => {
                     self.release_resumable(node, shard, resumption, &mut outbound)
@@ -515,6 +530,7 @@ impl ConnectionHandle {
         };
         drop(sending);
 
+        // This report locks the shard, so it must wait until `sending` is unlocked.
         if oversized > 0
             && let Some(shard) = self.shard()
         {
@@ -525,6 +541,7 @@ impl ConnectionHandle {
         };
         let before = self.pending_bytes.swap(pending, Ordering::AcqRel);
         let bytes_max = node.outbox_bytes_max();
+        // The task does not read while its output exceeds the limit, so wake it when that ends.
         if needs_task || before > bytes_max && pending <= bytes_max {
             self.wake.notify_one();
         }

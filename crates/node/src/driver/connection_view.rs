@@ -45,6 +45,7 @@ pub enum ClientInfo {
     Properties(Table),
     /// The container identifier and the properties of an AMQP 1.0 client.
     Container(Name, Table),
+    /// The client identifier of a protocol without client properties, such as MQTT.
     Id(Bytes),
 }
 
@@ -73,6 +74,7 @@ pub fn connection(node: &Node, id: ConnectionId) -> Option<ConnectionView> {
 }
 
 impl ConnectionView {
+    /// Creates the view of a connection, or returns `None` if its handshake is not complete.
     pub(crate) fn of(handle: Arc<ConnectionHandle>) -> Option<Self> {
         let opened = handle.opened.lock().clone()?;
         Some(Self {
@@ -159,6 +161,7 @@ impl Node {
             ClientInfo::Id(client_id) => notice.text("client_id", client_id),
         };
         let shard = &connection.shard;
+        // The event depends on no stored fact, so the index that it waits for is 0.
         self.events
             .queue_from_shard(&shard.name, notice, &shard.marks, 0);
     }

@@ -1,5 +1,9 @@
 //! Writes a shard's effects directly into the outbound buffers of their connections.
 //!
+//! An *outbound* is a connection's protocol encoder. An effect's `after` is the journal index that
+//! must be committed before it is sent. In-process clients and MQTT bridges have no outbound, and
+//! get their output through channels.
+//!
 //! A limited number of outbounds stay locked until the batch ends, so a delivery needs no lock or
 //! lookup of its own. Invariant: only the holder of the shard locks more than one outbound, which
 //! rules out deadlock.
@@ -25,8 +29,10 @@ pub(crate) struct EffectDispatcher<'a> {
     pub(crate) node: &'a Node,
     pub(crate) driver: &'a ShardDriver,
     pub(crate) connections: &'a Map<ConnectionId, Arc<ConnectionHandle>>,
+    /// In a cluster, delays replies until a commit shows that this node still leads.
     pub(crate) barrier: &'a mut menzil_cluster::Barrier,
     pub(crate) outbounds: &'a mut LockedOutbounds,
+    /// The connections that have new output, and must be flushed after the batch.
     pub(crate) touched: &'a mut FlushList,
 }
 
@@ -45,7 +51,8 @@ impl EffectDispatcher<'_> {
         self.node.shards.settings.rules.stamps_deliveries
     }
 
-    /// Delivers with the time of sending, except to an in-process client.
+    /// Delivers a message with the time of sending in its properties. An in-process client gets the
+    /// message unchanged.
     #[cold]
     fn deliver_stamped(&mut self, delivery: &Delivering<'_>) {
         let Some(outbound) = self.outbound(delivery.to.connection) else {
@@ -132,7 +139,7 @@ impl Effects for EffectDispatcher<'_> {
         }
         let to = match &effect {
             Effect::Channel { to, output, .. } => {
-                if let Some(ended) = closure_in(to.channel, output)
+                if let Some(ended) = close_notice(to.channel, output)
                     && let Some(connection) = self.connections.get(&to.connection)
                 {
                     connection.push_refusal(ended);
@@ -150,6 +157,7 @@ impl Effects for EffectDispatcher<'_> {
                 if let Some(outbound) = self.outbound(to) {
                     outbound.handle(effect);
                 } else {
+                    // The index 0 means that the output waits for no commit.
                     self.send_to_bridge(to, 0, SessionOutput::Ended(reason));
                 }
                 if let Some(connection) = self.connections.get(&to) {
@@ -296,6 +304,8 @@ impl LockedOutbounds {
         connection: &Arc<ConnectionHandle>,
         touched: &mut FlushList,
     ) -> Option<&mut OutboundGuard> {
+        // The stored index may be from an earlier batch, so check that it still names this
+        // connection.
         self.recent = connection.locked_index.load(Ordering::Relaxed);
         if self
             .held
@@ -326,9 +336,9 @@ impl LockedOutbounds {
     }
 }
 
-/// The channel or connection closure in `output`, if any. The receiving side must apply it before
-/// its next input.
-fn closure_in(channel: ChannelId, output: &Output) -> Option<Refused> {
+/// Returns the notice for the connection's task if `output` closes a channel or the connection. The
+/// task must apply it before its next input.
+fn close_notice(channel: ChannelId, output: &Output) -> Option<Refused> {
     if let Output::Reply(Reply::ChannelClosed) = output {
         return Some(Refused::ClosedByClient(channel));
     }
@@ -342,5 +352,6 @@ fn closure_in(channel: ChannelId, output: &Output) -> Option<Refused> {
     })
 }
 
+/// The most outbounds that stay locked. At this limit, all of them are unlocked.
 const HELD_MAX: usize = 256;
 const LINEAR_SEARCH_MAX: usize = 4;

@@ -1,5 +1,6 @@
 //! Threads that read message bodies back from the journal and the pager, so that neither a shard
-//! nor a socket waits for a disk read.
+//! nor a socket waits for a disk read. The *pager* stores transient messages that do not fit in
+//! memory. A large body is stored as several *chunks*, which the queues share.
 //!
 //! Large bodies in memory share a budget of half the memory watermark. A read that would exceed it
 //! waits while others are served. So that stuck consumers cannot starve the rest, one waiting read
@@ -47,14 +48,17 @@ struct Backlog {
     closed: bool,
 }
 
+/// One queue's request to read a batch of messages.
 struct Fetch {
     instance: InstanceId,
     queue: QueueId,
     wanted: Vec<FetchRequest>,
+    /// Used messages whose allocations the read can reuse.
     spare: Vec<Arc<Message>>,
     /// This read's share of [`Backlog::reserved_bytes`].
     reserved_bytes: u64,
-    /// Whether the queue will deliver the messages. Such reads reuse the heap, which is faster.
+    /// Whether the queue will deliver the messages. The chunks of such reads stay on the heap,
+    /// which is faster than giving them memory mappings of their own.
     is_for_delivery: bool,
 }
 
@@ -91,6 +95,7 @@ impl FetchQueue {
         self.arrived.notify_all();
     }
 
+    /// Waits for the next read that may run. Returns `None` once the queue is closed.
     fn next(&self, node: &Node) -> Option<Fetch> {
         let mut backlog = self.backlog.lock();
         loop {
@@ -105,6 +110,7 @@ impl FetchQueue {
                 Some(fetch) => return Some(fetch),
                 None if backlog.waiting.is_empty() => self.arrived.wait(&mut backlog),
                 None => {
+                    // Freeing a chunk sends no notification, so the budget is polled.
                     self.arrived.wait_for(&mut backlog, POLL_INTERVAL);
                 }
             }
@@ -117,8 +123,8 @@ impl FetchQueue {
             return None;
         }
         let used = self.chunks.bytes() + backlog.reserved_bytes;
-        let room = budget_bytes(node).saturating_sub(used);
-        let fits = |fetch: &Fetch| used == 0 || self.missing_bytes(node, fetch) <= room;
+        let available_bytes = budget_bytes(node).saturating_sub(used);
+        let fits = |fetch: &Fetch| used == 0 || self.missing_bytes(node, fetch) <= available_bytes;
         let since = *backlog.stalled_since.get_or_insert_with(Instant::now);
         let position = if since.elapsed() >= ADMISSION_TIMEOUT {
             0
@@ -170,6 +176,7 @@ impl FetchQueue {
         }
     }
 
+    /// Returns a finished read's reservation to the budget.
     fn release(&self, fetch: &Fetch) {
         if fetch.reserved_bytes > 0 {
             self.backlog.lock().reserved_bytes -= fetch.reserved_bytes;
@@ -181,7 +188,8 @@ fn budget_bytes(node: &Node) -> u64 {
     (node.alarms.reading().memory_limit / 2).max(BUDGET_BYTES_MIN)
 }
 
-/// A watermark of 0 blocks publishers, and must not slow down draining.
+/// The smallest budget. Operators block publishers with a watermark of 0, which must not slow down
+/// consumers.
 const BUDGET_BYTES_MIN: u64 = 128 << 20;
 /// Reads below this fraction of the budget never wait.
 const LARGE_SHARE: u64 = 16;
@@ -190,7 +198,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Serves queued reads until the server stops.
 pub(crate) fn fetch_loop(node: &Arc<Node>) {
-    let mut touched = FlushList::new();
+    let mut to_flush = FlushList::new();
     while let Some(mut fetch) = node.fetches.next(node) {
         let Some(shard) = node
             .shards
@@ -222,14 +230,14 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
         let mut batch = shard.batch(node);
         let damaged_before = batch.damaged();
         let is_stream = batch.is_stream(queue);
-        batch.execute(fetched, &mut touched);
+        batch.execute(fetched, &mut to_flush);
         // The record of a message that was settled meanwhile may be gone, which is not a loss.
         let is_lost = batch.damaged() > damaged_before;
         drop(batch);
         if is_lost {
             log_unreadable(&shard, &unread);
         }
-        node.flush(&mut touched);
+        node.flush(&mut to_flush);
 
         // Read ahead last, so that no delivery waits for it.
         if let Some(last) = last
@@ -249,7 +257,8 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
 /// The result of [`read_now`].
 pub(crate) struct DirectRead {
     pub(crate) messages: Messages,
-    /// Whether no message is only on an unreachable replica.
+    /// Whether the result is definite. It is false if a read was postponed, for example because
+    /// only an unreachable replica may have the message.
     pub(crate) is_final: bool,
 }
 
@@ -258,6 +267,7 @@ pub(crate) struct DirectRead {
 pub(crate) fn read_now(node: &Node, shard: &ShardDriver, wanted: Vec<FetchRequest>) -> DirectRead {
     let fetch = Fetch {
         instance: shard.instance_id(),
+        // The queue ID is a placeholder, because the result goes to no queue.
         queue: QueueId(0),
         wanted,
         spare: Vec::new(),
@@ -266,6 +276,7 @@ pub(crate) fn read_now(node: &Node, shard: &ShardDriver, wanted: Vec<FetchReques
     };
     let (ReadResult { mut messages, .. }, postponed) = read_batch(node, shard, &fetch, Vec::new());
     if !postponed.is_empty() {
+        // Postponed messages are missing from the result, so insert `None` for them.
         let mut read = messages.into_iter().peekable();
         let with_gaps = fetch.wanted.iter().map(|request| {
             read.next_if(|(sequence, _)| *sequence == request.sequence)
@@ -294,6 +305,7 @@ fn read_batch(
         .filter(|request| !request.is_paged())
         .map(|request| request.origin.fact())
         .max();
+    // The records can be read only after their commit. If that fails, all reads are postponed.
     let Ok(facts) = node.log.facts_through(shard.id, marks, last) else {
         return (ReadResult::default(), fetch.wanted.clone());
     };
@@ -366,7 +378,7 @@ fn read_with_paged(
         node.fetches.chunks.get_or_read(key, read)
     };
     let mut paged = node.pager.read(&origins, &mut spare, share).into_iter();
-    let of_journal = Fetch {
+    let journal_fetch = Fetch {
         wanted,
         spare: Vec::new(),
         ..*fetch
@@ -374,7 +386,7 @@ fn read_with_paged(
     let ReadResult {
         messages: journaled,
         mut unread,
-    } = read(node, facts, &of_journal, spare);
+    } = read(node, facts, &journal_fetch, spare);
 
     // Merge both results in the order of the requests.
     let mut journaled = journaled.into_iter();

@@ -1,4 +1,6 @@
-//! The messages between a planned change of leader and a connection's task (ADR 0037).
+//! The messages between a planned change of leader and a connection's task (ADR 0037). The *export*
+//! is a copy of the shard's state, and the *handoff* carries it and the connections' state to the
+//! next leader. A *relay* then forwards a local client's bytes to that leader.
 //!
 //! ```text
 //! task:  stops executing input ─► MoveRequest::quiesced ─► releases its output ─► Exported::suspend
@@ -11,7 +13,7 @@ use menzil_core::ClientInFlight;
 use menzil_core::resume::{ClientId, ClientState};
 use tokio::sync::oneshot;
 
-/// Asks a connection to stop executing input, and to finish its deferred and parked requests.
+/// Asks a connection to stop executing input, and to finish the requests that it has begun.
 pub struct MoveRequest(oneshot::Sender<Quiesced>);
 
 /// The node's end of [`MoveRequest::quiesced`].
@@ -25,9 +27,9 @@ pub(crate) struct Quiesced {
 pub struct Exported {
     /// The term of the leadership that ends.
     pub term: u64,
-    /// For a client that is connected to this node: its channels, from which its relay starts.
+    /// The channels with which the relay starts, if the client is connected to this node.
     pub channels: Option<ClientState>,
-    /// For an MQTT client that is connected to this node: its unfinished packet exchanges.
+    /// The unfinished packet exchanges of an MQTT client that is connected to this node.
     pub session: Option<ClientInFlight>,
     pub(crate) suspended: oneshot::Sender<Vec<u8>>,
 }

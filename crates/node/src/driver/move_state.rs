@@ -1,4 +1,7 @@
 //! A node's state for planned changes of leader. [`crate::cluster::moves`] acts on it.
+//!
+//! In such a *move*, the leader sends its successor a [`Handoff`] with its transient messages and
+//! connections. *Promotion* is the moment at which the new leader starts its shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,14 +21,16 @@ use crate::feature_level;
 /// The maximum number of virtual hosts that move away from a node at once.
 const MOVES_MAX: usize = 8;
 
+/// The function that creates the connections for the clients that a new leader takes over.
 pub(crate) type Hook = Box<dyn Fn(&Arc<Node>, Promotion) + Send>;
 
 pub struct Moves {
-    /// Locked while a shard starts, so that the hook sees each shard once.
+    /// The promotion hook. It stays locked while a shard starts, so that it sees each shard once.
     pub(crate) hook: Mutex<Option<Hook>>,
     pub(crate) has_hook: AtomicBool,
     /// The moves that run or wait for their turn.
     pub(crate) running: AtomicUsize,
+    /// Limits the concurrent moves to [`MOVES_MAX`].
     pub(crate) turns: Semaphore,
     pub(crate) sending: Budget,
     pub(crate) receiving: Budget,
@@ -58,7 +63,7 @@ pub struct Promotion {
     pub term: u64,
     /// The clients from a handoff. The shard has their state, but they have no delivery credit yet.
     pub moved: Vec<MovedClient>,
-    /// The clients of which the shard has only the records.
+    /// The clients that are known only from the replicated log, and have yet to be resumed.
     pub pending: Vec<(ClientId, Progress)>,
 }
 

@@ -7,7 +7,8 @@ use menzil_core::{ChannelKey, Copy, Delivering, Effect, SendBuffer, SessionReque
 use menzil_model::ChannelId;
 use menzil_mqtt::CompactOutbound;
 
-/// The variants are small, so that no connection pays for the size of another protocol's state.
+/// The output encoder of a connection. Its variants are small, so that no connection pays for the
+/// size of another protocol's state.
 pub enum Outbound {
     /// AMQP 0-9-1.
     Amqp(Box<menzil_amqp::Outbound>),
@@ -24,7 +25,7 @@ pub enum Outbound {
 }
 
 /// Evaluates `$body` for whichever variant it is. The variants share method names, not a trait.
-macro_rules! each {
+macro_rules! with_variant {
     ($self:ident, $outbound:ident => $body:expr) => {
         match $self {
             Self::Amqp($outbound) => $body,
@@ -58,6 +59,7 @@ impl Outbound {
         variant!(self, Amqp1)
     }
 
+    /// Returns the MQTT encoder, and allocates its state again if that was freed while it was idle.
     pub fn mqtt(&mut self) -> Option<&mut menzil_mqtt::Outbound> {
         variant!(self, Mqtt).map(CompactOutbound::expand)
     }
@@ -67,7 +69,8 @@ impl Outbound {
         variant!(self, Mqtt)?.busy_mut()
     }
 
-    /// Frees the output state of an MQTT connection that seldom writes. Returns whether it has none.
+    /// Frees the output state of an MQTT connection that seldom writes. Returns true if the
+    /// connection is now without that state, and false for other protocols.
     pub(crate) fn compact_if_sparse(&mut self) -> bool {
         variant!(self, Mqtt).is_some_and(CompactOutbound::compact_if_sparse)
     }
@@ -86,13 +89,14 @@ impl Outbound {
     }
 
     pub(crate) fn handle(&mut self, effect: Effect) {
-        each!(self, outbound => outbound.handle(effect));
+        with_variant!(self, outbound => outbound.handle(effect));
     }
 
     #[expect(
         clippy::inline_always,
         reason = "a call costs 26 instructions for each delivery"
     )]
+    /// Encodes a delivery from a queue. The remaining protocols do not get this effect.
     #[inline(always)]
     pub(crate) fn deliver(&mut self, delivery: &Delivering<'_>) {
         if let Self::Amqp(outbound) = self {
@@ -104,6 +108,7 @@ impl Outbound {
         }
     }
 
+    /// Encodes a subscriber's copy of a published message, for MQTT or Redis.
     #[inline]
     pub(crate) fn deliver_copy(&mut self, copy: &Copy<'_>) {
         if let Self::Mqtt(outbound) = self {
@@ -113,6 +118,7 @@ impl Outbound {
         }
     }
 
+    /// Queues a publisher confirm, which is sent once the journal index `after` is committed.
     #[inline]
     pub(crate) fn confirm(&mut self, to: ChannelKey, after: u64, sequence: u64, accepted: bool) {
         if let Self::Amqp(outbound) = self {
@@ -134,27 +140,28 @@ impl Outbound {
 
     /// Releases the output that waited for a commit up to `index`.
     pub(crate) fn committed(&mut self, index: u64) {
-        each!(self, outbound => outbound.committed(index));
+        with_variant!(self, outbound => outbound.committed(index));
     }
 
     /// Drops a closing connection's output that waits for a commit.
     pub fn discard_waiting(&mut self) {
-        each!(self, outbound => outbound.discard_waiting());
+        with_variant!(self, outbound => outbound.discard_waiting());
     }
 
     /// Encodes the output that is ready to be sent.
     pub(crate) fn flush(&mut self) {
-        each!(self, outbound => outbound.flush());
+        with_variant!(self, outbound => outbound.flush());
     }
 
     /// The journal index that the oldest waiting output needs.
     pub(crate) fn awaited_index(&self) -> Option<u64> {
-        each!(self, outbound => outbound.waits_for())
+        with_variant!(self, outbound => outbound.waits_for())
     }
 
-    /// Credit of deliveries that were dropped instead of sent.
+    /// Takes the byte count of the deliveries that were dropped instead of sent, so that it can be
+    /// returned to the shard as delivery credit.
     pub(crate) fn take_credit(&mut self) -> u64 {
-        each!(self, outbound => outbound.take_credit())
+        with_variant!(self, outbound => outbound.take_credit())
     }
 
     /// Whether there are requests for the shard, such as to settle a message that cannot be sent.
@@ -177,7 +184,7 @@ impl Outbound {
 
     /// Moves encoded bytes to `sending`, if that is empty.
     pub(crate) fn move_output_to(&mut self, sending: &mut SendBuffer) {
-        each!(self, outbound => outbound.hand_over(sending));
+        with_variant!(self, outbound => outbound.hand_over(sending));
     }
 
     /// Records a write to the socket.
@@ -194,7 +201,7 @@ impl Outbound {
 
     /// Encoded bytes that have not yet been moved to the socket's buffer.
     pub fn pending_bytes(&self) -> usize {
-        each!(self, outbound => outbound.pending_bytes())
+        with_variant!(self, outbound => outbound.pending_bytes())
     }
 
     /// Sends a heartbeat if one is due, and frees the buffers of an idle connection.

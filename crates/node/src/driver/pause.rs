@@ -1,4 +1,6 @@
-//! Pauses clients and timers while the reserve of a full disk is renewed (ADR 0003).
+//! Pauses clients and timers while the reserve of a full disk is renewed (ADR 0003). The *reserve*
+//! is journal space that lets consumers continue on a full disk. *Renewing* it means writing
+//! checkpoints so that its segments can be used again.
 //!
 //! A checkpoint waits for the records appended before it. Without the pause, those records could
 //! wait for space that only the checkpoint can free, which is a deadlock.

@@ -23,6 +23,7 @@ pub(crate) struct Recovery {
     /// Shards whose virtual host was deleted.
     pub(crate) vacant: BTreeSet<ShardId>,
     shards: BTreeMap<ShardId, Shard>,
+    /// Evidence from the replayed facts of which shards must exist.
     inferred: InferredInventory,
     quarantined: u64,
     /// When the current record was written; 0 during checkpoints.
@@ -61,12 +62,12 @@ impl Recovery {
         self.quarantined
     }
 
-    /// See [`Shard::depends_on_time`].
+    /// Whether any shard has state that depends on the clock; see [`Shard::depends_on_time`].
     pub(crate) fn depends_on_time(&self) -> bool {
         self.shards.values().any(Shard::depends_on_time)
     }
 
-    /// Sets the clock lead of the existing shards and of those created later.
+    /// Sets how far the node's clock is ahead of the system clock, for existing and future shards.
     pub(crate) fn set_clock_lead(&mut self, lead_ms: u64) {
         self.settings.clock_lead_ms = lead_ms;
         for shard in self.shards.values_mut() {
@@ -137,6 +138,7 @@ impl Replay for Recovery {
                 .long_string()
                 .map_err(|_| "the checkpoint is truncated")?;
             let fact = decode(bytes)?;
+            // The flag says whether the fact comes from a checkpoint.
             self.inferred.learn(shard, &fact, true);
             self.apply(shard, index, fact)?;
         }

@@ -1,4 +1,6 @@
-//! Carries a handoff to the successor, on a connection of its own.
+//! Sends a handoff from a virtual host's leader to its successor, on a dedicated connection. A
+//! *handoff* holds what the Raft log lacks: transient messages and the state of connections. The
+//! leader first offers it, then pauses its clients and commits its log, and then sends it.
 //!
 //! ```text
 //! before the pause   leader: version group term estimated_bytes     successor: verdict [reason]
@@ -30,9 +32,10 @@ use crate::driver::move_state::{Handoff, MovedClient, ShardState};
 const SERVICE: &str = "handoff";
 const VERSION: u64 = 1;
 const MESSAGE_BYTES_MAX: usize = 4096;
-/// What a handoff may have beyond `cluster_move_bytes_max`, because it grows after its estimate.
+/// The bytes by which a handoff may exceed `cluster_move_bytes_max`, because the state can grow
+/// after its size was estimated.
 const GROWTH_BYTES_MAX: u64 = 64 << 20;
-/// Longer than all steps of the sender together.
+/// The receiver's time limit, which is longer than all steps of the sender together.
 const RECEIVE_TIMEOUT: Duration = Duration::from_mins(2);
 
 const ACCEPTED: u8 = 0;
@@ -52,6 +55,7 @@ pub(super) enum Refusal {
 pub(super) struct Successor(Box<PeerStream>);
 
 impl Successor {
+    /// Connects to the node `to`, offers a handoff of about `bytes`, and waits for its acceptance.
     pub(super) async fn connect(
         cluster: &Cluster,
         to: NodeId,
@@ -66,7 +70,7 @@ impl Successor {
         );
         write_frame(&mut stream, &offer).await?;
         let mut successor = Self(stream);
-        successor.verdict().await?;
+        successor.read_verdict().await?;
         Ok(successor)
     }
 
@@ -79,10 +83,10 @@ impl Successor {
     /// Sends the last part, and waits for the acknowledgement.
     pub(super) async fn finish(&mut self, clients: &[u8]) -> Result<(), Refusal> {
         self.send(clients).await?;
-        self.verdict().await
+        self.read_verdict().await
     }
 
-    async fn verdict(&mut self) -> Result<(), Refusal> {
+    async fn read_verdict(&mut self) -> Result<(), Refusal> {
         let answer = read_frame(&mut self.0, MESSAGE_BYTES_MAX).await?;
         match answer.split_first() {
             Some((&ACCEPTED, _)) => Ok(()),
@@ -142,13 +146,14 @@ fn decode_clients(term: u64, bytes: &[u8]) -> Option<(LogPosition, Vec<MovedClie
     Some((LogPosition { term, facts }, clients))
 }
 
+/// Registers the service that receives handoffs from other nodes.
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
     cluster.peers.serve(SERVICE, move |from, stream| {
         let node = Arc::clone(&node);
         async move {
             if let Some(cluster) = &node.cluster {
-                // The sender logs what fails.
+                // The result is ignored, because the sender logs any failure.
                 let _ = Box::pin(answer(&node, cluster, from, Box::new(stream))).await;
             }
         }
@@ -177,7 +182,8 @@ async fn answer(
     };
     let (group, handoff, _reserved) = cluster.while_alive(from, received).await?;
     let kept = promotion::keep(node, group, handoff);
-    // Even if this fails, the sender may transfer the leadership.
+    // The handoff is kept even if the acknowledgement is lost, because the sender may transfer the
+    // leadership anyway.
     let _ = timeout(RECEIVE_TIMEOUT, write_frame(&mut stream, &[ACCEPTED])).await;
     kept.until_unneeded(cluster).await;
     Some(())
@@ -214,6 +220,7 @@ async fn receive(
         return Err(Refusal::Refused(obstacles::too_large(node)));
     }
     if !node.keeps_connections() || !node.moves.has_hook.load(Ordering::Acquire) {
+        // An I/O error closes the connection without a refusal, so the sender tries again.
         return Err(io::Error::other("this node is starting").into());
     }
 

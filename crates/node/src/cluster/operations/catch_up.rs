@@ -1,7 +1,7 @@
 //! Checks that this node's replicas are up to date, after a start and before a backup.
 //!
-//! For a backup, each leader commits an entry and reports its index. This node waits until it has
-//! stored that much.
+//! For a backup, each leader commits an entry and reports its fact index, which becomes the group's
+//! *target*. This node waits until its replicas have applied their targets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +23,7 @@ const POLL_EVERY: Duration = Duration::from_millis(20);
 /// Groups, each with a committed fact index.
 type Indexes = Vec<(u64, u64)>;
 
+/// Registers the service with which other nodes ask this leader for targets.
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
     cluster.peers.answer(COMMIT, move |_, groups: Vec<u64>| {
@@ -89,6 +90,7 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
 
 /// The groups that this node has or is meant to have, and that have not reached their target.
 fn behind(node: &Node, cluster: &Cluster, targets: &BTreeMap<u64, u64>) -> Vec<GroupId> {
+    // The catalog must catch up first, because it lists the other groups.
     let applied = *cluster.catalog_applied.borrow();
     if targets
         .get(&GroupId::CATALOG.0)
@@ -101,13 +103,15 @@ fn behind(node: &Node, cluster: &Cluster, targets: &BTreeMap<u64, u64>) -> Vec<G
     let engine = cluster.engine();
     let behind = placements.into_iter().filter(|(group, placement)| {
         let target = targets.get(&group.0);
+        // `locate` succeeds once a fact is applied, so fact 0 tests whether a replica exists.
         (placement.members.contains(me) || engine.locate(*group, 0).is_some())
             && target.is_none_or(|fact| engine.locate(*group, *fact).is_none())
     });
     behind.map(|(group, _)| group).collect()
 }
 
-/// Commits an entry in those of the groups that this node leads.
+/// Commits an entry in those of the groups that this node leads. Returns the fact indexes that were
+/// committed within [`COMMIT_TIMEOUT`].
 async fn commit(node: &Node, groups: &[u64]) -> Indexes {
     let cluster = node.cluster.as_ref();
     let begun: Vec<_> = groups
@@ -135,6 +139,7 @@ async fn commit(node: &Node, groups: &[u64]) -> Indexes {
 pub fn sync_replicas(node: &Node, cluster: &Cluster) {
     let groups = cluster.engine().groups();
     for group in groups {
+        // Locating fact 0 yields the journal shard that stores the group.
         let position = cluster.engine().locate(group, 0);
         if let Some(position) = position {
             node.log.sync_journal(position.shard);

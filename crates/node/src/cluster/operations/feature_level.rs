@@ -27,6 +27,7 @@ pub(super) fn raise(catalog: &mut Catalog, cluster: &Cluster) -> Option<u32> {
     let level = next(catalog, cluster)?;
     let mut entry = catalog.cluster_entry();
     entry.feature_level = level;
+    // The cluster's entry is the only one in its table, so its key is empty.
     catalog.cluster.set([], entry);
     Some(level)
 }

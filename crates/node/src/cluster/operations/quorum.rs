@@ -22,6 +22,8 @@ pub fn check_drain(node: &Node) -> Result<(), String> {
     check(node, "draining", &drained)
 }
 
+/// Fails if a group that has a quorum now would lose it without this node and the `absent` nodes.
+/// `action` is the verb for the error message.
 fn check(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
     let catalog = node.catalog.read();
     let Some(cluster) = &node.cluster else {
@@ -35,6 +37,7 @@ fn check(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
     let placements = catalog.placements();
     let me = cluster.me();
     let is_critical = |group: GroupId| {
+        // Prefer the members that the leader has announced to those that the catalog specifies.
         let claim = view.claims.get(&group);
         let members = match (claim, placements.get(&group)) {
             (Some(claim), _) => &claim.members,

@@ -1,7 +1,9 @@
 //! Spreads the replicas and leaders of virtual hosts evenly over the nodes that are in service.
 //!
 //! It works in steps, which the caller repeats: first the catalog gets the new voters, and once the
-//! groups have them, the leaders move. A leader stays if a move would lose transient messages.
+//! groups have them, the leaders move. A leader stays if a move would lose transient messages. The
+//! reason for that is called an *obstacle*. A *claim* is a leader's announcement of its group's
+//! current members.
 
 mod plan;
 
@@ -21,8 +23,9 @@ use crate::metadata::changes::{ChangeError, change};
 
 const TRANSFER: &str = "transfer-leaders";
 
+/// The outcome of one step of a rebalance.
 pub enum Step {
-    /// These groups are moving, or have no leader.
+    /// The rebalance must be repeated. The text names the groups that are moving or have no leader.
     Waiting(String),
     Balanced(Balance),
 }
@@ -38,6 +41,7 @@ pub struct Balance {
 /// The groups that must stay with their leaders, each with the reason.
 type Obstacles = BTreeMap<GroupId, String>;
 
+/// Registers the service with which other nodes ask this one to transfer its leaderships.
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
     cluster
@@ -50,24 +54,29 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
         });
 }
 
-/// Takes the next step. Blocks the thread.
-pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeError> {
+/// Takes the next step of a rebalance on behalf of `user`. This blocks the thread.
+pub fn step(node: &Node, cluster: &Cluster, user: &Name) -> Result<Step, ChangeError> {
     cluster
         .catalog_leader()
         .map_err(|reason| ChangeError::Unavailable(reason.to_string()))?;
     let nodes = in_service(&node.catalog.read(), cluster);
     let obstacles = ask_obstacles(node, cluster, all_groups(&node.catalog.read()));
     let view = cluster.view();
-    let fixed: Vec<_> = obstacles
+    // A leader that cannot move must also keep its replica.
+    let pinned_replicas: Vec<_> = obstacles
         .keys()
         .filter_map(|group| view.claims.get(group))
         .map(|claim| (claim.group.0, claim.leader))
         .collect();
 
     // A trial on a copy shows whether the catalog has to be changed.
-    if move_replicas(&mut Catalog::clone(&node.catalog.read()), &nodes, &fixed) {
-        change(node, by, |draft| {
-            Ok(move_replicas(&mut draft.catalog, &nodes, &fixed))
+    if move_replicas(
+        &mut Catalog::clone(&node.catalog.read()),
+        &nodes,
+        &pinned_replicas,
+    ) {
+        change(node, user, |draft| {
+            Ok(move_replicas(&mut draft.catalog, &nodes, &pinned_replicas))
         })?;
     }
 
@@ -77,8 +86,9 @@ pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeErr
         return Ok(Step::Waiting(groups));
     }
     let mut step = spread_leaders(cluster, &catalog, &all_groups(&catalog), &obstacles);
+    // Report the obstacles if a plan without pinned replicas would move more replicas.
     if let Step::Balanced(balance) = &mut step
-        && !fixed.is_empty()
+        && !pinned_replicas.is_empty()
         && move_replicas(&mut Catalog::clone(&catalog), &nodes, &[])
     {
         balance.not_moved = name_obstacles(&catalog, &obstacles);
@@ -124,6 +134,8 @@ fn log_not_moved(step: &Step) {
     }
 }
 
+/// Requests the transfers that even out the leaders of `groups`, or reports the balance if none is
+/// needed.
 fn spread_leaders(
     cluster: &Cluster,
     catalog: &Catalog,
@@ -141,9 +153,9 @@ fn spread_leaders(
         .iter()
         .filter_map(|group| view.claims.get(group))
         .collect();
-    let is_fixed = |group: GroupId| obstacles.contains_key(&group);
-    let mut moves = plan::leaders(&claims, &nodes, is_fixed);
-    let movable = claims.iter().filter(|claim| !is_fixed(claim.group));
+    let is_pinned = |group: GroupId| obstacles.contains_key(&group);
+    let mut moves = plan::leaders(&claims, &nodes, is_pinned);
+    let movable = claims.iter().filter(|claim| !is_pinned(claim.group));
     moves.extend(movable.filter_map(|claim| replace_alarmed_leader(claim, &view, &nodes)));
     if let Some(groups) = name_groups(catalog, |group| moves.contains_key(&group)) {
         transfer(cluster, &view, &moves);
@@ -154,6 +166,7 @@ fn spread_leaders(
         let led = claims.iter().filter(|claim| claim.leader == member.peer.id);
         (member.peer.name.clone(), led.count())
     });
+    // Report the obstacles only if a plan that ignores them would move a leader.
     let is_uneven = !plan::leaders(&claims, &nodes, |_| false).is_empty();
     Step::Balanced(Balance {
         leaders: counts.collect(),
@@ -176,8 +189,8 @@ fn name_obstacles(catalog: &Catalog, obstacles: &Obstacles) -> BTreeMap<String, 
         .collect()
 }
 
-/// Asks a group's leader to hand over to `to`. False if that node is not in service; an error says
-/// why the move would lose messages. Blocks the thread.
+/// Asks a group's leader to transfer its leadership to `to`. Returns `Ok(false)` if that node is
+/// not in service, and an error if the move would lose messages. This blocks the thread.
 pub fn move_leader(
     node: &Node,
     cluster: &Cluster,
@@ -202,7 +215,7 @@ fn in_service(catalog: &Catalog, cluster: &Cluster) -> Vec<NodeId> {
     nodes
 }
 
-/// A new leader for a group whose leader has an alarm.
+/// Chooses a successor if the group's leader has an alarm, and returns it with the group.
 fn replace_alarmed_leader(
     claim: &Claim,
     view: &View,
@@ -216,13 +229,17 @@ fn replace_alarmed_leader(
 }
 
 /// Plans a rebalance of voters in the catalog. Returns whether any replica moves.
-fn move_replicas(catalog: &mut Catalog, nodes: &[NodeId], fixed: &[(u64, NodeId)]) -> bool {
+fn move_replicas(
+    catalog: &mut Catalog,
+    nodes: &[NodeId],
+    pinned_replicas: &[(u64, NodeId)],
+) -> bool {
     let (keys, mut groups): (Vec<_>, Vec<_>) = catalog
         .groups
         .iter()
         .map(|(key, group)| (key.clone(), group.clone()))
         .unzip();
-    let has_moved = plan::replicas(&mut groups, nodes, fixed);
+    let has_moved = plan::replicas(&mut groups, nodes, pinned_replicas);
     for (key, group) in keys.into_iter().zip(groups) {
         catalog.groups.set(key, group);
     }

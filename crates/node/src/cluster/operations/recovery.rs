@@ -35,10 +35,12 @@ pub struct Plan {
     pub last_change_ms: u64,
     /// The nodes that the recovery removes from the cluster.
     pub lost_nodes: Vec<String>,
-    /// The other virtual hosts without a leader, which those nodes can then no longer bring back.
+    /// The names of the other virtual hosts without a leader. After the removal, restarting the
+    /// lost nodes can no longer restore them.
     pub other_groups: Option<String>,
 }
 
+/// A node's report of its replica: the last entry of the log, and the current voters.
 #[derive(Clone, Serialize, Deserialize)]
 struct Replica {
     term: u64,
@@ -47,6 +49,7 @@ struct Replica {
     voters: Vec<NodeId>,
 }
 
+/// Registers the services with which other nodes inspect a replica and make it the only voter.
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let shared_node = Arc::clone(node);
     cluster.peers.answer(INSPECT, move |_, group: u64| {
@@ -60,7 +63,8 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     cluster.peers.answer(FORCE, answer);
 }
 
-/// Finds the most recent replica. Fails, with the reason, if the virtual host must not be forced.
+/// Finds the most recent replica, and plans the recovery from it. Fails, with the reason, if a
+/// recovery is unnecessary or unsafe.
 pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, ChangeError> {
     let catalog = node.catalog.read();
     let view = cluster.view();
@@ -117,11 +121,11 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
 pub async fn execute(
     node: &Arc<Node>,
     cluster: &Cluster,
-    by: &Name,
+    requested_by: &Name,
     plan: &Plan,
 ) -> Result<(), ChangeError> {
     let shared_node = Arc::clone(node);
-    let user = by.clone();
+    let user = requested_by.clone();
     let view = cluster.view.subscribe();
     let remove = move || {
         change(&shared_node, &user, |draft| {
@@ -155,7 +159,7 @@ pub async fn execute(
             ("virtual_host", &plan.vhost),
             ("node", &plan.node),
             ("last_change", &log::timestamp(plan.last_change_ms)),
-            ("user", by),
+            ("user", requested_by),
         ],
     );
     Ok(())
@@ -179,7 +183,7 @@ fn lost_members(catalog: &Catalog, view: &View) -> Result<Vec<Member>, String> {
     }
 }
 
-/// The replicas on the running nodes, all of which must answer.
+/// Asks the running nodes for their replicas of the group. Fails unless all of them answer.
 async fn survey(
     cluster: &Cluster,
     catalog: &Catalog,

@@ -29,15 +29,16 @@ pub enum Progress {
     Removed,
 }
 
-/// Marks the member of that name as leaving. Blocks the thread.
+/// Marks the named member as leaving. Unless `is_forced` is set, this fails if a group would lose
+/// its quorum. It blocks the thread.
 pub fn begin(
     node: &Node,
     cluster: &Cluster,
-    by: &Name,
+    user: &Name,
     name: &str,
     is_forced: bool,
 ) -> Result<StartedRemoval, ChangeError> {
-    let begun = change(node, by, |draft| {
+    let begun = change(node, user, |draft| {
         let mut member = find(&draft.catalog, name)?.clone();
         let id = member.peer.id;
         let view = cluster.view();
@@ -48,6 +49,7 @@ pub fn begin(
 
         member.is_leaving = true;
         draft.catalog.members.set(node_key(id), member);
+        // This reassigns the node's replicas in the catalog. The groups' leaders then move them.
         draft.place_groups(&view);
 
         let after = draft.catalog.placements();
@@ -71,7 +73,7 @@ pub fn begin(
     })?;
     log::warn(
         "removing a node from the cluster",
-        &[("node", &name), ("user", by)],
+        &[("node", &name), ("user", user)],
     );
     Ok(begun)
 }

@@ -59,6 +59,7 @@ pub(super) async fn watch(node: Arc<Node>) {
     }
 }
 
+/// Returns what is wrong with a group now. A group that another live node leads counts as healthy.
 fn symptom(cluster: &Cluster, view: &View, group: GroupId) -> Option<Symptom> {
     let claim = view.claims.get(&group);
     if claim.is_some_and(|claim| claim.leader != cluster.me()) {
@@ -89,7 +90,8 @@ pub async fn check_commits(node: &Node, cluster: &Cluster, vhost: &Name) -> Resu
     if !is_stalled && !is_degraded(cluster, leadership) {
         return Ok(());
     }
-    // If the leadership ends meanwhile, opening the virtual host reports that.
+    // A voter is degraded, so test whether a commit succeeds in time. If the leadership ends
+    // meanwhile, the client learns that when it opens the virtual host.
     if !is_stalled
         && timeout(COMMIT_TIMEOUT, node.log.sync(&shard.marks))
             .await

@@ -1,4 +1,9 @@
 //! Steps the engine, which has all groups of a node, and carries out its events.
+//!
+//! A *step* passes the queued input to the engine, lets it do its pending work, and dispatches the
+//! resulting events. An *inline* step runs on the thread that has the work instead of the
+//! replication thread, which saves a thread switch. A *lane* is one of the replication connections
+//! to another node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,6 +55,7 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Arc<Workers>) {
         }
         run_step(node, cluster, &workers, step, cluster.engine(), is_tick_due);
     }
+    // The node is stopping. End all leaderships, and release what waits for them.
     cluster.engine().resign();
     let events = cluster.engine().take_events();
     let committed = dispatch(node, cluster, events, &workers);
@@ -75,6 +81,7 @@ pub(super) fn enable_inline_steps(node: &Arc<Node>, cluster: &Cluster, workers: 
                 return;
             };
             match cluster.try_engine() {
+                // An inline step never ticks.
                 Some(engine) => run_step(&node, cluster, &workers, step, engine, false),
                 None => cluster.inbox.wake(),
             }
@@ -132,8 +139,9 @@ fn run_step(
 fn resources(node: &Node) -> Resources {
     let reading = node.alarms.reading();
     let segment = node.settings.segment_bytes.0;
-    // Publishers are throttled below twice the limit and two segments. A checkpoint comes too late
-    // for up to two more.
+    // Keeping log for other members must not throttle publishers, which starts when the free space
+    // is below twice the limit plus two segments. Two further segments may be written before a
+    // checkpoint frees space.
     let reserved = reading
         .disk_free_limit
         .saturating_mul(2)
@@ -286,6 +294,7 @@ fn warn(node: &Node, group: GroupId, follower: NodeId, warning: &Warning) {
     }
 }
 
+/// Publishes the engine's current view of live nodes and leaders, and logs changes of reachability.
 pub(super) fn update_view(cluster: &Cluster) {
     let members = cluster.peers.members();
     let nodes = members.iter().map(|peer| peer.id);

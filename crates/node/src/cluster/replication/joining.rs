@@ -25,10 +25,10 @@ const MEMBERS_MAX: usize = 64;
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Makes a token with which one node can join through this one. Blocks the thread.
-pub fn new_token(node: &Node, cluster: &Cluster, by: &Name) -> Result<Token, ChangeError> {
+pub fn new_token(node: &Node, cluster: &Cluster, requester: &Name) -> Result<Token, ChangeError> {
     let token = cluster.peers.credentials().token();
     let now_ms = node.clock.now_ms();
-    change(node, by, |draft| {
+    change(node, requester, |draft| {
         let tokens = &mut draft.catalog.tokens;
         let expired = tokens
             .iter()
@@ -49,6 +49,7 @@ pub fn new_token(node: &Node, cluster: &Cluster, by: &Name) -> Result<Token, Cha
     Ok(token)
 }
 
+/// Registers the handlers that check join tokens and admit new nodes.
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let shared_node = Arc::clone(node);
     cluster.peers.on_token(move |digest| {
@@ -88,6 +89,8 @@ async fn handle_join(node: Arc<Node>, request: JoinRequest) -> Result<Vec<Peer>,
         .map_err(|error| error.to_string())
 }
 
+/// Waits briefly until the other members at `peer`'s address count as unreachable. A replacement
+/// can start before the failure of the old node has been noticed.
 async fn wait_for_predecessors(cluster: &Cluster, peer: &Peer) {
     let mut before = cluster.peers.members();
     before.retain(|other| other.address == peer.address && other.id != peer.id);
@@ -96,16 +99,17 @@ async fn wait_for_predecessors(cluster: &Cluster, peer: &Peer) {
     drop(tokio::time::timeout(PREDECESSOR_TIMEOUT, gone).await);
 }
 
-fn use_token(catalog: &mut Catalog, digest: &str, by: NodeId) -> Result<(), JoinRefusal> {
+/// Marks a token as used by the joining node. Fails if another node has used it.
+fn use_token(catalog: &mut Catalog, digest: &str, requester: NodeId) -> Result<(), JoinRefusal> {
     let mut token = catalog
         .tokens
         .get([digest])
         .cloned()
         .ok_or(JoinRefusal::InvalidToken)?;
-    if token.used_by.is_some_and(|other| other != by) {
+    if token.used_by.is_some_and(|other| other != requester) {
         return Err(JoinRefusal::UsedToken);
     }
-    token.used_by = Some(by);
+    token.used_by = Some(requester);
     catalog.tokens.set([Name::cut(digest.as_bytes())], token);
     Ok(())
 }

@@ -25,10 +25,14 @@ use crate::metadata::catalog::Catalog;
 use crate::metadata::changes;
 use crate::storage::commit_log::CommitMarks;
 
+/// An event of the replication engine that the leadership thread handles.
 pub(super) enum Change {
+    /// This node now leads a group. The shard is `None` for the catalog.
     Promoted(Arc<Leadership>, Option<Box<Shard>>),
     TransferPlanned(moves::Plan),
     Demoted(Arc<Leadership>),
+    /// The catalog is committed up to the fact index `through`. `facts` holds the complete catalog
+    /// if `is_whole` is set, and otherwise its changes.
     Catalog {
         facts: Vec<Fact>,
         is_whole: bool,
@@ -83,10 +87,11 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Change>
         }
         cluster.notify();
     }
-    // The hook may hold a reference to the node, which would keep the node alive.
+    // The promotion hook may hold a reference to the node, which would keep the node alive.
     drop(node.moves.hook.lock().take());
 }
 
+/// Starts the shard of a virtual host that this node now leads, and takes over its clients.
 fn promote(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -117,10 +122,13 @@ fn promote(
 
     let mut log = node.log.of(leadership.shard, &marks);
     rules.apply(now_ms, &mut shard, &mut log);
+    // `moved` lists the clients from a planned move, and is `None` after any other change of
+    // leader.
     let moved = moves::start_shard(node, name, &leadership, &mut shard, now_ms, &mut log);
     drop(log);
-    // Where connections are not kept, every client learns of the change by its disconnection.
-    // A client that a move has left out may have lost the deliveries that were on their way to it.
+    // A loss of transient messages is reported only if connections survive leader changes, because
+    // otherwise the disconnection tells the clients. Even after a planned move, a client that was
+    // left out may have lost the deliveries that were on their way to it.
     let has_loss = node.keeps_connections()
         && shard.may_have_lost_transient_messages()
         && (moved.is_none() || !shard.pending_clients().is_empty());
@@ -132,7 +140,8 @@ fn promote(
         marks,
     ));
     driver.apply_catalog_entry(catalog.vhost(name.as_bytes()));
-    // The sessions are reviewed before the hook runs, because the hook may publish wills.
+    // The hook creates the connections of the previous leader's clients. It may publish MQTT wills,
+    // so the sessions' permissions are reviewed first.
     sessions::review::after_promotion(node, &driver);
     let hook = node.moves.hook.lock();
     if let Some(hook) = &*hook {
@@ -193,8 +202,8 @@ fn apply_catalog(
         moves::apply_feature_level(node);
     }
 
-    let has_members = is_whole || changed.members.changes().next().is_some();
-    if has_members && changed.members.iter().next().is_some() {
+    let have_members_changed = is_whole || changed.members.changes().next().is_some();
+    if have_members_changed && changed.members.iter().next().is_some() {
         let peers = changed
             .members_by_rank()
             .into_iter()
@@ -205,7 +214,7 @@ fn apply_catalog(
         cluster.engine().set_nodes(&nodes);
         update_view(cluster);
     }
-    if has_members || changed.groups.changes().next().is_some() {
+    if have_members_changed || changed.groups.changes().next().is_some() {
         let placements = changed.placements();
         let next = changed.cluster_entry().next_group;
         cluster

@@ -39,7 +39,8 @@ pub(super) fn committed(node: &Node, shards: &[Arc<ShardDriver>], thread: &Sende
 /// Writes a connection's output if it consists of a few replies. Returns false if the release
 /// thread has to flush the connection.
 fn write_replies(node: &Node, connection: &Arc<ConnectionHandle>) -> bool {
-    // A flush lasts as long as output keeps coming, as it can for a consumer.
+    // A connection that has sent any deliveries is left to the release thread, because a consumer's
+    // flush lasts as long as new output keeps coming.
     let has_deliveries = || connection.has_drained(1);
     // The flush of an MQTT connection locks the shard to report an oversized message.
     if connection.protocol.accepts_mqtt()
@@ -49,7 +50,7 @@ fn write_replies(node: &Node, connection: &Arc<ConnectionHandle>) -> bool {
         return false;
     }
     connection.clear_awaits_commit();
-    // The next flush finds the requests again.
+    // Clearing the flag for pending requests loses nothing, because the next flush sets it again.
     connection.try_flush(node) && !connection.take_has_requests() && !has_deliveries()
 }
 

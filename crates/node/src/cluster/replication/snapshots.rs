@@ -1,4 +1,7 @@
 //! Sends and receives snapshots, a few at a time, each on a connection of its own.
+//!
+//! A snapshot is a copy of a replica for a node that cannot catch up from the Raft log. It is sent
+//! in *pieces*, one in each frame.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +25,10 @@ const PIECE_BYTES_MAX: usize = 600 << 20;
 /// How long either side waits for the other to take or send a piece.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Snapshots of virtual hosts that a node sends at once. The catalog's does not wait.
+/// Limits how many snapshots of virtual hosts are sent at once. The catalog needs no permit.
 static SENDING: Semaphore = Semaphore::const_new(2);
 
+/// Spawns the task that sends a snapshot of `group` to the node `to`.
 pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: NodeId) {
     let node = Arc::clone(node);
     cluster.runtime.spawn(async move {
@@ -34,6 +38,7 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
             _ => Some(SENDING.acquire().await),
         };
         if !space::check(&node, cluster, group, to).await {
+            // The receiver lacks disk space, so report the snapshot as not sent.
             return cluster.engine().end_snapshot(group, to, false);
         }
         let sent = send(&node, cluster, group, to).await;
@@ -73,6 +78,7 @@ async fn send(
     loop {
         cluster.engine().check_snapshot_source(group, &outgoing)?;
         let shared_node = Arc::clone(node);
+        // Reading blocks, so `outgoing` moves to a blocking task and is returned with the piece.
         let (returned, piece) = spawn_blocking(move || {
             let mut fetch_copy = |fact| fetcher::read_from_replicas(&shared_node, group, fact);
             let piece = outgoing.next_piece(&shared_node.journal, &mut fetch_copy);
@@ -91,6 +97,7 @@ async fn send(
     Ok(bytes)
 }
 
+/// Brings the replica's checkpoint up to date, and opens it as a snapshot.
 fn open(node: &Node, group: GroupId) -> Result<Outgoing, TransferError> {
     let cluster = node.cluster.as_ref().ok_or(TransferError::NotLeader)?;
     let _storage = cluster.storage.lock();
@@ -133,7 +140,7 @@ async fn receive(node: Arc<Node>, mut stream: PeerStream) -> Result<(), Transfer
     let mut receiving = Receiving { node, incoming };
     while receiving.incoming.is_some() {
         let piece = timeout(TIMEOUT, read_frame(&mut stream, PIECE_BYTES_MAX)).await??;
-        let taken = spawn_blocking(move || receiving.take(&piece).map(|()| receiving));
+        let taken = spawn_blocking(move || receiving.add_piece(&piece).map(|()| receiving));
         receiving = taken.await??;
     }
     write_frame(&mut stream, &[]).await?;
@@ -141,7 +148,8 @@ async fn receive(node: Arc<Node>, mut stream: PeerStream) -> Result<(), Transfer
 }
 
 impl Receiving {
-    fn take(&mut self, piece: &[u8]) -> Result<(), TransferError> {
+    /// Stores one piece. After the last piece, installs the snapshot and clears `incoming`.
+    fn add_piece(&mut self, piece: &[u8]) -> Result<(), TransferError> {
         if let Some(incoming) = &mut self.incoming
             && let Some(cluster) = &self.node.cluster
             && let Some(staged) = incoming.add_piece(&self.node.journal, piece)?

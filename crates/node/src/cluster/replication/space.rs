@@ -1,5 +1,8 @@
 //! Decides whether a follower has the disk space to catch up, and has its replica rebuilt if that
 //! makes the space.
+//!
+//! In a *rebuild*, the follower deletes its replica and then receives a snapshot, so it never
+//! stores the old and the new replica together.
 
 use std::sync::Arc;
 
@@ -23,11 +26,12 @@ struct DiskSpace {
     reserved: u64,
     /// The space that the follower's replica of the group uses.
     held: u64,
+    /// The size of one journal segment.
     segment: u64,
 }
 
 impl DiskSpace {
-    /// The bytes that are lacking for `needed` more, once `freed` have been given up.
+    /// Returns how many bytes would be lacking to store `needed` bytes after freeing `freed` bytes.
     fn shortage(&self, needed: u64, freed: u64) -> u64 {
         needed
             .saturating_add(self.reserved)
@@ -52,7 +56,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     });
 }
 
-/// Answers [`menzil_cluster::Event::FollowerFull`].
+/// Spawns a [`check`] for a follower that the engine reports as behind with a full disk.
 pub(super) fn relieve(node: &Arc<Node>, cluster: &Cluster, group: GroupId, follower: NodeId) {
     let node = Arc::clone(node);
     cluster.runtime.spawn(async move {
@@ -87,6 +91,7 @@ pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, t
         return true;
     }
 
+    // The follower may have caught up or left the group during the measurement.
     let mut followers = engine
         .status(group)
         .into_iter()
@@ -94,9 +99,10 @@ pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, t
     if !followers.any(|follower| follower.node == to && !follower.has_caught_up) {
         return false;
     }
-    let gains = !is_catalog && disk.gains_by_rebuild(needed);
-    let is_rebuilt = gains && engine.rebuild(group, to);
-    let shortage = disk.shortage(needed, if gains { 0 } else { disk.held });
+    let rebuild_helps = !is_catalog && disk.gains_by_rebuild(needed);
+    let is_rebuilt = rebuild_helps && engine.rebuild(group, to);
+    // If a rebuild would help but could not start, the old replica still occupies its space.
+    let shortage = disk.shortage(needed, if rebuild_helps { 0 } else { disk.held });
     let space_needed = if is_rebuilt {
         None
     } else {
@@ -138,8 +144,8 @@ pub(super) fn names(node: &Node, group: GroupId, member: NodeId) -> (String, Str
     (group_name, node_name.unwrap_or_default())
 }
 
-/// The follower's disk, and the size of a new replica. `None` if the follower does not answer,
-/// as release 0.2 does not.
+/// Returns the follower's disk space and the size of a new replica. Returns `None` if the follower
+/// does not answer; release 0.2 lacks this service.
 async fn measure(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -158,6 +164,7 @@ async fn measure(
 
 fn replica_bytes(node: &Node, group: GroupId) -> Option<u64> {
     let cluster = node.cluster.as_ref()?;
+    // Locating fact 0 yields the journal shard that stores the group.
     let shard = cluster.engine().locate(group, 0)?.shard;
     let checkpoint = match node.shards.of_group(group) {
         Some(driver) => driver.checkpoint_bytes(),
@@ -179,6 +186,7 @@ fn local_disk_space(node: &Node, group: GroupId) -> Option<DiskSpace> {
     let limit = node.alarms.reading().disk_free_limit;
     Some(DiskSpace {
         free: node.journal.free_bytes()?,
+        // The free space must exceed the limit by a margin of 2%.
         reserved: limit.saturating_add(limit / 50).saturating_add(segments),
         held: replica.map_or(0, |position| node.journal.shard_bytes(position.shard).held),
         segment,

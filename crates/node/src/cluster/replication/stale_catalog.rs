@@ -1,7 +1,7 @@
 //! Stops serving virtual hosts while this node may have missed a change of users or permissions.
 //!
-//! A virtual host can keep its majority while its leader is cut off from the catalog's. Ending the
-//! leadership stops everything that acts on its shard: connections, links and ingest rules.
+//! A virtual host can keep its majority while its leader cannot reach the catalog's leader. Ending
+//! the leadership stops everything that acts on its shard: connections, links and ingest rules.
 //! [`super::leadership`] starts no shard until the catalog is current again.
 
 use std::sync::Arc;
@@ -22,11 +22,12 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn watch(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else { return };
     let shared_node = Arc::clone(&node);
+    // Tell other nodes whether this one could take over their groups.
     cluster.peers.answer(SERVICE, move |_, (): ()| {
         let is_current = |cluster: &Cluster| cluster.engine().is_current(GroupId::CATALOG);
-        let is_fit = !shared_node.maintenance.is_draining()
+        let can_take_over = !shared_node.maintenance.is_draining()
             && shared_node.cluster.as_ref().is_some_and(is_current);
-        std::future::ready(is_fit)
+        std::future::ready(can_take_over)
     });
 
     while let Some(_round) = node.next_round(CHECK_EVERY).await {
@@ -45,6 +46,7 @@ pub(super) async fn watch(node: Arc<Node>) {
             );
             cluster.engine().resign();
         }
+        // `resign` stops the shards, but this node remains Raft's leader until it transfers.
         if node.has_feature_level(feature_level::RELEASE_0_3) {
             hand_over(cluster).await;
         }

@@ -1,4 +1,5 @@
-//! Lets a connection's thread replicate the facts of its own read.
+//! Lets a connection's thread run the replication engine for the input that it has just executed.
+//! One such run is a *step*.
 //!
 //! A shard announces new facts while it is locked, when the engine must not be stepped. Within a
 //! [`DeferredStep`], the announcement is therefore kept until the read has been processed.
@@ -9,12 +10,13 @@ use std::marker::PhantomData;
 use super::{Cluster, Inbox};
 
 thread_local! {
-    /// `Some` within a [`DeferredStep`]: whether the engine has asked for a step.
+    /// Whether a step was requested in the current [`DeferredStep`], or `None` outside of one.
     static IS_WANTED: Cell<Option<bool>> = const { Cell::new(None) };
 }
 
 /// A section in which this thread does not wake the replication thread. Do not wait for a commit
-/// in it. If it is dropped without [`DeferredStep::finish`], the next tick does the step.
+/// in it. If it is dropped without [`DeferredStep::finish`], the next tick does the step. The
+/// pointer marker keeps the value on its thread.
 #[must_use]
 pub struct DeferredStep(PhantomData<*const ()>);
 
@@ -38,6 +40,7 @@ impl DeferredStep {
                 // then share an entry with this one.
                 cluster.inbox.wake();
             } else {
+                // The step counts the uncommitted bytes itself, so there are none to add.
                 cluster.inbox.step_or_wake(0);
             }
         }

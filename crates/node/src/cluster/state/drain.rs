@@ -26,12 +26,12 @@ pub(crate) struct Listener {
 
 impl Drain {
     /// Returns, as `HOST:PORT`, a listener of another node that corresponds to the one that a
-    /// client has reached at `local`. Different values of `turn` spread clients over the nodes.
+    /// client has reached at `local`. Different values of `rotation` spread clients over the nodes.
     pub(crate) fn counterpart(
         &self,
         local_listeners: &[Listener],
         local: SocketAddr,
-        turn: u64,
+        rotation: u64,
     ) -> Option<String> {
         let reached = local_listeners
             .iter()
@@ -54,10 +54,12 @@ impl Drain {
                     .find(|listener| listener.address.port() == local.port());
                 same_port
                     .or_else(|| candidates.nth(position))?
-                    .reference(local.ip())
+                    .address_for_client(local.ip())
             })
             .collect();
-        let index = usize::try_from(turn).ok()?.checked_rem(references.len())?;
+        let index = usize::try_from(rotation)
+            .ok()?
+            .checked_rem(references.len())?;
         references.into_iter().nth(index)
     }
 }
@@ -65,7 +67,7 @@ impl Drain {
 impl Listener {
     /// Returns the `HOST:PORT` to give to a client. A loopback listener has none, unless the client
     /// has reached this node over loopback too.
-    fn reference(&self, reached: IpAddr) -> Option<String> {
+    fn address_for_client(&self, reached: IpAddr) -> Option<String> {
         let ip = self.address.ip();
         if ip.is_unspecified() {
             return Some(format!("{}:{}", self.host, self.address.port()));
@@ -113,9 +115,9 @@ mod tests {
             ),
         ];
         let sent_to = |local: &str| {
-            [0, 1].map(|turn| {
+            [0, 1].map(|rotation| {
                 drain
-                    .counterpart(&local_listeners, local.parse().unwrap(), turn)
+                    .counterpart(&local_listeners, local.parse().unwrap(), rotation)
                     .unwrap_or_default()
             })
         };

@@ -1,4 +1,6 @@
-//! The engine's input queue, and the choice of the thread that steps the engine.
+//! The engine's input queue, and the choice of the thread that steps the engine. A *step* passes
+//! the queued input to the replication engine and handles its events. An *inline* step runs outside
+//! the replication thread.
 //!
 //! A thread that has a little work for an idle engine steps it itself, which saves a thread switch.
 //! All other work goes to the replication thread, which also ticks.
@@ -13,8 +15,9 @@ use menzil_base::fatal::stop_node;
 use menzil_peers::Input;
 use parking_lot::{Condvar, Mutex};
 
-/// Bytes of frames above which further large ones are dropped; their sender repeats them.
+/// The queue size in bytes above which large frames are dropped. Raft sends their content again.
 const BYTES_MAX: usize = 256 << 20;
+/// Frames up to this size, such as heartbeats, are queued even above [`BYTES_MAX`].
 const SMALL_BYTES: usize = 1024;
 const INPUTS_MAX: usize = 1 << 20;
 /// The most bytes that a step outside the replication thread handles. Above that, a thread switch
@@ -35,7 +38,7 @@ pub(crate) struct Inbox {
 struct State {
     inputs: Vec<Input>,
     bytes: usize,
-    /// The next step belongs to the replication thread.
+    /// Whether the replication thread has been asked to step. No inline step starts meanwhile.
     is_woken: bool,
     is_stepping: bool,
     is_closed: bool,
@@ -66,7 +69,7 @@ impl Inbox {
     }
 
     pub(crate) fn set_inline_step(&self, step: impl Fn(u64) + Send + Sync + 'static) {
-        // A node starts only once.
+        // Setting the function cannot fail, because a node starts only once.
         drop(self.inline_step.set(Box::new(step)));
     }
 
@@ -112,8 +115,8 @@ impl Inbox {
         None
     }
 
-    /// Begins a step of the replication thread, after a wake-up or at `until`. `None` once the inbox
-    /// is closed; no other thread steps then.
+    /// Waits for a wake-up or until `until`, and begins a step of the replication thread. Returns
+    /// `None` once the inbox is closed, and then leaves `is_stepping` set so that no thread steps.
     pub(crate) fn begin_step(&self, until: Instant) -> Option<Step<'_>> {
         let mut state = self.state.lock();
         self.arrived

@@ -1,5 +1,8 @@
 //! The registry of this node's clients that another leader can resume (ADR 0037).
 //!
+//! A *relay* forwards one client's bytes through a tunnel to the leader of its virtual host. After
+//! a change of leader, the new leader sends an *offer* to continue the connection.
+//!
 //! Invariant: a client is listed before a leader can learn its number, and until its task ends. So
 //! an offer for a number that is not listed is refused with certainty.
 
@@ -16,7 +19,8 @@ use menzil_model::Name;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// A leader change is logged at the first such interval after which no client waits.
+/// How often to check whether clients still wait after a leader change. Once none does, the change
+/// is logged.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -38,7 +42,8 @@ pub struct Relays {
 pub struct Offer {
     pub leader: NodeId,
     pub term: u64,
-    /// `None` after a planned move.
+    /// How much of the client's input is committed. It is `None` after a planned move, which
+    /// repeats no input.
     pub progress: Option<Progress>,
     pub substream: Substream,
 }
@@ -56,12 +61,13 @@ pub struct Registration {
 struct Client {
     offered: Arc<Notify>,
     offer: Option<Box<Offer>>,
-    /// Known once the client has a ticket.
+    /// The client's user, which is known once the leader has reported the login.
     user: Option<Name>,
     /// The reason, if an operator has closed the user's connections.
     closing: Option<Box<str>>,
 }
 
+/// The numbers of clients that one leader change has affected, for a single log line.
 #[derive(Default)]
 struct LeaderChange {
     waiting: u64,
@@ -72,7 +78,7 @@ struct LeaderChange {
 }
 
 impl Relays {
-    /// Lists a client under a random number.
+    /// Registers a client under `number`, which the caller has chosen at random.
     pub fn register(self: &Arc<Self>, number: u64, vhost: &Name) -> Registration {
         let offered = Arc::new(Notify::new());
         let client = Client {
@@ -121,6 +127,8 @@ impl Relays {
         }
     }
 
+    /// Updates the counts of a virtual host's leader change. The first update starts the task that
+    /// logs them.
     fn update(self: &Arc<Self>, vhost: &Name, work: impl FnOnce(&mut LeaderChange)) {
         match self.changes.lock().entry(vhost.clone()) {
             Entry::Occupied(change) => work(change.into_mut()),
@@ -195,7 +203,7 @@ impl Registration {
         }
     }
 
-    /// See [`Relays::close_of_user`].
+    /// Returns the reason, if [`Relays::close_of_user`] has asked to close this client.
     pub fn closing(&self) -> Option<Box<str>> {
         self.relays
             .clients
@@ -252,7 +260,8 @@ impl Drop for Registration {
     fn drop(&mut self) {
         self.set_bytes(0);
         self.set_waiting(false);
-        // Bound to a name, so that its offer is reset after the lock is released.
+        // The binding delays the drop until the lock is released, because dropping a pending offer
+        // resets its substream.
         let _client = self.relays.clients.lock().remove(&self.number);
     }
 }

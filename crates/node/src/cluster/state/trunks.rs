@@ -1,4 +1,5 @@
-//! The trunks between this node and each other one, which carry the tunnels of clients (ADR 0037).
+//! The trunks between this node and the others (ADR 0037). A *trunk* is a connection that
+//! multiplexes *substreams*, each of which carries one client's traffic to or from a leader.
 //!
 //! A node connects [`TRUNKS_PER_NODE`] trunks to each live node ahead of need, and opens substreams
 //! only on those. Invariant: a trunk lasts only while the other node is alive in this node's view.
@@ -38,12 +39,15 @@ type Views = watch::Receiver<Arc<View>>;
 pub struct Trunks {
     peers: Arc<Peers>,
     runtime: Handle,
+    /// The trunk from this node to itself, which has no socket.
     in_process: Trunk,
     connected: watch::Sender<Vec<Connected>>,
     /// Counts substreams, to spread them over the trunks.
     opened: AtomicUsize,
-    /// Limited by the number of substreams that a trunk may have.
+    /// Queues the substreams that nodes open to this one. The channel needs no bound, because each
+    /// trunk limits its substreams.
     arrivals: mpsc::UnboundedSender<Opened>,
+    /// The receiver of `arrivals`, until [`Trunks::serve`] takes it.
     unserved: Mutex<Option<mpsc::UnboundedReceiver<Opened>>>,
 }
 
@@ -96,6 +100,7 @@ impl Trunks {
         let usable = connected
             .iter()
             .filter(|entry| entry.node == node && entry.is_outgoing && !entry.trunk.has_failed());
+        // Use the trunks in rotation, or the last usable one if some are not connected.
         let turn = self.opened.fetch_add(1, Ordering::Relaxed) % TRUNKS_PER_NODE;
         let trunk = usable.take(turn + 1).last()?.trunk.clone();
         drop(connected);
@@ -139,6 +144,7 @@ impl Trunks {
         let mut connecting: BTreeMap<NodeId, JoinSet<()>> = BTreeMap::new();
         loop {
             let view = Arc::clone(&views.borrow_and_update());
+            // Dropping a lost node's `JoinSet` aborts the tasks of its trunks.
             connecting.retain(|node, _| view.alive.contains(node));
             let others = view
                 .alive
@@ -159,7 +165,7 @@ impl Trunks {
     /// Keeps one trunk connected, until it is dropped.
     async fn connect(self: Arc<Self>, node: NodeId) {
         loop {
-            // The lanes to that node report why it cannot be reached.
+            // A failure is not logged here, because the replication connections report it.
             if let Ok(stream) = self.peers.open(node, SERVICE).await {
                 Box::pin(self.run_trunk(node, stream)).await;
             }
@@ -167,8 +173,10 @@ impl Trunks {
         }
     }
 
+    /// Runs an incoming trunk until it fails or its node is lost.
     async fn accept(self: Arc<Self>, from: NodeId, stream: PeerStream, mut views: Views) {
         let lost = async {
+            // The trunk can arrive before the first ping has marked its node as alive.
             let heard = views.wait_for(|view| view.alive.contains(&from));
             drop(timeout(FIRST_PING_TIMEOUT, heard).await);
             drop(views.wait_for(|view| !view.alive.contains(&from)).await);

@@ -1,7 +1,7 @@
 //! The checkpoints of a cluster member. Each replica makes its own.
 //!
-//! A follower's state is behind the engine's lock, which all virtual hosts share, so it is read in
-//! slices.
+//! A follower's state is behind the engine's lock, which all virtual hosts share. It is therefore
+//! read in short slices of work, and the lock is released between them.
 
 use menzil_base::log;
 use menzil_cluster::{Checkpoint, GroupId};
@@ -43,6 +43,8 @@ pub(super) fn checkpoint_bytes(cluster: &Cluster) -> u64 {
         };
         total += topology;
         let mut from = 0;
+        // The loop ends when the replica is gone (outer `None`) or no queues are left (inner
+        // `None`).
         while let Some(Some(bytes)) = with_follower(cluster, group, |shard| {
             shard.checkpoint_bytes_of_queues(from)
         }) {
@@ -79,8 +81,11 @@ pub(crate) fn checkpoint_replica(
 /// As [`menzil_cluster::Engine::freeze`], but copies most queues beforehand.
 fn freeze_follower(cluster: &Cluster, group: GroupId) -> Option<Checkpoint> {
     let Some(mut draft) = with_follower(cluster, group, Shard::draft) else {
+        // There is no follower shard, so this is the catalog, or a group that this node leads or
+        // reloads.
         return cluster.engine().freeze(group);
     };
+    // `copy_queues` copies some queues into the draft, and returns whether more are left.
     while with_follower(cluster, group, |shard| shard.copy_queues(&mut draft))? {}
     let freeze = |shard: &mut Shard| shard.freeze_draft(std::mem::take(&mut draft));
     let checkpoint = cluster.engine().freeze_with(group, freeze);

@@ -1,4 +1,6 @@
 //! The methods of a [`ConnectionHandle`] for the orderly close of its connection (ADR 0043).
+//!
+//! A *handoff* is the connection state that a leader sends to its successor in a planned move.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,6 +44,7 @@ impl ConnectionHandle {
         if let Some(socket) = self.socket() {
             return rustix::io::ioctl_fionread(socket).unwrap_or(0);
         }
+        // Count the input that the previous leader passed on without executing it.
         let moved = self.resumption().map_or(0, Resumption::moved_input_bytes);
         (moved + self.substream().map_or(0, Substream::buffered_bytes)) as u64
     }
@@ -57,6 +60,7 @@ impl ConnectionHandle {
                 .is_some_and(|leadership| leadership.has_ended())
         };
         loop {
+            // This is read before the commit index, so that a last commit is not missed.
             let is_final = has_ended() || self.broken.load(Ordering::Acquire);
             let committed = marks.committed();
             self.release_committed(node);

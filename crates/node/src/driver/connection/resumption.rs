@@ -1,6 +1,11 @@
 //! The tickets and progress reports that a leader sends to the entry node of a resumable client,
 //! alongside the client's output (ADR 0037).
 //!
+//! The *entry node* has the client's socket, and reaches the leader through a substream. The client
+//! is *resumable* if its connection can continue on the next leader. For that, the shard replicates
+//! a *record* of the client, a *ticket* describes its login and handshake, and a *progress report*
+//! says how much of its input is committed. A *move* is a planned change of leader.
+//!
 //! Invariants: the ticket precedes the output that was produced after it, progress precedes the
 //! output that the same commit releases, and a deposed leader sends such a client nothing more.
 
@@ -35,8 +40,8 @@ struct Reports {
     stage: Stage,
     /// A ticket that is not sent yet.
     ticket: Option<Vec<u8>>,
-    /// The unsent reports, each with the fact index whose commit it waits for. The input that a
-    /// relay keeps limits their number.
+    /// The unsent reports, each with the fact index whose commit it waits for. Their number is
+    /// bounded, because the entry node limits its unconfirmed input.
     progress: VecDeque<(u64, Progress)>,
 }
 
@@ -76,11 +81,13 @@ impl Resumption {
         }
     }
 
-    /// Reads input that has come with a move. `None` once there is no more.
+    /// Reads input that the previous leader passed on. Returns the byte count, or `None` at its
+    /// end.
     pub fn read_moved_input(&self, buffer: &mut [u8]) -> Option<usize> {
         let mut input = self.moved_input.lock();
         let count = input.read(buffer).ok().filter(|count| *count > 0)?;
         if input.is_empty() {
+            // Free the buffer.
             *input = VecDeque::new();
         }
         Some(count)
@@ -127,6 +134,7 @@ impl Resumption {
         self.change_stage(Stage::Moving, Stage::Left(index));
     }
 
+    /// Changes the stage to `to` only if it is `from`.
     fn change_stage(&self, from: Stage, to: Stage) {
         let mut reports = self.reports.lock();
         if reports.stage == from {
@@ -157,7 +165,8 @@ impl Reports {
     }
 }
 
-/// Whether `later` makes `earlier` redundant. One commit often covers many small batches.
+/// Whether `later` makes `earlier` redundant: both cover the same channels, and `earlier` has no
+/// outcomes of its own to report. One commit often covers many small batches.
 fn supersedes(later: &Progress, earlier: &Progress) -> bool {
     let key = |progress: &ChannelProgress| (progress.channel, progress.opening);
     earlier
@@ -172,7 +181,7 @@ fn supersedes(later: &Progress, earlier: &Progress) -> bool {
 }
 
 impl ConnectionHandle {
-    /// `Some` if the client's entry node can resume it.
+    /// Returns the resumption state, if the client's entry node can resume it.
     #[inline]
     pub fn resumption(&self) -> Option<&Resumption> {
         self.tunnel_origin.as_ref()?.resumption.as_ref()
@@ -248,8 +257,9 @@ impl ConnectionHandle {
         }
     }
 
-    /// As [`ConnectionHandle::release`], and sends the control messages that are due. They leave with
-    /// the output that is written while the result is held.
+    /// Releases committed output as [`ConnectionHandle::release`] does, and sends the control
+    /// messages that are due. The returned guard delays them, so that they share a write with the
+    /// output.
     pub(super) fn release_resumable<'a>(
         self: &'a Arc<Self>,
         node: &Node,
@@ -275,11 +285,12 @@ impl ConnectionHandle {
         };
         if release() && !self.awaits_commit.swap(true, Ordering::AcqRel) {
             shard.waiting.lock().push(Arc::clone(self));
+            // A commit may have happened before the connection joined the list.
             release();
         }
 
-        // This is checked with the outbound locked, so no close that the end of the leadership has
-        // caused can pass.
+        // The end of a leadership closes the shard's connections, but a resumable client must not
+        // see that. This check runs with the outbound locked, before such a close can be written.
         let is_deposed = match reports.stage {
             Stage::Unregistered | Stage::Moving => false,
             Stage::Registered => leadership.is_over(),

@@ -50,6 +50,7 @@ pub(super) fn repair(
             Ok(found) => *message = found,
             Err(Postponed) => postponed.push(*wanted),
         }
+        // Keep the entry unless it was postponed just now.
         postponed
             .last()
             .is_none_or(|last| last.sequence != wanted.sequence)
@@ -57,6 +58,7 @@ pub(super) fn repair(
     postponed
 }
 
+/// A read must be retried later, because a replica that may have the record did not provide it.
 struct Postponed;
 
 /// Reads each record of a message from this node, or else from another replica. Returns `None` if
@@ -79,6 +81,7 @@ fn read_from_any(
             RecordCopy::Unknown => return Err(Postponed),
         }
     }
+    // The last record is the message itself, and the earlier ones are the chunks of its body.
     let record = records.pop().unwrap_or_default();
     let chunks: Result<_, _> = records.iter().map(|chunk| read_chunk(chunk)).collect();
     Ok(chunks
@@ -129,6 +132,7 @@ pub(crate) fn read_from_replicas(node: &Node, group: GroupId, fact: u64) -> Reco
     copy
 }
 
+/// Asks one node for a record. Returns `None` if it gives no valid answer.
 async fn request_record(
     peers: Arc<Peers>,
     other: NodeId,
@@ -145,6 +149,7 @@ async fn request_record(
     }
 }
 
+/// Registers the service with which other nodes read records from this node's replicas.
 pub(crate) fn serve_records(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
     cluster.peers.serve(SERVICE, move |_, stream| {
@@ -155,6 +160,8 @@ pub(crate) fn serve_records(node: &Arc<Node>, cluster: &Cluster) {
     });
 }
 
+/// Answers one request. Returns `None`, which closes the stream, after an I/O error or if this
+/// replica has not applied the fact.
 async fn serve_record(node: Arc<Node>, mut stream: PeerStream) -> Option<()> {
     let request = read_frame(&mut stream, REQUEST_BYTES).await.ok()?;
     let group = GroupId(u64::from_be_bytes(*request.first_chunk()?));

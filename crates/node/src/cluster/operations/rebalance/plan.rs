@@ -1,4 +1,5 @@
-//! Chooses the replicas and leaders that a rebalance moves. Other nodes than `nodes` are left alone.
+//! Chooses the replicas and leaders that a rebalance moves. Only the nodes passed as `nodes` take
+//! part. A [`Claim`] describes a group's current leader and members.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +10,8 @@ use crate::metadata::catalog::cluster::Group;
 type Counts = BTreeMap<NodeId, usize>;
 
 /// Changes voters until the nodes' numbers of replicas differ by at most one. Returns whether it
-/// changed any. `fixed` lists replicas that must stay, each as its group and its node.
-pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId], fixed: &[(u64, NodeId)]) -> bool {
+/// changed any. `pinned` lists replicas that must stay, each as its group and its node.
+pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId], pinned: &[(u64, NodeId)]) -> bool {
     let mut counts = count(nodes, groups.iter().flat_map(|group| &group.voters));
     let mut has_moved = false;
     let mut next = 0;
@@ -22,7 +23,7 @@ pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId], fixed: &[(u64, No
         let fits = |group: &Group| {
             group.voters.contains(&from)
                 && !group.voters.contains(&to)
-                && !fixed.contains(&(group.id, from))
+                && !pinned.contains(&(group.id, from))
         };
         let index = (next..groups.len())
             .chain(0..next)
@@ -40,18 +41,18 @@ pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId], fixed: &[(u64, No
     has_moved
 }
 
-/// The new leaders that make the nodes' numbers of leaderships as equal as the voters allow. A
-/// group that `is_fixed` counts for its leader, but does not move.
+/// Returns the new leaders that make the nodes' numbers of leaderships as equal as the voters
+/// allow. A pinned group counts towards its leader's load, but does not move.
 pub(super) fn leaders(
     claims: &[&Claim],
     nodes: &[NodeId],
-    is_fixed: impl Fn(GroupId) -> bool,
+    is_pinned: impl Fn(GroupId) -> bool,
 ) -> BTreeMap<GroupId, NodeId> {
     let counts = count(nodes, claims.iter().map(|claim| &claim.leader));
     let claims: Vec<&Claim> = claims
         .iter()
         .copied()
-        .filter(|claim| !is_fixed(claim.group))
+        .filter(|claim| !is_pinned(claim.group))
         .collect();
     let mut plan = Leaders {
         counts,
@@ -75,6 +76,7 @@ fn count<'a>(nodes: &[NodeId], occurrences: impl Iterator<Item = &'a NodeId>) ->
     counts
 }
 
+/// A plan of leaders, which is improved by one leadership at a time.
 struct Leaders<'a> {
     claims: &'a [&'a Claim],
     /// The planned leader for each claim.
@@ -83,7 +85,7 @@ struct Leaders<'a> {
 }
 
 impl Leaders<'_> {
-    /// Returns each node after its number of leaderships, in ascending order.
+    /// Returns pairs of a leadership count and its node, in ascending order.
     fn nodes_by_load(&self) -> Vec<(usize, NodeId)> {
         let mut nodes: Vec<_> = self
             .counts
@@ -96,15 +98,17 @@ impl Leaders<'_> {
 
     /// Takes a leadership from the busiest node that can give one up. Returns false if none can.
     fn improve(&mut self) -> bool {
+        // A move helps only if the receiver has at least two leaderships fewer.
         self.nodes_by_load()
             .into_iter()
             .rev()
-            .any(|(count, node)| self.shed(node, count.saturating_sub(1), &mut vec![node]))
+            .any(|(count, node)| self.move_one_from(node, count.saturating_sub(1), &mut vec![node]))
     }
 
-    /// Moves one leadership from a node to one that has fewer than `limit`, if need be through
-    /// nodes that pass another one on.
-    fn shed(&mut self, from: NodeId, limit: usize, visited: &mut Vec<NodeId>) -> bool {
+    /// Moves one leadership away from `from`, and returns whether that was possible. The receiver
+    /// must lead fewer than `limit` groups, or pass one of its own on in the same way. `visited`
+    /// lists the nodes that the search has already tried.
+    fn move_one_from(&mut self, from: NodeId, limit: usize, visited: &mut Vec<NodeId>) -> bool {
         for (count, to) in self.nodes_by_load() {
             if visited.contains(&to) {
                 continue;
@@ -113,7 +117,7 @@ impl Leaders<'_> {
                 continue;
             };
             visited.push(to);
-            if count < limit || self.shed(to, limit, visited) {
+            if count < limit || self.move_one_from(to, limit, visited) {
                 if let Some(leader) = self.leaders.get_mut(index) {
                     *leader = to;
                 }
