@@ -1,6 +1,7 @@
-//! Sends the lines of an export to the management API.
+//! Imports exported messages through the management API. Each line of the export is one message.
 //!
-//! Invariant: a request that is sent again has the same numbers, so it stores nothing twice.
+//! Every request carries the import's random ID and the number of its first line. The server uses
+//! them to recognize a repeated request, so a retry stores no message twice.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::client::{Client, path};
 use crate::error::{Error, Exit};
 use crate::output::{escaped, field, items, text, warning};
 
-/// A response names this many failed lines.
+/// The maximum number of lines in a batch. A response can list no more failed lines than this.
 const BATCH_LINES_MAX: usize = 1000;
 /// A batch ends with the line that reaches this size.
 const BATCH_BYTES: usize = 1 << 20;
@@ -30,12 +31,14 @@ pub struct Importer {
     route: String,
     /// How long requests are repeated without progress.
     timeout: Duration,
+    /// Whether the initial empty request of [`Self::check`] has been sent.
     is_checked: bool,
     is_wait_explained: bool,
     is_interrupted: Arc<AtomicBool>,
-    /// The `import_position` of the latest response.
+    /// The server's token for the progress of the import, which the next request passes back.
     position: Option<String>,
-    /// Why the server has stopped the import. Later lines would overtake the one that it refused.
+    /// The reason why the import stopped. All later lines fail with this reason without being sent,
+    /// so that they cannot enter the queue ahead of the refused line.
     stopped: Option<String>,
 }
 
@@ -63,6 +66,7 @@ pub struct ImportOutcome {
 impl Importer {
     pub(crate) fn new(client: Client, vhost: &str, queue: &str, timeout: Duration) -> Self {
         let path = path(&["queues", vhost, queue, "import"]);
+        // The shift keeps the random ID within the range of a signed 64-bit integer.
         let id = RandomState::new().hash_one(std::process::id()) >> 1;
         Self {
             client,
@@ -80,7 +84,7 @@ impl Importer {
         self.route.push_str("&allow_discard=true");
     }
 
-    /// Fails at once if the server, the login or the queue is wrong.
+    /// Sends an empty batch, to detect a wrong server, login or queue before any line is sent.
     pub(crate) fn check(&mut self) -> Result<(), Error> {
         self.is_checked = true;
         match self.request(&ImportBatch::default()) {
@@ -104,7 +108,7 @@ impl Importer {
         self.interrupt_flag()
     }
 
-    /// No request is repeated once this flag is set.
+    /// Returns the interrupt flag. Once the flag is set, no request is retried.
     pub fn interrupt_flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_interrupted)
     }
@@ -144,7 +148,8 @@ impl Importer {
                         progress_at = Instant::now();
                     }
                     let stop = field(&response, "stopped").as_str().unwrap_or_default();
-                    // The server checks for room only for a line that it has not stored yet.
+                    // The server reports a lack of space only for a line that it has not stored, so
+                    // an earlier failed attempt did not store the remaining lines.
                     if matches!(stop, "destination_full" | "disk_full" | "stream_full") {
                         may_be_stored = false;
                     }
@@ -152,7 +157,8 @@ impl Importer {
                     (error, matches!(stop, "destination_full" | "unavailable"))
                 }
                 Err(error) => {
-                    // Other refusals, such as a revoked permission, can follow stored lines.
+                    // Any failure except 404 can occur after some lines were stored, for example if
+                    // a permission is revoked during the request.
                     if error.status != Some(404) {
                         may_be_stored = true;
                     }
@@ -160,6 +166,7 @@ impl Importer {
                     (error, is_temporary)
                 }
             };
+            // The error matters only if lines remain in the batch.
             let (Some(first), Some(last)) = (batch.numbers.first(), batch.numbers.last()) else {
                 return Ok(());
             };
@@ -228,7 +235,9 @@ impl ImportBatch {
         &self.numbers
     }
 
-    /// Moves the lines before the response's stop to the outcome, and returns their number.
+    /// Removes the lines that the server has processed, and records their results in `outcome`.
+    /// Returns their number. The line at which the server stopped and later lines stay in the
+    /// batch.
     fn settle(&mut self, response: &Value, outcome: &mut ImportOutcome) -> usize {
         let end = field(response, "stopped_line").as_u64().unwrap_or(u64::MAX);
         let count = self.numbers.partition_point(|line| *line < end);

@@ -18,6 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) fn defer(work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let is_finished = Arc::new(AtomicBool::new(false));
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    // Once the work is finished, the signals have their default effect again.
     for signal in [SIGINT, SIGTERM] {
         signal_hook::flag::register_conditional_default(signal, Arc::clone(&is_finished))?;
     }
@@ -34,6 +35,7 @@ pub(crate) fn defer(work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
 pub(crate) fn with_notice<T>(notice: &'static str, request: impl FnOnce() -> T) -> T {
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let _ = signal_hook::flag::register(SIGINT, Arc::clone(&is_interrupted));
+    // The sender is dropped when this function returns, which ends the thread.
     let (_running, finished) = mpsc::channel::<()>();
     std::thread::spawn(move || {
         while finished.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {

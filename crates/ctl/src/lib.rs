@@ -1,5 +1,6 @@
 //! The commands that talk to a running server, as requests to the management API: `menzil ctl`,
-//! with the verbs of rabbitmqctl, rabbitmq-diagnostics and rabbitmqadmin, and Menzil's own commands.
+//! with the verbs of rabbitmqctl, rabbitmq-diagnostics and rabbitmqadmin, and Menzil's own
+//! commands. A *verb* is a subcommand of `menzil ctl`.
 //!
 //! This crate shares no code with the broker, and `menzil ctl` works against RabbitMQ too.
 //! Invariant: names are escaped before they reach a path or a terminal.
@@ -43,7 +44,7 @@ pub use self::{
 /// Reads a password from the terminal or from standard input.
 pub type AskPassword = fn() -> Result<String, String>;
 
-/// The words behind `menzil ctl`.
+/// The arguments of `menzil ctl`.
 #[derive(Debug, Args)]
 #[command( after_help = AFTER_HELP)]
 pub struct Arguments {
@@ -63,7 +64,7 @@ pub struct Arguments {
     /// Same as --vhost; --password for rabbitmqadmin verbs
     #[arg(short, global = true, value_name = "NAME", help_heading = "Server")]
     p: Option<String>,
-    /// Fail unless the server is that host or member
+    /// Fail unless the server is this node
     #[arg(
         long,
         short,
@@ -97,8 +98,9 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// For a program that is called by the name of a RabbitMQ tool: `version` prints this without
-    /// a server, and `server_version` prints the RabbitMQ release that the server follows.
+    /// Makes the commands imitate a RabbitMQ tool, for a program that is invoked under such a
+    /// tool's name. The `version` command then prints `version` without contacting a server, and
+    /// `server_version` prints the RabbitMQ release with which the server is compatible.
     #[must_use]
     pub fn with_rabbitmq_version(mut self, version: &'static str) -> Self {
         self.rabbitmq_version = Some(version);
@@ -135,6 +137,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         return Ok(());
     }
 
+    // The flag `-p` is the password in rabbitmqadmin, but the virtual host in rabbitmqctl.
     match verb {
         Verb::Absent(verb) => return verb.run(&output),
         Verb::Offline(verb) => return verb.run(&output, ask_password),

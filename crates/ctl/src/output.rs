@@ -1,4 +1,10 @@
-//! Prints results in the formats of rabbitmqctl.
+//! Prints results in the formats of rabbitmqctl, and reads values from JSON responses.
+//!
+//! A *remark* is an informational line that is omitted from quiet and machine-readable output. A
+//! *banner* is a remark that announces an action.
+//!
+//! Names come from clients, so they are escaped before they are printed. [`escaped`] handles
+//! control characters, [`shown`] also backslashes, and [`safe`] also Unicode direction marks.
 
 use std::io::{self, Write as _};
 
@@ -69,7 +75,7 @@ impl Output {
         }
     }
 
-    /// A remark that must not be missed: where remarks are omitted, it goes to standard error.
+    /// Prints a remark that the user must see. If remarks are omitted, it goes to standard error.
     pub(crate) fn important_remark(&self, text: &str) {
         if self.has_remarks() {
             self.remark(text);
@@ -114,7 +120,7 @@ impl Output {
         }
     }
 
-    /// Prints the column names before such a list, but only in CSV.
+    /// Prints the column names before the first call of [`Self::record`]. Only CSV has this header.
     pub(crate) fn record_header(&self, columns: &[&str]) {
         if self.is_csv() && !self.silent && !self.no_table_headers {
             // A closed pipe is noticed at the first record.
@@ -122,7 +128,7 @@ impl Output {
         }
     }
 
-    /// A table, or in JSON an object that has the rows under `key`.
+    /// Prints the objects as a table. In JSON, it prints one object that lists them under `key`.
     pub(crate) fn keyed_table(&self, key: &str, columns: &[&str], objects: &[Value]) {
         if self.is_json() {
             return line(&serde_json::json!({"result": "ok", key: objects}).to_string());
@@ -156,6 +162,7 @@ impl Output {
                 let _ = print_csv(has_header.then_some(columns), rows);
                 return;
             }
+            // All columns are aligned left.
             Formatter::PrettyTable => aligned(&texts.collect::<Vec<_>>(), |_| true, PADDED_MAX),
         };
         if !lines.is_empty() {
@@ -164,6 +171,8 @@ impl Output {
     }
 }
 
+/// Formats rows as a JSON array in rabbitmqctl's layout, with one object on each line and leading
+/// commas. The objects are built as text to keep the order of the columns.
 fn json(columns: &[&str], rows: &[Vec<Value>]) -> Vec<String> {
     let mut lines = vec!["[".to_owned()];
     for (at, row) in rows.iter().enumerate() {
@@ -304,4 +313,5 @@ pub(crate) fn safe(text: &str) -> String {
     safe
 }
 
+/// The maximum width to which the format `pretty_table` pads a cell.
 const PADDED_MAX: usize = 255;

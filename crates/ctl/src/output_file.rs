@@ -14,7 +14,8 @@ use crate::interrupt;
 /// The mode of a new file that only the umask restricts.
 pub(crate) const DEFAULT_MODE: u32 = 0o666;
 
-/// Writes a file with `write` and syncs it, because its content may be deleted from the server next.
+/// Writes a file with `write`. `mode` applies only to a new file. The file is synced, because the
+/// user may delete the exported data from the server next.
 pub(crate) fn write_file<T, E: From<io::Error>>(
     name: &Path,
     mode: u32,
@@ -31,10 +32,12 @@ pub(crate) fn write_file<T, E: From<io::Error>>(
         match tempfile::tempfile_in(name.parent().unwrap_or(&name)) {
             Ok(temporary) => {
                 let result = write(&temporary)?;
+                // Signals wait during the copy, which would otherwise leave a partial file.
                 interrupt::defer(|| overwrite(earlier, temporary))?;
                 sync_directory_of(&name)?;
                 return Ok(result);
             }
+            // The directory is not writable, so the file is written directly below.
             Err(error) if is_denied(&error) => {}
             Err(error) => return Err(error.into()),
         }

@@ -33,7 +33,8 @@ impl Cell {
         if is_number {
             return Self(text.to_owned());
         }
-        // From the end, so that a long run of line breaks is read once.
+        // Scan backwards, so that each separator needs no search for the text that follows it.
+        // `is_formula` tells whether that text starts a formula, ignoring spaces and quotes.
         let mut reversed = Vec::with_capacity(text.len());
         let mut is_formula = false;
         for character in text.chars().rev() {

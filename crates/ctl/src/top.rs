@@ -68,12 +68,14 @@ impl Top {
     }
 }
 
-/// `menzil top` with its default view, for `rabbitmq-diagnostics observer`.
+/// Runs `menzil top` with its default view, for `rabbitmq-diagnostics observer`.
 pub(crate) fn observe(client: Client, interval: u64) -> Result<(), Error> {
     let selection = Selection::new(Tab::Queues, SNAPSHOT_ROWS);
     show(client, selection, interval, false)
 }
 
+/// Runs the interactive view. If `once` is true or there is no usable terminal, it prints one
+/// snapshot instead.
 fn show(client: Client, selection: Selection, interval: u64, once: bool) -> Result<(), Error> {
     let mut source = Source::new(client);
     let view = View::new(source.fetch(selection)?);

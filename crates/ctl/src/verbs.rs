@@ -1,4 +1,4 @@
-//! The commands of `menzil ctl`, with one module for each family, and their shared context.
+//! The subcommands of `menzil ctl`, called *verbs*, with one module for each family of them.
 
 mod absent;
 mod admin;
@@ -94,12 +94,13 @@ impl Verb {
         matches!(self, Self::Node(node::Verb::Version))
     }
 
-    /// Refuses, without asking a server, what Menzil cannot do.
+    /// Fails if Menzil does not support the command. It does not contact a server.
     pub(crate) fn refuse_if_unsupported(&self) -> Result<(), Error> {
         if let Self::Absent(verb) = self {
             return verb.refuse();
         }
         if let Self::Cluster(cluster::Verb::Eval { expression }) = self {
+            // Only Erlang expressions that have an equivalent health check are supported.
             cluster::health_check(expression)?;
         }
         if let Self::Operations(operations::Verb::ForgetClusterNode {
@@ -113,7 +114,8 @@ impl Verb {
         Ok(())
     }
 
-    /// Refuses a command that would delete or disconnect more than the selected virtual host.
+    /// Fails for a destructive command that affects all virtual hosts. It is called if the user has
+    /// selected one virtual host, and so expects the others to be left alone.
     pub(crate) fn refuse_if_beyond_vhost(&self) -> Result<(), Error> {
         if matches!(
             self,
@@ -167,7 +169,7 @@ impl Verb {
             // The server responds only after the last of possibly millions of messages.
             24 * 3600
         } else if matches!(self, Self::Operations(_)) {
-            // They wait for replicas to be copied.
+            // Cluster operations wait for replicas to be copied.
             3600
         } else {
             60
@@ -202,6 +204,7 @@ impl Verb {
     }
 }
 
+/// The client and the global flags with which a verb runs.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) client: Client,
@@ -217,6 +220,7 @@ impl Context {
     /// Fails unless the server is the node `wanted`, so that a script for another machine cannot
     /// change this one.
     pub(crate) fn require_node(&self, wanted: &str) -> Result<(), Error> {
+        /// Returns the host of `NAME@HOST`: an IP address, or a host name without its domain.
         fn host(node: &str) -> Option<&str> {
             let (_, host) = node.split_once('@')?;
             if host.parse::<IpAddr>().is_ok() {
@@ -231,7 +235,8 @@ impl Context {
         };
         let connected = text(field(&status, "node"));
         let is_member = |node: &Value| field(node, "name") == wanted;
-        // Members can share a host. Scripts for RabbitMQ call every node `rabbit`.
+        // Cluster members can share a host, so the part before `@` must match too. The name
+        // `rabbit` is always accepted, because scripts for RabbitMQ use it for every node.
         let is_name_wrong = field(&status, "enabled") == true
             && ![connected.split('@').next(), Some("rabbit")].contains(&wanted.split('@').next());
         let is_other = wanted != connected && items(field(&status, "nodes")).iter().any(is_member);
@@ -249,7 +254,8 @@ impl Context {
         )))
     }
 
-    /// Such as ` on node menzil@host1` in a cluster, and empty otherwise.
+    /// Returns a suffix for messages, such as ` on node menzil@host1`. It is empty outside a
+    /// cluster.
     fn on_member(&self) -> String {
         match cluster_status::cluster(self) {
             Ok(Some(cluster)) => format!(" on node {}", text(field(&cluster, "node"))),
@@ -277,7 +283,7 @@ impl Context {
         self.vhost.as_deref().unwrap_or("/")
     }
 
-    /// Such as `queue "orders" in vhost "/"`.
+    /// Describes an object for messages, as in `queue "orders" in vhost "/"`.
     fn named(&self, kind: &str, name: &str) -> String {
         format!("{kind} {name:?} in vhost {:?}", self.vhost())
     }
@@ -298,6 +304,7 @@ impl Context {
 /// Whether a node name such as `rabbit@10.0.0.5` has an address of this machine.
 fn has_local_address(node: &str) -> bool {
     let address = node.split_once('@').and_then(|(_, host)| host.parse().ok());
+    // Binding a socket succeeds only for a local address. Port 0 selects any free port.
     address.is_some_and(|address: IpAddr| UdpSocket::bind((address, 0)).is_ok())
 }
 

@@ -1,4 +1,4 @@
-//! Values as terminal text. Invariant: the result has no control or text direction characters.
+//! Formats values for the terminal. The text contains no control or text direction characters.
 
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr as _;
@@ -18,7 +18,7 @@ pub(super) enum Format {
     Change,
     /// Bytes per second.
     Bytes,
-    /// Seconds.
+    /// An age, which the API gives in seconds.
     Age,
 }
 
@@ -27,6 +27,7 @@ impl Format {
         !matches!(self, Self::Name | Self::Text)
     }
 
+    /// Formats a value. A missing value is shown as a dash.
     pub(super) fn of(self, value: &Value) -> String {
         match (self, value.as_f64()) {
             (Self::Name, _) if value == "" => "(AMQP default)".to_owned(),
@@ -48,7 +49,7 @@ pub(crate) fn width(text: &str) -> usize {
     text.width()
 }
 
-/// Cuts the text to that many cells, with an ellipsis if it was longer.
+/// Cuts the text to a width of `cells` terminal cells, and ends it with an ellipsis if it was cut.
 pub(crate) fn clipped(text: &str, cells: usize) -> String {
     if width(text) <= cells {
         return text.to_owned();

@@ -16,14 +16,14 @@ pub(super) enum Tab {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Column {
-    /// Its first letter is the key that sorts by it.
+    /// The column heading. Pressing its first letter sorts the list by this column.
     pub(super) title: &'static str,
     /// The path of its field in the API's objects.
     pub(super) field: &'static str,
     pub(super) format: Format,
-    /// The first column has at least this width, and takes the room that is left.
+    /// The width in terminal cells. The first column also takes any width that the others leave.
     pub(super) width: usize,
-    /// A narrow terminal keeps the columns with the lowest ranks.
+    /// The order in which a narrow terminal drops columns, highest first. Rank 0 is never dropped.
     pub(super) rank: u8,
 }
 
@@ -75,7 +75,7 @@ impl Tab {
 }
 
 impl Column {
-    /// Its text for one object of the list.
+    /// Returns the text of this column for one object of the list.
     pub(super) fn of(&self, row: &Value) -> String {
         let value = field(row, self.field);
         if value.is_null() && *self == APPLICATION {
@@ -87,7 +87,7 @@ impl Column {
         self.format.of(value)
     }
 
-    /// The first word of the title, in lower case.
+    /// Returns the column's name for `--sort`: the first word of its title, in lower case.
     pub(super) fn name(&self) -> String {
         self.title
             .chars()
@@ -116,7 +116,7 @@ const fn column(
 /// MQTT connections have this field in place of a connection name.
 pub(super) const CLIENT_ID: &str = "client_properties.client_id";
 
-/// Whether the oldest ready message of a queue may be older than its age.
+/// The field that is true if a queue's oldest ready message may be older than the reported age.
 pub(super) const IS_LOWER_BOUND: &str = "oldest_ready_is_lower_bound";
 
 const APPLICATION: Column = column(

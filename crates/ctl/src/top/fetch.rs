@@ -1,4 +1,5 @@
-//! The requests of one update.
+//! Fetches the data for one update of `menzil top`: the overview, one page of a list, and the
+//! *findings*, which are the problems that `menzil doctor` reports.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,7 @@ use crate::client::{Client, path};
 use crate::error::Error;
 use crate::output::{field, items};
 
-/// Findings change slowly, and cost the server more than a page does.
+/// How often findings are fetched. They change slowly, and cost the server more than a page does.
 const FINDINGS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The responses of one update.
@@ -20,7 +21,7 @@ pub(super) struct Snapshot {
     pub(super) overview: Value,
     /// The virtual hosts and nodes of a cluster that the totals and rows leave out.
     pub(super) missing: Option<String>,
-    /// `None` if the server has no such route, or refuses it.
+    /// The findings, or `None` if their request failed, as it does on RabbitMQ.
     pub(super) findings: Option<Vec<Value>>,
     pub(super) rows: Vec<Value>,
     /// The number of rows on all pages.
@@ -28,6 +29,7 @@ pub(super) struct Snapshot {
     pub(super) taken_at: Instant,
 }
 
+/// Fetches updates from the server, and caches the findings between them.
 pub(super) struct Source {
     client: Client,
     findings: Option<Vec<Value>>,
@@ -74,6 +76,7 @@ impl Source {
         })
     }
 
+    /// Requests the selected page. Returns it with a description of any missing cluster parts.
     fn page(&self, selection: &Selection) -> Result<(Value, Option<String>), Error> {
         let fields: Vec<_> = selection
             .tab

@@ -45,7 +45,7 @@ impl From<String> for Line {
     }
 }
 
-/// Without styles.
+/// Writes the text of the line without its styles.
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0

@@ -1,4 +1,8 @@
-//! The lines of `menzil top`, for a terminal or as a plain snapshot.
+//! Lays out the lines of `menzil top`, for a terminal or as plain text.
+//!
+//! From top to bottom, the screen has a status line, a summary, the tabs, a table and a help line.
+//! The summary includes a *finding*, which is a problem that `menzil doctor` reports. A parameter
+//! named `cells` is a width in terminal cells.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -12,12 +16,12 @@ use super::line::Line;
 use super::view::View;
 use crate::output::{field, joined, safe, text};
 
-/// Lines of the summary, which a terminal lower than `SUMMARY_FROM_HEIGHT` does not show.
+/// The height of the summary. It is omitted if the terminal has under `SUMMARY_FROM_HEIGHT` lines.
 const SUMMARY_LINES: usize = 4;
 const SUMMARY_FROM_HEIGHT: usize = 12;
 /// The status line, the tabs, the column titles and the help line.
 const FIXED_LINES: usize = 4;
-/// A request that takes longer is announced.
+/// The time after which the status line reports that a request is still waiting.
 const SLOW: Duration = Duration::from_secs(2);
 const HELP: &str = "q quit  Tab list  first letter: sort  / filter  ↑↓ page  Space pause";
 
@@ -56,7 +60,7 @@ pub(super) fn rows(height: usize) -> usize {
     height.saturating_sub(FIXED_LINES + summary)
 }
 
-/// The whole screen. `waited` is the age of the request in flight.
+/// Returns all lines of the screen. `waited` is the age of the request in flight.
 pub(super) fn screen(view: &View, cells: usize, height: usize, waited: Duration) -> Vec<Line> {
     let mut lines = vec![status(view, waited)];
     if height >= SUMMARY_FROM_HEIGHT {
@@ -70,7 +74,7 @@ pub(super) fn screen(view: &View, cells: usize, height: usize, waited: Duration)
     lines
 }
 
-/// The same figures, with all columns and no text cut.
+/// Returns the lines for non-interactive output, which has all columns and truncates no text.
 pub(super) fn snapshot(view: &View) -> Vec<Line> {
     let widest = |column: &'static Column| {
         let values = view.snapshot.rows.iter().map(|row| width(&column.of(row)));
@@ -139,7 +143,8 @@ fn summary(view: &View) -> [Line; 3] {
     })
 }
 
-/// The first of the most severe findings.
+/// Formats the first serious finding, or else the first finding. Returns `None` if the server does
+/// not provide findings.
 fn findings(view: &View, cells: usize) -> Option<Line> {
     const TITLE: &str = "Findings  ";
     let findings = view.snapshot.findings.as_ref()?;
@@ -178,7 +183,7 @@ fn tabs(view: &View) -> Line {
     )
 }
 
-/// Which rows are shown.
+/// Describes which rows are shown, as in `21-40 of 135`.
 fn range(view: &View) -> String {
     let snapshot = &view.snapshot;
     let shown = &view.snapshot.selection;
@@ -202,7 +207,8 @@ fn range(view: &View) -> String {
     }
 }
 
-/// The columns that fit, with their widths. The first and the sorted one are always among them.
+/// Returns the columns that fit, with their widths. Columns are dropped from the highest rank down,
+/// except for the name and the sort column. The name takes the remaining width.
 fn fitting_columns(view: &View, cells: usize) -> Vec<(&'static Column, usize)> {
     let columns = view.selection.tab.columns();
     let mut kept: Vec<_> = columns
@@ -253,6 +259,7 @@ fn table(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line> {
         },
     );
     let mut lines = vec![titles.reverse()];
+    // After a change of tab, the rows belong to the previous tab until the server responds.
     if snapshot.selection.tab == selection.tab {
         let rows = snapshot
             .rows

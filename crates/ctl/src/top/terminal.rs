@@ -42,10 +42,11 @@ pub(super) fn run(view: View, mut source: Source, interval: Duration) -> io::Res
     });
     let mut terminal = Terminal::open()?;
     forward(&sender, || {
+        // Any event other than a key is treated as a resize, which only causes a redraw.
         let key = event::read().ok()?.as_key_event();
         Some(key.map_or(Event::Resize, Event::Key))
     });
-    show(&mut terminal, view, &events, &requests, interval)
+    event_loop(&mut terminal, view, &events, &requests, interval)
 }
 
 /// The alternate screen in raw mode, until it is dropped.
@@ -58,6 +59,7 @@ struct Terminal {
 impl Terminal {
     fn open() -> io::Result<Self> {
         terminal::enable_raw_mode()?;
+        // Create the value first, so that its `Drop` leaves raw mode if the next step fails.
         let opened = Self::default();
         execute!(io::stdout(), EnterAlternateScreen, cursor::Hide)?;
         Ok(opened)
@@ -93,13 +95,13 @@ impl Drop for Terminal {
     }
 }
 
-/// Sends events from a new thread. The program stops when their source ends.
+/// Starts a thread that sends each result of `next` to the event loop. `None` stops the program.
 fn forward(sender: &SyncSender<Event>, mut next: impl FnMut() -> Option<Event> + Send + 'static) {
     let sender = sender.clone();
     thread::spawn(move || while sender.send(next().unwrap_or(Event::Stop)).is_ok() {});
 }
 
-fn show(
+fn event_loop(
     terminal: &mut Terminal,
     mut view: View,
     events: &Receiver<Event>,
@@ -115,6 +117,7 @@ fn show(
             view.resize(screen::rows(height));
             screen::screen(&view, cells, height, waited)
         })?;
+        // A failed update is retried even while the view is paused.
         let is_due = due <= Instant::now() && (!view.is_paused || view.error.is_some());
         if in_flight_since.is_none() && (is_due || view.selection != requested) {
             requested = view.selection.clone();

@@ -6,7 +6,7 @@ use super::columns::{Column, Tab};
 use super::fetch::Snapshot;
 use crate::error::Error;
 
-/// The API's limit.
+/// The largest page size that the API accepts.
 const PAGE_SIZE_MAX: usize = 500;
 const FILTER_BYTES_MAX: usize = 255;
 
@@ -17,7 +17,7 @@ pub(super) struct Selection {
     pub(super) sort: &'static Column,
     pub(super) is_descending: bool,
     pub(super) filter: String,
-    /// From 0.
+    /// The index of the page, starting at 0.
     pub(super) page: usize,
     pub(super) page_size: usize,
 }
@@ -34,7 +34,8 @@ impl Selection {
         }
     }
 
-    /// A stream is meant to grow, so it is left out of the longest and fastest growing queues.
+    /// Whether the list omits streams. Streams are meant to grow, so they are omitted when an
+    /// unfiltered list is sorted by length or growth.
     pub(super) fn excludes_streams(&self) -> bool {
         let is_by_length = matches!(self.sort.field, "messages_ready" | "messages_details.rate");
         is_by_length && self.filter.is_empty()
@@ -72,7 +73,7 @@ impl View {
     /// Takes the result of the request for `requested`.
     pub(super) fn update(&mut self, requested: &Selection, result: Result<Snapshot, Error>) {
         match result {
-            // The user paused while this update was in flight.
+            // The user paused while this update was in flight, so the old rows stay on screen.
             Ok(snapshot)
                 if self.is_paused
                     && snapshot.selection == self.snapshot.selection
@@ -83,6 +84,8 @@ impl View {
             Ok(snapshot) => {
                 self.snapshot = snapshot;
                 self.error = None;
+                // The list may have shrunk. Correct the page, unless the user has changed the
+                // selection since the request.
                 if self.selection == *requested {
                     self.selection.page = self.snapshot.selection.page.min(self.last_page());
                 }
@@ -91,6 +94,7 @@ impl View {
         }
     }
 
+    /// Changes the page size to `rows`, and selects the page that contains the former top row.
     pub(super) fn resize(&mut self, rows: usize) {
         let selection = &mut self.selection;
         let page_size = rows.clamp(1, PAGE_SIZE_MAX);
@@ -116,6 +120,7 @@ impl View {
             KeyCode::Char('2') => self.show(Tab::Connections),
             KeyCode::Char('3') => self.show(Tab::Exchanges),
             KeyCode::Tab | KeyCode::Right => self.show(self.selection.tab.next()),
+            // There are three tabs, so two steps forward select the previous one.
             KeyCode::BackTab | KeyCode::Left => self.show(self.selection.tab.next().next()),
             KeyCode::Down | KeyCode::PageDown => self.selection.page = last_page.min(page + 1),
             KeyCode::Up | KeyCode::PageUp => self.selection.page = page.saturating_sub(1),
@@ -137,6 +142,8 @@ impl View {
         }
     }
 
+    /// Sorts by the column whose title starts with `letter`, or reverses the order if the list is
+    /// already sorted by it.
     fn sort(&mut self, letter: char) {
         let selection = &mut self.selection;
         let mut columns = selection.tab.columns().iter();

@@ -1,6 +1,7 @@
 //! The commands of RabbitMQ's tools that Menzil refuses, or that have no effect on it.
 //!
-//! A command is refused if a script would go on in the belief that it has had its effect.
+//! A command is refused if a script could wrongly rely on its effect. The other commands print a
+//! note and succeed.
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Command, FromArgMatches, Subcommand};
@@ -8,7 +9,7 @@ use clap::{Arg, ArgMatches, Command, FromArgMatches, Subcommand};
 use crate::error::{Error, Exit};
 use crate::output::Output;
 
-/// Commands, separated by spaces, and the reason.
+/// A space-separated list of command names, and the reason why Menzil does not implement them.
 type Group = (&'static str, &'static str);
 
 const REFUSED: &[Group] = &[
@@ -135,6 +136,7 @@ impl FromArgMatches for Verb {
 
 impl Subcommand for Verb {
     fn augment_subcommands(parent: Command) -> Command {
+        // Accept any arguments, so that the user sees the reason instead of a usage error.
         let words = Arg::new("words").num_args(0..).allow_hyphen_values(true);
         parent.subcommands(Self::all().map(|verb| {
             let outcome = if verb.is_refused {

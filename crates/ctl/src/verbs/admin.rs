@@ -122,12 +122,14 @@ impl Object {
             "queue" | "exchange" => ("PUT", json!({"durable": true})),
             _ => ("PUT", Value::Null),
         };
+        // Only the deletion of a binding has the segment `properties_key` in its path.
         let template = self.template().trim_end_matches("/:properties_key");
         self.fields.send(context, method, template, &defaults)?;
         Ok(format!("{} declared", self.kind))
     }
 
     fn delete(&self, context: &Context) -> Result<String, Error> {
+        // The API uses `q` for a queue, and `~` for an empty binding key without arguments.
         let defaults = if self.kind == "binding" {
             json!({"destination_type": "q", "properties_key": "~"})
         } else {
@@ -148,7 +150,7 @@ impl Object {
 
 impl Fields {
     /// Sends a request. The fields that the template names as `:field` go into the path, and the
-    /// others into the body.
+    /// others into the body. `defaults` is an object with values for omitted fields, or null.
     fn send(
         &self,
         context: &Context,
@@ -158,6 +160,7 @@ impl Fields {
     ) -> Result<Value, Error> {
         let mut fields = defaults.as_object().cloned().unwrap_or_default();
         fields.extend(self.pairs.iter().cloned());
+        // rabbitmqadmin accepts `queue_type` as a short form of the argument `x-queue-type`.
         if let Some(kind) = fields.remove("queue_type")
             && let Value::Object(arguments) = fields
                 .entry("arguments")
@@ -219,6 +222,7 @@ fn parse_field(word: &str) -> Result<(String, Value), String> {
 }
 
 fn publish(context: &Context, fields: &Fields) -> Result<(), Error> {
+    // These are only defaults: a `payload` field replaces the empty string.
     let (payload, encoding) = if fields.pairs.iter().any(|(key, _)| key == "payload") {
         (String::new(), "string")
     } else {
@@ -263,6 +267,8 @@ fn list(context: &Context, kind: &str, columns: &[String]) -> Result<(), Error> 
     Ok(())
 }
 
+/// Prints one object or a list as a table. If the user has chosen no columns, it uses the
+/// space-separated `defaults`, or prints the whole response if the format is JSON.
 fn show(context: &Context, found: &Value, chosen: &[String], defaults: &str) {
     let columns: Vec<&str> = match chosen {
         [] if context.output.is_json() => return line(&found.to_string()),
@@ -285,6 +291,7 @@ fn show(context: &Context, found: &Value, chosen: &[String], defaults: &str) {
         .table(&columns, &objects.iter().map(row).collect::<Vec<_>>());
 }
 
+/// The kinds of object that can be declared and deleted, each with the template of its path.
 const OBJECTS: [(&str, &str); 10] = [
     ("queue", "queues/:vhost/:name"),
     ("exchange", "exchanges/:vhost/:name"),
