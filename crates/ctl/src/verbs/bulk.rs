@@ -26,23 +26,26 @@ pub(super) enum Change {
 }
 
 impl Selection {
+    /// Applies the change to each matching queue, and prints a table of the results. Without
+    /// `--yes`, it prints a preview and fails. Once the server is unreachable, no further queue is
+    /// tried.
     pub(super) fn apply(&self, context: &Context, change: Change) -> Result<(), Error> {
         let queues = self.queues(context)?;
         let mut rows = Vec::new();
-        let mut chosen = 0_u64;
+        let mut selected = 0_u64;
         let mut messages = 0;
         let mut failed = 0_u64;
         let mut is_reachable = true;
         for queue in &queues {
             let name = field(queue, "name");
-            let count = field(queue, change.destroyed());
+            let count = field(queue, change.message_count_field());
             let result = if let Some(reason) = change.reason_to_skip(queue) {
                 format!("skipped: {reason}")
             } else {
-                chosen += 1;
+                selected += 1;
                 messages += count.as_u64().unwrap_or(0);
                 if !self.yes {
-                    format!("would be {}", change.done())
+                    format!("would be {}", change.past_tense())
                 } else if !is_reachable {
                     failed += 1;
                     "not tried".to_owned()
@@ -51,28 +54,28 @@ impl Selection {
                     is_reachable = !error.is_unanswered && error.exit != Exit::Timeout;
                     format!("failed: {error}")
                 } else {
-                    change.done().to_owned()
+                    change.past_tense().to_owned()
                 }
             };
             rows.push(vec![name.clone(), count.clone(), json!(result)]);
         }
 
         context.output.table(&["name", "messages", "result"], &rows);
-        let done = change.done();
-        match (chosen, failed) {
+        let past_tense = change.past_tense();
+        match (selected, failed) {
             (0, _) => context
                 .output
                 .important_remark("No queue that matches can be changed"),
             (_, 0) if self.yes => {}
             (_, 0) => {
                 return Err(Exit::Usage.because(format!(
-                    "nothing was changed; with --yes, {chosen} queues and {messages} messages \
-                     would be {done}; that run selects and counts them again{}",
+                    "nothing was changed; with --yes, {selected} queues and {messages} messages \
+                     would be {past_tense}; that run selects and counts them again{}",
                     change.further_loss()
                 )));
             }
             _ => {
-                let reason = format!("{failed} of {chosen} queues could not be {done}");
+                let reason = format!("{failed} of {selected} queues could not be {past_tense}");
                 return Err(Exit::Unavailable.because(reason));
             }
         }
@@ -100,7 +103,8 @@ impl Change {
         }
     }
 
-    /// The end of the preview, which names what its table cannot show.
+    /// Returns the end of the preview's message, which warns of losses that its table does not
+    /// show.
     fn further_loss(self) -> &'static str {
         match self {
             Self::Purge => "",
@@ -145,8 +149,10 @@ impl Change {
         let client = &context.client;
         let delete = |route: &str| client.send(client.request("DELETE", route), &[]);
         let answer = if matches!(self, Self::Delete { if_empty: true, .. }) {
-            // `if-empty` ignores unacknowledged messages. A cluster refuses the stricter option
-            // with 400 until it is upgraded, while an excess of messages is 409.
+            // `if-empty` ignores unacknowledged messages, so add the stricter
+            // `if-messages-at-most`. A cluster that is not fully upgraded refuses that option with
+            // 400, and the request is repeated without it. A queue that has messages gives 409
+            // instead.
             match delete(&format!("{route}&if-messages-at-most=0")) {
                 Err(error) if error.status == Some(400) => delete(&route),
                 answer => answer,

@@ -79,7 +79,7 @@ pub(crate) enum Verb {
         /// Period to check, in units of --unit
         #[arg(long, value_name = "N", default_value_t = 4)]
         within: u32,
-        /// days, weeks, months or years
+        /// Unit of --within: days, weeks, months or years
         #[arg(long, default_value = "weeks")]
         unit: String,
     },
@@ -88,6 +88,7 @@ pub(crate) enum Verb {
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let client = &context.client;
+        // Each check yields the message to print if it passes.
         let health = |names: &[&str], passed| {
             client
                 .get(&[&["health", "checks"], names].concat())
@@ -133,8 +134,8 @@ impl Verb {
             Self::CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync => check_sync(context),
             Self::CheckIfAnyDeprecatedFeaturesAreUsed => {
                 let used = client.get(&["deprecated-features", "used"])?;
-                none_of("deprecated features are in use", &names(items(&used)))?;
-                unless_menzil(
+                fail_if_any("deprecated features are in use", &names(items(&used)))?;
+                message_for_product(
                     context,
                     "No deprecated features are in use",
                     "Nothing to check: Menzil deprecates no features, and does not track the use \
@@ -181,7 +182,8 @@ fn check_sync(context: &Context) -> Result<&'static str, Error> {
     Ok("All replicas have finished their initial sync")
 }
 
-/// The result of a check that can fail only on RabbitMQ.
+/// Selects the success message of a check that can fail only on RabbitMQ: `on_menzil` if the server
+/// is Menzil, and otherwise `passed`.
 fn unless_menzil(
     context: &Context,
     passed: &'static str,
@@ -206,6 +208,7 @@ fn none_of(problem: &str, names: &[String]) -> Result<(), Error> {
     Err(Exit::Unavailable.because(format!("these {problem}: {names:?}")))
 }
 
+/// Opens a TCP connection to each listener. If a host has several addresses, one must accept.
 fn connect_to_all(context: &Context, host: Option<&str>) -> Result<(), Error> {
     for listener in listeners(&context.whole_overview()?) {
         let interface = text(field(&listener, "interface"));

@@ -1,4 +1,5 @@
-//! The cluster commands that init scripts, probes and `preStop` hooks also run on a single node.
+//! Commands that inspect a cluster or move leaders. Init scripts and Kubernetes probes also run the
+//! status and wait commands on a single node.
 
 use clap::Subcommand;
 use serde_json::json;
@@ -12,7 +13,7 @@ use crate::output::field;
 pub(crate) enum Verb {
     /// Show the cluster's nodes, leaders and problems
     ClusterStatus,
-    /// Wait until that many nodes are running
+    /// Wait until COUNT nodes are running
     AwaitOnlineNodes { count: usize },
     /// Show the replicas of a queue or virtual host
     QuorumStatus { queue: Option<String> },
@@ -24,7 +25,7 @@ pub(crate) enum Verb {
     /// All its queues move. Only AMQP 0-9-1 and MQTT connections stay open.
     TransferLeadership {
         queue: String,
-        /// As `cluster_status` shows it
+        /// Name of the new leader, as shown by `cluster_status`
         #[arg(value_name = "NODE")]
         to: String,
     },
@@ -32,11 +33,11 @@ pub(crate) enum Verb {
     ///
     /// Only AMQP 0-9-1 and MQTT connections stay open.
     MoveLeader {
-        /// As `cluster_status` shows it
+        /// Name of the new leader, as shown by `cluster_status`
         #[arg(value_name = "NODE")]
         to: String,
     },
-    /// Wait until stopping the node costs no queue its quorum
+    /// Wait until every queue has a quorum without this node
     #[command(hide = true, alias = "await_online_synchronized_mirror")]
     AwaitOnlineQuorumPlusOne,
     /// Answer one of the Erlang expressions that probes use
@@ -76,6 +77,8 @@ impl Verb {
     }
 }
 
+/// Checks that the queue exists, and moves the leader of its virtual host. All queues of a virtual
+/// host share one leader.
 fn transfer(context: &Context, queue: &str, node: &str) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
@@ -90,6 +93,7 @@ fn move_leader(context: &Context, node: &str) -> Result<(), Error> {
     let banner = format!("Moving the leader of vhost {vhost:?}, with all its queues, to {node}");
     context.output.banner(&banner);
     let request = json!({"vhost": vhost, "node": node});
+    // Repeat the request until the server reports the move. A 503 is treated as temporary.
     let is_moved = poll(context.timeout, || {
         match client.post(&["cluster", "transfers"], &request) {
             Err(error) if error.status == Some(503) => Ok(false),
@@ -102,7 +106,7 @@ fn move_leader(context: &Context, node: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// The health check that answers an Erlang expression.
+/// Returns the path of the health check that is equivalent to an Erlang expression.
 pub(super) fn health_check(expression: &str) -> Result<&'static str, Error> {
     match expression.trim().trim_end_matches('.') {
         "rabbit_nodes:reached_target_cluster_size()" => Ok("reached-target-cluster-size"),
@@ -116,6 +120,7 @@ pub(super) fn health_check(expression: &str) -> Result<&'static str, Error> {
     }
 }
 
+/// Runs a health check, and returns whether it passed. The server reports a failure with 503.
 pub(super) fn passes(context: &Context, check: &str) -> Result<bool, Error> {
     let path: Vec<_> = ["health", "checks"]
         .into_iter()

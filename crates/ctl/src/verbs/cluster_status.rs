@@ -1,4 +1,8 @@
-//! `cluster_status`, `await_online_nodes` and `quorum_status`. None of them needs a quorum.
+//! The commands `cluster_status`, `await_online_nodes` and `quorum_status`, which work even without
+//! a quorum.
+//!
+//! A *group* is a Raft group. Each virtual host has one, and so does the *catalog*, which holds the
+//! metadata of the whole cluster.
 
 use serde_json::{Value, json};
 
@@ -22,8 +26,8 @@ type Section = (&'static str, Vec<String>);
 
 pub(super) fn show(context: &Context) -> Result<(), Error> {
     let (status, more) = match cluster(context)? {
-        Some(cluster) => of_member(context, cluster)?,
-        None => of_single_node(context)?,
+        Some(cluster) => member_status(context, cluster)?,
+        None => single_node_status(context)?,
     };
     let name = format!("Cluster name: {}", text_field(&status, "cluster_name"));
     let mut sections = vec![
@@ -39,11 +43,12 @@ pub(super) fn show(context: &Context) -> Result<(), Error> {
 }
 
 /// Builds the status of a cluster member, from routes that respond without a quorum.
-fn of_member(context: &Context, cluster: Value) -> Result<(Value, Vec<Section>), Error> {
+fn member_status(context: &Context, cluster: Value) -> Result<(Value, Vec<Section>), Error> {
     let nodes = context.client.get(&["nodes"])?;
     let listeners = items(field(&cluster, "nodes"))
         .iter()
         .flat_map(|node| items(field(node, "listeners")));
+    // Build the fields of `/api/overview` that `summary` reads.
     let overview = json!({
         "cluster_name": field(&cluster, "cluster_name"),
         "listeners": listeners.cloned().collect::<Value>(),
@@ -63,7 +68,7 @@ fn of_member(context: &Context, cluster: Value) -> Result<(Value, Vec<Section>),
 }
 
 /// Builds the status of a single node. The fields of the `status` command take precedence.
-fn of_single_node(context: &Context) -> Result<(Value, Vec<Section>), Error> {
+fn single_node_status(context: &Context) -> Result<(Value, Vec<Section>), Error> {
     let (node_status, details) = node::status(context, None)?;
     let client = &context.client;
     let mut status = summary(&client.get(&["overview"])?, items(&client.get(&["nodes"])?));
@@ -77,7 +82,7 @@ pub(super) fn cluster(context: &Context) -> Result<Option<Value>, Error> {
     Ok(cluster.filter(|cluster| field(cluster, "enabled") == true))
 }
 
-/// The fields of `rabbitmqctl cluster_status --formatter json`.
+/// Builds the object that `rabbitmqctl cluster_status --formatter json` prints.
 fn summary(overview: &Value, nodes: &[Value]) -> Value {
     let running: Vec<_> = nodes.iter().filter(|node| is_running(node)).collect();
     let by_node = |value: &dyn Fn(&Value) -> Value| -> Value {
@@ -145,6 +150,7 @@ fn node_sections(summary: &Value) -> [Section; 4] {
     });
     let listeners = by_node("listeners").flat_map(|(node, listeners)| {
         let lines = items(listeners).iter().map(node::listener_line);
+        // Each line starts with "Interface", which is no longer the first word here.
         lines.map(move |line| format!("Node: {node}, {}", line.replacen('I', "i", 1)))
     });
     [
@@ -231,6 +237,7 @@ pub(super) fn await_nodes(context: &Context, count: usize) -> Result<(), Error> 
         .banner(&format!("Waiting for {count} running nodes"));
     let is_member = cluster(context)?.is_some();
     let mut running = 0;
+    // A node outside a cluster has no peers to wait for, so it is checked only once.
     let timeout = if is_member {
         context.timeout
     } else {
@@ -251,6 +258,7 @@ pub(super) fn await_nodes(context: &Context, count: usize) -> Result<(), Error> 
     }
 }
 
+/// Prints the replicas of the virtual host, which are also the replicas of each of its queues.
 pub(super) fn replicas(context: &Context, queue: Option<&str>) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
@@ -261,7 +269,7 @@ pub(super) fn replicas(context: &Context, queue: Option<&str>) -> Result<(), Err
     }
     let rows = client.get(&["cluster", "replicas", vhost]);
     let rows = rows.or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
-    // Only a leader knows the queues.
+    // Only a leader can tell whether the queue exists, so the check is skipped without one.
     let has_leader = items(&rows)
         .iter()
         .any(|row| field(row, "Raft State") == "leader");
@@ -294,6 +302,7 @@ pub(super) fn catalog(context: &Context) -> Result<(), Error> {
     let mut rows = Vec::new();
     for (key, membership) in [("members", "voter"), ("learners", "non_voter")] {
         for name in text_list(&group, key) {
+            // `noproc` is RabbitMQ's state for a replica that is not running.
             let state = if *field(&group, "leader") == name {
                 "leader"
             } else if online.contains(&name) || key == "learners" {
@@ -311,7 +320,8 @@ pub(super) fn catalog(context: &Context) -> Result<(), Error> {
     Ok(())
 }
 
-/// The virtual hosts that have a replica which does not vote yet.
+/// Returns the virtual hosts that have a replica which does not vote yet, or `None` if the server
+/// is not in a cluster.
 pub(super) fn with_new_replicas(context: &Context) -> Result<Option<Vec<String>>, Error> {
     let Some(cluster) = cluster(context)? else {
         return Ok(None);

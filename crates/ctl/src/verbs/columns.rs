@@ -12,6 +12,7 @@ const HELP_WIDTH: usize = 80;
 pub(super) struct Columns {
     /// The columns that are printed if the user selects none.
     defaults: &'static str,
+    /// The additional columns that the user can select.
     others: &'static str,
 }
 
@@ -22,6 +23,7 @@ pub(super) struct Column {
 }
 
 impl Columns {
+    /// Creates a set of columns that are all printed by default.
     pub(super) const fn only(defaults: &'static str) -> Self {
         Self {
             defaults,
@@ -29,6 +31,7 @@ impl Columns {
         }
     }
 
+    /// Returns the columns with these names, or the default columns if `names` is empty.
     pub(super) fn choose(&self, names: &[String]) -> Result<Vec<Column>, Error> {
         if names.is_empty() {
             return Ok(parse_columns(self.defaults).collect());
@@ -89,7 +92,9 @@ impl Column {
         match (self.name, is_json) {
             ("source_kind", _) => json!("exchange"),
             _ if value.is_null() => json!(""),
+            // The field holds the protocol's name and version, such as `STOMP 1.2`.
             ("version", _) => json!(text(value).rsplit(' ').next()),
+            // The field is the MQTT session expiry, which is 0 for a clean session.
             ("clean_sess", _) => json!(value == 0),
             ("definition" | "value" | "limits", _) => json!(value.to_string()),
             ("arguments" | "client_properties", false) => json!(erlang_term(value)),
@@ -113,7 +118,7 @@ impl Column {
     }
 }
 
-/// A field table as `[{"x-max-length",5}]`.
+/// Formats a value as an Erlang term. A field table looks like `[{"x-max-length",5}]`.
 fn erlang_term(value: &Value) -> String {
     let pair = |(key, value)| format!("{{{},{}}}", json!(key), erlang_term(value));
     match value {

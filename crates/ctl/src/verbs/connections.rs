@@ -1,4 +1,4 @@
-//! The connections of one protocol, in the columns of its RabbitMQ plugin.
+//! Lists the connections of one protocol, with the columns that its RabbitMQ plugin prints.
 
 use std::collections::BTreeMap;
 
@@ -34,21 +34,21 @@ impl Verb {
         match self {
             Self::ListStompConnections(chosen) => {
                 let protocols = ["STOMP", "Web STOMP"];
-                of_protocols(context, &protocols, &STOMP_CONNECTIONS, &chosen)
+                list_by_protocol(context, &protocols, &STOMP_CONNECTIONS, &chosen)
             }
             Self::ListMqttConnections(chosen) => {
-                of_protocols(context, &["MQTT"], &MQTT_CONNECTIONS, &chosen)
+                list_by_protocol(context, &["MQTT"], &MQTT_CONNECTIONS, &chosen)
             }
             Self::ListWebMqttConnections(chosen) => {
-                of_protocols(context, &["Web MQTT"], &MQTT_CONNECTIONS, &chosen)
+                list_by_protocol(context, &["Web MQTT"], &MQTT_CONNECTIONS, &chosen)
             }
-            Self::ListStreamConnections(chosen) => of_streams(context, &chosen)
+            Self::ListStreamConnections(chosen) => list_stream_connections(context, &chosen)
                 .or_missing(Exit::Data, &format!("vhost {:?}", context.vhost())),
         }
     }
 }
 
-fn of_protocols(
+fn list_by_protocol(
     context: &Context,
     protocols: &[&str],
     columns: &Columns,
@@ -57,8 +57,8 @@ fn of_protocols(
     let columns = chosen.among(columns)?;
     let banner = format!("Listing {} connections", protocols.join(" and "));
     context.output.banner(&banner);
-    let more = ["protocol", "vhost", CLIENT_ID];
-    let mut connections = fetch(context, &["connections"], &columns, &more)?;
+    let extra_fields = ["protocol", "vhost", CLIENT_ID];
+    let mut connections = fetch(context, &["connections"], &columns, &extra_fields)?;
     connections.retain(|connection| {
         let protocol = text(field(connection, "protocol"));
         protocols.iter().any(|name| protocol.starts_with(name))
@@ -75,6 +75,8 @@ fn of_protocols(
 
 const CLIENT_ID: &str = "client_properties.client_id";
 
+/// Adds each connection's MQTT session as the field `session`, matched by virtual host and client
+/// ID.
 fn add_sessions(context: &Context, connections: &mut [Value]) -> Result<(), Error> {
     let key = |object: &Value, id| (text(field(object, "vhost")), text(field(object, id)));
     let sessions = context.client.get(&["mqtt", "sessions"])?;
@@ -90,8 +92,9 @@ fn add_sessions(context: &Context, connections: &mut [Value]) -> Result<(), Erro
     Ok(())
 }
 
-/// Lists stream connections. RabbitMQ's tools have other default columns, and list all virtual hosts.
-fn of_streams(context: &Context, chosen: &Chosen) -> Result<(), Error> {
+/// Lists stream connections. If the program was invoked as a RabbitMQ tool, it uses that tool's
+/// default columns, and covers all virtual hosts unless one is selected.
+fn list_stream_connections(context: &Context, chosen: &Chosen) -> Result<(), Error> {
     let columns: Vec<Column> = if context.is_rabbitmq_tool && chosen.is_default() {
         Columns::only("node conn_name=name").all()
     } else {
@@ -101,11 +104,12 @@ fn of_streams(context: &Context, chosen: &Chosen) -> Result<(), Error> {
     let scope = vhost.map(|name| format!(" for vhost {name}"));
     let banner = format!("Listing stream connections{}", scope.unwrap_or_default());
     context.output.banner(&banner);
-    let list = |kind: &str, columns: &[Column], more: &str| {
+    let list = |kind: &str, columns: &[Column], extra_fields: &str| {
         let names: Vec<_> = ["stream", kind].into_iter().chain(vhost).collect();
-        fetch(context, &names, columns, &[more])
+        fetch(context, &names, columns, &[extra_fields])
     };
     let mut connections = list("connections", &columns, "name")?;
+    // The API has no count of subscriptions, so count the consumers of each connection.
     if columns.iter().any(|column| column.name == "subscriptions") {
         let owner = "connection_details.name";
         let mut counts = BTreeMap::<_, u64>::new();

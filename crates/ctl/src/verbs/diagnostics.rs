@@ -50,7 +50,7 @@ pub(crate) enum Verb {
     DiscoverPeers,
     /// Show what uses the node's memory
     MemoryBreakdown {
-        /// bytes, kb, mb or gb
+        /// Unit of sizes: bytes, kb, mb or gb
         #[arg(long, default_value = "gb", value_parser = parse_unit)]
         unit: Unit,
     },
@@ -63,7 +63,7 @@ pub(crate) enum Verb {
     IsBooting,
     /// Clear the history of rates
     ResetStatsDb {
-        /// On all nodes
+        /// Clear the history on all nodes
         #[arg(long)]
         all: bool,
     },
@@ -157,6 +157,8 @@ fn report(context: &Context) -> Result<(), Error> {
     Ok(())
 }
 
+/// Prints the server's `settings` or `variables`, as selected by `part`. Each line has a name, the
+/// separator and the formatted value.
 fn environment(
     context: &Context,
     part: &str,
@@ -191,6 +193,7 @@ fn memory(context: &Context, unit: Unit) -> Result<(), Error> {
         ("msg_index", index),
         ("other_system", other),
     ];
+    // The known parts can exceed the resident size, but no share may exceed 100%.
     let share = |bytes| percentage(bytes, total.max(binary + index));
     let value =
         parts.map(|(name, bytes)| (name, json!({"bytes": bytes, "percentage": share(bytes)})));
@@ -200,7 +203,8 @@ fn memory(context: &Context, unit: Unit) -> Result<(), Error> {
     Ok(())
 }
 
-/// Reads the node's histogram, whose buckets are cumulative and repeat for each protocol.
+/// Prints the number of messages in each size range. The source is a Prometheus histogram, whose
+/// buckets are cumulative and are reported separately for each protocol.
 fn message_sizes(context: &Context) -> Result<(), Error> {
     context.output.banner("Gathering message size statistics");
     let mut buckets = BTreeMap::<u64, u64>::new();
@@ -238,7 +242,7 @@ fn message_sizes(context: &Context) -> Result<(), Error> {
 
 /// Parses the bound of a bucket, such as `100.0` or `1e+06`. Returns `None` for `+Inf`.
 fn parse_bound(text: &str) -> Option<u64> {
-    // A whole `f64` is displayed without a fraction or an exponent.
+    // Convert to an integer through text: a whole `f64` prints without a fraction or an exponent.
     text.parse::<f64>().ok()?.to_string().parse().ok()
 }
 

@@ -32,7 +32,7 @@ pub(crate) enum Verb {
 
 #[derive(Debug, Args, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Group {
-    /// The stream
+    /// Name of the stream
     #[arg(long)]
     stream: String,
     /// The name that the group's consumers share
@@ -82,11 +82,13 @@ impl Group {
     }
 }
 
+/// Fetches the stream consumers of the virtual host, and returns the members of each group.
 fn groups(context: &Context) -> Result<BTreeMap<Group, Vec<Value>>, Error> {
     let vhost = context.vhost();
     let consumers = context.client.get(&["stream", "consumers", vhost]);
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for consumer in items(&consumers.or_missing(Exit::Data, &format!("vhost {vhost:?}"))?) {
+        // The status `up` means that the consumer belongs to no group.
         if field(consumer, "activity_status") != "up" {
             let group = Group {
                 stream: text(field(consumer, "queue.name")),
@@ -107,13 +109,14 @@ fn member_row(consumer: &Value) -> Value {
     })
 }
 
-/// The stream's position in the group's super stream, or -1.
+/// Returns the stream's position in the group's super stream, or -1 if it is not a partition.
 fn partition_index(context: &Context, stream: &str, members: &[Value]) -> Result<i64, Error> {
     let first = members.first();
     let Some(name) = first.and_then(|consumer| field(consumer, "properties.super-stream").as_str())
     else {
         return Ok(-1);
     };
+    // The position is an argument of the binding from the super stream's exchange to the stream.
     let route = ["bindings", context.vhost(), "e", name, "q", stream];
     let bindings = context.client.get(&route).found()?.unwrap_or_default();
     let index = bindings.pointer("/0/arguments/x-stream-partition-order");

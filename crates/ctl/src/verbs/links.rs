@@ -1,4 +1,4 @@
-//! Shovels, federation links and MQTT bridges.
+//! Commands for *links*, the common term for shovels, federation links and MQTT bridges.
 
 mod overview;
 
@@ -22,7 +22,7 @@ pub(crate) enum Verb {
     ListLinks,
     /// Show a link or upstream with its history
     ShowLink {
-        /// Its name or id
+        /// Name or ID of the link
         name: String,
     },
     /// Change some keys of a shovel or upstream
@@ -32,7 +32,7 @@ pub(crate) enum Verb {
     /// with their messages.
     #[command(verbatim_doc_comment)]
     EditLink {
-        /// Its name or id
+        /// Name or ID of the link
         name: String,
         /// A JSON object; null removes a key, and *** keeps a password
         #[arg(value_parser = parse_json)]
@@ -69,7 +69,7 @@ pub(crate) enum Verb {
     },
     /// Show the state of federation links
     FederationStatus {
-        /// Only links that are not running
+        /// Show only links that are not running
         #[arg(long = "only-down")]
         only_down: bool,
     },
@@ -89,7 +89,7 @@ pub(crate) enum Verb {
     ResumeBridge { name: String },
     /// Make a federation link reconnect now
     RestartFederationLink {
-        /// Its id, from the status of the links
+        /// ID of the link, as shown by `federation_status`
         id: String,
     },
 }
@@ -108,6 +108,7 @@ impl Verb {
             context.output.banner(&format!("{action} {named}"));
             request().or_missing(Exit::Unavailable, &named)
         };
+        // A link is defined by a runtime parameter, whose route also pauses and resumes it.
         let put = |action, component, name: &str, verb| {
             change(action, component, name, &|| {
                 client.put(&["parameters", component, vhost, name, verb], &json!({}))
@@ -151,6 +152,8 @@ impl Verb {
                 change("Deleting", SHOVEL, &name, &|| match client
                     .delete(&["shovels", "vhost", vhost, &name])
                 {
+                    // The server refuses with 405 to delete a shovel that is marked `internal`.
+                    // Deleting its parameter still works.
                     Err(error) if force && error.status == Some(405) => {
                         client.delete(&["parameters", SHOVEL, vhost, &name])
                     }

@@ -73,7 +73,7 @@ pub(crate) enum Verb {
     /// List deprecated features; Menzil has none
     #[command(hide = true)]
     ListDeprecatedFeatures {
-        /// Only those in use
+        /// List only the features that are in use
         #[arg(long)]
         used: bool,
         #[command(flatten)]
@@ -104,6 +104,7 @@ pub(crate) struct Chosen {
 }
 
 impl Chosen {
+    /// Returns the columns that the user has selected from the available `columns`.
     pub(super) fn among(&self, columns: &Columns) -> Result<Vec<Column>, Error> {
         if self.verbose {
             return Ok(columns.all());
@@ -204,6 +205,7 @@ impl Verb {
     }
 }
 
+/// Fetches and prints a list. `names` are the segments of its path in the API.
 pub(super) fn list(
     context: &Context,
     title: &str,
@@ -221,15 +223,16 @@ pub(super) fn list(
     Ok(())
 }
 
-/// The objects of a list, with the fields of those columns and `more`.
+/// Fetches the objects at the path made of `names`. It requests only the fields that `columns`
+/// display, and the `extra_fields` that the caller needs.
 pub(super) fn fetch(
     context: &Context,
     names: &[&str],
     columns: &[Column],
-    more: &[&str],
+    extra_fields: &[&str],
 ) -> Result<Vec<Value>, Error> {
     let paths = columns.iter().map(|column| column.path);
-    let fields = joined(paths.chain(more.iter().copied()).map(str::to_owned), ",");
+    let fields = joined(paths.chain(extra_fields.iter().copied()).map(str::to_owned), ",");
     let target = format!("{}?columns={fields}", path(names));
     let client = &context.client;
     let mut objects = client.send(client.request("GET", &target), &[])?;
@@ -246,7 +249,7 @@ pub(super) fn add_field(object: &mut Value, name: &str, value: Value) {
     }
 }
 
-/// The `policies` or `operator-policies` that mirror classic queues.
+/// Returns the policies that mirror classic queues. `kind` is `policies` or `operator-policies`.
 pub(super) fn mirrored(context: &Context, kind: &str) -> Result<Vec<Value>, Error> {
     let mut policies = items(&context.client.get(&[kind])?).to_vec();
     policies.retain(|policy| !field(policy, "definition.ha-mode").is_null());
@@ -300,7 +303,8 @@ fn limits(context: &Context, owner: &str, name: &str) -> Result<(), Error> {
         .output
         .banner(&format!("Listing limits for {owner} {name:?}"));
     let limits = limits_of(context, owner, name)?;
-    // Ansible's modules expect exactly this: an empty line for a virtual host, `{}` for a user.
+    // If there are no limits, Ansible's modules expect an empty line for a virtual host, but `{}`
+    // for a user.
     if limits == json!({}) && owner == "vhost" && !context.output.is_json() {
         line("");
     } else {

@@ -14,7 +14,7 @@ use crate::output::items;
 pub(crate) enum Verb {
     /// Count the node's login attempts
     ListNodeAuthAttemptStats {
-        /// By address and user, after `enable_auth_attempt_source_tracking`
+        /// Group by address and user; needs `enable_auth_attempt_source_tracking`
         #[arg(long = "by-source")]
         by_source: bool,
     },
@@ -33,7 +33,7 @@ pub(crate) enum Verb {
     /// Does not work with --url.
     #[command(alias = "add_uaa_key", group(ArgGroup::new("key").required(true)))]
     AddSigningKey {
-        /// The `kid` of its tokens
+        /// Key ID, which tokens name in their `kid` header
         name: String,
         /// The key as a JWK
         #[arg(long, group = "key")]

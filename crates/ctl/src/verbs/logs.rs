@@ -16,7 +16,7 @@ use crate::output::{field, items, text, warning};
 const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const EVENTS_PER_POLL: u64 = 10_000;
-/// Removes the queue of a command that was killed.
+/// The expiry of the temporary event queue, so that it is removed even if the command is killed.
 const QUEUE_EXPIRY_MS: u64 = 60_000;
 
 #[derive(Debug, Subcommand)]
@@ -94,6 +94,7 @@ impl Period {
         let began = Instant::now();
         let duration = self.duration.map(Duration::from_secs);
         loop {
+            // Check the time first, so that one last poll follows the end of the period.
             let is_over = duration.is_some_and(|duration| began.elapsed() >= duration);
             let print = |line: &String| context.output.text_line(line);
             if next()?.iter().try_for_each(print).is_err() || is_over {
@@ -104,6 +105,8 @@ impl Period {
     }
 }
 
+/// Fetches the log lines after line `number`. With 0, it returns all lines that the server keeps.
+/// With `u64::MAX`, it returns only the file name and the number of the last line.
 fn log_after(context: &Context, number: u64) -> Result<Value, Error> {
     let client = &context.client;
     client.send(client.request("GET", &format!("log?after={number}")), &[])
@@ -129,6 +132,8 @@ fn follow_log(context: &Context, period: &Period) -> Result<(), Error> {
     })
 }
 
+/// Prints events as they occur. It polls the API's route for events, and falls back to a temporary
+/// queue if the server lacks that route.
 fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<(), Error> {
     let client = &context.client;
     let exchanges = fetch(context, &["exchanges"], &[], &["name", "vhost"])?;
@@ -156,6 +161,8 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
         }
         Ok(event_lines(field(&page, "events"), "headers", pattern))
     });
+    // A 404 during polling means that the current leader lacks the route. The rest of the period
+    // then uses a queue.
     if outcome.found()?.is_some() {
         return Ok(());
     }
@@ -172,6 +179,8 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
     follow_event_queue(context, &rest, pattern, vhost)
 }
 
+/// Formats each event whose type matches `pattern` as JSON. The type is the routing key with
+/// underscores for dots, and the other fields are the message's headers.
 fn event_lines(events: &Value, headers_field: &str, pattern: &Regex) -> Vec<String> {
     let lines = items(events).iter().filter_map(|message| {
         let kind = text(field(message, "routing_key")).replace('.', "_");
@@ -182,7 +191,8 @@ fn event_lines(events: &Value, headers_field: &str, pattern: &Regex) -> Vec<Stri
     lines.collect()
 }
 
-/// Release 0.3.0 has no route for events, so this binds a queue to the event exchange.
+/// Prints events from a temporary queue that is bound to the event exchange. This is needed for
+/// release 0.3.0, which has no route for events.
 fn follow_event_queue(
     context: &Context,
     period: &Period,

@@ -29,7 +29,7 @@ pub(crate) enum Verb {
     /// deleted with its last member.
     #[command(verbatim_doc_comment)]
     DeleteMqttSessions {
-        /// Only those offline for at least N seconds
+        /// Minimum time for which a client has been offline
         #[arg(long = "away-seconds", value_name = "N")]
         away_seconds: u64,
     },
@@ -53,6 +53,7 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let client = &context.client;
         let vhost = context.vhost();
+        // This describes the object that the error names if the server answers with 404.
         let mut named = format!("vhost {vhost:?}");
         let result = match self {
             Self::ListMqttSessions(chosen) => {
@@ -132,6 +133,7 @@ fn retained(context: &Context, filter: &str, chosen: &Chosen) -> Result<(), Erro
     Ok(())
 }
 
+/// Deletes the `sessions` or `retained` messages that `query` selects, and prints their number.
 fn delete(context: &Context, kind: &str, query: &str) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let target = format!("{}?{query}", path(&["mqtt", kind, context.vhost()]));

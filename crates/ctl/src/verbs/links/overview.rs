@@ -1,4 +1,4 @@
-//! Links of all kinds: their list, one link with its history, and edits.
+//! Lists, shows and edits *links*, the common term for shovels, federation links and MQTT bridges.
 
 use serde_json::{Value, json};
 
@@ -21,6 +21,7 @@ pub(super) fn list(context: &Context) -> Result<(), Error> {
     table(context, "vhost id kind name state rate lag error", &links)
 }
 
+/// Prints the non-empty fields of a link, one on each line, followed by a table of its history.
 pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
     let id = find(context, name)?;
     let mut link = context.client.get(&["links", context.vhost(), &id])?;
@@ -29,7 +30,7 @@ pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
         return Ok(());
     }
     mark_unknown_lag(&mut link);
-    let plain = |names: &'static str| {
+    let text_fields = |names: &'static str| {
         names
             .split(' ')
             .map(|name| (name, text(field(&link, name))))
@@ -38,11 +39,11 @@ pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
     let rates = items(field(&link, "samples"))
         .iter()
         .map(|sample| format!("{:.0}", field(sample, "rate").as_f64().unwrap_or(0.0)));
-    let fields = plain("id kind name upstream state since error")
+    let fields = text_fields("id kind name upstream state since error")
         .chain(ends)
-        .chain(plain("lag forwarded dropped rate"))
+        .chain(text_fields("lag forwarded dropped rate"))
         .chain([("rates_last_minute", rates.collect::<Vec<_>>().join(" "))])
-        .chain(plain("last_error last_error_at created_by definition"));
+        .chain(text_fields("last_error last_error_at created_by definition"));
     let mut lines: Vec<_> = fields
         .filter(|(_, value)| !value.is_empty())
         .map(|(name, value)| format!("{name}: {value}"))
@@ -65,7 +66,7 @@ pub(super) fn edit(context: &Context, name: &str, keys: &Value) -> Result<(), Er
     client.send(request, body.as_bytes()).map(drop)
 }
 
-/// The id of the link with that id, or of the only one with that name.
+/// Resolves a link's ID or name to its ID. It fails if no link matches, or if several do.
 fn find(context: &Context, name: &str) -> Result<String, Error> {
     let links = context.client.get(&["links", context.vhost()])?;
     let ids = |key: &str| -> Vec<String> {
