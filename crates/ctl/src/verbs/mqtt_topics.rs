@@ -48,10 +48,10 @@ pub(crate) struct Publish {
     /// Text, or - for standard input
     #[arg(allow_negative_numbers = true)]
     payload: String,
-    /// 0, 1 or 2 [default: 1]
+    /// QoS level: 0, 1 or 2 [default: 1]
     #[arg(long, value_name = "N")]
     qos: Option<u8>,
-    /// Retain it; an empty payload deletes the retained message
+    /// Retain the message; an empty payload clears the topic
     #[arg(long)]
     retain: bool,
     /// User property; may be repeated
@@ -139,7 +139,7 @@ impl Subscribe {
             .banner(&format!("Subscribed to {}", self.filters.join(", ")));
         context.output.record_header(&["topic", "payload"]);
         let outcome = self.print(context, &id);
-        // If this fails, the subscription expires.
+        // A failure is ignored, because an unused subscription expires on the server.
         let _ = client.delete(&["mqtt", "subscriptions", context.vhost(), &id]);
         outcome
     }
@@ -152,6 +152,7 @@ impl Subscribe {
         let mut dropped = 0;
         let target = ["mqtt", "subscriptions", context.vhost(), id, "get"];
         loop {
+            // Check the time first, so that one last poll follows the end of the period.
             let is_over = self
                 .duration
                 .is_some_and(|seconds| began.elapsed().as_secs() >= seconds);
@@ -179,7 +180,7 @@ impl Subscribe {
     }
 }
 
-/// The first signal sets the flag, and the second ends the process.
+/// Returns a flag that the first SIGINT or SIGTERM sets. A second signal ends the process.
 fn stop_flag() -> Arc<AtomicBool> {
     let flag = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
@@ -189,7 +190,8 @@ fn stop_flag() -> Arc<AtomicBool> {
     flag
 }
 
-/// Prints the levels below a prefix, each before its own levels. JSON has one object for each.
+/// Prints the topic levels below `prefix`, depth first. `indent` is the current depth, starting at
+/// 0, and `depth` is the number of levels to print.
 fn print_levels(context: &Context, prefix: &str, indent: usize, depth: usize) -> Result<(), Error> {
     let client = &context.client;
     let vhost = path(&[context.vhost()]);
@@ -232,6 +234,8 @@ fn level_cells(topic: &str, level: &Value) -> Vec<Value> {
     ]
 }
 
+/// Formats a topic level with the number of topics below it, and its retained payload if it has
+/// one.
 fn level_line(level: &Value) -> String {
     let name = safe(&text(field(level, "name")));
     let name = if name.is_empty() { "\"\"" } else { &name };
@@ -253,7 +257,7 @@ fn level_line(level: &Value) -> String {
     }
 }
 
-/// A payload on one line, with its size if it is not shown as it is.
+/// Formats a payload on one line. The size is added if the payload is hidden, binary or truncated.
 fn payload(message: &Value) -> String {
     let content = field(message, "content");
     let bytes = field(message, "payload_bytes");

@@ -184,6 +184,7 @@ impl Verb {
                 };
                 output.version(&text(field(&client.get(&["overview"])?, key)));
             }
+            // The waiting has already happened, when the client connected.
             Self::AwaitStartup { .. } | Self::Wait { .. } => {}
             Self::Drain(options) => drain(context, options)?,
             Self::StopApp(options) => stop_app(context, options)?,
@@ -194,6 +195,7 @@ impl Verb {
             Self::DeactivateFreeDiskSpaceMonitoring => monitor_disk(context, false)?,
             Self::ActivateFreeDiskSpaceMonitoring => monitor_disk(context, true)?,
             Self::SetLogLevel { level } => {
+                // Map RabbitMQ's levels to the nearest ones that Menzil has.
                 let level = match level.as_str() {
                     "warning" => "warn",
                     "notice" => "info",
@@ -213,8 +215,8 @@ impl Verb {
             Self::SetVmMemoryHighWatermark { limit } => {
                 let is_share = |word: &str| word.parse().is_ok_and(|share: f64| share <= 1.0);
                 let limit = match limit.as_slice() {
-                    [share] if is_share(share) => amount(share),
-                    [word, size] if word == "absolute" => amount(size),
+                    [share] if is_share(share) => number_or_string(share),
+                    [word, size] if word == "absolute" => number_or_string(size),
                     _ => {
                         return Err(
                             Exit::Usage.because("expected a fraction up to 1, or `absolute SIZE`")
@@ -226,8 +228,8 @@ impl Verb {
             }
             Self::SetDiskFreeLimit { limit } => {
                 let limit = match limit.as_slice() {
-                    [size] => amount(size),
-                    [word, share] if word == "mem_relative" => json!({word: amount(share)}),
+                    [size] => number_or_string(size),
+                    [word, share] if word == "mem_relative" => json!({word: number_or_string(share)}),
                     _ => {
                         return Err(
                             Exit::Usage.because("expected a size, or `mem_relative FACTOR`")
@@ -242,8 +244,8 @@ impl Verb {
     }
 }
 
-/// A number, or a text with a unit.
-fn amount(word: &str) -> Value {
+/// Converts text to a JSON number if it is one. Other text, such as `2GiB`, becomes a string.
+fn number_or_string(word: &str) -> Value {
     parse_json(word).unwrap_or_else(|_| json!(word))
 }
 
@@ -280,7 +282,7 @@ fn monitor_disk(context: &Context, is_on: bool) -> Result<(), Error> {
 fn refuse_connections(context: &Context, force: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner(&format!("Refusing new connections{}", context.on_member()));
-    // Release 0.1.0 refuses the field `force`.
+    // Send the field `force` only if it is set, because release 0.1.0 refuses it.
     let request = if force {
         json!({"close_connections": false, "force": true})
     } else {
@@ -289,6 +291,8 @@ fn refuse_connections(context: &Context, force: bool) -> Result<(), Error> {
     client.put(&["maintenance"], &request)
 }
 
+/// Refuses new connections, gives clients the grace period to disconnect, and closes the remaining
+/// connections. It then waits until other cluster nodes have taken over.
 fn drain(context: &Context, Drain { grace, force }: Drain) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let has_no_connections = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
@@ -310,6 +314,7 @@ fn drain(context: &Context, Drain { grace, force }: Drain) -> Result<(), Error> 
     Ok(())
 }
 
+/// Drains the server, and marks it as stopped so that it accepts a later `reset`.
 fn stop_app(context: &Context, options: Drain) -> Result<(), Error> {
     drain(context, options)?;
     let request = json!({"stop_app": true});
@@ -343,6 +348,7 @@ fn stop(context: &Context, waits: bool, force: bool) -> Result<(), Error> {
         return Ok(());
     };
     let lock = folder.join("lock");
+    // Taking a file lock has no timeout, so it runs on a thread.
     let (sender, freed) = mpsc::channel();
     std::thread::spawn(move || sender.send(File::open(lock).and_then(|file| file.lock_shared())));
     freed
@@ -373,7 +379,7 @@ pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Ve
         "product_name": field(&overview, "product_name"),
         "product_version": field(&overview, "product_version"),
         "rabbitmq_version": field(&overview, "rabbitmq_version"),
-        "pid": amount(&text(field(&node, "os_pid"))),
+        "pid": number_or_string(&text(field(&node, "os_pid"))),
         "uptime": field(&node, "uptime").as_u64().map(|ms| ms / 1000),
         "is_under_maintenance": field(&node, "being_drained"),
         "memory": {"total": {"rss": field(&node, "mem_used")}},
@@ -425,6 +431,7 @@ pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Ve
     Ok((status, lines))
 }
 
+/// Returns the listeners of the node that answered, with rabbitmqctl's field names.
 pub(super) fn listeners(overview: &Value) -> Vec<Value> {
     let listener = |listener| {
         let [interface, port, protocol] =

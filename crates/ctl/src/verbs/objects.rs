@@ -1,4 +1,5 @@
-//! Queues, connections and definitions.
+//! Commands that purge, delete and replay queues, close connections, and export and import
+//! definitions.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -35,7 +36,7 @@ pub(crate) enum Verb {
         /// them, use `delete_queues --if-empty`
         #[arg(long = "if-empty", short = 'e', verbatim_doc_comment)]
         if_empty: bool,
-        /// Delete it only if it has no consumers
+        /// Delete the queue only if it has no consumers
         #[arg(long = "if-unused")]
         if_unused: bool,
         /// Accepted for rabbitmqctl compatibility; no queue is protected.
@@ -109,10 +110,10 @@ pub(crate) enum Verb {
     CloseAllConnections {
         /// Reason sent to the clients
         reason: String,
-        /// Close those of all virtual hosts
+        /// Close connections in all virtual hosts
         #[arg(long)]
         global: bool,
-        /// Close at most N; 0 closes all
+        /// Maximum number of connections; 0 closes all
         #[arg(long, value_name = "N", default_value_t = 0)]
         limit: usize,
         /// Pause after each connection
@@ -227,6 +228,7 @@ impl Verb {
                 output.banner(&format!("Closing {} connections", open.len()));
                 for connection in open {
                     let name = text(field(connection, "name"));
+                    // A connection that has closed since it was listed is not an error.
                     close(context, &["connections", &name], &reason).found()?;
                     std::thread::sleep(Duration::from_millis(delay_ms));
                 }
@@ -248,7 +250,7 @@ impl Verb {
 
 fn close(context: &Context, names: &[&str], reason: &str) -> Result<(), Error> {
     let request = context.client.request("DELETE", &path(names));
-    // As bytes, a header may have any character but a control character.
+    // A header value must not contain control characters. Passing bytes permits non-ASCII text.
     let reason = reason.replace(char::is_control, " ");
     context
         .client
@@ -256,6 +258,8 @@ fn close(context: &Context, names: &[&str], reason: &str) -> Result<(), Error> {
         .map(drop)
 }
 
+/// Asks the server to republish the messages of a queue, and reports the result. `options` lists
+/// the request's boolean fields, of which only the true ones are sent.
 fn replay(
     context: &Context,
     queue: &str,
@@ -373,7 +377,7 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
     let written = if file == "-" {
         writeln!(io::stdout(), "{content}")
     } else {
-        // The banner could become part of the export.
+        // A path such as `/dev/stdout` gets no banner, which could become part of the export.
         if !is_descriptor(file) {
             context
                 .output
@@ -384,7 +388,8 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
     written.map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))
 }
 
-/// Imports a file unless its hash is the stored one, which `definitions_skip_unchanged` also uses.
+/// Imports a file unless its hash equals that of the previous import. The hash is kept in a global
+/// parameter, which the server setting `definitions_skip_unchanged` also uses.
 fn import_if_changed(context: &Context, file: &Path) -> Result<(), Error> {
     let client = &context.client;
     let bytes = read_file(file)?;

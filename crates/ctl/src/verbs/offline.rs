@@ -18,10 +18,10 @@ use crate::output::Output;
 pub(crate) enum Verb {
     /// Print a password hash for a definitions file
     HashPassword {
-        /// If omitted, prompted for or read from standard input
+        /// Password; if omitted, it is prompted for or read from standard input
         #[arg(value_name = "PASSWORD")]
         secret: Option<String>,
-        /// sha256 or sha512
+        /// Hash algorithm: sha256 or sha512
         #[arg(
             long = "hashing-algorithm",
             value_name = "NAME",
@@ -82,10 +82,11 @@ impl Verb {
                     return Err(Exit::Usage.because("the password must not be empty"));
                 }
                 let hash = match algorithm {
-                    Algorithm::Sha256 => salted::<Sha256>(&password),
-                    Algorithm::Sha512 => salted::<Sha512>(&password),
+                    Algorithm::Sha256 => salted_hash::<Sha256>(&password),
+                    Algorithm::Sha512 => salted_hash::<Sha512>(&password),
                 };
-                // Scripts take the second line. RabbitMQ repeats the password in the first.
+                // Scripts read the hash from the second line, so a first line is needed. Unlike
+                // RabbitMQ's, it does not contain the password.
                 output.remark("Will hash password");
                 output.result(&json!({"result": "ok", "value": hash}), &[hash]);
             }
@@ -124,7 +125,7 @@ impl Verb {
     }
 }
 
-/// Unlike `--help`, this lists hidden commands and aliases too. Refused commands are left out.
+/// Prints all supported commands. Unlike `--help`, it includes hidden commands and aliases.
 fn list_commands(output: &Output) {
     let parser = super::Verb::parser();
     let mut commands = BTreeMap::new();
@@ -183,9 +184,10 @@ fn interfaces(output: &Output) -> Result<(), Error> {
     Ok(())
 }
 
-/// RabbitMQ's format: `base64(salt:4 ‖ digest(salt ‖ password))`.
-fn salted<D: Digest>(password: &str) -> String {
-    // The standard library takes the keys of this hasher from the operating system.
+/// Hashes a password in RabbitMQ's format. The result is the Base64 encoding of a 4-byte salt,
+/// followed by the digest of the salt and the password.
+fn salted_hash<D: Digest>(password: &str) -> String {
+    // `RandomState` is seeded by the operating system, so hashing a constant gives random bytes.
     let [a, b, c, d, ..] = RandomState::new().hash_one(0_u8).to_le_bytes();
     let salt = [a, b, c, d];
     let digest = D::new()

@@ -11,7 +11,7 @@ use super::{Context, parse_pattern, poll};
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{field, items, text, warning};
 
-/// Lets the transfers of one step finish before the next is planned.
+/// The pause between rebalancing requests, in which the leader transfers of one step can finish.
 const STEP_PAUSE: Duration = Duration::from_millis(200);
 /// How long a command waits before it reports what it is waiting for.
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
@@ -23,7 +23,7 @@ pub(crate) enum Verb {
     ///
     /// Exits when its replicas have moved. The node may be running or not.
     ForgetClusterNode {
-        /// As `cluster_status` shows it
+        /// Node name, as shown by `cluster_status`
         #[arg(value_name = "NODE")]
         name: String,
         /// Proceed even if the other nodes lack a quorum, and do not wait
@@ -93,7 +93,8 @@ pub(super) fn offline_alternative(node: &str) -> String {
     )
 }
 
-/// The virtual hosts that the patterns select; `None` for the whole cluster.
+/// Returns the virtual hosts that match `vhost_pattern` and have a matching queue. Returns `None`
+/// if both patterns match everything, which selects the whole cluster.
 fn select(
     context: &Context,
     kind: &str,
@@ -122,6 +123,7 @@ fn select(
     Ok(Some(selected))
 }
 
+/// Starts the removal of a node. Unless `force` is true, it waits until the removal is complete.
 fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner(&format!("Removing node {name} from the cluster"));
@@ -145,7 +147,7 @@ fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
         waiting.report(context, &progress);
         match client.get(&["cluster", "removals", &id]) {
             Ok(answer) => progress = answer,
-            // A node exits when it is removed.
+            // A removed node exits, so it stops responding if it is the node being polled.
             Err(error) if is_this_node == true && error.is_unanswered => has_stopped = true,
             Err(error) if error.status == Some(503) => {}
             Err(error) => return Err(error),
@@ -182,6 +184,8 @@ fn recover(context: &Context, vhost: &str, is_accepted: bool) -> Result<(), Erro
     Ok(())
 }
 
+/// Repeats the rebalancing request until the server reports a balanced cluster. Each request
+/// performs one step.
 fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner(&match vhosts {
@@ -214,6 +218,7 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
             }
             Err(error) => return Err(error),
         };
+        // A response without the field `balanced`, such as RabbitMQ's, counts as finished.
         Ok(field(&step, "balanced") != false)
     })?;
     if !is_done {
@@ -262,6 +267,8 @@ impl Waiting {
     }
 }
 
+/// Returns what the operation is waiting for. If the server has not said, it names the leader of
+/// the catalog, the Raft group that holds the cluster's metadata.
 fn cause(progress: &Value) -> &str {
     let groups = field(progress, "waiting_for").as_str();
     groups.unwrap_or("the catalog's leader")

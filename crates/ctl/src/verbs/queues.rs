@@ -40,7 +40,7 @@ pub(crate) enum Verb {
     /// Show a ready message without consuming it
     Peek {
         queue: String,
-        /// 1 is the head of the queue
+        /// Position of the message; 1 is the head of the queue
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         position: u64,
     },
@@ -65,7 +65,7 @@ impl Verb {
         match self {
             Self::ListQueues { chosen, offline } => {
                 let columns = chosen.among(&QUEUES)?;
-                // Scripts count on two lines before the table.
+                // Scripts for rabbitmqctl expect two lines before the table.
                 output.banner(&format!("Timeout: {}.0 seconds", context.timeout.as_secs()));
                 output.banner(&format!("Listing queues for vhost {vhost}"));
                 list(context, &columns, &chosen, offline)
@@ -84,6 +84,7 @@ impl Verb {
     }
 }
 
+/// Prints the queues of the virtual host. `offline` selects the queues that are not running.
 fn list(
     context: &Context,
     columns: &[Column],
@@ -91,7 +92,7 @@ fn list(
     offline: bool,
 ) -> Result<(), Error> {
     let vhost = context.vhost();
-    let more = [
+    let extra_fields = [
         "name",
         "node",
         "state",
@@ -100,17 +101,20 @@ fn list(
         "consumers",
         "messages",
     ];
-    let mut queues = fetch(context, &["queues", vhost], columns, &more)
+    let mut queues = fetch(context, &["queues", vhost], columns, &extra_fields)
         .or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
     if chosen.local {
         let node = context.node_name()?;
         queues.retain(|queue| *field(queue, "node") == node);
     }
+    // With both `--online` and `--offline`, or with neither, all queues are listed.
     if offline != chosen.online {
         let is_down = |state: &str| matches!(state, "down" | "stopped" | "crashed" | "minority");
         queues.retain(|queue| is_down(&text(field(queue, "state"))) == offline);
     }
 
+    // Some columns need further requests for each queue. Those are sent only if the column is
+    // selected and the queue can have a value for it.
     let wants = |start: &str| columns.iter().any(|column| column.name.starts_with(start));
     for queue in &mut queues {
         let is_exclusive = field(queue, "exclusive") == true;
@@ -128,7 +132,7 @@ fn list(
     Ok(())
 }
 
-/// Adds the owner and the exclusive consumer, which only the queue's own route has.
+/// Adds the queue's owner and exclusive consumer, which the API's list of queues omits.
 fn add_clients(context: &Context, queue: &mut Value) -> Result<(), Error> {
     let name = text(field(queue, "name"));
     let details = context
@@ -164,7 +168,7 @@ fn add_head_timestamp(context: &Context, queue: &mut Value) -> Result<(), Error>
     Ok(())
 }
 
-/// A page of messages, with the first 64 bytes of each body.
+/// Fetches a page of messages without consuming them. Each body is truncated to 64 bytes.
 fn scan(context: &Context, queue: &str, query: &str) -> Result<Value, Error> {
     let route = path(&["queues", context.vhost(), queue, "scan"]);
     let client = &context.client;
@@ -180,6 +184,7 @@ fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
     output.banner(&format!("Peeking at {named} at position {position}"));
     let mut remaining = position;
     let mut after = String::new();
+    // The API cannot seek to a position, so read pages until one ends with the wanted message.
     let message = loop {
         let query = format!("count={}&after={after}", remaining.min(PAGE_MESSAGES_MAX));
         let page = scan(context, queue, &query).or_missing(Exit::Unavailable, &named)?;
@@ -256,6 +261,8 @@ fn matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Er
     Ok(())
 }
 
+/// Prints a consistent hash exchange in the form of RabbitMQ's hash ring. Each queue gets as many
+/// indexes as its weight, which is the binding key of its first binding.
 fn ring(context: &Context, name: &str) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();

@@ -1,4 +1,4 @@
-//! Virtual hosts, policies, limits and parameters.
+//! Commands that change virtual hosts, policies, limits and parameters.
 
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
@@ -130,7 +130,7 @@ pub(crate) struct Metadata {
     /// Type of queues declared without one
     #[arg(long, value_name = "TYPE")]
     default_queue_type: Option<String>,
-    /// Refuse to delete it
+    /// Protect the virtual host from deletion
     #[arg(long = "protected-from-deletion", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     is_protected: Option<bool>,
@@ -225,6 +225,7 @@ impl Verb {
 }
 
 impl Metadata {
+    /// Returns a request body with only the fields that the user has given.
     fn given(&self) -> Value {
         let fields = [
             ("description", &self.description),
@@ -242,6 +243,7 @@ impl Metadata {
     }
 }
 
+/// Sets a policy, or an operator policy if `operator` is true.
 fn set_policy(context: &Context, policy: &Policy, operator: bool) -> Result<(), Error> {
     let Policy {
         name,
@@ -275,13 +277,16 @@ fn update(context: &Context, vhost: &str, changes: &Value) -> Result<(), Error> 
     context
         .output
         .banner(&format!("Updating vhost {vhost:?} with {changes}"));
+    // RabbitMQ can only replace the whole object, so these fields are read and sent back to it.
     let kept = ["description", "tags", "default_queue_type", "tracing"];
     let result = context.client.update(&["vhosts", vhost], changes, &kept);
     result.or_missing(Exit::Unavailable, &format!("vhost {vhost:?}"))
 }
 
-/// Sets the `new` limits. A virtual host loses all its other limits. A user loses the one that
-/// `cleared` names, which can also be `all` or `none`.
+/// Sets the `new` limits of a user or virtual host. `owner` is `user` or `vhost`.
+///
+/// A virtual host loses all its other limits. A user loses only the limit that `cleared` names,
+/// which can also be `all` or `none`.
 fn change_limits(
     context: &Context,
     owner: &str,
@@ -310,7 +315,7 @@ fn change_limits(
         )));
     }
     if owner == "vhost" {
-        // One request, so that two commands at once cannot leave a mixture.
+        // Replace all limits in one request, so that concurrent commands cannot mix their limits.
         let parameter = ["parameters", "vhost-limits", name, "limits"];
         return if new.is_empty() {
             client.delete(&parameter).found().map(drop)

@@ -1,4 +1,5 @@
-//! The commands for a standby, which answers only on the socket in its data directory.
+//! Commands for a *standby*, a process that continuously restores another server's backup and can
+//! be promoted to replace that server. It is reachable only through its control socket.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use crate::client::of_folder;
 use crate::error::{Error, Exit};
 use crate::output::{field, items, text, warning};
 
-/// A standby answers once it has applied the rest of the backup, however large that is.
+/// The timeout of a promotion. It is long because the standby responds only after it has applied
+/// the rest of the backup.
 const PROMOTION_TIMEOUT: Duration = Duration::from_hours(24);
 const STARTUP_INTERVAL: Duration = Duration::from_millis(10);
 

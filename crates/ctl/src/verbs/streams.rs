@@ -31,7 +31,7 @@ pub(crate) enum Verb {
     ListStreamReaders { stream: String },
     /// List stored stream offsets and their lag
     ListStreamOffsets {
-        /// Only this stream
+        /// Stream name [default: all streams]
         stream: Option<String>,
     },
     /// Find messages in a stream
@@ -45,10 +45,10 @@ pub(crate) enum Verb {
     /// List the stored offsets and publishing IDs of a stream
     ListStreamTracking {
         stream: String,
-        /// Only stored offsets
+        /// List only stored offsets
         #[arg(long)]
         offset: bool,
-        /// Only publishing IDs
+        /// List only publishing IDs
         #[arg(long, conflicts_with = "offset")]
         writer: bool,
         /// Accepted for rabbitmq-streams compatibility; ignored.
@@ -110,6 +110,8 @@ pub(crate) struct SuperStream {
 }
 
 impl SuperStream {
+    /// Builds the body of the request that creates the super stream. An ISO 8601 age is converted
+    /// to seconds, and any other age is left for the server to parse.
     fn request(&self) -> Value {
         let age = self.max_age.as_deref().map(|age| match iso_seconds(age) {
             Some(seconds) => format!("{seconds}s"),
@@ -131,7 +133,7 @@ impl SuperStream {
     }
 }
 
-/// The length of an ISO 8601 duration. As in RabbitMQ, a month has 30 days and a year 365.
+/// Parses an ISO 8601 duration into seconds. As in RabbitMQ, a month has 30 days and a year 365.
 fn iso_seconds(text: &str) -> Option<u64> {
     if !text.starts_with('P') {
         return None;
@@ -144,7 +146,7 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let client = &context.client;
         let vhost = context.vhost();
-        let of_vhost = |kind: &str, columns: &Columns, chosen: &Chosen| {
+        let list_in_vhost = |kind: &str, columns: &Columns, chosen: &Chosen| {
             let title = format!("stream {kind} for vhost {vhost}");
             list(context, &title, &["stream", kind, vhost], columns, chosen)
         };
@@ -182,6 +184,7 @@ impl Verb {
                 ..
             } => {
                 announce("Listing tracking information of");
+                // Each flag excludes the other kind, so both kinds are listed by default.
                 let mut kinds = Vec::new();
                 if !writer {
                     kinds.push("offset");
@@ -192,9 +195,9 @@ impl Verb {
                 tracking(context, &stream, &kinds)
             }
             Self::ListStreamPublishers(chosen) => {
-                of_vhost("publishers", &STREAM_PUBLISHERS, &chosen)
+                list_in_vhost("publishers", &STREAM_PUBLISHERS, &chosen)
             }
-            Self::ListStreamConsumers(chosen) => of_vhost("consumers", &STREAM_CONSUMERS, &chosen),
+            Self::ListStreamConsumers(chosen) => list_in_vhost("consumers", &STREAM_CONSUMERS, &chosen),
             Self::TruncateStream { stream, before } => {
                 announce("Truncating");
                 let result = client.post(
@@ -286,6 +289,7 @@ fn tracking(context: &Context, stream: &str, kinds: &[&str]) -> Result<(), Error
     table(context, "type name tracking_value=value", &rows)
 }
 
+/// Prints `rows` with all of the space-separated `columns`. Each is `NAME` or `NAME=FIELD`.
 pub(super) fn table(context: &Context, columns: &'static str, rows: &[Value]) -> Result<(), Error> {
     show(context, &Columns::only(columns).choose(&[])?, rows.iter());
     Ok(())
